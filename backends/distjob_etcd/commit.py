@@ -23,12 +23,14 @@ from distjob_etcd.layout import (
     Lined,
     equal,
     letter,
-    none_since,
+    lines_of,
     putting,
     ranging,
-    removing,
     there,
 )
+
+_MOD, _VERSION, _LESS = rpc.Compare.MOD, rpc.Compare.VERSION, rpc.Compare.LESS
+"""A compare that names no result is one for equality."""
 
 
 class Commit(NamedTuple):
@@ -63,35 +65,36 @@ class Commit(NamedTuple):
             raise RecordError(msg)
         key, owner = self.layout.vm_key(self.vm), self.layout.owner_key(self.author)
         keys = [self.layout.session_key(session) for session in self.woken]
-        committed, lines = self.revision, self.layout.lines(self.vm)
+        whole, lines = self.layout.around(key), lines_of(key)
+        committed = revision = self.revision
         if isinstance(self.expected, Lined):
             committed = self.expected.committed - self.layout.base
-        written = []
-        if self.expected != ABSENT:
-            old = self.layout.whole(self.vm) if self.value is None else lines
-            written.append(removing(old))
-        if self.value is not None:
-            written.append(putting(key=key, value=self.value))
-        text = letter(self.vm, self.value, len(keys)) if keys else b""
-        # A session's key stays on its lease.
-        written += [putting(key=session, value=text, ignore_lease=True) for session in keys]
-        if not written:  # so that this commit has a revision of its own
-            mine = self.layout.session_key(self.author)
-            written.append(putting(key=mine, ignore_lease=True))
-        return rpc.TxnRequest(
-            compare=[
-                equal(key, mod_revision=committed),
-                none_since(self.revision, lines),
-                equal(owner, version=self.number),
-                *map(there, keys),
-            ],
-            success=written,
-            failure=[
-                rpc.RequestOp(request_range=self.layout.held(self.vm)),
-                ranging(key=owner, keys_only=True),
-                *(ranging(key=session, count_only=True) for session in keys),
-            ],
+        # Filled in its place: a part that is made by itself is copied, which takes twice the time.
+        txn = rpc.TxnRequest()
+        compare, write, tell = txn.compare.add, txn.success.add, txn.failure.add
+        compare(key=key, target=_MOD, mod_revision=committed)
+        compare(
+            key=lines[0], range_end=lines[1], target=_MOD, result=_LESS, mod_revision=revision + 1
         )
+        compare(key=owner, target=_VERSION, version=self.number)
+        if self.value is not None:
+            put = write().request_put
+            put.key, put.value = key, self.value
+        if self.expected != ABSENT:
+            old = write().request_delete_range
+            old.key, old.range_end = whole if self.value is None else lines
+        value, author = tell().request_range, tell().request_range
+        value.key, value.range_end = whole
+        author.key, author.keys_only = owner, True
+        text = letter(self.vm, self.value, len(keys)) if keys else b""
+        for session in keys:  # a session's key stays on its lease
+            txn.compare.append(there(session))
+            put, found = write().request_put, tell().request_range
+            put.key, put.value, put.ignore_lease = session, text, True
+            found.key, found.count_only = session, True
+        if not txn.success:  # so that this commit has a revision of its own
+            txn.success.append(putting(key=self.layout.session_key(self.author), ignore_lease=True))
+        return txn
 
     def reply(self, answer: rpc.TxnResponse) -> Reply:
         """What came of it: an ended author, a settling, the version, then ended sessions."""
@@ -126,7 +129,7 @@ class Line(NamedTuple):
         """The transaction that does it, under a key that nothing else has."""
         owner = self.layout.owner_key(self.author)
         whole = rpc.RequestOp(request_range=self.layout.held(self.vm))
-        mine = self.layout.lines(self.vm)[0] + secrets.token_hex(8).encode()
+        mine = lines_of(self.layout.vm_key(self.vm))[0] + secrets.token_hex(8).encode()
         return rpc.TxnRequest(
             compare=[there(self.layout.vm_key(self.vm)), equal(owner, version=self.number)],
             success=[putting(key=mine, value=self.text), whole],

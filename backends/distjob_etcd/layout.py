@@ -25,6 +25,7 @@ import math
 import re
 import secrets
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any, Self
 from urllib.parse import quote, unquote
 
@@ -41,6 +42,7 @@ _LARGEST_MAIL = 256 * 1024
 """Bytes of all wake-ups of a commit: with the value they must fit into one request of etcd."""
 LARGEST_ASKED = 100
 """Sessions in one transaction; etcd takes 128 operations, unless its operator changed that."""
+_LINE = attrgetter("create_revision", "value")
 _SESSION = re.compile(r"[0-9a-f]{16}\.(?P<lease>[0-7][0-9a-f]{15})\.(?P<ttl_ms>[0-9]{1,12})")
 
 
@@ -77,19 +79,10 @@ class Layout:
         """Where a VM's value is; the keys of its lines begin so, and with a slash."""
         return b"%b%b/value" % (self.vms, quote(vm, safe="").encode())
 
-    def whole(self, vm: str) -> tuple[bytes, bytes]:
-        """All keys of a VM: the first that could be, and what follows the last."""
-        return self.around(self.vm_key(vm))
-
     def around(self, key: bytes) -> tuple[bytes, bytes]:
-        """The same, of the VM that has this ``key``."""
+        """All keys of the VM that has this one: the first that could be, and what follows them."""
         name, _, _ = key[len(self.vms) :].partition(b"/")
         return self.vms + name + b"/", self.vms + name + b"0"  # "0" follows "/"
-
-    def lines(self, vm: str) -> tuple[bytes, bytes]:
-        """The same of what stands behind its value."""
-        value = self.vm_key(vm)
-        return value + b"/", value + b"0"
 
     def session_key(self, session: str) -> bytes:
         """Whose existence says that the session lives. Ids of others' records may be anything."""
@@ -178,7 +171,7 @@ class Layout:
 
     def held(self, vm: str) -> rpc.RangeRequest:
         """All that is of a VM; for `versioned`."""
-        first, end = self.whole(vm)
+        first, end = self.around(self.vm_key(vm))
         return rpc.RangeRequest(key=first, range_end=end)
 
     def page(self, start: bytes, limit: int) -> rpc.RangeRequest:
@@ -192,12 +185,10 @@ class Layout:
         if not kvs:
             return Versioned(version=ABSENT, value=None)
         committed, value = self.base + kvs[0].mod_revision, kvs[0].value
-        lines = sorted(kvs[1:], key=lambda kv: kv.create_revision)
-        for line in lines:
-            value = appended(value, committed, line.value)
-        if not lines:
+        if len(kvs) == 1:
             return Versioned(version=committed, value=value)
-        last = self.base + lines[-1].create_revision
+        revisions, lines = zip(*sorted(map(_LINE, kvs[1:])), strict=True)
+        last, value = self.base + revisions[-1], appended(value, committed, *lines)
         return Versioned(version=Lined(last, committed), value=value)
 
     def by_vm(self, kvs: Sequence[rpc.KeyValue]) -> list[tuple[str, list[rpc.KeyValue]]]:
@@ -217,6 +208,11 @@ class Layout:
             return Missed()
         version = self.base + kv.mod_revision
         return Woken(vm=vm, version=version, value=value[1:] if value else None)
+
+
+def lines_of(key: bytes) -> tuple[bytes, bytes]:
+    """The keys of what stands behind the value at ``key``, as `Layout.around` gives them."""
+    return key + b"/", key + b"0"
 
 
 def letter(vm: str, value: bytes | None, readers: int) -> bytes:
@@ -281,17 +277,6 @@ def equal(key: bytes, **value: Any) -> rpc.Compare:
     """A compare: one of `_TARGETS` of ``key`` has this ``value``; 0: the key is not there."""
     ((target, _),) = value.items()
     return rpc.Compare(result=rpc.Compare.EQUAL, target=_TARGETS[target], key=key, **value)
-
-
-def none_since(revision: int, keys: tuple[bytes, bytes]) -> rpc.Compare:
-    """A compare: no key of this range was written after that revision."""
-    return rpc.Compare(
-        result=rpc.Compare.LESS,
-        target=rpc.Compare.MOD,
-        key=keys[0],
-        range_end=keys[1],
-        mod_revision=revision + 1,
-    )
 
 
 def there(key: bytes) -> rpc.Compare:

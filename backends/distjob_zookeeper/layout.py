@@ -32,6 +32,7 @@ of kazoo, and does no IO.
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import lru_cache
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote, unquote, unquote_to_bytes
 
@@ -149,8 +150,7 @@ class Layout:
         committed = self.base + stat.mzxid
         behind = [node for node in nodes if node.startswith("+")]
         behind.sort(key=lambda node: node[-_DIGITS:])
-        for node in behind:
-            value = appended(value, committed, unquote_to_bytes(node[1:-_DIGITS]))
+        value = appended(value, committed, *(unquote_to_bytes(node[1:-_DIGITS]) for node in behind))
         last = self.base + max(stat.mzxid, stat.pzxid)
         version = Version(last, life.decode(), stat.version, lines, tuple(behind))
         return Found(version, value)
@@ -194,6 +194,7 @@ def wakeup(vm: str, value: bytes | None, written: Version, *, removed: bool = Fa
     return f"{written.life} {written.number} {written.lines} {encoded(vm)} ".encode() + held
 
 
+@lru_cache(maxsize=256)  # each commit names its VM and its author, most often those of the last
 def encoded(name: str) -> str:
     """``name`` as the name of a node; any text, each another node, none of them ``~...``."""
     if not name:

@@ -7,11 +7,11 @@ with it in every answer and wake-up.
 from __future__ import annotations
 
 
-def appended(value: bytes, version: int, line: bytes) -> bytes:
-    """``value`` with ``line`` behind it, and behind those that are there already.
+def appended(value: bytes, version: int, *lines: bytes) -> bytes:
+    """``value`` with ``lines`` behind it, and behind those that are there already.
 
-    ``version``: of the value; with lines behind it, it may be any.
+    ``version``: of the value; with lines behind it, it may be any. Each call copies all of it.
     """
-    _, feed, lines = value.partition(b"\n")
-    committed = lines.partition(b" ")[0] if feed else b"%d" % version
-    return b"%b\n%b %b" % (value, committed, line)
+    _, feed, behind = value.partition(b"\n")
+    committed = behind.partition(b" ")[0] if feed else b"%d" % version
+    return (b"\n%b " % committed).join((value, *lines))

@@ -129,7 +129,7 @@ def test_a_commit_names_its_authors_number() -> None:
     compared = {(one.key, one.WhichOneof("target_union")) for one in txn.compare}
     assert compared == {
         (LAYOUT.vm_key("vm"), "mod_revision"),
-        (LAYOUT.lines("vm")[0], "mod_revision"),
+        (LAYOUT.vm_key("vm") + b"/", "mod_revision"),
         (LAYOUT.owner_key("me"), "version"),
         (LAYOUT.session_key("you"), "create_revision"),
     }
