@@ -120,8 +120,8 @@ class ZookeeperSource:
         if results.place >= commit.wakes_at:
             return await self._refuse_woken(commit, results)
         # Reads follow the changes of one connection in order: no sync is needed.
-        (answer,) = await self.connection.ask(data(commit.path))
-        found = await self._seen(vm, answer)
+        answers = await self.connection.ask(data(commit.path), below(commit.path))
+        found = await self._together(vm, *answers)
         commit.judge(results, found)
         return Stale(found.version, found.value)
 

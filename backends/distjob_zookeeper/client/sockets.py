@@ -17,6 +17,7 @@ import contextlib
 import errno
 import logging
 import os
+import select
 import selectors
 import socket
 import ssl
@@ -47,6 +48,7 @@ class Wire:
         self.severed = False
         """kazoo will notice soon that it has ended."""
         self._sock = sock
+        self.fileno, self.send = sock.fileno, sock.send  # in each request: `__getattr__` is slow
         self._sockets = sockets
         self._greeting = b""
         self._read = b""
@@ -82,23 +84,6 @@ class Wire:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sock, name)
-
-
-class _Selectors:
-    """What kazoo's way to wait takes of the module `selectors`."""
-
-    EVENT_READ, EVENT_WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
-
-    @staticmethod
-    def DefaultSelector() -> selectors.BaseSelector:  # noqa: N802  its name there
-        """A selector on poll, which need not be opened and closed.
-
-        Where threads were made green, the library that did it has put its own in place.
-        """
-        usual = selectors.DefaultSelector
-        if usual is getattr(selectors, "EpollSelector", None):
-            return selectors.PollSelector()
-        return usual()
 
 
 class Sockets(SequentialThreadingHandler):  # type: ignore[misc]
@@ -141,9 +126,22 @@ class Sockets(SequentialThreadingHandler):  # type: ignore[misc]
             timeout = self._patience if timeout is None else min(timeout, self._patience)
         waiting = [wire for wire in wires if wire.pending()]
         if not waiting:
-            return super().select(rlist, wlist, xlist, timeout, _Selectors)
-        readable, writable, broken = super().select(rlist, wlist, xlist, 0, _Selectors)
+            return self._ready(rlist, wlist, xlist, timeout)
+        readable, writable, broken = self._ready(rlist, wlist, xlist, 0)
         return [*waiting, *(one for one in readable if one not in waiting)], writable, broken
+
+    def _ready(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None) -> Any:
+        """Wait by poll; by kazoo's way where a library has made threads, and selectors, green."""
+        if selectors.DefaultSelector is not getattr(selectors, "EpollSelector", None) or (
+            rlist and wlist  # kazoo waits for one or the other
+        ):
+            return super().select(rlist, wlist, xlist, timeout)
+        files = {one.fileno(): one for one in rlist or wlist}
+        poll = select.poll()
+        for number in files:
+            poll.register(number, select.POLLIN if rlist else select.POLLOUT)
+        ready = [files[number] for number, _ in poll.poll(timeout and max(0.0, 1000 * timeout))]
+        return (ready, [], []) if rlist else ([], ready, [])
 
     def stop(self) -> None:
         """Also called at exit: there a forked child has the threads' locks, but no threads."""
