@@ -42,6 +42,8 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
     def __post_init__(self) -> None:
         for token in (self.sync, self.agent, self.async_):
             _check_token(token)
+        if len(self.own) == 1 and type(self.own[0]) is Slot:
+            return  # as nearly every job's
         known = [slot for slot in Slot if any(slot is own for own in self.own)]
         if not self.own or list(self.own) != known:
             raise BadRequest(f"a fence is of one Slot or more, in their order, not {self.own!r}")
@@ -84,13 +86,15 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
 
 def fence_of(record: JobRecord, ticket_id: str) -> Fence:
     """What the grant to this ticket, which must hold a job in ``record``, has made void."""
-    holders = dict(record.holders())
-    own = tuple(slot for slot, holder in holders.items() if holder.ticket.id == ticket_id)
-    token = holders[own[0]].token
-    if record.async_ and record.async_.owner_gone:
-        del holders[Slot.ASYNC]
-    floors = (holders[slot].token if slot in holders else token for slot in Slot)
-    return Fence(own, *floors)
+    own = {slot: holder.token for slot, holder in record.holders() if holder.ticket.id == ticket_id}
+    token, *_ = own.values()
+    sync, agent, long = record.sync, record.agent, record.async_
+    return Fence(
+        tuple(own),
+        sync.token if sync else token,
+        agent.token if agent else token,
+        long.token if long and not long.owner_gone else token,
+    )
 
 
 def _check_token(token: object) -> None:

@@ -14,10 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Holder, Ticket
 
-SHORT = 64
+SHORT = 128
 """A line of so many is short: that the holder's end is not refused is worth a message from each,
 which holds what a refusal would.
 """
@@ -37,6 +39,7 @@ def stirred(old: JobRecord, new: JobRecord) -> Iterator[Ticket]:
     """The waiters of ``old`` that have been let in, or that watch others in ``new``."""
     if not old.queue:
         return
+    old, new = _fronts(old, new)
     admitted = {holder.ticket.id for _, holder in new.holders()}
     yield from (ticket for ticket in old.queue if ticket.id in admitted)
     was = {ticket.id: before for before, ticket in _pairs(old)}
@@ -67,8 +70,7 @@ def woken(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
     if not old.queue and not new.queue:
         return frozenset(sessions)
     sessions.update(ticket.session for ticket in stirred(old, new))
-    still = {ticket.id for ticket in new.queue}.union(h.ticket.id for _, h in new.holders())
-    if any(t.session == author for t in old.queue if t.nested and t.id not in still):
+    if any(ticket.session == author and ticket.nested for ticket in _dropped(old, new)):
         sessions.add(author)  # a step that waited has gone with its async job
     if len(old.queue) < len(new.queue) <= SHORT:
         sessions.update(h.ticket.session for h in new.owners() if h.ticket.session != author)
@@ -87,16 +89,30 @@ def bereft(old: JobRecord, new: JobRecord, author: str) -> set[str]:
         if holder.ticket.session != author and not new.holder_of(holder.ticket.id)
     }
     if len(new.queue) < len(old.queue):
-        still = {ticket.id for ticket in new.queue}.union(h.ticket.id for _, h in new.holders())
-        taken.update(t.session for t in old.queue if t.session != author and t.id not in still)
+        taken.update(ticket.session for ticket in _dropped(old, new) if ticket.session != author)
     return taken
 
 
+def _dropped(old: JobRecord, new: JobRecord) -> list[Ticket]:
+    """The waiters of ``old`` that neither wait nor hold in ``new``."""
+    old, new = _fronts(old, new)
+    still = {ticket.id for ticket in new.queue}.union(h.ticket.id for _, h in new.holders())
+    return [ticket for ticket in old.queue if ticket.id not in still]
+
+
+def _fronts(old: JobRecord, new: JobRecord) -> tuple[JobRecord, JobRecord]:
+    """Both records without the waiters whom the change surely does not concern.
+
+    Mostly one has come, or the first has gone: then from the third on all stand behind the same.
+    """
+    if len(old.queue) > 2 and (new.queue[:-1] == old.queue or new.queue == old.queue[1:]):
+        return replace(old, queue=old.queue[:2]), replace(new, queue=new.queue[:2])
+    return old, new
+
+
 def _pairs(record: JobRecord) -> Iterator[tuple[Ticket | None, Ticket]]:
-    before: Ticket | None = None
-    for ticket in record.queue:
-        yield before, ticket
-        before = ticket
+    """Each waiter, and the one before it."""
+    return zip((None, *record.queue), record.queue, strict=False)
 
 
 def _targets(record: JobRecord, before: Ticket | None) -> frozenset[str]:

@@ -16,6 +16,7 @@ Source: libvirt 9.0.0 ``virDomainObjBeginJobInternal``, ``virDomainNestedJobAllo
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from itertools import filterfalse
 
 import msgspec
 
@@ -86,7 +87,7 @@ class JobRecord(
         return running
 
     def waits(self, ticket_id: str) -> bool:
-        return bool(self.queue) and any(ticket.id == ticket_id for ticket in self.queue)
+        return bool(self.queue) and ticket_id in [ticket.id for ticket in self.queue]
 
     def sessions(self) -> frozenset[str]:
         """All sessions that hold or wait, or are to be told something."""
@@ -99,14 +100,14 @@ class JobRecord(
         for holder in self.owners():
             if holder.ticket.session == session:
                 return True
-        if self.queue and any(ticket.session == session for ticket in self.queue):
+        if self.queue and session in [ticket.session for ticket in self.queue]:
             return True
         return bool(self.evicted) and any(one.session == session for one in self.evicted)
 
     def of(self, session: str) -> list[Ticket]:
         """The tickets by which this session holds or waits; one that holds two slots is one."""
         held = {h.ticket.id: h.ticket for h in self.owners() if h.ticket.session == session}
-        return [*held.values(), *(ticket for ticket in self.queue if ticket.session == session)]
+        return [*held.values(), *[ticket for ticket in self.queue if ticket.session == session]]
 
     def just_let_in(self, ticket: Ticket, parent: str) -> bool:
         """Whether it is a step of that async job which has its slot by the commit being made."""
@@ -261,14 +262,16 @@ class JobRecord(
             return self
         record, rest = self, []
         for ticket in self.queue:
-            if record.admits(ticket):
+            # Nearly all of a long line wait for the sync slot: that is seen without a call.
+            if (record.sync is None or ticket.job is None) and record.admits(ticket):
                 record = record._grant(ticket, wall)
             else:
                 rest.append(ticket)
         if len(rest) == len(self.queue):
             return record
         let_in = record.sync if record.sync is not self.sync else None
-        later = next((ticket for ticket in rest if ticket.job is Job.ASYNC), None)
+        long = Job.ASYNC  # looked up once: an enum is slow at that
+        later = next((ticket for ticket in rest if ticket.job is long), None)
         if let_in and later and not record.async_ and let_in.ticket.job in later.lets_in:
             with_it = record._grant(later, wall)
             if not any(with_it.masked(older) for older in rest[: rest.index(later)]):
@@ -284,7 +287,7 @@ class JobRecord(
             None if sync is None or free(sync.ticket) else sync,
             None if agent is None or free(agent.ticket) else agent,
             None if async_ is None or free(async_.ticket) else async_,
-            tuple(ticket for ticket in self.queue if not drop(ticket)) if self.queue else (),
+            tuple(filterfalse(drop, self.queue)),
             self.evicted,
             self.more,
         )

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from distjob.rules import line
 from distjob.rules.async_job import amend, detach
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import DEFAULT_MASK, PLAIN_JOBS, AgentJob, AsyncJob, Job, Slot, mask_of
@@ -44,6 +45,29 @@ def waiting(record, *wanted):
         verdict, record = asking(record, one)
         assert verdict is Verdict.WAITING
     return record
+
+
+ASKERS = st.tuples(st.sampled_from([Job.QUERY, Job.MODIFY, None]), st.sampled_from("abcd"))
+
+
+@settings(deadline=None)
+@given(st.lists(ASKERS, min_size=5, max_size=9), st.sampled_from("abcd"))
+def test_the_front_of_a_line_tells_as_much_as_all_of_it(askers, author):
+    tickets = [ticket(job, who, agent=None if job else AgentJob.QUERY) for job, who in askers]
+    old = JobRecord()
+    for one in tickets:
+        old = asking(old, one)[1]
+    changes = [old.drop(one.id, wall=0.0) for one in tickets]
+    changes += [old.evict(session, wall=0.0) for session in "abcd"]
+    changes += [asking(new, ticket(Job.MODIFY, author))[1] for new in (old, *changes)]
+
+    def told():
+        return [(woken(old, new, author), list(stirred(old, new))) for new in changes]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(line, "_fronts", lambda *both: both)
+        whole = told()
+    assert told() == whole
 
 
 def test_one_sync_job_at_a_time():
