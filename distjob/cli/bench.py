@@ -49,6 +49,14 @@ def _read(file: Path) -> Report:
     default=None,
     help="Measure everything so many times. Without it: as often as fits into a minute or so.",
 )
+@click.option(
+    "--size",
+    "sizes",
+    type=click.IntRange(0),
+    multiple=True,
+    metavar="N",
+    help="Only the case with N processes, sessions or jobs. May be repeated.",
+)
 @click.option("--quick", is_flag=True, help="Only check that it works: the figures mean nothing.")
 @click.option("--json", "data", type=_File, metavar="FILE", help="Write all figures to FILE.")
 @click.option(
@@ -70,6 +78,7 @@ def bench(
     page: Path | None,
     *,
     rounds: int | None,
+    sizes: tuple[int, ...],
     peers: bool,
     quick: bool,
 ) -> None:
@@ -96,9 +105,8 @@ def bench(
     mute_for_readers()
     warnings.simplefilter("ignore")  # what other libraries are warned of
     with terminable(), _watcher() as watcher:
-        report = run(
-            load(source), measures or [*MEASURES], watcher, rounds=rounds, quick=quick, peers=peers
-        )
+        settings, names = load(source), measures or [*MEASURES]
+        report = run(settings, names, watcher, rounds=rounds, sizes=sizes, quick=quick, peers=peers)
     if data is not None:
         data.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n")
     if pictures is not None:

@@ -96,6 +96,16 @@ def test_so_many_rounds_as_were_asked_for(tmp_path: Path) -> None:
     assert {figure["blocks"] for line in found for figure in line["figures"].values()} == {3}
 
 
+def test_only_the_sizes_that_were_asked_for(tmp_path: Path) -> None:
+    data = tmp_path / "bench.json"
+    words = [*COMMAND, "waiters", "--quick", "--store", f"sqlite://{tmp_path / 'jobs.db'}"]
+    subprocess.run([*words, "--size", "10", "--json", data], capture_output=True, check=True)
+    assert {line["size"] for line in json.loads(data.read_text())["lines"]} == {10}
+    done = subprocess.run([*words, "--size", "7"], capture_output=True, text=True, check=False)
+    assert done.returncode == 2
+    assert "waiters has no case of that size; it has 1, 10" in done.stderr
+
+
 def in_session(number: int) -> Collection[int]:
     """The processes that have their terminal's session from this one."""
     found = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import signal
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from math import inf
@@ -14,6 +14,7 @@ import msgspec
 
 from distjob import clock
 from distjob.config import Settings
+from distjob.errors import BadRequest
 from distjob.sharded import connect
 from distjob.testing.bench import crew
 from distjob.testing.bench.bench import Bench
@@ -72,13 +73,16 @@ def run(
     quick: bool,
     peers: bool,
     rounds: int | None = None,
+    sizes: Collection[int] = (),
 ) -> Report:
     """Take these measures. ``peers``: of the locks of others, too.
 
     ``rounds``: how often, however long it takes; None: as often as each measure thinks right.
+    ``sizes``: only the cases with so many processes, sessions or jobs; none: all cases.
 
-    Raises what connecting raises, and `ConfigError` for a backend without a yardstick. Whatever
-    ends it, nothing of it is left in the store.
+    Raises what connecting raises, and `ConfigError` for a backend without a yardstick;
+    `BadRequest` for a measure without any of these sizes. Whatever ends it, nothing of it is left
+    in the store.
     """
     own = msgspec.structs.replace(settings, namespace=f"bench-{secrets.token_hex(4)}")
     connect(own).close()  # what is wrong is told now, and the client library is imported
@@ -87,7 +91,8 @@ def run(
     yard = yardstick(own)
     bench = Bench(own, yard, quick=quick, peers=peers)
     try:
-        lines = _taken(bench, names, watcher, rounds)
+        todo = {name: _chosen(bench, name, rounds, sizes) for name in names}
+        lines = _taken(bench, todo, watcher)
         return Report(
             made=datetime.fromtimestamp(clock.wall(), UTC).date().isoformat(),
             quick=quick,
@@ -104,13 +109,17 @@ def run(
                 yard.empty()
 
 
-def _taken(bench: Bench, names: Sequence[str], watcher: Watcher, rounds: int | None) -> list[Line]:
-    todo = {name: MEASURES[name].contests(bench) for name in names}
-    if rounds is not None:
-        todo = {
-            name: [contest._replace(blocks=rounds, limit=inf) for contest in contests]
-            for name, contests in todo.items()
-        }
+def _chosen(bench: Bench, name: str, rounds: int | None, sizes: Collection[int]) -> list[Contest]:
+    """The cases of a measure, as `run` was asked for them."""
+    cases = MEASURES[name].contests(bench)
+    chosen = [case for case in cases if not sizes or case.size in sizes]
+    if not chosen:
+        known = ", ".join(map(str, sorted({case.size for case in cases})))
+        raise BadRequest(f"the measure {name} has no case of that size; it has {known}")
+    return [case._replace(blocks=rounds, limit=inf) for case in chosen] if rounds else chosen
+
+
+def _taken(bench: Bench, todo: Mapping[str, Sequence[Contest]], watcher: Watcher) -> list[Line]:
     turns = sum(contest.turns for contests in todo.values() for contest in contests)
     over = 0
     lines: list[Line] = []

@@ -29,6 +29,8 @@ from distjob.testing.bench.turns import Turn, judged
 from distjob.testing.bench.yardsticks import trips
 
 YARDSTICK = "one bare write"
+_WARM_UP = 3
+"""So often each takes a lock before the game begins."""
 _GRACE = 5.0
 """Seconds, and as many as a game has, until who is still waiting has lost it."""
 
@@ -94,7 +96,8 @@ def _by_python(
     assert opens is not None
     named = msgspec.structs.replace(settings, controller=f"player-{number}")
     # The lock's client is closed first: that calls back who waits, if the bench is interrupted.
-    with ThreadPoolExecutor(1) as thread, opens(named, [vm]) as (lock,):
+    with ThreadPoolExecutor(1) as thread, opens(named, [vm, f"{vm}-{number}"]) as (lock, own):
+        thread.submit(_warm_up, own).result()
         link.send("ready")
         player = _Player(lock, number, link.recv())
         playing = thread.submit(player.play, game)
@@ -108,6 +111,13 @@ def _by_python(
         link.recv()
         if late:
             os._exit(0)  # nobody can call it back
+
+
+def _warm_up(own: Lock) -> None:
+    """A process that was just forked copies each page that it touches: that is no lock's doing."""
+    for _ in range(_WARM_UP):
+        own.acquire()
+        own.release()
 
 
 class _Player:
@@ -144,6 +154,7 @@ def _by_program(
     program = find(who, settings).program
     assert program is not None
     with started(program, settings, vm, each) as playing:
+        playing.ask(f"pairs {_WARM_UP}")
         link.send("ready")
         link.recv()
         found = playing.ask(f"play {game.hold} {game.seconds}")
