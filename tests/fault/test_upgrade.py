@@ -1,12 +1,15 @@
 """Controllers are replaced by those of the next version, one by one, while all of them work.
 
-What `docs/reference/compatibility.md` says of releases with the same numbers.
+What `docs/reference/compatibility.md` says of releases with the same numbers. The other version
+is one that says more than this (`newer`), and the wheel of the commit before this one, or of that
+which DISTJOB_BEFORE names: that is tried on all stores.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -28,8 +31,29 @@ from until import until
 TTL = 20.0
 """Seconds; nobody dies, so no session may end."""
 PATIENCE = 120.0
-MODULES = {"this": "distjob.testing.campaign.player", newer.NAME: "newer"}
+ROOT = Path(__file__).parents[2]
+BEFORE = os.environ.get("DISTJOB_BEFORE")
+ALL = ("sqlite", "redis", "etcd", "zookeeper")
+PLAYER = "distjob.testing.campaign.player"
+MODULES = {"this": PLAYER, "before": PLAYER, newer.NAME: "newer"}
 GRANTED = re.compile('"token": [1-9]')
+
+
+@pytest.fixture(scope="session")
+def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder in which the wheel of an earlier commit is unpacked."""
+    source, installed = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("before")
+    archive = ["git", "-C", ROOT, "archive", "-o", source / "all.zip", BEFORE or "HEAD~"]
+    if not shutil.which("git") or subprocess.run(archive, check=bool(BEFORE)).returncode:
+        pytest.skip("no history: git knows no commit before this one")
+    shutil.unpack_archive(source / "all.zip", source)
+    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel"]
+    subprocess.run(build, cwd=source, check=True)
+    shutil.unpack_archive(next(source.glob("dist/*.whl")), installed, "zip")
+    which = [sys.executable, "-P", "-c", "import distjob, distjob_redis as r; print(distjob, r)"]
+    found = subprocess.check_output(which, env={**os.environ, "PYTHONPATH": str(installed)})
+    assert found.count(bytes(installed)) == 2
+    return installed
 
 
 class Controllers:
@@ -39,6 +63,8 @@ class Controllers:
         self.settings = {**settings, "session": {"ttl": TTL}}
         self.folder = folder
         self.vms = ["vm-0", "vm-1"]
+        self.paths: dict[str, Path] = {}
+        """By version, where it is imported from, if not from here."""
         self._started = 0
 
     def start(self, version: str, stack: ExitStack) -> subprocess.Popen[bytes]:
@@ -55,13 +81,13 @@ class Controllers:
             asyncio=self._started % 3 == 0,
             ways={},
         )
-        words = ["-W", "always::ResourceWarning", "-m", MODULES[version]]
+        words = ["-P", "-W", "always::ResourceWarning", "-m", MODULES[version]]
         with (self.folder / f"{name}.err").open("wb") as errors:
             controller = subprocess.Popen(
                 [sys.executable, *words, msgspec.json.encode(task).decode()],
                 stdin=subprocess.PIPE,
                 stderr=errors,
-                env={**os.environ, "PYTHONPATH": str(Path(__file__).parent.parent)},
+                env={**os.environ, "PYTHONPATH": str(self.paths.get(version, ROOT / "tests"))},
             )
         stack.callback(end, controller)
         journal = self.folder / f"{name}.jsonl"
@@ -87,18 +113,26 @@ def left(settings: dict[str, Any], vms: list[str]) -> list[str]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("kind", ["sqlite", "redis"])
+@pytest.mark.parametrize(
+    ("kind", "other"),
+    [
+        *((kind, newer.NAME) for kind in ("sqlite", "redis")),
+        *((kind, "before") for kind in (ALL if BEFORE else ["redis"])),
+    ],
+)
 def test_one_controller_after_the_other_is_upgraded(
-    kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
+    kind: str, other: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
     """And back again: no job is lost, none is granted that another, or a mask, keeps out."""
     folder = tmp_path / "journals"
     folder.mkdir()
     there = Controllers(settings_of(kind, request, tmp_path, fresh_namespace), folder)
+    if other == "before":
+        there.paths[other] = request.getfixturevalue("before")
     began = clock.monotonic()
     with ExitStack() as stack:
         work = [there.start("this", stack) for _ in range(3)]
-        for version in (newer.NAME, "this"):
+        for version in (other, "this"):
             for _ in range(3):
                 end(work.pop(0))
                 work.append(there.start(version, stack))
