@@ -127,7 +127,7 @@ class Client(ClientFacts, BeginsMany):
         counts here, too. Source: ``virDomainObjBeginJobNowait``.
         """
         lease = Lease(self._runner, self)
-        wish = arguments.sync(vm, job, agent, api)._replace(take=lease._take)
+        wish = arguments.sync(vm, job, agent, api).taken_by(lease._take)
         lease._begun(arguments.begin_now(self._me, vm, wish, hold))
         return lease if lease._is_held else None
 
@@ -176,7 +176,7 @@ class Client(ClientFacts, BeginsMany):
     def _begin(
         self, lease: L, vm: str, wish: Wish, cancel: threading.Event | None, *limits: Seconds | None
     ) -> L:
-        op = arguments.begin(self._me, vm, wish._replace(take=lease._take), *limits)
+        op = arguments.begin(self._me, vm, wish.taken_by(lease._take), *limits)
         return lease._begun(op, cancel_of(cancel, vm, wish))
 
     # -- async jobs of others ------------------------------------------------------------------
@@ -196,7 +196,7 @@ class Client(ClientFacts, BeginsMany):
         ``qemuDomainObjStartJobPhase``.
         """
         lease = AsyncJobLease(self._runner, self)
-        wish = arguments.heir(vm, kind, ticket, api)._replace(take=lease._take)
+        wish = arguments.heir(vm, kind, ticket, api).taken_by(lease._take)
         return lease._begun(arguments.adopt(self._me, vm, wish))
 
     def abort(self, vm: str, *, ticket: str | None = None, reason: str = "") -> JobStatus:

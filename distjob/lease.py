@@ -123,7 +123,7 @@ class AsyncJobLease(Lease, LongFacts):
         """
         self._claim()
         lease = Lease(self._runner, self)
-        wish = arguments.step(self._held, api)._replace(take=lease._take)
+        wish = arguments.step(self._held, api).taken_by(lease._take)
         op = arguments.begin(self._runner.me, self.vm, wish, wait, hold)
         return lease._begun(op, cancel_of(cancel, self.vm, wish))
 

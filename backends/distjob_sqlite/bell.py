@@ -38,14 +38,14 @@ class Bell:
             os.fchmod(number, mode)  # whatever the umask: who may write the file may ring
             os.fchown(number, found.st_uid, found.st_gid)  # if root listens; others may not
 
-    def rung(self) -> bool:
-        """Whether it was since the last call."""
+    def rings(self) -> int:
+        """How often it was rung since the last call."""
         if self.number is None:
-            return False
+            return 0
         try:
-            return bool(os.readv(self.number, [bytearray(4096)]))
+            return os.readv(self.number, [bytearray(4096)])
         except BlockingIOError:
-            return False
+            return 0
 
     def take_down(self) -> None:
         """Its session has ended, or nobody listens any more."""

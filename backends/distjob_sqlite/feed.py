@@ -81,8 +81,8 @@ class SqliteFeed(Feed):
 
     async def take(self) -> Sequence[tuple[str, Event]]:
         with self._lock:
-            rung = sum(bell.rung() for bell in self._bells.values()) > 0  # all of them are emptied
-        change, mail = await self._world.aside(lambda: self._look(rung=rung), lane=_LANE)
+            rings = sum(bell.rings() for bell in self._bells.values())
+        change, mail = await self._world.aside(lambda: self._look(rung=rings > 0), lane=_LANE)
         if change != self._change:
             self._change, self._changed_at = change, self._world.monotonic()
         for session, event in mail:
@@ -92,8 +92,9 @@ class SqliteFeed(Feed):
                         self._taken[session] = event.version
             else:
                 self.deafen(session)
-        if bool(mail) is not rung and self._unrung < _RINGS_NOT:
-            self._unrung = max(0, self._unrung + (-1 if rung else 1))
+        if self._unrung < _RINGS_NOT:  # rings are counted: a late one may come with the next mail's
+            woken = any(isinstance(event, Woken) for _, event in mail)
+            self._unrung = max(0, self._unrung + woken - rings)
         return mail
 
     async def prod(self) -> None:

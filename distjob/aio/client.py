@@ -7,7 +7,7 @@ All rules are in rules/, all waiting and retrying in protocol/.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Awaitable, Generator, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -105,7 +105,7 @@ class AsyncClient(ClientFacts, BeginsMany):
     ) -> Lease | None:
         """Begin a sync job if it may start now. Otherwise return None, without waiting."""
         lease = Lease(self._runner, self)
-        wish = arguments.sync(vm, job, agent, api)._replace(take=lease._take)
+        wish = arguments.sync(vm, job, agent, api).taken_by(lease._take)
         await lease._begun(arguments.begin_now(self._me, vm, wish, hold))
         return lease if lease._is_held else None
 
@@ -141,11 +141,11 @@ class AsyncClient(ClientFacts, BeginsMany):
         wish = arguments.long(vm, kind, mask, on_owner_loss, api)
         return await self._begin(AsyncJobLease(self._runner, self), vm, wish, wait, hold)
 
-    async def _begin(
+    def _begin(
         self, lease: L, vm: str, wish: Wish, wait: Seconds | None, hold: Seconds | None
-    ) -> L:
-        wish = wish._replace(take=lease._take)
-        return await lease._begun(arguments.begin(self._me, vm, wish, wait, hold))
+    ) -> Awaitable[L]:
+        wish = wish.taken_by(lease._take)
+        return lease._begun(arguments.begin(self._me, vm, wish, wait, hold))
 
     # -- async jobs of others ------------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class AsyncClient(ClientFacts, BeginsMany):
     ) -> AsyncJobLease:
         """Take over an async job of type ``kind`` that was detached, or whose owner is dead."""
         lease = AsyncJobLease(self._runner, self)
-        wish = arguments.heir(vm, kind, ticket, api)._replace(take=lease._take)
+        wish = arguments.heir(vm, kind, ticket, api).taken_by(lease._take)
         return await lease._begun(arguments.adopt(self._me, vm, wish))
 
     @like(blocking.Client.abort)

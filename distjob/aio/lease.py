@@ -184,7 +184,7 @@ class AsyncJobLease(Lease, LongFacts):
         """Begin a step of this job. It takes the sync slot, whatever the mask says."""
         self._claim()
         lease = Lease(self._runner, self)
-        wish = arguments.step(self._held, api)._replace(take=lease._take)
+        wish = arguments.step(self._held, api).taken_by(lease._take)
         return await lease._begun(arguments.begin(self._runner.me, self.vm, wish, wait, hold))
 
     @like(blocking.AsyncJobLease.allow)

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from inspect import iscoroutinefunction
 
+from msgspec.structs import replace
+
 from distjob import clock
 from distjob.drive.choices import chosen
 from distjob.drive.names import Seconds, check_hold, check_label, check_ttl, check_vm, check_wait
@@ -99,7 +101,7 @@ def begin_now(me: ClientState, vm: str, wish: Wish, hold: Seconds | None) -> Op[
 
 
 def _held(wish: Wish, hold: Seconds | None) -> Wish:
-    return wish if hold is None else wish._replace(hold=check_hold(hold))
+    return wish if hold is None else replace(wish, hold=check_hold(hold))
 
 
 def adopt(me: ClientState, vm: str, wish: Wish) -> Op[HeldJob]:

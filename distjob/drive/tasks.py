@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from math import inf
 from typing import Any, TypeVar
 
@@ -161,7 +161,7 @@ class AsyncRunner:
                 reply = error = None
                 try:
                     reply = effect.perform(self._io)
-                    if isinstance(reply, Awaitable):
+                    if reply is not None:  # all that has a result takes time
                         reply = await reply
                 except GeneratorExit:  # without another chance to await
                     raise

@@ -8,7 +8,9 @@ record is read, and the edit decides on what is certain. It knows no rule of job
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
+
+import msgspec
 
 from distjob.errors import BackendUnavailable, ClientClosed
 from distjob.hooks import Fate
@@ -43,7 +45,7 @@ class SessionEnded(Exception):
         """As `Changed.unheard`."""
 
 
-class Changed(NamedTuple, Generic[R]):
+class Changed(msgspec.Struct, Generic[R], frozen=True):
     """How a change came out."""
 
     view: View
@@ -152,16 +154,15 @@ def _change(
             yield from tries.failed(error)
             continue
         if isinstance(reply, Committed):
-            ours = {session.id for session in me.lost}  # told of when they were lost
-            if others := ended - ours:
-                _tell(me, vm, view.record, others)
+            if ended:  # our own were told of when they were lost
+                _tell(me, vm, view.record, ended - {session.id for session in me.lost})
             view = IDLE if new.idle else View(reply.version, new.at(reply.version))
             me.saw(vm, view, reply.version)
             return Changed(view, found, made=True, unheard=tries.unheard)
         if isinstance(reply, Stale | Versioned):  # another was first; or it has our line now
             view, certain = View(reply.version, decode(vm, reply.version, reply.value)), True
             yield from saw(me, vm, view)
-            tries.refused += 1
+            tries.overtaken(view.record, wall)
         elif isinstance(reply, Settled):
             continue  # by another task of this session; nothing was changed
         elif session.id in reply.sessions:

@@ -83,7 +83,7 @@ def _listen(me: ClientState, session: Session, seconds: float) -> Op[None]:
     """Nobody waits: hear who takes one's jobs away, or asks for their end.
 
     A store that pushes nothing is listened to for jobs that were held when the session was renewed
-    last, so that the short ones cost nothing.
+    last, or that had to wait, so that short ones on a free VM cost nothing.
     """
     me.receiver = HANDS
     me.unread = False

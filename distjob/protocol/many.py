@@ -43,7 +43,7 @@ class Part(NamedTuple):
 
     def taken_by(self, take: Callable[[HeldJob], None]) -> Part:
         """The same, for the lease whose ``take`` it is: what is granted is never without one."""
-        return self._replace(wish=self.wish._replace(take=take))
+        return self._replace(wish=self.wish.taken_by(take))
 
 
 def begin_many(

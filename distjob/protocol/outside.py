@@ -10,6 +10,7 @@ from collections.abc import Collection
 from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from distjob.errors import (
     BackendUnavailable,
@@ -180,4 +181,4 @@ def by_hand(me: ClientState, vm: str, edit: Edit[R], ended: frozenset[str]) -> O
                 raise OutcomeUnknown(f"VM {vm!r}: {error}", vm=vm) from error
             raise
         else:
-            return changed._replace(unheard=unheard + changed.unheard)
+            return replace(changed, unheard=unheard + changed.unheard)

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, NamedTuple
 
+import msgspec
+
 from distjob.hooks import How
 from distjob.protocol.effects import Signal
 from distjob.rules.fence import Fence
@@ -20,7 +22,7 @@ from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Owner, Progr
 from distjob.store import ABSENT
 
 
-class View(NamedTuple):
+class View(msgspec.Struct, frozen=True, gc=False):
     """A VM's record as it was at a version."""
 
     version: int
@@ -32,7 +34,7 @@ SWEEPER = "whoever holds this job sweeps".ljust(256, ".")
 """A VM that no caller can name, as that is a byte too long: its job is the sweeper's."""
 
 
-class Wish(NamedTuple):
+class Wish(msgspec.Struct, frozen=True):
     """What a begin call asks for, before it has a ticket."""
 
     api: str
@@ -52,6 +54,10 @@ class Wish(NamedTuple):
     """When that is at the latest, on the local clock: a step goes with its async job."""
     take: Callable[[HeldJob], None] = lambda _: None
     """Hands the job to its lease, in the step in which it is held."""
+
+    def taken_by(self, take: Callable[[HeldJob], None]) -> Wish:
+        """The same wish, for the lease that has this `take`."""
+        return msgspec.structs.replace(self, take=take)
 
     def ticket(self, session: Session, owner: Owner, wall: float) -> Ticket:
         """The request for it, a new one each time; ``wall``: the wall clock, for people."""

@@ -44,7 +44,7 @@ class ClientState:
                                                       next beat
     stir        whoever leaves something to do        it comes while the hands wait
     unread      heart (a renewal came through),       a store that pushes nothing has messages that
-                hands                                 nobody waits for
+                begin (it had to wait), hands         nobody waits for
     dropped     a finalizer, without a lock           nobody has the client any more
     closing     `close`                               what is under way while the client closes
     over        the shells, with the store            errors of a closed store are no outage
@@ -103,7 +103,7 @@ class ClientState:
         self.stir = signal()
         """Set when the hands have something to do."""
         self.unread = False
-        """A renewal has come through: messages that are not pushed are to be looked for."""
+        """Messages that are not pushed are to be looked for."""
         self.closing = False
         self.dropped = False
         """The client is garbage: it closes itself."""
@@ -282,7 +282,8 @@ class ClientState:
             self.holdings.judge(vm, view.record, at)
         if here := self.waiters.get(vm):
             still = {ticket.id for ticket in view.record.queue}
-            moved = {ticket.id for ticket in stirred(old.record, view.record)}
+            some = () if still.isdisjoint(here) else stirred(old.record, view.record)
+            moved = {ticket.id for ticket in some}
             for waiter in here.values():
                 if waiter.ticket_id in moved or waiter.ticket_id not in still:
                     waiter.wake()

@@ -78,6 +78,16 @@ class Tries(Generic[R]):
         self.refused = 0
         """How often another was first."""
 
+    def overtaken(self, record: JobRecord, sent: float) -> None:
+        """Another was first, who has made this of the record. ``sent``: our try, by the wall clock.
+
+        If he came at about the same moment, more are under way: that counts twice. Where clocks
+        differ this is judged wrongly, which costs a round trip.
+        """
+        came = [holder.since for holder in record.owners()] + [t.asked for t in record.queue[-1:]]
+        took = self.me.clock.wall() - sent
+        self.refused += 2 if any(abs(moment - sent) < 2 * took for moment in came) else 1
+
     def crowded(self, record: JobRecord) -> bool:
         """Whether so many change this record that comparing takes long.
 

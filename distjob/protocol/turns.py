@@ -6,7 +6,6 @@ give up its turn: that is garbage then, and nobody's.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from weakref import ref
 
@@ -28,7 +27,7 @@ class Turns:
 
     def __init__(self, signal: Callable[[], Signal]) -> None:
         self._new_signal = signal
-        self._taken: dict[str, tuple[ref[Turn], deque[tuple[ref[Turn], Signal]]]] = {}
+        self._taken: dict[str, tuple[ref[Turn], list[tuple[ref[Turn], Signal]]]] = {}
 
     def __contains__(self, vm: str) -> bool:
         return vm in self._taken
@@ -42,7 +41,7 @@ class Turns:
         if vm in self._taken and self._taken[vm][0]() is None:
             self._pass_on(vm)
         if vm not in self._taken:
-            self._taken[vm] = ref(mine), deque()
+            self._taken[vm] = ref(mine), []
             return None
         signal = self._new_signal()
         self._taken[vm][1].append((ref(mine), signal))
@@ -60,7 +59,7 @@ class Turns:
         if holder() is mine or holder() is None:
             self._pass_on(vm)
         else:
-            self._taken[vm] = holder, deque(one for one in after if one[0]() is not mine)
+            self._taken[vm] = holder, [one for one in after if one[0]() is not mine]
 
     def _pass_on(self, vm: str) -> None:
         """Let the next one have it. If this is broken off, the next call goes on with it."""
@@ -71,5 +70,5 @@ class Turns:
                 signal.set()
                 self._taken[vm] = first, after
                 return
-            after.popleft()
+            del after[0]
         del self._taken[vm]

@@ -7,6 +7,8 @@ a TTL of silence.
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from distjob.errors import BackendUnavailable, ClientClosed
 from distjob.protocol.change import NOBODY, SessionEnded, change, look
 from distjob.protocol.effects import Interrupt, Op, Receive, Remaining, Wait, ask
@@ -14,6 +16,7 @@ from distjob.protocol.hearing import hear
 from distjob.protocol.parts import Session, View, Waiter
 from distjob.protocol.sharing import TooLate, shared
 from distjob.protocol.state import HANDS, ClientState
+from distjob.protocol.tries import LONG
 from distjob.rules.line import watched
 from distjob.rules.record import JobRecord
 
@@ -21,6 +24,9 @@ RETRY = 0.25
 """Seconds until a waiter tries again what the store did not answer."""
 AFTER = 0.005
 """Seconds past the moment at which a session should have ended, to find it ended."""
+FRESH = 0.5
+"""Seconds for which one who has just got in line is taken to live: half of the second by which a
+dead controller's jobs may outlast its session."""
 
 
 def wait_in_line(
@@ -31,7 +37,8 @@ def wait_in_line(
     Raises SessionEnded, ClientClosed, RecordError; OutcomeUnknown of an eviction.
     """
     waiter = me.enroll(vm, ticket_id)
-    watching, probe_at = NOBODY, 0.0
+    watching = _trusted(me, view.record, ticket_id)
+    probe_at = me.clock.monotonic() + FRESH if watching else 0.0
     waiter.read_at = me.clock.monotonic() + me.ttl / 2
     while view.record.waits(ticket_id):
         now = me.clock.monotonic()
@@ -67,6 +74,18 @@ def wait_in_line(
         if vm not in me.views:
             waiter.missed = True
     return view
+
+
+def _trusted(me: ClientState, record: JobRecord, ticket_id: str) -> frozenset[str]:
+    """Whom a newcomer need not ask for at once: the one before it, if that has only just come.
+
+    The store saw him live then. In a crowd these questions would be a third of all requests, and
+    hold up the holder's end. The first few ask in any case: on them rests the next grant.
+    """
+    for before, ticket in pairwise(record.queue[LONG - 1 :]):
+        if ticket.id == ticket_id and abs(me.clock.wall() - before.asked) < FRESH:
+            return watched(record, ticket_id)
+    return NOBODY
 
 
 def _listen(me: ClientState, session: Session, waiter: Waiter, until: float) -> Op[None]:

@@ -8,11 +8,13 @@ import stat
 import subprocess
 import sys
 import threading
+from contextlib import closing
 
 import pytest
 
 from distjob import Client, Job
 from distjob.config import load, open_backend
+from distjob.store import ABSENT
 from distjob_sqlite import bell, feed
 from until import until
 
@@ -135,6 +137,32 @@ def test_who_opens_the_file_by_a_symbolic_link_is_rung_and_rings(settings, tmp_p
             waiting.join(30)
             assert True in rings
     assert list(link.parent.iterdir()) == [link]
+
+
+def test_rings_that_are_late_make_nobody_poll(settings, monkeypatch):
+    """Who has sent mail may be held up before it rings, until the next mail has come."""
+    ring, late = bell.ring, []
+    monkeypatch.setattr(bell, "ring", lambda *given: late.append(given))
+    with closing(open_backend(settings)) as store:
+        me = store.open_session(60.0, "me")
+        for number in range(4 * feed._RINGS_NOT):
+            store.commit(f"vm-{number}", ABSENT, b"x", me, (me,))
+            while number % 2 and late:
+                ring(*late.pop())
+            assert store.receive(me, 30.0)
+        assert store.verbs.source._feed.pause() == feed._ASLEEP
+
+
+def test_who_had_to_wait_hears_of_the_next_while_it_holds(settings, pool):
+    """So its end is not refused. Its session is not renewed meanwhile, which would tell it, too."""
+    with Client(open_backend(settings)) as one, Client(open_backend(settings), ttl=900) as other:
+        with one.begin("vm", Job.MODIFY):
+            second = pool.submit(other.begin, "vm", Job.MODIFY)
+            until(lambda: one.status("vm").waiters)
+        with second.result(30):
+            third = pool.submit(one.begin, "vm", Job.MODIFY)
+            until(lambda: other._me.views["vm"].record.queue)
+        third.result(30).end()
 
 
 def test_what_a_killed_waiter_has_left_is_removed_by_the_next_who_comes(settings, tmp_path, waiter):

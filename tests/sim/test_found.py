@@ -35,13 +35,15 @@ FORGETS = (
     ("lately.py", "MOMENT = 0.1\n", "MOMENT = 0.0\n"),
     ("lately.py", "self._told = told\n", "self._told = False\n"),
     ("tries.py", "LONG = 4\n", "LONG = 10**9\n"),
+    ("tries.py", "self.refused += 2 if", "self.refused += 1 if"),
+    ("begin.py", "me.unread |= self.in_line", "pass"),
 )
-"""What begins each job as if the VM were idle."""
+"""What begins each job as if the VM were idle, and takes no notice of a crowd."""
 FOUND = (
     Found(
         "a cancelled begin whose commit arrives after its withdrawal",
         "calm",
-        217,
+        251,
         (
             (
                 "tries.py",
@@ -77,7 +79,7 @@ FOUND = (
     Found(
         "a renewal that is answered after the local deadline",
         "sleep",
-        78,
+        603,
         (("heart.py", "    elif me.clock.monotonic() < session.deadline:", "    elif True:"),),
     ),
     Found(
@@ -97,13 +99,13 @@ FOUND = (
     Found(
         "a waiter that was taken out by force, and timed out before it heard",
         "deaf",
-        1015,
+        425,
         (("begin.py", "if left.made and left.found.record.waits(self.ticket.id):", "if True:"),),
     ),
     Found(
         "a request to abort whose reply was lost asks the next job, too",
         "lossy",
-        413,
+        150,
         (("outside.py", "if not same_job(record.async_, found):", "if record.async_ is None:"),),
     ),
     Found(

@@ -23,12 +23,13 @@ from states import client_state
 
 class Clock:
     now = 100.0
+    shown = 0.0
 
     def monotonic(self) -> float:
         return self.now
 
     def wall(self) -> float:
-        return 0.0
+        return self.shown
 
 
 @pytest.fixture
@@ -94,6 +95,19 @@ def test_who_was_refused_twice_is_put_behind_the_line(me: ClientState, clock: Cl
     assert changed.found is Verdict.WAITING
     assert changed.view.record.queue[-1] == store.ticket
     assert me.views["vm"] is changed.view
+
+
+@pytest.mark.parametrize(("before", "then"), [(0.001, Append), (1.0, Commit), (-1.0, Commit)])
+def test_who_came_at_the_same_moment_as_another_is_refused_once(
+    me: ClientState, clock: Clock, before: float, then: type
+) -> None:
+    """Who comes alone compares, as that tells the holder of it; so does who has another time."""
+    clock.shown = 50.0
+    store = Store(me, clock)
+    clock.shown -= before
+    store.join()
+    clock.shown = 50.002
+    assert isinstance(store.op.send(Stale(store.version, store.value)), then)
 
 
 def test_where_few_may_wait_it_is_compared(me: ClientState, clock: Clock) -> None:

@@ -6,6 +6,7 @@ import re
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from distjob import clock
 from distjob.errors import BackendUnavailable, OutcomeUnknown
@@ -265,7 +266,7 @@ def test_an_end_whose_reply_was_lost_has_ended_it(me: ClientState, session: Sess
 def test_one_that_may_outlive_its_session_may_have_been_left(
     me: ClientState, session: Session
 ) -> None:
-    long = WISH._replace(job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
+    long = replace(WISH, job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
     asking = Asking(begin(me, "vm", long, 5.0))
     asking.answer(Committed(1))
     asking.answer(Committed(2))

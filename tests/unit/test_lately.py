@@ -12,7 +12,8 @@ from distjob.protocol.hearing import hear
 from distjob.protocol.lately import MOMENT, MOST, Lately
 from distjob.protocol.parts import IDLE, Session, View, Wish
 from distjob.protocol.state import ClientState
-from distjob.protocol.waiting import wait_in_line
+from distjob.protocol.tries import LONG
+from distjob.protocol.waiting import FRESH, wait_in_line
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 from distjob.store import ABSENT, Ended, Event, Missed
@@ -104,6 +105,27 @@ def test_it_asks_once_the_session_may_have_ended(clock: Clock, event: Event) -> 
     assert asks(me, session, busy)
     hear(me, event)
     assert asks(me, session, busy)
+
+
+@pytest.mark.parametrize(
+    ("ahead", "ago", "at_once"), [(LONG, 0.1, False), (LONG - 1, 0.1, True), (LONG, 1.0, True)]
+)
+def test_far_back_in_a_line_one_who_has_just_come_is_asked_for_later(
+    clock: Clock, ahead: int, ago: float, at_once: bool
+) -> None:
+    me, session, busy = client(clock)
+    record, mine = busy.record, me.ticket(session, WISH)
+    others = Session("before", me.ttl, clock.now)
+    for ticket in (*(WISH.ticket(others, me.owner, -ago) for _ in range(ahead)), mine):
+        record = record.request(ticket, wall=0.0)[1]
+    me.saw("vm", view := View(8, record))
+    waiting = wait_in_line(me, session, "vm", mine.id, view, until=clock.now + 30)
+    asked = next(waiting)
+    if not at_once:
+        assert asked == Receive("mine", FRESH)
+        clock.now += FRESH
+        asked = waiting.send([])
+    assert asked == Remaining(frozenset({"before"}))
 
 
 def test_an_end_that_is_told_before_the_answer_is_not_forgotten(clock: Clock) -> None:

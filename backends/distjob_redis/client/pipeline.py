@@ -82,9 +82,9 @@ class AsyncServer(Server):
             if isinstance(failure, RedisError | OSError):
                 raise self.fault(failure, change=change and request.at > 0) from failure
             raise failure
-        if is_lost(found := self.replies(request.replies)):
+        if self.refusals(request.replies) and is_lost(request.replies):
             await self.leave()
-        return found
+        return request.replies
 
     async def connected(self) -> PlainWire:
         """A new connection. Raises `RedisError`, `OSError` or `Fault`."""

@@ -135,12 +135,13 @@ class Server(Place):
         """What ``error`` means; ``change`` if one had been sent when it came."""
         return meaning(error, self.name, change=change, host=self.address[0], tls=self._tls)
 
-    def replies(self, replies: list[Any]) -> list[Any]:
-        """``replies``, each refusal of redis-py's among them as what it means."""
+    def refusals(self, replies: list[Any]) -> bool:
+        """Replace each refusal among ``replies`` by what it means; whether there was one."""
+        found = False
         for number, reply in enumerate(replies):
             if isinstance(reply, RedisError):
-                replies[number] = self.fault(reply)
-        return replies
+                replies[number], found = self.fault(reply), True
+        return found
 
 
 def is_lost(replies: Iterable[Any]) -> bool:

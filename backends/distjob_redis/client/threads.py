@@ -108,9 +108,9 @@ class BlockingServer(Server):
                 raise self.fault(error, change=change) from error
             raise
         self._kept.append(connection)
-        if is_lost(found := self.replies(replies)):
+        if self.refusals(replies) and is_lost(replies):
             await self.leave()
-        return found
+        return replies
 
     async def let_go(self) -> None:
         with contextlib.suppress(IndexError):  # another thread may be quicker

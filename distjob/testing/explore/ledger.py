@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from distjob.protocol.parts import HeldJob, Wish
 from distjob.testing.explore.stage import Controller, Task
 from distjob.testing.sim.judges.plain import PlainTicket, slots_of
@@ -22,7 +24,7 @@ class Call:
         self.name = name
         self.at = at
         self.vm = vm
-        self.wish = wish._replace(api=name)
+        self.wish = replace(wish, api=name)
         self.wait = wait
         self.fails = fails
         """The errors that it may come to without a fault."""

@@ -6,6 +6,8 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown
 from distjob.protocol import held as holding
 from distjob.protocol import outside, owner
@@ -69,7 +71,7 @@ class User:
         job = Job.ASYNC_NESTED if parent else Job.ASYNC if kind else job
         kind = parent.held.ticket.kind if parent else kind
         wish = Wish("", job=job, agent=agent, kind=kind, parent=step, adopts=adopts, hold=most)
-        wish = wish._replace(on_owner_loss=loss)
+        wish = replace(wish, on_owner_loss=loss)
         call = self.judges.ledger.calls_begin(self.at, vm, wish, wait, fails)
         lost = ("LeaseLost", "NotOwner", "WrongJob") if parent and not parent.believed() else ()
         if adopts:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from distjob.protocol.change import GRACE
 from distjob.protocol.parts import HeldJob, Wish
 from distjob.rules.ticket import Progress
@@ -52,7 +54,7 @@ class Call(Asking):
         self, machine: Machine, name: str, vm: str, wish: Wish, wait: float | None, started: float
     ) -> None:
         super().__init__(machine, name, vm, started)
-        self.wish = wish._replace(api=name)
+        self.wish = replace(wish, api=name)
         self.meant = wish.last
         self.wait = wait
         self.ending = False

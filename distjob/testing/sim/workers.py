@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from distjob.errors import ClientClosed, DistjobError, LeaseLost, NotOwner, OutcomeUnknown
 from distjob.protocol import held as holding
 from distjob.protocol.begin import adopt, begin, begin_now
@@ -89,7 +91,7 @@ class Worker:
     def begin(self, vm: str, wish: Wish, wait: float | None) -> Op[Lease | None]:
         holds = self.world.profile.holds
         if holds and not wish.adopts and self.rng.random() < holds:
-            wish = wish._replace(hold=self.rng.uniform(0.1, 3.0))
+            wish = replace(wish, hold=self.rng.uniform(0.1, 3.0))
         call = self.watch.calls_begin(self.machine, vm, wish, wait)
         self.may_be_cancelled(call)
         try:
