@@ -72,7 +72,6 @@ class Database(SqliteFile):
     synchronous = "NORMAL"
     layout = _LAYOUT
     reserve = 2**19
-    users = "SELECT count(*) FROM session"
 
     def __init__(self, path: Path, patience: float) -> None:
         _refuse_network(path)

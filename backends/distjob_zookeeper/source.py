@@ -67,7 +67,7 @@ class ZookeeperSource:
         self.connection = connection
         self.guarantees = guarantees.of(ensemble=len(self.connection.client.hosts) > 1)
         self.layout = layout
-        self._name = secrets.token_hex(16)
+        self._name = secrets.token_hex(12)  # it stands in the record for each who waits
         self._lives = itertools.count(1)
         self._seen_last = OrderedDict[str, Version]()
         """By VM, the versions that were read last: a line is put into the life that they tell.
@@ -120,8 +120,11 @@ class ZookeeperSource:
         if results.place >= commit.wakes_at:
             return await self._refuse_woken(commit, results)
         # Reads follow the changes of one connection in order: no sync is needed.
-        answers = await self.connection.ask(data(commit.path), below(commit.path))
-        found = await self._together(vm, *answers)
+        node, lines = data(commit.path), below(commit.path)
+        if isinstance(expected, Version) and not expected.behind:
+            found = await self._seen(vm, *await self.connection.ask(node))
+        else:  # it may be of a crowd, whose lines would take another round trip
+            found = await self._together(vm, *await self.connection.ask(node, lines))
         commit.judge(results, found)
         return Stale(found.version, found.value)
 

@@ -11,8 +11,10 @@ no other means in this process: closing that descriptor would drop SQLite's lock
 from __future__ import annotations
 
 import os
+import random
 import sqlite3
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -23,9 +25,10 @@ from distjob import clock
 from distjob.drive.names import check_path
 from distjob.files.faults import FileFault, fault_of
 from distjob.files.forks import FORKS, Identity, identify, leak
-from distjob.files.pauses import Pauses
 from distjob.files.room import make_room, reserve
 from distjob.patience import left
+
+_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.0002, 0.004
 
 T = TypeVar("T")
 
@@ -45,8 +48,6 @@ class SqliteFile(ABC):
     """What is executed in a new file, in one transaction."""
     reserve: ClassVar[int] = 0
     """Bytes that the file has in advance: see room.py."""
-    users: ClassVar[str] = "SELECT 1"
-    """What tells how many share the file: see pauses.py."""
 
     def __init__(self, path: Path, patience: float) -> None:
         self.path = path
@@ -132,7 +133,7 @@ class SqliteFile(ABC):
         In between it is let go, so that neither threads nor forks wait for one that waits. SQLite's
         own busy handler would hold it, and pause a thousand times longer than a commit takes.
         """
-        until, pauses = 0.0, Pauses(self.users)
+        until, pause = 0.0, _SHORTEST_PAUSE
         while True:
             self._take()
             try:
@@ -145,7 +146,6 @@ class SqliteFile(ABC):
                     raise self._lost(found, self._shared[0])
             except sqlite3.Error as error:
                 failure = self.failed(error)
-                pauses.refused(self._sql)
                 self._leave()
                 until = until or clock.monotonic() + left(self.patience)
                 if fault_of(error) is not FileFault.BUSY or clock.monotonic() >= until:
@@ -162,7 +162,8 @@ class SqliteFile(ABC):
                 raise
             else:
                 return result
-            pauses.sleep(until - clock.monotonic())
+            time.sleep(random.uniform(pause / 2, pause))  # noqa: S311  SQLite tells nobody of an unlock
+            pause = min(pause * 1.5, _LONGEST_PAUSE)
 
     def _take(self) -> None:
         if self._refusal is not None:
