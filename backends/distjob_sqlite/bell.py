@@ -47,10 +47,10 @@ class Bell:
         except BlockingIOError:
             return 0
 
-    def take_down(self) -> None:
-        """Its session has ended, or nobody listens any more."""
-        number, self.number = self.number, None
-        if number is not None:
+    def take_down(self, *, close: bool = True) -> None:
+        """Its session has ended, or nobody listens any more. Not ``close``: its number stays."""
+        if close and (number := self.number) is not None:
+            self.number = None
             os.close(number)
         remove(self._path)
 

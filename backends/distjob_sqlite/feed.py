@@ -47,6 +47,8 @@ class SqliteFeed(Feed):
         self._taken: dict[str, int] = {}
         """By session: all its mail up to this version was taken."""
         self._bells: dict[str, Bell] = {}
+        self._lent: Bell | None = None
+        """Whoever receives may be going to sleep on this one: no other thread closes it."""
         self._unrung = 0
         """How often mail came without a ring, which may be on its way still."""
         self._change: tuple[int, int] | None = None
@@ -66,7 +68,7 @@ class SqliteFeed(Feed):
         with self._lock:
             self._taken.pop(session, None)
             if (bell := self._bells.pop(session, None)) is not None:
-                bell.take_down()
+                bell.take_down(close=bell is not self._lent)
 
     def taken(self, session: str) -> int:
         """All mail of ``session`` up to this version need not be kept."""
@@ -102,7 +104,11 @@ class SqliteFeed(Feed):
 
     def when_readable(self) -> int | None:
         """The bell of the newest session; those before it have ended, or end unheard."""
-        bells = list(self._bells.values())
+        with self._lock:
+            bells = list(self._bells.values())
+            if self._lent is not None and self._lent not in bells:
+                self._lent.take_down()
+            self._lent = bells[-1] if bells else None
         return bells[-1].number if bells else None
 
     def pause(self) -> float:
@@ -117,7 +123,7 @@ class SqliteFeed(Feed):
     async def let_go(self) -> None:
         """Close the connection for good."""
         with self._lock:
-            for bell in self._bells.values():
+            for bell in filter(None, (*self._bells.values(), self._lent)):
                 bell.take_down()
             self._bells.clear()
         await self._world.aside(self._database.close, lane=_LANE)

@@ -165,6 +165,20 @@ def test_who_had_to_wait_hears_of_the_next_while_it_holds(settings, pool):
         third.result(30).end()
 
 
+def test_a_session_may_end_just_as_another_thread_goes_to_sleep_on_its_bell(settings, tmp_path):
+    """The number of a file that was closed is none, or another's."""
+    with closing(open_backend(settings)) as store:
+        me = store.open_session(60.0, "me")
+        mail = store.verbs.source._feed
+        number = mail.when_readable()
+        store.close_session(me)
+        assert bells(tmp_path) == []
+        assert stat.S_ISFIFO(os.fstat(number).st_mode)
+        lent = mail._lent
+        assert mail.when_readable() is None
+        assert lent.number is None
+
+
 def test_what_a_killed_waiter_has_left_is_removed_by_the_next_who_comes(settings, tmp_path, waiter):
     os.kill(waiter.pid, signal.SIGKILL)
     waiter.wait()
