@@ -1,7 +1,7 @@
 """Many sessions ask for one VM at the same moment, while somebody holds it.
 
 It says what getting in line costs each of them, how long it takes until all are there, and then how
-long until each has had the job. They are clients of their own, in a few processes.
+long until each has had the job. They are clients of their own, some in each process.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from distjob.testing.bench.locks.known import OURS
 from distjob.testing.bench.yardsticks import trips
 
 YARDSTICK = "a bare write for each"
+_TOGETHER = 25
+"""Sessions in one process. Hundreds would measure how their threads wait for the interpreter."""
 
 
 def contests(bench: Bench) -> list[Contest]:
@@ -37,7 +39,7 @@ def _writes(bench: Bench, count: int) -> dict[str, float]:
 
 
 def _herd(bench: Bench, sessions: int) -> dict[str, float]:
-    processes = min(sessions, 2 * (os.cpu_count() or 1))
+    processes = min(sessions, max(2 * (os.cpu_count() or 1), sessions // _TOGETHER))
     shares = [sessions // processes + (n < sessions % processes) for n in range(processes)]
     found = queue(bench.patient, bench.names(1)[0], shares, at_once=True)
     return {
