@@ -91,6 +91,12 @@ class Database(SqliteFile):
         version = self.query("PRAGMA data_version")[0][0]
         return self.openings, version  # each connection counts by itself
 
+    def users(self, sql: sqlite3.Connection) -> int:
+        try:
+            return int(sql.execute("SELECT count(*) FROM session").fetchall()[0][0])
+        except (sqlite3.Error, UnicodeDecodeError):
+            return 0  # the next try tells what is wrong with the file
+
     def check(self, sql: sqlite3.Connection) -> None:
         sql.execute("PRAGMA foreign_keys = ON")
         row = sql.execute("SELECT schema FROM meta").fetchone()

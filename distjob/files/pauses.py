@@ -1,40 +1,47 @@
 """How long to pause while others write to an SQLite file: it tells nobody when they are done.
 
-Each try takes some of the processor's time, which the one who writes needs, too. If a thousand try
-every few milliseconds it gets none. So the longest pause grows with those who share the file.
+Each try takes some of the processor's time, which the one who writes needs, too. If hundreds try
+every few milliseconds it gets none. But who tries seldom never finds the gap between a busy one's
+commits. So of all who have waited for a while one tries often, and the others ever more seldom.
+That one has a lock on the folder while it pauses. Nothing but speed rests on this lock.
 """
 
 from __future__ import annotations
 
+import fcntl
+import os
 import random
-import sqlite3
 import time
-from contextlib import suppress
+from contextlib import ExitStack
+from pathlib import Path
 
 SHORTEST = 0.0002
-"""Seconds: about what a commit takes. A crowd pauses for so long for each who is in it."""
-LONGEST = 0.004
-"""Seconds, among a few: who pauses for longer seldom finds the gap between a busy one's commits."""
-TRIES = 50
-"""For so many more tries there stays time, whatever the crowd: a renewal must find its gap."""
+"""Seconds: about what a commit takes."""
+SHORT = 0.002
+"""Seconds, for the one who tries often."""
+EACH = 0.0004
+"""Seconds of the others' longest pause for each who shares the file: their tries take half a core.
+With a quarter of it a thousand got nowhere."""
+CROWD = 1000
+"""So many are reckoned with at most, and where it is not known."""
 
 
-class Pauses:
-    """The pauses of one call, each longer than the last. ``users``: a SELECT of how many share."""
+def pause(file: Path, users: int, waited: float, most: float) -> None:
+    """Sleep until the next try of one who has ``waited`` for so many seconds, ``most`` at most."""
+    seconds = min(SHORTEST + waited / 2, SHORT + EACH * min(users, CROWD), most)
+    with ExitStack() as meanwhile:
+        if seconds > SHORT and _first(file.parent, meanwhile):
+            seconds = SHORT
+        time.sleep(random.uniform(seconds / 2, seconds))  # noqa: S311  no secret
 
-    def __init__(self, users: str) -> None:
-        self._users = users
-        self._next = SHORTEST
-        self._longest = 0.0
-        """0: the users were not counted yet."""
 
-    def refused(self, sql: sqlite3.Connection | None) -> None:
-        """Count the users, once, if this takes long. That can be done while another writes."""
-        if sql is not None and self._next >= LONGEST and not self._longest:
-            with suppress(sqlite3.Error):  # the next try tells what is wrong with the file
-                self._longest = sql.execute(self._users).fetchall()[0][0] * SHORTEST
-
-    def sleep(self, patience: float) -> None:
-        """Pause; ``patience``: seconds until the call is given up."""
-        time.sleep(random.uniform(self._next / 2, self._next))  # noqa: S311  no secret
-        self._next = min(self._next * 1.5, max(LONGEST, min(self._longest, patience / TRIES)))
+def _first(folder: Path, meanwhile: ExitStack) -> bool:
+    """Whether no other tries often. Not by the file: closing that would drop SQLite's locks."""
+    try:
+        number = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        meanwhile.callback(os.close, number)
+        fcntl.flock(number, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)  # where none can be locked, all try often
+    meanwhile.callback(fcntl.flock, number, fcntl.LOCK_UN)  # a child may have a copy by then
+    return True

@@ -11,10 +11,8 @@ no other means in this process: closing that descriptor would drop SQLite's lock
 from __future__ import annotations
 
 import os
-import random
 import sqlite3
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -25,10 +23,9 @@ from distjob import clock
 from distjob.drive.names import check_path
 from distjob.files.faults import FileFault, fault_of
 from distjob.files.forks import FORKS, Identity, identify, leak
+from distjob.files.pauses import CROWD, pause
 from distjob.files.room import make_room, reserve
 from distjob.patience import left
-
-_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.0002, 0.004
 
 T = TypeVar("T")
 
@@ -72,6 +69,10 @@ class SqliteFile(ABC):
     @abstractmethod
     def check(self, sql: sqlite3.Connection) -> None:
         """What a new connection needs before its use, and what the file must be like."""
+
+    def users(self, sql: sqlite3.Connection) -> int:  # noqa: ARG002
+        """How many share the file, for pauses.py; asked while another writes. Raises nothing."""
+        return 5  # a few, where nobody counts them
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
@@ -133,7 +134,7 @@ class SqliteFile(ABC):
         In between it is let go, so that neither threads nor forks wait for one that waits. SQLite's
         own busy handler would hold it, and pause a thousand times longer than a commit takes.
         """
-        until, pause = 0.0, _SHORTEST_PAUSE
+        since, until, users = 0.0, 0.0, 0
         while True:
             self._take()
             try:
@@ -146,9 +147,11 @@ class SqliteFile(ABC):
                     raise self._lost(found, self._shared[0])
             except sqlite3.Error as error:
                 failure = self.failed(error)
+                users = users or (self.users(self._sql) if self._sql else CROWD)
                 self._leave()
-                until = until or clock.monotonic() + left(self.patience)
-                if fault_of(error) is not FileFault.BUSY or clock.monotonic() >= until:
+                now = clock.monotonic()
+                since, until = since or now, until or now + left(self.patience)
+                if fault_of(error) is not FileFault.BUSY or now >= until:
                     raise failure from error
             except UnicodeDecodeError as error:  # of SQLite's message, which quotes a damaged file
                 self._leave()
@@ -162,8 +165,7 @@ class SqliteFile(ABC):
                 raise
             else:
                 return result
-            time.sleep(random.uniform(pause / 2, pause))  # noqa: S311  SQLite tells nobody of an unlock
-            pause = min(pause * 1.5, _LONGEST_PAUSE)
+            pause(self.path, users, now - since, until - now)
 
     def _take(self) -> None:
         if self._refusal is not None:
