@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
 from distjob.protocol.effects import Append, Commit, Op, Settle, Wait, ask
+from distjob.protocol.lately import MOMENT
 from distjob.protocol.parts import Session, View
 from distjob.protocol.state import ClientState
 from distjob.rules.codec import encode
@@ -81,27 +82,30 @@ class Tries(Generic[R]):
     def overtaken(self, record: JobRecord, sent: float) -> None:
         """Another was first, who has made this of the record. ``sent``: our try, by the wall clock.
 
-        If he came at about the same moment, more are under way: that counts twice. Where clocks
-        differ this is judged wrongly, which costs a round trip.
+        Once is usual, as the first try is for an idle VM. It counts twice if the next would fare no
+        better: another came at the same moment, so more are under way; or the line is long and
+        moves, so those who have just had the job know the record, and would always be first. Where
+        clocks differ this is judged wrongly, which costs a round trip.
         """
-        came = [holder.since for holder in record.owners()] + [t.asked for t in record.queue[-1:]]
-        took = self.me.clock.wall() - sent
-        self.refused += 2 if any(abs(moment - sent) < 2 * took for moment in came) else 1
+        near = 2 * (self.me.clock.wall() - sent)
+        lately = max(near, MOMENT) if len(record.queue) >= LONG else near
+        came = any(abs(ticket.asked - sent) < near for ticket in record.queue[-1:])
+        moved = any(abs(holder.since - sent) < lately for holder in record.owners())
+        self.refused += 2 if came or moved else 1
 
-    def crowded(self, record: JobRecord) -> bool:
-        """Whether so many change this record that comparing takes long.
+    @property
+    def crowded(self) -> bool:
+        """Whether so many change the record that comparing takes long.
 
-        Once is usual, as the first try is for an idle VM; and a commit tells the holder of whoever
-        comes, whose end is not refused then. But in a long line those who have just had the job
-        know the record, and would always be first. Where few may wait, comparing keeps to that.
+        Else a commit is better: it tells the holder of whoever comes, whose end is not refused
+        then, and it packs the line. Where few may wait, comparing keeps to that.
         """
-        patience = 1 if len(record.queue) < LONG else 0
-        return self.refused > patience and not self.me.max_queued
+        return self.refused > 1 and not self.me.max_queued
 
     def request(self, view: View, new: JobRecord, ended: frozenset[str]) -> Append | Commit:
         """What makes the record that was seen into the ``new`` one; the ``ended`` hear nothing."""
         author = self.session.id
-        if self.crowded(view.record) and (line := line_of(view.record, new, author)):
+        if self.crowded and (line := line_of(view.record, new, author)):
             return Append(self.vm, line, author)
         wake = woken(view.record, new, author) - ended
         return Commit(self.vm, view.version, encode(new), author, wake)

@@ -43,7 +43,7 @@ FOUND = (
     Found(
         "a cancelled begin whose commit arrives after its withdrawal",
         "calm",
-        251,
+        268,
         (
             (
                 "tries.py",
@@ -99,7 +99,7 @@ FOUND = (
     Found(
         "a waiter that was taken out by force, and timed out before it heard",
         "deaf",
-        425,
+        454,
         (("begin.py", "if left.made and left.found.record.waits(self.ticket.id):", "if True:"),),
     ),
     Found(

@@ -110,6 +110,19 @@ def test_who_came_at_the_same_moment_as_another_is_refused_once(
     assert isinstance(store.op.send(Stale(store.version, store.value)), then)
 
 
+@pytest.mark.parametrize(("held", "then"), [(0.01, Append), (5.0, Commit)])
+def test_a_long_line_that_stands_still_is_joined_by_a_commit(
+    me: ClientState, clock: Clock, held: float, then: type
+) -> None:
+    """That packs it: a line behind the record takes three times the bytes."""
+    clock.shown = held
+    store = Store(me, clock)
+    for _ in range(10):
+        store.join()
+    store.refuse()
+    assert isinstance(store.asked, then)
+
+
 def test_where_few_may_wait_it_is_compared(me: ClientState, clock: Clock) -> None:
     """Else more could come at one moment than may wait."""
     me.max_queued = 100

@@ -22,8 +22,8 @@ from distjob.testing.bench.turns import Turn
 
 PATIENCE = 60.0
 """Seconds until all must be in line, and again until all must have had the job."""
-_AT_ONCE = 20
-"""So many clients connect at a time in each process."""
+_AT_ONCE = 2
+"""So many clients connect at a time in each process, of which there may be forty."""
 
 
 class Queued(NamedTuple):
