@@ -89,6 +89,8 @@ class Tries(Generic[R]):
         """
         near = 2 * (self.me.clock.wall() - sent)
         lately = max(near, MOMENT) if len(record.queue) >= LONG else near
+        if not record.queue:  # who comes just after a grant may well be the only one
+            lately = near / 8
         came = any(abs(ticket.asked - sent) < near for ticket in record.queue[-1:])
         moved = any(abs(holder.since - sent) < lately for holder in record.owners())
         self.refused += 2 if came or moved else 1

@@ -123,6 +123,17 @@ def test_a_long_line_that_stands_still_is_joined_by_a_commit(
     assert isinstance(store.asked, then)
 
 
+@pytest.mark.parametrize(("held", "then"), [(0.0001, Append), (0.002, Commit)])
+def test_who_comes_alone_a_round_trip_after_a_grant_tells_the_holder(
+    me: ClientState, clock: Clock, held: float, then: type
+) -> None:
+    """Else the end is refused, and the hand-over takes nearly twice its time."""
+    clock.shown = held
+    store = Store(me, clock)
+    clock.shown += 0.002
+    assert isinstance(store.op.send(Stale(store.version, store.value)), then)
+
+
 def test_where_few_may_wait_it_is_compared(me: ClientState, clock: Clock) -> None:
     """Else more could come at one moment than may wait."""
     me.max_queued = 100
