@@ -20,8 +20,8 @@ SHORTEST = 0.0002
 SHORT = 0.002
 """Seconds, for the one who tries often."""
 EACH = 0.0004
-"""Seconds of the others' longest pause for each who shares the file: their tries take half a core.
-With a quarter of it a thousand got nowhere."""
+"""Seconds of the others' longest pause for each who shares the file: together they try some 3,000
+times a second. With a quarter of it a thousand got nowhere."""
 CROWD = 1000
 """So many are reckoned with at most, and where it is not known."""
 
