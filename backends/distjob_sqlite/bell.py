@@ -48,7 +48,7 @@ class Bell:
             return 0
 
     def take_down(self, *, close: bool = True) -> None:
-        """Its session has ended, or nobody listens any more. Not ``close``: its number stays."""
+        """Remove the bell of a session that has ended. Not ``close``: its number stays open."""
         if close and (number := self.number) is not None:
             self.number = None
             os.close(number)

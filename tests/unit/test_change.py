@@ -114,7 +114,7 @@ def test_who_came_at_the_same_moment_as_another_is_refused_once(
 def test_a_long_line_that_stands_still_is_joined_by_a_commit(
     me: ClientState, clock: Clock, held: float, then: type
 ) -> None:
-    """That packs it: a line behind the record takes three times the bytes."""
+    """A commit packs the queue: a line behind the record takes three times the bytes."""
     clock.shown = held
     store = Store(me, clock)
     for _ in range(10):
