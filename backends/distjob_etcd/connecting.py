@@ -14,13 +14,13 @@ from distjob.errors import ConfigError
 from distjob.store import ABSENT, Guarantees
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
-from distjob_etcd.client.members import GRANT, MEMBERS, REVOKE, STATUS, TXN
+from distjob_etcd.client.members import GRANT, MEMBERS, STATUS, TXN
 from distjob_etcd.commit import Commit, Line, settling
 from distjob_etcd.faults import EtcdFault
 from distjob_etcd.guarantees import CLUSTER, SINGLE
 from distjob_etcd.layout import Layout, new_lease, session_id
 from distjob_etcd.settings import EtcdSettings
-from distjob_etcd.source import EtcdSource, agree, compare
+from distjob_etcd.source import EtcdSource, agree, compare, revoke
 
 log = logging.getLogger("distjob.etcd")
 
@@ -93,7 +93,7 @@ async def _promises(cluster: Cluster, voters: int, until: float) -> Guarantees:
     lease = new_lease()
     grant = rpc.LeaseGrantRequest(ID=lease, TTL=1)
     granted = await cluster.ask(GRANT, grant, change=True, until=until)
-    await cluster.ask(REVOKE, rpc.LeaseRevokeRequest(ID=lease), change=True, until=until)
+    await revoke(cluster, lease, until)
     best = CLUSTER if voters > 1 else SINGLE
     return msgspec.structs.replace(best, shortest_ttl=float(granted.TTL))
 

@@ -178,6 +178,7 @@ class EtcdFault(Fault):
         self.failure = failure
 
 
+CUT = Failure(Code.CANCELLED, "the call was cancelled on our side, or its channel closed")
 ENDED = Failure(Code.UNAVAILABLE, "the watch stream ended")
 NO_LEADER = Failure(Code.UNAVAILABLE, _NO_LEADER)
 

@@ -1,28 +1,22 @@
-"""The one watch stream of a store: opened, read by a thread of its own, cut.
+"""The one watch stream of a store: opened, heard, cut.
 
-The thread sorts what comes and rings the bell; whoever receives takes it. It is the same on
-asyncio, where the stream has a blocking channel beside the calls' own: gRPC tells nobody there of
-the tasks that it makes for a stream, nor when they end. What is watched, and what an answer means,
-is decided in `distjob_etcd.watches`; when it is opened, asked and given up, in
+Its reader sorts what comes and rings the bell; whoever receives takes it. What is watched, and what
+an answer means, is decided in `distjob_etcd.watches`; when it is opened, asked and given up, in
 `distjob.backend.listening`.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Sequence
-from functools import partial
-from queue import SimpleQueue
-from typing import Any
-
-import grpc
+from collections.abc import Collection, Sequence
 
 from distjob.backend.source import Fault, Feed
 from distjob.store import Event
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
-from distjob_etcd.client.members import RANGE, Member, Metadata
-from distjob_etcd.faults import ENDED, Failure, channel_closed, watch_refused
+from distjob_etcd.client.members import RANGE, Member
+from distjob_etcd.client.streams import Stream, TaskStream, ThreadStream
+from distjob_etcd.faults import Failure, watch_refused
 from distjob_etcd.layout import Layout
 from distjob_etcd.watches import Refused, Requests, Watches
 
@@ -39,7 +33,7 @@ class EtcdFeed(Feed):
         self._lock = threading.Lock()
         """Guards what follows; it is held for moments, never over an await."""
         self._watches = Watches(layout, client, cluster.revision)
-        self._stream: _Stream | None = None
+        self._stream: Stream | None = None
         self._heard = False
         """Whether something has come, be it no event, since the last `take`."""
         cluster.left = self._leave
@@ -67,8 +61,9 @@ class EtcdFeed(Feed):
         # Its token is good then, too: a stream that begins with one that has ended is refused.
         latest = (await self._cluster.ask(RANGE, self._layout.latest())).header.revision
         member, metadata = self._cluster.here()
+        kind = TaskStream if self._world.kind == "tasks" else ThreadStream
         with self._lock:
-            stream = self._stream = _Stream(member, metadata, self._hear)
+            stream = self._stream = kind(member, metadata, self._hear)
             lost, requests = self._watches.begin(seen, latest)
             self._request(requests)
             self._heard = False
@@ -106,7 +101,7 @@ class EtcdFeed(Feed):
         stream.cut()
         await self._world.answered(stream.when_over, self._cluster.timeout)
 
-    def _fault(self, stream: _Stream, ending: Failure | Fault) -> Fault:
+    def _fault(self, stream: Stream, ending: Failure | Fault) -> Fault:
         """How ``stream`` has ended. Where that may be its member's fault, another is asked next."""
         if isinstance(ending, Fault):
             return ending
@@ -125,94 +120,19 @@ class EtcdFeed(Feed):
         """Without a stream there is no need: the next one begins with all watches."""
         if self._stream is not None:
             for request in requests:
-                self._stream.requests.put(request)
+                self._stream.send(request)
 
-    def _hear(self, stream: _Stream, answer: rpc.WatchResponse | None) -> None:
-        """In the stream's thread: ``answer``, or its end."""
+    def _hear(self, stream: Stream, answer: rpc.WatchResponse | None) -> None:
+        """By the stream's reader: ``answer``, or its end."""
         with self._lock:
             if stream is not self._stream:
                 return  # it was closed
-            if answer is not None:
+            if answer is not None and stream.ending is None:
                 self._heard = True
                 try:
                     self._request(self._watches.hear(answer))
                 except Refused as refused:
                     prefix = self._cluster.prefix
                     stream.ending = watch_refused(stream.member.name, str(refused), prefix)
+                    stream.cut()
         self._world.bell.ring()
-
-
-class _Stream:
-    """One stream at one member, and the thread that reads it."""
-
-    def __init__(
-        self,
-        member: Member,
-        metadata: Metadata,
-        hear: Callable[[_Stream, rpc.WatchResponse | None], None],
-    ) -> None:
-        self.member = member
-        self.requests: SimpleQueue[rpc.WatchRequest | None] = SimpleQueue()
-        """To be sent, in their order; None is the last one."""
-        self.ending: Failure | Fault | None = None
-        """Why nothing comes any more."""
-        self._begin = partial(member.watch(), iter(self.requests.get, None), metadata=metadata)
-        self._hear = hear
-        self._call: Any = None
-        self._cut = False
-        self._over = threading.Event()
-        self._when_over: Callable[[], object] = self._over.is_set
-
-    def start(self) -> None:
-        """Begin. That no thread can be had is its `ending`, too."""
-        thread = threading.Thread(target=self._run, name="distjob-etcd-watch", daemon=True)
-        try:
-            thread.start()
-        except RuntimeError as error:
-            self._end(Fault(f"etcd at {self.member.name}: no thread for the watch: {error}"))
-
-    def cut(self) -> None:
-        """Have it end soon."""
-        self._cut = True
-        self.requests.put(None)
-        if (call := self._call) is not None:
-            call.cancel()
-
-    def when_over(self, done: Callable[[], None]) -> None:
-        """``done`` is called when nothing of it is left, or at once."""
-        self._when_over = done
-        if self._over.is_set():
-            done()
-
-    def _run(self) -> None:
-        ending: Failure | Fault = Failure(grpc.StatusCode.UNKNOWN, "what reads the watch has died")
-        try:
-            ending = self._read()
-        finally:
-            self._end(ending)
-
-    def _read(self) -> Failure | Fault:
-        """Until it ends."""
-        try:
-            self._call = self._begin()
-        except ValueError as error:
-            return channel_closed(self.member.name, error)
-        if self._cut:  # before there was anything to cancel
-            self._call.cancel()
-        try:
-            for answer in self._call:
-                self._hear(self, answer)
-                if self.ending is not None:
-                    break
-        except grpc.RpcError as error:
-            return Failure.of(error)
-        return ENDED
-
-    def _end(self, ending: Failure | Fault) -> None:
-        self.ending = self.ending or ending
-        # Nothing of the call stays: if the interpreter ends it, gRPC may wait there for ever.
-        self.cut()
-        self._call = None
-        self._hear(self, None)
-        self._over.set()
-        self._when_over()

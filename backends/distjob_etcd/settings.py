@@ -103,7 +103,7 @@ class EtcdRecipe(EtcdSettings, frozen=True, kw_only=True, forbid_unknown_fields=
     """
 
     make: Callable[[Any, str], Any] | None = None
-    """(the module `grpc`, or `grpc.aio` for the calls of an asyncio client; an endpoint, as
+    """(the module `grpc`, or `grpc.aio` for an asyncio client; an endpoint, as
     ``host:port``) -> a new channel of that module to it, which is closed with the store. Give it
     ``("grpc.enable_retries", 0)``: what may have been applied must not be sent again."""
     client: Any = None

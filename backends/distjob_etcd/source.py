@@ -116,12 +116,7 @@ class EtcdSource:
 
     async def end(self, session: str) -> None:
         if lease := lease_of(session):
-            try:
-                revoke = rpc.LeaseRevokeRequest(ID=lease)
-                await self.cluster.ask(REVOKE, revoke, change=True, again=True)
-            except EtcdFault as fault:
-                if not fault.failure.lease_ended:
-                    raise
+            await revoke(self.cluster, lease, self.cluster.until())
         self._forget(session)
 
     async def settle(self, session: str) -> None:
@@ -237,6 +232,16 @@ class EtcdSource:
 def now() -> int:
     """A new base: microseconds since 1970."""
     return round(wall() * 1e6)
+
+
+async def revoke(cluster: Cluster, lease: int, until: float) -> None:
+    """End a lease, unless it has ended by itself. Raises `Fault`."""
+    request = rpc.LeaseRevokeRequest(ID=lease)
+    try:
+        await cluster.ask(REVOKE, request, change=True, again=True, until=until)
+    except EtcdFault as fault:
+        if not fault.failure.lease_ended:
+            raise
 
 
 async def agree(cluster: Cluster, layout: Layout, until: float) -> None:

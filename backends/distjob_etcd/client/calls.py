@@ -22,15 +22,12 @@ import grpc.aio
 from distjob.backend.source import Fault
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.members import STATUS, Member, Metadata
-from distjob_etcd.faults import Failure, channel_closed
+from distjob_etcd.faults import CUT, Failure, channel_closed
 
 _PROCESSES: set[int] = set()
 """Processes, this one and those it was forked from, in which `grpc.aio` was used."""
 _PATIENCE = 1.0
 """Seconds that gRPC may take to end calls that were cancelled."""
-_CUT = Failure(
-    grpc.StatusCode.CANCELLED, "the call was cancelled on our side, or its channel closed"
-)
 
 
 class BlockingCalls:
@@ -85,8 +82,6 @@ class AioCalls:
         for member in members:
             await self._drain(member)
             await member.channel.close()
-            if member.beside is not None:
-                member.beside.close()
         if self._calls:
             await asyncio.wait(self._calls, timeout=_PATIENCE)
 
@@ -105,7 +100,7 @@ class AioCalls:
             doing.cancel()
             raise
         try:
-            return _CUT if doing.cancelled() else doing.result()
+            return CUT if doing.cancelled() else doing.result()
         except grpc.RpcError as error:
             return Failure.of(error)
 

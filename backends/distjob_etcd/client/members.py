@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -53,14 +52,12 @@ _WATCH = "/etcdserverpb.Watch/Watch"
 
 
 class Member:
-    """One address, its channels, and whether it answered when it was last asked."""
+    """One address, its channel, and whether it answered when it was last asked."""
 
-    def __init__(
-        self, name: str, channel: Any, blocking: Callable[[], grpc.Channel] | None = None
-    ) -> None:
+    def __init__(self, name: str, channel: Any) -> None:
         self.name = name
         self.channel = channel
-        """For calls: of `grpc`, or of `grpc.aio`."""
+        """Of `grpc`, or of `grpc.aio`."""
         self.trusted = False
         """Whether it has answered, and has not failed since."""
         self.calls: dict[str, Any] = {
@@ -71,16 +68,7 @@ class Member:
             )
             for path, (asked, answered) in _METHODS.items()
         }
-        self._make_blocking = blocking
-        self.beside: grpc.Channel | None = None
-        """For the watch, where ``channel`` can't be read by a thread."""
-
-    def watch(self) -> Any:
-        """What begins a watch stream, which a thread is to read."""
-        channel = self.channel
-        if self._make_blocking is not None:
-            channel = self.beside = self.beside or self._make_blocking()
-        return channel.stream_stream(
+        self.watch: Callable[..., Any] = channel.stream_stream(
             _WATCH,
             request_serializer=rpc.WatchRequest.SerializeToString,
             response_deserializer=rpc.WatchResponse.FromString,
@@ -97,12 +85,8 @@ def members_of(settings: EtcdSettings, channels: Any) -> list[Member]:
     if settings.ca_file or settings.cert_file:
         tls_context(settings, "etcd")  # only to see that they can be used
     recipe = settings.make if isinstance(settings, EtcdRecipe) else None
-    make = partial(_checked, recipe or _maker(settings))
-    members = []
-    for name in shuffled(settings.names):
-        blocking = None if channels is grpc else partial(make, grpc, name)
-        members.append(Member(name, make(channels, name), blocking))
-    return members
+    make = recipe or _maker(settings)
+    return [Member(name, _checked(make, channels, name)) for name in shuffled(settings.names)]
 
 
 def _checked(make: Callable[[Any, str], Any], channels: Any, name: str) -> Any:

@@ -24,20 +24,15 @@ from servers import EtcdNode
 
 
 def play(steps: Coroutine[Any, Any, None]) -> None:
-    """Run ``steps``; no task or thread may be left then, and the loop must not have complained."""
+    """Run ``steps``; no task may be left then, and the loop must not have complained."""
 
     async def watched() -> None:
         complaints: list[str] = []
-        threads = set(threading.enumerate())
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, told: complaints.append(str(told)))
         await asyncio.wait_for(steps, 60.0)
         left = asyncio.all_tasks() - {asyncio.current_task()}
         assert not left
-        for one in set(threading.enumerate()) - threads:
-            if one.name == "distjob-etcd-watch":
-                one.join(5.0)  # it has said its last word, and may not be gone yet
-                assert not one.is_alive()
         gc.collect()
         await asyncio.sleep(0)
         assert not complaints
@@ -93,7 +88,7 @@ def test_many_commits_share_one_connection(proxy: Proxy, fresh_namespace: str) -
             assert replies.pop() is True
             versions = {f"vm-{i}": reply.version for i, reply in enumerate(replies)}  # type: ignore[union-attr]
             assert len(set(versions.values())) == 300
-            assert len(proxy._clients) == 2  # and the watch's own
+            assert len(proxy._clients) == 1
             found = {vm: value.version async for vm, value in store.scan()}
             assert found == versions
             last = max(versions, key=versions.__getitem__)
@@ -137,6 +132,54 @@ def test_stores_come_and_go(etcd_server: EtcdNode, fresh_namespace: str) -> None
                     me = await store.open_session(TTL, "me")
                     await committed(store, "vm", b"x", me, me)
             assert asyncio.all_tasks() == before
+
+    play(steps())
+
+
+def test_a_store_that_listens_needs_no_thread(etcd_server: EtcdNode, fresh_namespace: str) -> None:
+    """GRPC's asyncio has one for the whole process, which the first store starts."""
+
+    async def steps() -> None:
+        async with connected(etcd_server.address, fresh_namespace):
+            before = set(threading.enumerate())
+            async with connected(etcd_server.address, fresh_namespace) as store:
+                me = await store.open_session(TTL, "me")
+                version = await committed(store, "vm", b"x", me, me)
+                await received(store, me, Woken("vm", version, b"x"))
+                assert set(threading.enumerate()) <= before
+
+    play(steps())
+
+
+def test_the_watch_outlives_a_program_that_cancels_all_tasks(
+    etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
+    async def steps() -> None:
+        ours = asyncio.all_tasks()
+        async with connected(etcd_server.address, fresh_namespace) as store:
+            me = await store.open_session(TTL, "me")
+            for _ in range(5):
+                version = await committed(store, "vm", b"x", me, me)
+                await received(store, me, Woken("vm", version, b"x"))
+                assert [task.cancel() for task in asyncio.all_tasks() - ours]
+
+    play(steps())
+
+
+def test_a_reader_that_dies_is_told_and_another_reads(
+    etcd_server: EtcdNode, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def steps() -> None:
+        complaints: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(lambda _, told: complaints.put_nowait(told))
+        async with connected(etcd_server.address, fresh_namespace) as store:
+            me = await store.open_session(TTL, "me")
+            with monkeypatch.context() as broken:
+                broken.setattr("distjob_etcd.watches.Watches.hear", lambda *_: 1 / 0)
+                version = await committed(store, "vm", b"x", me, me)
+                assert isinstance((await complaints.get())["exception"], ZeroDivisionError)
+            await received(store, me, Woken("vm", version, b"x"))
 
     play(steps())
 

@@ -19,9 +19,11 @@ from distjob import Job
 from distjob.config import Settings
 from distjob.errors import ConfigError
 from distjob.store import ABSENT, Committed, Store, Woken
+from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
 from distjob_etcd import EtcdRecipe, EtcdSettings
-from on_etcd import TTL, opened, received
+from distjob_etcd.client.members import REVOKE
+from on_etcd import TTL, commit_waking, opened, received
 from proxy import Proxy
 from servers import EtcdNode
 
@@ -42,7 +44,7 @@ class Recipe:
 def test_channels_are_made_by_the_recipe(
     open_store: Open, etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    """One for calls and the watch; on asyncio one for each."""
+    """One for calls and the watch."""
     recipe = Recipe()
     section = EtcdRecipe(endpoints=(etcd_server.address,), make=recipe)
     with contextlib.closing(open_store(section, fresh_namespace, TTL)) as store:
@@ -51,7 +53,7 @@ def test_channels_are_made_by_the_recipe(
         assert isinstance(reply, Committed)
         assert received(store, me, Woken("vm", reply.version, b"x"))
         kinds = [kind for kind, name in recipe.made if name == etcd_server.address]
-        assert kinds in (["grpc"], ["grpc.aio", "grpc"])
+        assert kinds in (["grpc"], ["grpc.aio"])
 
 
 def test_a_recipe_that_makes_something_else(open_store: Open) -> None:
@@ -87,6 +89,56 @@ def test_jobs_by_a_recipe_with_interceptors(etcd_server: EtcdNode, fresh_namespa
     with distjob.connect(settings) as jobs, jobs.begin("vm", Job.MODIFY) as lease:
         lease.check()
     assert signing.seen >= {"/etcdserverpb.KV/Txn", "/etcdserverpb.Watch/Watch"}
+
+
+class SigningOnAsyncio(grpc.aio.StreamStreamClientInterceptor):
+    """Sees the streams."""
+
+    def __init__(self) -> None:
+        self.seen: list[bytes] = []
+
+    async def intercept_stream_stream(self, continuation: Any, details: Any, requests: Any) -> Any:
+        self.seen.append(details.method)
+        return await continuation(details, requests)
+
+
+@pytest.mark.parametrize("open_store", ["asyncio"], indirect=True)
+def test_a_watch_behind_an_interceptor_is_cut_and_goes_on(
+    open_store: Open, proxy: Proxy, fresh_namespace: str
+) -> None:
+    signing = SigningOnAsyncio()
+
+    def make(channels: Any, name: str) -> Any:
+        return channels.insecure_channel(name, interceptors=[signing])
+
+    section = EtcdRecipe(endpoints=(proxy.address,), make=make)
+    with contextlib.closing(open_store(section, fresh_namespace, TTL)) as store:
+        me = store.open_session(TTL, "me")
+        assert received(store, me, Woken("vm", commit_waking(store, me), b"woken"))
+        proxy.cut()
+        version = try_until(lambda: commit_waking(store, me))
+        assert received(store, me, Woken("vm", version, b"woken"))
+    assert signing.seen[:2] == [b"/etcdserverpb.Watch/Watch"] * 2
+
+
+class Dawdling(grpc.UnaryUnaryClientInterceptor):
+    """Lets a lease end before the request to end it is sent, as a busy host does."""
+
+    def intercept_unary_unary(self, continuation: Any, details: Any, request: Any) -> Any:
+        if details.method == REVOKE:
+            continuation(details, request).result()
+        return continuation(details, request)
+
+
+def test_a_connect_outlasts_the_lease_by_which_it_learns_the_shortest_ttl(
+    etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
+    def make(channels: Any, name: str) -> Any:
+        return grpc.intercept_channel(channels.insecure_channel(name), Dawdling())
+
+    section = EtcdRecipe(endpoints=(etcd_server.address,), make=make)
+    with contextlib.closing(opened(section, fresh_namespace)) as store:
+        assert store.guarantees.shortest_ttl >= 1
 
 
 # -- channels that are there already ------------------------------------------------------------

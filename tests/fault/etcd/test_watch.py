@@ -111,6 +111,7 @@ def test_history_that_was_compacted_is_missed(
     assert received(through, me, Woken("vm", version, b"again"))
 
 
+@pytest.mark.parametrize("open_store", ["threads"], indirect=True)
 def test_a_thread_that_cannot_be_had_is_told(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -123,13 +124,14 @@ def test_a_thread_that_cannot_be_had_is_told(
             raise RuntimeError("can't start new thread")
 
     with monkeypatch.context() as full:
-        full.setattr("distjob_etcd.feed.threading.Thread", NoThread)
+        full.setattr("distjob_etcd.client.streams.threading.Thread", NoThread)
         feed_of(store)._stream.cut()  # type: ignore[union-attr]
         assert "no thread for the watch" in str(failed(lambda: store.receive(me, 10.0)))
     version = commit_waking(store, me)
     assert received(store, me, Woken("vm", version, b"woken"))
 
 
+@pytest.mark.parametrize("open_store", ["threads"], indirect=True)
 def test_a_reader_that_dies_is_told_and_another_reads(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
