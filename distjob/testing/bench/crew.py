@@ -77,6 +77,17 @@ class Crew:
         for link in self._links:
             link.send(what)
 
+    def ask_each(self, what: object, patience: float) -> list[Any]:
+        """Tell each when the one before has answered; the answers. Raises `Failed`, as `hear`."""
+        deadline = clock.monotonic() + patience
+        heard: list[Any] = []
+        for link in self._links:
+            link.send(what)
+            if not link.poll(max(0.0, deadline - clock.monotonic())):
+                raise Failed(f"only {len(heard)} of {len(self._links)} were done in {patience:g} s")
+            heard.append(_received(link))
+        return heard
+
     def kill(self, number: int) -> None:
         """SIGKILL to the member of that part."""
         self._members[number].kill()

@@ -22,6 +22,8 @@ from distjob.testing.bench.turns import Turn
 
 PATIENCE = 60.0
 """Seconds until all must be in line, and again until all must have had the job."""
+_TOGETHER = 25
+"""Sessions in one process. Hundreds would measure how their threads wait for the interpreter."""
 _AT_ONCE = 2
 """So many clients connect at a time in each process, of which there may be forty."""
 
@@ -51,21 +53,31 @@ class _Seen(NamedTuple):
     counts: Counts
 
 
+def shares_of(sessions: int, fewest: int = 1) -> list[int]:
+    """How many of ``sessions`` each process has, of which there are ``fewest`` or more."""
+    processes = min(sessions, max(fewest, sessions // _TOGETHER))
+    return [sessions // processes + (n < sessions % processes) for n in range(processes)]
+
+
 @contextmanager
 def waiting(
     settings: Settings, vm: str, shares: Sequence[int], *, at_once: bool
 ) -> Iterator[tuple[Crew, float, Counts]]:
     """Have as many sessions in line for ``vm``, which is held, as ``shares`` names by process.
 
-    They ask all at one moment, or else those of each process one after the other. Gives those who
-    wait, the seconds until all were in line, and what was asked of the store for that. Raises
-    `Failed` if they are not within `PATIENCE`.
+    They ask all at one moment, or else one after the other. Gives those who wait, the seconds until
+    all were in line, and what was asked of the store for that. Raises `Failed` if they are not
+    within `PATIENCE`.
     """
     with Crew(_wait, [(settings, vm, share, at_once) for share in shares]) as crew:
         crew.hear()
         start = clock.monotonic() + 0.05
-        crew.tell(start)
-        seen: list[_Seen] = crew.hear(PATIENCE + 10)
+        seen: list[_Seen]
+        if at_once:
+            crew.tell(start)
+            seen = crew.hear(PATIENCE + 10)
+        else:
+            seen = crew.ask_each(start, PATIENCE + 10)
         if (in_line := sum(part.in_line for part in seen)) < sum(shares):
             raise Failed(f"{in_line:,} of {sum(shares):,} were in line after {PATIENCE:g} s")
         counts = sum((part.counts for part in seen), Counts())

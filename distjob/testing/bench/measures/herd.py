@@ -11,13 +11,11 @@ from functools import partial
 
 from distjob.testing.bench.bench import Bench
 from distjob.testing.bench.contest import Contest
-from distjob.testing.bench.line import queue
+from distjob.testing.bench.line import queue, shares_of
 from distjob.testing.bench.locks.known import OURS
 from distjob.testing.bench.yardsticks import trips
 
 YARDSTICK = "a bare write for each"
-_TOGETHER = 25
-"""Sessions in one process. Hundreds would measure how their threads wait for the interpreter."""
 
 
 def contests(bench: Bench) -> list[Contest]:
@@ -39,8 +37,7 @@ def _writes(bench: Bench, count: int) -> dict[str, float]:
 
 
 def _herd(bench: Bench, sessions: int) -> dict[str, float]:
-    processes = min(sessions, max(2 * (os.cpu_count() or 1), sessions // _TOGETHER))
-    shares = [sessions // processes + (n < sessions % processes) for n in range(processes)]
+    shares = shares_of(sessions, 2 * (os.cpu_count() or 1))
     found = queue(bench.patient, bench.names(1)[0], shares, at_once=True)
     return {
         "all in line, s": found.seconds,

@@ -8,7 +8,7 @@ from itertools import pairwise
 from distjob.testing.bench.bench import Bench
 from distjob.testing.bench.contest import Contest
 from distjob.testing.bench.figures import quantile
-from distjob.testing.bench.line import queue
+from distjob.testing.bench.line import queue, shares_of
 from distjob.testing.bench.locks.known import OURS
 from distjob.testing.bench.yardsticks import trips
 
@@ -29,7 +29,7 @@ def contests(bench: Bench) -> list[Contest]:
 
 
 def _drained(bench: Bench, waiters: int) -> dict[str, float]:
-    found = queue(bench.patient, bench.names(1)[0], [waiters], at_once=False)
+    found = queue(bench.patient, bench.names(1)[0], shares_of(waiters), at_once=False)
     moments = [found.freed, *(turn.held for turn in found.turns)]
     trips = [new - old for old, new in pairwise(moments)]
     return {
