@@ -52,7 +52,7 @@ VALUES, _SESSIONS = "values", "sessions"
 """Lanes: a crowd's commits must not hold up a renewal."""
 _PAGE = 200
 
-_DEAD = "SELECT id FROM session WHERE boot = ? AND deadline <= ?"
+_DUE = "SELECT id, boot FROM session WHERE boot <> ? OR deadline <= ?"
 _PURGE = "DELETE FROM session WHERE boot = ? AND deadline <= ?"
 _UNTIL = """
     SELECT boot = ?, CASE WHEN boot = ? THEN session.deadline ELSE ifnull(since, ?) + ttl END
@@ -171,10 +171,12 @@ class SqliteSource:
         """A transaction that deletes what sessions have ended, and the time at which it began."""
         with self.database.transaction() as sql:
             now = clock.monotonic()
-            dead = [row[0] for row in sql.execute(_DEAD, (self._ours, now))]
+            due = sql.execute(_DUE, (self._ours, now)).fetchall()
+            dead = [session for session, boot in due if boot == self._ours]
             if dead:
                 sql.execute(_PURGE, (self._ours, now))
-            dead += self._elsewhere.purge(sql)
+            if len(dead) < len(due):
+                dead += self._elsewhere.purge(sql)
             yield sql, now
         bell.clear(self.database.real, dead)
 

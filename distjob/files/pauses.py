@@ -3,7 +3,10 @@
 Each try takes some of the processor's time, which the one who writes needs, too. If hundreds try
 every few milliseconds it gets none. But who tries seldom never finds the gap between a busy one's
 commits. So of all who have waited for a while one tries often, and the others ever more seldom.
-That one has a lock on the folder while it pauses. Nothing but speed rests on this lock.
+That one has a lock on the folder while it pauses.
+
+Threads of one process take the interpreter from the one who writes, too, after each statement. So
+they stand in line, and only the first tries. Nothing but speed rests on that line, or on the lock.
 """
 
 from __future__ import annotations
@@ -11,9 +14,14 @@ from __future__ import annotations
 import fcntl
 import os
 import random
+import threading
 import time
+from collections.abc import Generator
 from contextlib import ExitStack
 from pathlib import Path
+from weakref import WeakValueDictionary
+
+from distjob import clock
 
 SHORTEST = 0.0002
 """Seconds: about what a commit takes."""
@@ -24,6 +32,27 @@ EACH = 0.0004
 times a second. With a quarter of it a thousand got nowhere."""
 CROWD = 1000
 """So many are reckoned with at most, and where it is not known."""
+
+_LINES: WeakValueDictionary[tuple[int, Path], threading.RLock] = WeakValueDictionary()
+"""By process and file. One that a signal's handler has left locked goes with its last waiter."""
+
+
+def pauses(file: Path, users: int, patience: float) -> Generator[bool, None, None]:
+    """Each step sleeps until the next try, for ``patience`` seconds in all. Close it in the end."""
+    until = clock.monotonic() + patience
+    line = _LINES.setdefault((os.getpid(), file), threading.RLock())
+    if patience <= 0:
+        return
+    if not line.acquire(timeout=patience):
+        yield True  # the file may be free, and the first in line held up by something else
+        return
+    try:
+        since = clock.monotonic()
+        while (now := clock.monotonic()) < until:
+            pause(file, users, now - since, until - now)
+            yield True
+    finally:
+        line.release()
 
 
 def pause(file: Path, users: int, waited: float, most: float) -> None:

@@ -19,11 +19,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeVar
 
-from distjob import clock
 from distjob.drive.names import check_path
 from distjob.files.faults import FileFault, fault_of
 from distjob.files.forks import FORKS, Identity, identify, leak
-from distjob.files.pauses import CROWD, pause
+from distjob.files.pauses import CROWD, pauses
 from distjob.files.room import make_room, reserve
 from distjob.patience import left
 
@@ -134,38 +133,43 @@ class SqliteFile(ABC):
         In between it is let go, so that neither threads nor forks wait for one that waits. SQLite's
         own busy handler would hold it, and pause a thousand times longer than a commit takes.
         """
-        since, until, users = 0.0, 0.0, 0
-        while True:
-            self._take()
-            try:
-                if self._refusal is not None:  # another thread has closed it meanwhile
-                    raise self.explain(self._refusal, self._refusal.value)
-                result = act(self._sql or self._open())
-                if (found := identify(self._name)) != self._identity:
-                    raise self._lost(found)
-                if (found := identify(self._shared[0])) != self._shared[1]:
-                    raise self._lost(found, self._shared[0])
-            except sqlite3.Error as error:
-                failure = self.failed(error)
-                users = users or (self.users(self._sql) if self._sql else CROWD)
-                self._leave()
-                now = clock.monotonic()
-                since, until = since or now, until or now + left(self.patience)
-                if fault_of(error) is not FileFault.BUSY or now >= until:
-                    raise failure from error
-            except UnicodeDecodeError as error:  # of SQLite's message, which quotes a damaged file
-                self._leave()
-                what = error.object.decode(errors="backslashreplace")
-                raise self.explain(FileFault.DAMAGED, what) from error
-            except OSError as error:
-                self._leave()
-                raise self.explain(FileFault.DISK, str(error)) from error
-            except BaseException:
-                self._leave()
-                raise
-            else:
-                return result
-            pause(self.path, users, now - since, until - now)
+        tries = None
+        try:
+            while True:
+                self._take()
+                try:
+                    return self._act(act)
+                except sqlite3.Error as error:
+                    failure = self.failed(error)
+                    if tries is None:
+                        users = self.users(self._sql) if self._sql else CROWD
+                        tries = pauses(self.path, users, left(self.patience))
+                    self._leave()
+                    if fault_of(error) is not FileFault.BUSY or not next(tries, False):
+                        raise failure from error
+                except BaseException:
+                    self._leave()
+                    raise
+        finally:
+            if tries is not None:
+                tries.close()
+
+    def _act(self, act: Callable[[sqlite3.Connection], T]) -> T:
+        """One try, on the file that was opened first. SQLite's own errors are left as they are."""
+        if self._refusal is not None:  # another thread has closed it meanwhile
+            raise self.explain(self._refusal, self._refusal.value)
+        try:
+            result = act(self._sql or self._open())
+            if (found := identify(self._name)) != self._identity:
+                raise self._lost(found)
+            if (found := identify(self._shared[0])) != self._shared[1]:
+                raise self._lost(found, self._shared[0])
+        except UnicodeDecodeError as error:  # of SQLite's message, which quotes a damaged file
+            what = error.object.decode(errors="backslashreplace")
+            raise self.explain(FileFault.DAMAGED, what) from error
+        except OSError as error:
+            raise self.explain(FileFault.DISK, str(error)) from error
+        return result
 
     def _take(self) -> None:
         if self._refusal is not None:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from itertools import islice
 from types import SimpleNamespace
 
 import pytest
 
 from distjob.config import load, open_backend
-from distjob.files import pauses, sqlite
+from distjob.files import pauses
 from distjob.files.pauses import EACH, SHORT, SHORTEST, pause
 from distjob_sqlite.database import Database
 
@@ -39,6 +42,37 @@ def test_of_those_who_have_waited_one_tries_often(
         assert longest / 2 <= seconds <= longest
 
 
+def test_of_the_threads_of_a_process_only_the_first_tries(tmp_path):
+    file = tmp_path / "jobs.db"
+
+    def tries(file, patience):
+        with closing(pauses.pauses(file, 2, patience)) as steps:
+            return sum(islice(steps, 3))
+
+    with ThreadPoolExecutor(1) as another:
+        with closing(pauses.pauses(file, 2, 60.0)) as first:
+            assert next(first)
+            assert another.submit(tries, file, 0.05).result() == 1  # when its patience is over
+            assert another.submit(tries, tmp_path / "other.db", 60.0).result() == 3
+            behind = another.submit(tries, file, 60.0)
+        assert behind.result() == 3
+
+
+def test_who_was_interrupted_keeps_no_place_in_line(tmp_path, monkeypatch):
+    file = tmp_path / "jobs.db"
+
+    def interrupt():
+        raise KeyboardInterrupt
+
+    with closing(Database(file, 60.0)) as mine, closing(Database(file, 1.0)) as other:
+        monkeypatch.setattr(pauses, "pause", lambda *_: setattr(mine, "_take", interrupt))
+        with other.transaction(), pytest.raises(KeyboardInterrupt) as kept, mine.transaction():
+            pass
+        del mine._take
+        assert kept.traceback
+        assert (os.getpid(), file) not in pauses._LINES
+
+
 def test_the_sessions_are_counted_while_another_writes(tmp_path, monkeypatch):
     file, counted = tmp_path / "jobs.db", []
 
@@ -52,7 +86,7 @@ def test_the_sessions_are_counted_while_another_writes(tmp_path, monkeypatch):
         ExitStack() as writing,
     ):
         *_, me = (store.open_session(600.0, "one") for _ in range(7))
-        monkeypatch.setattr(sqlite, "pause", paused)
+        monkeypatch.setattr(pauses, "pause", paused)
         writing.enter_context(other.transaction())
         assert store.keep_alive(me)
     assert counted == [7]
