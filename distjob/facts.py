@@ -58,7 +58,7 @@ class LeaseFacts:
     def _drop(self) -> bool:
         """Have the job ended in the background if it is held; whether it was."""
         held = getattr(self, "_held", None)
-        return held is not None and self._runner.drop(held)
+        return held is not None and not held.ended and self._runner.drop(held)
 
     def _broken_off(self, *, gives_back: bool) -> None:
         """Have the background end the job, or detach it: the call that should was broken off."""

@@ -35,7 +35,10 @@ def expel(
 
 def eviction_of(record: JobRecord, *ticket_ids: str) -> Eviction | None:
     """What one who waited by one of these tickets is told; None: it was not evicted."""
-    return next((one for one in record.evicted if one.ticket in ticket_ids), None)
+    for one in record.evicted:
+        if one.ticket in ticket_ids:
+            return one
+    return None
 
 
 def heard(record: JobRecord, ticket_id: str) -> JobRecord:

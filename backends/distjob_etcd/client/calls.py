@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Awaitable, Sequence
+from functools import partial
 from typing import Any, TypeAlias
 
 import grpc
@@ -93,9 +94,10 @@ class AioCalls:
         """
         doing = asyncio.ensure_future(call)
         self._calls[doing] = call
-        doing.add_done_callback(self._over)
+        over = doing.get_loop().create_future()  # `asyncio.wait` does the same, more slowly
+        doing.add_done_callback(partial(self._over, over))
         try:
-            await asyncio.wait([doing])
+            await over
         except asyncio.CancelledError:
             doing.cancel()
             raise
@@ -104,11 +106,13 @@ class AioCalls:
         except grpc.RpcError as error:
             return Failure.of(error)
 
-    def _over(self, doing: asyncio.Future[Any]) -> None:
+    def _over(self, over: asyncio.Future[None], doing: asyncio.Future[Any]) -> None:
         """Whoever was cancelled is not there any more to be told of its error."""
         del self._calls[doing]
         if not doing.cancelled():
             doing.exception()
+        if not over.done():
+            over.set_result(None)
 
     async def _drain(self, member: Member) -> None:
         """Wait until gRPC has said the last word of calls that were cut off.
