@@ -6,7 +6,7 @@ commits. So of all who have waited for a while one tries often, and the others e
 That one has a lock on the folder while it pauses.
 
 Threads of one process take the interpreter from the one who writes, too, after each statement. So
-they stand in line, and only the first tries. Nothing but speed rests on that line, or on the lock.
+they stand in line, and all but the first try seldom. No transaction rests on the line or the lock.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import random
 import threading
 import time
 from collections.abc import Generator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -30,29 +30,32 @@ SHORT = 0.002
 EACH = 0.0004
 """Seconds of the others' longest pause for each who shares the file: together they try some 3,000
 times a second. With a quarter of it a thousand got nowhere."""
+BEHIND = 10
+"""Who is not first in line tries so many times less often: the first may be held up."""
 CROWD = 1000
 """So many are reckoned with at most, and where it is not known."""
 
 _LINES: WeakValueDictionary[tuple[int, Path], threading.RLock] = WeakValueDictionary()
-"""By process and file. One that a signal's handler has left locked goes with its last waiter."""
+"""By process and file: a forked child has lines of its own."""
 
 
 def pauses(file: Path, users: int, patience: float) -> Generator[bool, None, None]:
     """Each step sleeps until the next try, for ``patience`` seconds in all. Close it in the end."""
     until = clock.monotonic() + patience
     line = _LINES.setdefault((os.getpid(), file), threading.RLock())
-    if patience <= 0:
-        return
-    if not line.acquire(timeout=patience):
-        yield True  # the file may be free, and the first in line held up by something else
-        return
+    seldom = BEHIND * (SHORT + EACH * min(users, CROWD))
+    first = line.acquire(blocking=False)
     try:
+        while not first and (most := until - clock.monotonic()) > 0:
+            first = line.acquire(timeout=_about(min(seldom, most)))
+            yield True  # who is first now has been let in by one who found the file free
         since = clock.monotonic()
         while (now := clock.monotonic()) < until:
             pause(file, users, now - since, until - now)
             yield True
     finally:
-        line.release()
+        with suppress(RuntimeError):  # a signal's handler may raise before `first` is set
+            line.release()
 
 
 def pause(file: Path, users: int, waited: float, most: float) -> None:
@@ -61,7 +64,11 @@ def pause(file: Path, users: int, waited: float, most: float) -> None:
     with ExitStack() as meanwhile:
         if seconds > SHORT and _first(file.parent, meanwhile):
             seconds = SHORT
-        time.sleep(random.uniform(seconds / 2, seconds))  # noqa: S311  no secret
+        time.sleep(_about(seconds))
+
+
+def _about(seconds: float) -> float:
+    return random.uniform(seconds / 2, seconds)  # noqa: S311  no secret
 
 
 def _first(folder: Path, meanwhile: ExitStack) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from itertools import islice
 from types import SimpleNamespace
 
 import pytest
@@ -42,20 +41,24 @@ def test_of_those_who_have_waited_one_tries_often(
         assert longest / 2 <= seconds <= longest
 
 
-def test_of_the_threads_of_a_process_only_the_first_tries(tmp_path):
-    file = tmp_path / "jobs.db"
+def test_the_threads_of_a_process_stand_in_line(tmp_path, monkeypatch):
+    file, paused = tmp_path / "jobs.db", []
+    monkeypatch.setattr(pauses, "pause", lambda *given: paused.append(given))
 
-    def tries(file, patience):
-        with closing(pauses.pauses(file, 2, patience)) as steps:
-            return sum(islice(steps, 3))
+    def paused_before_try(steps):
+        paused.clear()
+        assert another.submit(next, steps).result()
+        return bool(paused)
 
     with ThreadPoolExecutor(1) as another:
-        with closing(pauses.pauses(file, 2, 60.0)) as first:
+        behind, apart = (pauses.pauses(one, 2, 3600.0) for one in (file, tmp_path / "other.db"))
+        with closing(pauses.pauses(file, 2, 3600.0)) as first:
             assert next(first)
-            assert another.submit(tries, file, 0.05).result() == 1  # when its patience is over
-            assert another.submit(tries, tmp_path / "other.db", 60.0).result() == 3
-            behind = another.submit(tries, file, 60.0)
-        assert behind.result() == 3
+            assert not paused_before_try(behind)  # it tries now and then, though the first is stuck
+            assert not paused_before_try(behind)
+            assert paused_before_try(apart)
+        assert not paused_before_try(behind)  # the file was free a moment ago
+        assert paused_before_try(behind)  # it is the first now
 
 
 def test_who_was_interrupted_keeps_no_place_in_line(tmp_path, monkeypatch):
