@@ -16,7 +16,7 @@ from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import RANGE, Member
 from distjob_etcd.client.streams import Stream, TaskStream, ThreadStream
-from distjob_etcd.faults import Failure, watch_refused
+from distjob_etcd.faults import CUT, Failure, watch_refused
 from distjob_etcd.layout import Layout
 from distjob_etcd.watches import Refused, Requests, Watches
 
@@ -105,7 +105,7 @@ class EtcdFeed(Feed):
         """How ``stream`` has ended. Where that may be its member's fault, another is asked next."""
         if isinstance(ending, Fault):
             return ending
-        if ending.elsewhere:
+        if ending.elsewhere and ending is not CUT:
             self._cluster.leave(stream.member)
         return ending.fault(stream.member.name, change=False, prefix=self._cluster.prefix)
 

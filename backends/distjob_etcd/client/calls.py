@@ -81,7 +81,7 @@ class AioCalls:
         for call in self._calls.values():
             call.cancel()
         for member in members:
-            await self._drain(member)
+            await self.drain(member)
             await member.channel.close()
         if self._calls:
             await asyncio.wait(self._calls, timeout=_PATIENCE)
@@ -114,7 +114,7 @@ class AioCalls:
         if not over.done():
             over.set_result(None)
 
-    async def _drain(self, member: Member) -> None:
+    async def drain(self, member: Member) -> None:
         """Wait until gRPC has said the last word of calls that were cut off.
 
         It says it later than the call's end, and to this loop: were that closed by then, the

@@ -58,6 +58,8 @@ async def fails(words, *verbs):
         else:
             raise AssertionError
 
+CRASHES = -signal.SIGSEGV, -signal.SIGABRT  # the second by a check of gRPC's poller
+
 async def one():
     store = await connect()
     await store.read("vm")
@@ -83,14 +85,14 @@ async def parent():
         store.interrupt()
         await store.close()
         os._exit(7)
-    ended(child, -signal.SIGSEGV)
+    ended(child, *CRASHES)
     reply = await store.commit("vm", 0, b"x", me, (me,))
     assert [event.version for event in await store.receive(me, 5.0)] == [reply.version]
     await store.close()
 
 forked(one)
 asyncio.run(parent())
-forked(lambda: fails("forked", connect()), -signal.SIGSEGV)
+forked(lambda: fails("forked", connect()), *CRASHES)
 """
 
 
