@@ -47,12 +47,16 @@ class Bell:
         except BlockingIOError:
             return 0
 
-    def take_down(self, *, close: bool = True) -> None:
-        """Remove the bell of a session that has ended. Not ``close``: its number stays open."""
-        if close and (number := self.number) is not None:
+    def take_down(self) -> None:
+        """Remove the bell of a session that has ended. Its number stays open."""
+        remove(self._path)
+
+    def close(self) -> None:
+        """Take it down, and close its number; a second call does nothing."""
+        if (number := self.number) is not None:
             self.number = None
             os.close(number)
-        remove(self._path)
+        self.take_down()
 
 
 def ring(file: Path, sessions: Iterable[str]) -> None:

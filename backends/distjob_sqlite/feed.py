@@ -67,8 +67,12 @@ class SqliteFeed(Feed):
         """``session`` has ended."""
         with self._lock:
             self._taken.pop(session, None)
-            if (bell := self._bells.pop(session, None)) is not None:
-                bell.take_down(close=bell is not self._lent)
+            if (bell := self._bells.pop(session, None)) is None:
+                return
+            if bell is self._lent:
+                bell.take_down()
+            else:
+                bell.close()
 
     def taken(self, session: str) -> int:
         """All mail of ``session`` up to this version need not be kept."""
@@ -107,7 +111,7 @@ class SqliteFeed(Feed):
         with self._lock:
             bells = list(self._bells.values())
             if self._lent is not None and self._lent not in bells:
-                self._lent.take_down()
+                self._lent.close()
             self._lent = bells[-1] if bells else None
         return bells[-1].number if bells else None
 
@@ -124,7 +128,7 @@ class SqliteFeed(Feed):
         """Close the connection for good."""
         with self._lock:
             for bell in filter(None, (*self._bells.values(), self._lent)):
-                bell.take_down()
+                bell.close()
             self._bells.clear()
         await self._world.aside(self._database.close, lane=_LANE)
 

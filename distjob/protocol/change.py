@@ -131,14 +131,14 @@ def _change(
     ended: frozenset[str],
 ) -> Op[Changed[R]]:
     view = me.views.get(vm) or me.lately.seen(vm)
-    certain = overtaken = False
+    certain = must_read = False
     tries: Tries[R] = Tries(me, session, vm, until)
     while True:
         try:
             if vm in session.doubts:
                 yield from settle(session)
-            if overtaken or tries.doubted:
-                view, certain, overtaken = (yield from look(me, vm)), True, False
+            if must_read or tries.doubted:
+                view, certain, must_read = (yield from look(me, vm)), True, False
                 tries.looked(view.version)
             wall = me.clock.wall()
             record = view.record.evict(ended, wall=wall) if ended else view.record
@@ -146,7 +146,7 @@ def _change(
             if new is view.record:
                 if certain and vm not in session.doubts:  # no commit was given up since the look
                     return Changed(view, found, made=False, unheard=tries.unheard)
-                overtaken = True
+                must_read = True
                 continue
             sent = tries.request(view, new, ended)
             reply = yield from tries.send(sent, view.version, found)

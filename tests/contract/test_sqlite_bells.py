@@ -107,7 +107,7 @@ def test_who_owns_the_folder_gets_no_other_file_of_roots(tmp_path, monkeypatch, 
     monkeypatch.setattr(os, "mkfifo", lambda path, _: put(roots, path))
     hung = bell.Bell(file, "session")
     assert hung.number is None
-    hung.take_down()
+    hung.close()
     after = roots.stat()
     assert (after.st_mode, after.st_uid) == (before.st_mode, before.st_uid)
 
