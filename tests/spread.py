@@ -1,13 +1,14 @@
 """Spreads the tests over processes: which of them stay together, and in which order they are dealt.
 
 Each process has servers of its own, so tests may kill them. Tests that use the same kind are kept
-together (`group_of`), lest each process starts one of each. Most of their time is waiting, for
-leases to end and servers to come back: hence two processes for each core. Run so is what is run
+together (`group_of`), lest each process starts one of each. Much of their time is waiting, for
+leases to end and servers to come back: hence three processes for each core. Run so is what is run
 whole, or by folders; single files, and what `-k` has chosen, stay in one process.
 """
 
 from __future__ import annotations
 
+import gc
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -60,7 +61,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     narrowed = config.option.keyword or config.option.capture == "no"
     if narrowed or any(not Path(word).is_dir() for word in config.args):
         return 0
-    return 2 * len(os.sched_getaffinity(0))
+    return 3 * len(os.sched_getaffinity(0))
 
 
 @pytest.hookimpl(trylast=True)
@@ -82,6 +83,17 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"))
         if (group := group_of(item)) and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(group))
+
+
+def pytest_collection_finish() -> None:
+    """Each process keeps all tests and modules to its end: the collector need not look at them."""
+    gc.collect()
+    gc.freeze()
+
+
+def pytest_make_parametrize_id(val: object) -> str | None:
+    """A long text is named by its beginning: the name is in each report and child's environment."""
+    return f"{val[:60]!a}..." if isinstance(val, str | bytes) and len(val) > 200 else None
 
 
 class _Forks:
