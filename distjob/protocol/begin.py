@@ -287,7 +287,7 @@ class _Attempt(Telling):
         fence = fence_of(view.record, self.ticket.id)
         held = HeldJob(self.vm, holder, fence, self.session, me.clock.monotonic(), self.adopts)
         me.holdings.keep(held)
-        limit(me, held, min(held.begun + self.wish.hold, self.wish.until))
+        limit(me, held, min(self.wish.until, held.begun + self.wish.hold))
         self.wish.take(held)
         early = me.early.pop(self.vm, ABSENT) > view.version
         if early or me.views.get(self.vm) is not view:

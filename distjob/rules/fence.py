@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import cache
 
 import msgspec
 
@@ -90,11 +91,17 @@ def fence_of(record: JobRecord, ticket_id: str) -> Fence:
     token, *_ = own.values()
     sync, agent, long = record.sync, record.agent, record.async_
     return Fence(
-        tuple(own),
+        _shared(*own),
         sync.token if sync else token,
         agent.token if agent else token,
         long.token if long and not long.owner_gone else token,
     )
+
+
+@cache
+def _shared(*slots: Slot) -> tuple[Slot, ...]:
+    """One tuple for all jobs of these slots: a client may hold a hundred thousand."""
+    return slots
 
 
 def _check_token(token: object) -> None:
