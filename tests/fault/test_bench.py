@@ -9,6 +9,8 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Collection
+from contextlib import closing
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +18,13 @@ import grpc
 import pytest
 from kazoo.client import KazooClient
 
-from distjob.config import Settings, load
+from distjob import clock
+from distjob.config import Settings, load, open_backend
+from distjob.store import ABSENT
 from distjob.testing.bench.locks.known import JOBS, PEERS
 from distjob.testing.bench.run import MEASURES
 from distjob.testing.bench.yardsticks.on_redis import client_of
+from distjob.testing.bench.yardsticks.on_sqlite import SqliteYardstick
 from distjob_etcd import rpc_pb2 as rpc
 from stores import settings_of
 from until import until
@@ -104,6 +109,20 @@ def test_only_the_sizes_that_were_asked_for(tmp_path: Path) -> None:
     done = subprocess.run([*words, "--size", "7"], capture_output=True, text=True, check=False)
     assert done.returncode == 2
     assert "waiters has no case of that size; it has 1, 10" in done.stderr
+
+
+def test_tidying_up_may_take_longer_than_a_ttl(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = load(f"sqlite://{tmp_path / 'jobs.db'}")
+    with closing(open_backend(settings)) as store, closing(SqliteYardstick(settings)) as yard:
+        me = store.open_session(600.0, "me")
+        for number in range(200):
+            store.commit(f"vm-{number}", ABSENT, b"x", me, ())
+        with monkeypatch.context() as slow:
+            slow.setattr(clock, "monotonic", count(clock.monotonic(), 0.1).__next__)
+            yard.empty()
+        assert list(store.scan()) == []
 
 
 def in_session(number: int) -> Collection[int]:

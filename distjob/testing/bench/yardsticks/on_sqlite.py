@@ -34,8 +34,10 @@ class SqliteYardstick:
         """By the store itself: nobody else may open its file in this process."""
         store = open_backend(self._settings)
         try:
+            found = [vm for vm, _ in store.scan()]
             session = store.open_session(self._settings.session.ttl, "bench")
-            for vm, _ in list(store.scan()):
+            for vm in found:
+                store.keep_alive(session)  # a hundred thousand take longer than a TTL
                 reply = store.commit(vm, store.read(vm).version, None, session, ())
                 assert isinstance(reply, Committed)
             store.close_session(session)
