@@ -19,6 +19,9 @@ from distjob.store import ABSENT, Entry, Unreadable, Versioned
 
 PAGE = 200
 """Records that are read in one step: some milliseconds, so that an event loop gets to others."""
+BREATH = 0.001
+"""Seconds between two steps. Without them a thread that waits for the interpreter, as kazoo's does
+with the answer to a renewal, hardly ever gets it (cpython issue 52194)."""
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -140,7 +143,7 @@ def _judge(me: ClientState, values: Sequence[Entry]) -> Op[list[VMStatus]]:
     judged: list[VMStatus] = []
     for number, (vm, value) in enumerate(values):
         if number % PAGE == PAGE - 1:
-            yield from ask(Wait(0.0))
+            yield from ask(Wait(BREATH))
         try:
             view = view_of(vm, value)
         except RecordError as error:
@@ -158,7 +161,7 @@ def _judge(me: ClientState, values: Sequence[Entry]) -> Op[list[VMStatus]]:
     wall = me.clock.wall()
     for vm, view in views:
         if len(judged) % PAGE == PAGE - 1:
-            yield from ask(Wait(0.0))
+            yield from ask(Wait(BREATH))
         judged.append(_status(vm, view, alive, wall))
     return judged
 

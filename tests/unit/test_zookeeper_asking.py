@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -350,3 +351,14 @@ def test_a_recipe_must_pass_on_what_it_is_given() -> None:
 
 def test_the_limit_leaves_room_for_the_urgent() -> None:
     assert asking.MOST + 50 < 270
+
+
+def test_an_answer_is_freed_without_the_collector() -> None:
+    """With a hundred thousand leases each of its rounds holds all threads up for half a second."""
+    answer, rung = Answer(SequentialThreadingHandler()), threading.Event()
+    asking._when_all([answer], rung.set)
+    answer.set(b"x")
+    kept = weakref.ref(answer)
+    del answer
+    assert rung.is_set()
+    assert kept() is None

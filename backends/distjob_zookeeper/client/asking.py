@@ -189,16 +189,12 @@ class Asking:
 
 def _when_all(answers: Sequence[Answer], ring: Callable[[], object]) -> None:
     """Call ``ring``, once, when all of ``answers`` are ready."""
-
-    def look() -> None:
-        # Answers come in order, so that mostly the last one is the last to be waited for.
-        for answer in reversed(answers):
-            if not answer.ready():
-                answer.then(look)
-                return
-        ring()
-
-    look()
+    # Answers come in order, so that mostly the last one is the last to be waited for.
+    for answer in reversed(answers):
+        if not answer.ready():
+            answer.then(partial(_when_all, answers, ring))  # no closure: it would be in a circle
+            return
+    ring()
 
 
 def _outcome(answer: Answer) -> Any:
