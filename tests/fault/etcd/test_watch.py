@@ -11,6 +11,8 @@ from collections.abc import Callable
 
 import pytest
 
+from distjob.backend.tasks import Tasks
+from distjob.backend.world import now
 from distjob.store import Ended, Missed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
@@ -61,7 +63,10 @@ def test_a_cut_right_behind_something_is_noticed_at_once(
     assert list(store.receive(me, 0.0)) == []
     feed = feed_of(store)
     if came == "a word":
-        asyncio.run(feed.prod())
+        if isinstance(feed._world, Tasks):
+            asyncio.run_coroutine_threadsafe(feed.prod(), feed._world._loop).result()
+        else:
+            now(feed.prod())
         wait_for(lambda: feed._heard, "the word to come")
     else:
         with feed._lock:
