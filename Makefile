@@ -23,7 +23,7 @@ types:  ## mypy --strict
 	$(BIN)/mypy
 
 fast:  ## tests/unit: rules, protocol, texts, house rules; within a minute, no server is started
-	$(BIN)/python -m pytest tests/unit -m "not long" --maxprocesses 4
+	$(BIN)/python -m pytest tests/unit -m "not long"
 
 test:  ## all tests, on real servers
 	$(BIN)/python -m pytest

@@ -2,7 +2,7 @@
 
 Each process has servers of its own, so tests may kill them. Tests that use the same kind are kept
 together (`group_of`), lest each process starts one of each. Much of their time is waiting, for
-leases to end and servers to come back: hence three processes for each core. Run so is what is run
+leases to end and servers to come back: hence two processes for each core. Run so is what is run
 whole, or by folders; single files, and what `-k` has chosen, stay in one process.
 """
 
@@ -61,7 +61,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     narrowed = config.option.keyword or config.option.capture == "no"
     if narrowed or any(not Path(word).is_dir() for word in config.args):
         return 0
-    return 3 * len(os.sched_getaffinity(0))
+    return 2 * len(os.sched_getaffinity(0))
 
 
 @pytest.hookimpl(trylast=True)
