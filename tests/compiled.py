@@ -31,9 +31,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _link(library: str, kept: Path) -> None:
-    """What was compiled when it was installed: with a folder of its own Python looks at no other.
+    """Link the bytecode of ``library`` into ``kept``, the only folder in which Python will look.
 
-    It replaces a link that is out of date, and never writes through one.
+    Python replaces a link that is out of date, and never writes through one.
     """
     ending = f".{sys.implementation.cache_tag}.pyc"
     for folder, below, files in os.walk(library):

@@ -287,6 +287,7 @@ class _Attempt(Telling):
         fence = fence_of(view.record, self.ticket.id)
         held = HeldJob(self.vm, holder, fence, self.session, me.clock.monotonic(), self.adopts)
         me.holdings.keep(held)
+        # In this order all jobs without a limit share one infinity: 32 bytes less for each.
         limit(me, held, min(self.wish.until, held.begun + self.wish.hold))
         self.wish.take(held)
         early = me.early.pop(self.vm, ABSENT) > view.version

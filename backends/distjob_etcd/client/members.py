@@ -57,7 +57,7 @@ class Member:
     def __init__(self, name: str, channel: Any) -> None:
         self.name = name
         self.channel = channel
-        """Of `grpc`, or of `grpc.aio`."""
+        """The channel for calls and the watch: one of `grpc`, or of `grpc.aio`."""
         self.trusted = False
         """Whether it has answered, and has not failed since."""
         self.calls: dict[str, Any] = {

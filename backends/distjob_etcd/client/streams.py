@@ -31,7 +31,7 @@ _DIED = Failure(grpc.StatusCode.UNKNOWN, "what reads the watch has died")
 
 
 class _Requests(asyncio.Queue[rpc.WatchRequest | None]):
-    """As gRPC's asyncio takes them. A generator that it leaves unfinished would need a task."""
+    """A queue that gRPC can iterate. A generator that it leaves unfinished would need a task."""
 
     def __aiter__(self) -> Self:
         return self
@@ -43,7 +43,7 @@ class _Requests(asyncio.Queue[rpc.WatchRequest | None]):
 
 
 class Stream(ABC):
-    """What is the same whoever reads."""
+    """A watch stream: its requests, its call and its end. A subclass adds the reader."""
 
     _queue: Callable[[], Any]
 
@@ -103,7 +103,7 @@ class Stream(ABC):
 
 
 class ThreadStream(Stream):
-    """On a channel of `grpc`; callable from any thread."""
+    """A stream of `grpc` that a thread reads; callable from any thread."""
 
     _queue = SimpleQueue
 
@@ -126,7 +126,7 @@ class ThreadStream(Stream):
 
 
 class TaskStream(Stream):
-    """On a channel of `grpc.aio`; callable in its event loop."""
+    """A stream of `grpc.aio` that a task reads; callable in its event loop."""
 
     _queue = _Requests
 
