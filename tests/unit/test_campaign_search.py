@@ -207,7 +207,6 @@ def test_minutes_are_no_more_than_many_seconds() -> None:
     assert judged.violations == judged.unfinished == ()
 
 
-@pytest.mark.long
 def test_each_violation_is_found_and_made_small() -> None:
     ops = played(60)
     for at in (20.0, 40.0):

@@ -159,7 +159,6 @@ def test_the_image_says_what_the_command_takes() -> None:
     assert set(re.findall(r"(DISTJOB_\w+)=", text)) <= variables
 
 
-@pytest.mark.long
 def test_editors_find_the_schema_of_each_settings_file() -> None:
     """Made anew by ``distjob config schema > deploy/distjob.schema.json``."""
     schema = json.loads((DEPLOY / "distjob.schema.json").read_text())

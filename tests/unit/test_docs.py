@@ -192,7 +192,6 @@ def _parse(command: click.Command, name: str, words: list[str]) -> None:
             _parse(inner, rest[0], left)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("words", MODULES)
 def test_commands_of_modules_exist(words: list[str]) -> None:
     module = words[2]

@@ -285,7 +285,6 @@ class Random(History):
         return self.fences[one].token > self.fences[other].token
 
 
-@pytest.mark.long
 @settings(max_examples=1000)
 @given(st.lists(MOVES, max_size=40))
 def test_the_void_are_refused_and_the_holders_never(moves: list[tuple[object, ...]]) -> None:

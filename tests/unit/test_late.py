@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 TESTS = Path(__file__).parents[1]
 SUITE = """
 from distjob.errors import BackendUnavailable
@@ -41,7 +39,6 @@ def test_always():
 """
 
 
-@pytest.mark.long
 def test_what_is_run_once_more(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(SUITE)
     command = [

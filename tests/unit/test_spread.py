@@ -65,7 +65,6 @@ def test_where_grpc_was_used_on_asyncio_no_group_follows() -> None:
     assert dealt_next(waiting[:1], spoilt=False, alone=True) == LAST
 
 
-@pytest.mark.long
 def test_a_fork_that_was_not_announced_is_refused(tmp_path: Path) -> None:
     (tmp_path / "test_inner.py").write_text("""
 import os, pytest

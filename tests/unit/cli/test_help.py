@@ -141,7 +141,6 @@ def _completed(words: str, **more: str) -> list[str]:
     return [line.partition(",")[2] for line in done.stdout.split()]
 
 
-@pytest.mark.long
 def test_shells_complete(config: Path, client: Client) -> None:
     for shell in ("bash", "zsh", "fish"):
         assert "_DISTJOB_COMPLETE" in invoke("completion", shell).output
