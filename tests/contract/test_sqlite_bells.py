@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
 import stat
 import subprocess
@@ -112,30 +113,22 @@ def test_who_owns_the_folder_gets_no_other_file_of_roots(tmp_path, monkeypatch, 
     assert (after.st_mode, after.st_uid) == (before.st_mode, before.st_uid)
 
 
-def test_who_opens_the_file_by_a_symbolic_link_is_rung_and_rings(settings, tmp_path, monkeypatch):
+def test_who_opens_the_file_by_a_symbolic_link_is_rung_and_rings(settings, tmp_path):
+    """Nobody receives meanwhile: who is awake may find its mail before the ring."""
     link = tmp_path / "elsewhere" / "link.db"
     link.parent.mkdir()
     link.symlink_to(tmp_path / "jobs.db")
-    rings, look = [], feed.SqliteFeed._look
-
-    def noted(self, *, rung):
-        rings.append(rung)
-        return look(self, rung=rung)
-
-    monkeypatch.setattr(feed.SqliteFeed, "_look", noted)
     with (
-        Client(open_backend(settings)) as one,
-        Client(open_backend(load({"sqlite": {"path": str(link)}}))) as other,
+        closing(open_backend(settings)) as one,
+        closing(open_backend(load({"sqlite": {"path": str(link)}}))) as other,
     ):
-        for holder, waiter in ((one, other), (other, one)):
-            lease = holder.begin("vm", Job.MODIFY)
-            waiting = threading.Thread(target=lambda who=waiter: who.begin("vm", Job.MODIFY).end())
-            waiting.start()
-            until(lambda who=holder: who.status("vm").waiters)
-            rings.clear()
-            lease.end()
-            waiting.join(30)
-            assert True in rings
+        sessions = {store: store.open_session(60.0, "me") for store in (one, other)}
+        for number, (sender, receiver) in enumerate([(one, other), (other, one)]):
+            rung = select.poll()
+            rung.register(receiver.verbs.source._feed.when_readable(), select.POLLIN)
+            assert not rung.poll(0)
+            sender.commit(f"vm-{number}", ABSENT, b"x", sessions[sender], (sessions[receiver],))
+            assert rung.poll(0)
     assert list(link.parent.iterdir()) == [link]
 
 
