@@ -81,7 +81,7 @@ class AioCalls:
         for call in self._calls.values():
             call.cancel()
         for member in members:
-            await self.drain(member)
+            await drain(member)
             await member.channel.close()
         if self._calls:
             await asyncio.wait(self._calls, timeout=_PATIENCE)
@@ -114,15 +114,17 @@ class AioCalls:
         if not over.done():
             over.set_result(None)
 
-    async def drain(self, member: Member) -> None:
-        """Wait until gRPC has said the last word of calls that were cut off.
 
-        It says it later than the call's end, and to this loop: were that closed by then, the
-        process's next loop would be told of an error. What it has to say comes in turn, so a call
-        that has no time, for which nothing is sent, is waited for.
-        """
-        with contextlib.suppress(grpc.aio.UsageError):
-            await self._outcome(member.calls[STATUS](rpc.StatusRequest(), timeout=0))
+async def drain(member: Member) -> None:
+    """Wait until `grpc.aio` has said the last word of calls that were cut off.
+
+    It says it later than the call's end, and to this loop: were that closed by then, the
+    process's next loop would be told of an error. What it has to say comes in turn, so a call
+    that has no time, for which nothing is sent, is waited for.
+    """
+    with contextlib.suppress(grpc.aio.UsageError):
+        call = member.calls[STATUS](rpc.StatusRequest(), timeout=0)
+        await asyncio.gather(call, return_exceptions=True)  # also gRPC's own CancelledError
 
 
 Calls: TypeAlias = BlockingCalls | AioCalls

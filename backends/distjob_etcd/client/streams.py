@@ -19,7 +19,7 @@ import grpc.aio
 
 from distjob.backend.source import Fault
 from distjob_etcd import rpc_pb2 as rpc
-from distjob_etcd.client.calls import AioCalls
+from distjob_etcd.client.calls import drain
 from distjob_etcd.client.members import Member, Metadata
 from distjob_etcd.faults import CUT, ENDED, Failure, channel_closed
 
@@ -144,7 +144,7 @@ class TaskStream(Stream):
         except asyncio.CancelledError:
             if not self._cut:  # as `asyncio.run` does at its end, where nobody has closed the store
                 self.cut()
-                await AioCalls().drain(self.member)
+                await drain(self.member)
             raise
         return ENDED
 
