@@ -233,7 +233,7 @@ def losses_told_twice(patch: Patch) -> None:
     honest = Holdings.lose_all
 
     def lose_all(self: Holdings, *why: str) -> None:
-        for held in (held for here in self.by_vm.values() for held in here.values()):
+        for held in self.jobs():
             held.callbacks *= 2
         honest(self, *why)
 
@@ -244,7 +244,7 @@ def losses_not_told(patch: Patch) -> None:
     honest = Holdings.lose_all
 
     def lose_all(self: Holdings, *why: str) -> None:
-        for held in (held for here in self.by_vm.values() for held in here.values()):
+        for held in self.jobs():
             held.callbacks = ()
         honest(self, *why)
 

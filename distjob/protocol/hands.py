@@ -123,7 +123,7 @@ def _tidy(me: ClientState, session: Session) -> Op[None]:
 def _look_after(me: ClientState) -> Op[None]:
     """Read what became of jobs held here of which something was said."""
     for vm in list(me.holdings.suspects):
-        mine = list(me.holdings.by_vm.get(vm, {}).values())
+        mine = me.holdings.by_vm.get(vm, ())
         me.holdings.suspects.discard(vm)
         try:
             view = yield from look(me, vm)

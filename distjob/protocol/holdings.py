@@ -27,8 +27,8 @@ class Holdings:
         self._stir = stir
         self.due = due
         """Set when callbacks are to be called."""
-        self.by_vm: dict[str, dict[str, HeldJob]] = {}
-        """By VM and ticket."""
+        self.by_vm: dict[str, tuple[HeldJob, ...]] = {}
+        """A VM has a job for each slot, mostly one: a dict for each would weigh four times more."""
         self.long = 0
         """How many async jobs are among them."""
         self.suspects: set[str] = set()
@@ -45,9 +45,20 @@ class Holdings:
         self.told: list[Event] = []
         """What hooks have not been told yet."""
 
+    def jobs(self) -> list[HeldJob]:
+        """The jobs of all VMs."""
+        return [held for here in self.by_vm.values() for held in here]
+
+    def find(self, vm: str, ticket_id: str) -> HeldJob | None:
+        """The job of this ticket, if it is held."""
+        for held in self.by_vm.get(vm, ()):
+            if held.ticket.id == ticket_id:
+                return held
+        return None
+
     def keep(self, held: HeldJob) -> None:
         """Watch this granted job for its loss and for requests to abort."""
-        self.by_vm.setdefault(held.vm, {})[held.ticket.id] = held
+        self.by_vm[held.vm] = (*self.by_vm.get(held.vm, ()), held)
         if held.long:
             self.long += 1
             self._stir.set()  # somebody must listen for who wants it to abort
@@ -60,7 +71,7 @@ class Holdings:
 
     def forsake(self, vm: str, ticket_id: str) -> HeldJob | None:
         """Take it for ended: nobody has its lease. The job, if it was held."""
-        held = self.by_vm.get(vm, {}).get(ticket_id)
+        held = self.find(vm, ticket_id)
         if held is None or held.ended:
             return None
         held.ended = True
@@ -77,7 +88,7 @@ class Holdings:
 
     def being_ended(self) -> list[HeldJob]:
         """Those whose end has begun, and was not answered yet."""
-        return [held for here in self.by_vm.values() for held in here.values() if held.ended]
+        return [held for held in self.jobs() if held.ended]
 
     def take_away(self, held: HeldJob) -> None:
         """Tell of a job that somebody has ended by force, though the session lives."""
@@ -87,7 +98,7 @@ class Holdings:
 
     def lose_all(self, why: str, how: How) -> None:
         """Tell of all jobs that the session has ended. Whoever is ending one says how that went."""
-        lost = [held for here in self.by_vm.values() for held in here.values()]
+        lost = self.jobs()
         self.by_vm.clear()
         self.suspects.clear()
         self.unsaid.clear()
@@ -100,7 +111,7 @@ class Holdings:
 
     def judge(self, vm: str, record: JobRecord, version: int) -> None:
         """What the record of ``version`` means for what is held here."""
-        for held in list(self.by_vm.get(vm, {}).values()):
+        for held in self.by_vm.get(vm, ()):
             if held.token >= version or held.ended:
                 continue  # the record is older than this job
             if record.holder_of(held.ticket.id) is None:
@@ -146,10 +157,12 @@ class Holdings:
         )
 
     def _remove(self, held: HeldJob) -> bool:
-        here = self.by_vm.get(held.vm, {})
-        if here.pop(held.ticket.id, None) is None:
+        here = self.by_vm.get(held.vm, ())
+        if held not in here:
             return False
-        if not here:
+        if len(here) > 1:
+            self.by_vm[held.vm] = tuple(other for other in here if other is not held)
+        else:
             del self.by_vm[held.vm]
             self.suspects.discard(held.vm)
         if held.long:

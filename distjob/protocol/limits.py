@@ -30,7 +30,7 @@ def expire(me: ClientState) -> float:
     now, holdings = me.clock.monotonic(), me.holdings
     if now >= holdings.next_limit:  # a job that was ended in time costs one look at all, at most
         margin = MARGIN * me.ttl
-        held = [one for here in holdings.by_vm.values() for one in here.values() if not one.ended]
+        held = [one for one in holdings.jobs() if not one.ended]
         for job in held:
             if now >= job.until:
                 holdings.fall(job, _WHY, "hold")

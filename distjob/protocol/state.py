@@ -296,10 +296,9 @@ class ClientState:
         session = self.session
         if session is None:
             return
-        here = self.holdings.by_vm.get(vm, {})
         for ticket in record.of(session.id):
             key = vm, ticket.id
-            if ticket.id not in here and key not in self.asking and key not in self.leftovers:
+            if not (key in self.asking or key in self.leftovers or self.holdings.find(*key)):
                 gives_back = ticket.id in session.given_back
                 self.leave(vm, ticket.id, gives_back=gives_back, outlives=ticket.stays)
                 self.hurry = True
