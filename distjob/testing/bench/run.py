@@ -86,8 +86,8 @@ def run(
     """
     own = msgspec.structs.replace(settings, namespace=f"bench-{secrets.token_hex(4)}")
     connect(own).close()  # what is wrong is told now, and the client library is imported
-    modules = [known.module for known in PEERS.get(own.backend, {}).values() if peers]
-    crew.prepare(*filter(importable, filter(None, modules)))
+    others = [known for known in PEERS.get(own.backend, {}).values() if peers]
+    crew.prepare(*filter(importable, (known.module for known in others if known.opens)))
     yard = yardstick(own)
     bench = Bench(own, yard, quick=quick, peers=peers)
     try:
@@ -98,7 +98,7 @@ def run(
             quick=quick,
             server=yard.server,
             machine=machine(),
-            versions=versions(yard.library, *modules),
+            versions=versions(yard.library, *(known.module for known in others)),
             lines=lines,
         )
     finally:

@@ -42,6 +42,7 @@ PEERS: Mapping[str, Mapping[str, Known]] = {
     },
     "etcd": {
         "python-etcd3 Lock": Known("pyetcd", on_etcd.python_etcd3),
+        "aetcd Lock": Known("aetcd", opens_async=on_etcd.aetcd),
         "tooz (etcd3gw)": Known("tooz.drivers.etcd3gw", on_etcd.tooz),
         "etcd's concurrency.Mutex, in Go": Known(program=GO),
     },

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
 from distjob.config import Settings
 from distjob.testing.bench.contest import Failed
-from distjob.testing.bench.locks.lock import TTL, Lock
+from distjob.testing.bench.locks.lock import TTL, AsyncLock, Lock
 from distjob.testing.bench.locks.ours import PATIENCE
 
 
@@ -33,6 +33,23 @@ def python_etcd3(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[
         yield [Lock(partial(lock.acquire, timeout=PATIENCE), lock.release) for lock in locks]
     finally:
         client.close()
+
+
+@asynccontextmanager
+async def aetcd(settings: Settings, names: Sequence[str]) -> AsyncIterator[Sequence[AsyncLock]]:
+    """The Lock of aetcd, which is python-etcd3 made over for asyncio."""
+    from unittest.mock import patch
+
+    from google.protobuf import descriptor_pool
+
+    # It gives etcd's messages the names that pyetcd gives them, and a pool takes each name once.
+    with patch.object(descriptor_pool, "Default", return_value=descriptor_pool.DescriptorPool()):
+        from aetcd import Client
+
+    host, _, port = plain(settings)[0].rpartition(":")
+    async with Client(host=host, port=int(port)) as client:
+        locks = [client.lock(name.encode(), ttl=TTL) for name in names]
+        yield [AsyncLock(partial(lock.acquire, timeout=PATIENCE), lock.release) for lock in locks]
 
 
 @contextmanager
