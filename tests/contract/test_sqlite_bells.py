@@ -52,17 +52,20 @@ def bells(folder):
 
 
 def test_a_waiter_is_not_woken_by_what_is_none_of_its_business(settings, monkeypatch):
-    """It looks by its own clock alone while others change the file hundreds of times."""
+    """The waiter sleeps on while others change the file hundreds of times."""
     looks = []
     look = feed.SqliteFeed._look
-    monkeypatch.setattr(feed, "_ASLEEP", 5.0)
+    monkeypatch.setattr(feed, "_ASLEEP", 900.0)  # as the TTLs: no clock wakes it on a slow machine
 
     def counted(self, **given):
         looks.append(threading.get_ident())
         return look(self, **given)
 
     monkeypatch.setattr(feed.SqliteFeed, "_look", counted)
-    with Client(open_backend(settings)) as one, Client(open_backend(settings)) as other:
+    with (
+        Client(open_backend(settings), ttl=900) as one,
+        Client(open_backend(settings), ttl=900) as other,
+    ):
         lease = one.begin("vm", Job.MODIFY)
         held = []
         waiting = threading.Thread(target=lambda: held.append(other.begin("vm", Job.MODIFY)))
