@@ -11,6 +11,7 @@ import redis
 
 from distjob import Job, JobTimeout, clock
 from distjob.config import load, open_backend
+from distjob.protocol import waiting
 from distjob.testing.bench.locks.known import OURS
 from distjob.testing.bench.measures.play import Game, play
 from stores import settings_of
@@ -65,7 +66,9 @@ def gather(crowd, team, lead, **wait):
 
 
 @pytest.mark.parametrize("open_store", ["redis"], indirect=True)
-def test_an_end_wakes_only_those_it_concerns(clients, team, crowd, calls):
+def test_an_end_wakes_only_those_it_concerns(clients, team, crowd, calls, monkeypatch):
+    # Newcomers put off asking for the one before them; on a slow machine that would be counted.
+    monkeypatch.setattr(waiting, "FRESH", 60.0)
     lead = clients("lead", ttl=30)
     lease = lead.begin("vm", Job.MODIFY)
     futures, order = gather(crowd, team, lead)
