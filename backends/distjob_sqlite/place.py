@@ -11,6 +11,7 @@ import os
 from itertools import takewhile
 from pathlib import Path
 
+from distjob.backend.sections import Mistake, check_stray_characters
 from distjob.errors import ConfigError
 
 ROOTS = Path("/var/lib/distjob")
@@ -38,6 +39,11 @@ def standard() -> Standard:
     if os.geteuid() == 0:
         return Standard.at(ROOTS, _ROOTS_MODE, "this is root's default")
     given, home = os.environ.get("XDG_STATE_HOME", ""), os.environ.get("HOME", "")
+    variable, folder = ("XDG_STATE_HOME", given) if Path(given).is_absolute() else ("HOME", home)
+    try:
+        check_stray_characters(folder, variable)
+    except Mistake as error:
+        raise ConfigError(f"no path is given, and ${variable} {error.right}") from None
     if Path(given).is_absolute():
         return Standard.at(
             Path(given) / "distjob",

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from distjob.backend.sections import Mistake
+from distjob.backend.sections import Mistake, check_stray_characters
 from distjob.drive.names import check_path
 from distjob.errors import BadRequest
 from distjob_sqlite.place import standard
@@ -45,7 +45,8 @@ class SqliteSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     ] = 5.0
 
     def __post_init__(self) -> None:
-        """Refuse what is no path."""
+        """Refuse a value that is not a path, or that names another file by accident."""
+        check_stray_characters(self.path, "path")
         try:
             check_path(self.path)
         except BadRequest as error:

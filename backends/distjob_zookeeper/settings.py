@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from distjob.backend.sections import Mistake, host_and_port
+from distjob.backend.sections import STOP_ALL, Mistake, check_stray_characters, host_and_port
 from distjob.backend.transport import (
     CaFile,
     CertFile,
@@ -101,6 +101,10 @@ class ZookeeperRecipe(ZookeeperSettings, frozen=True, kw_only=True, forbid_unkno
 def taken_apart(hosts: str) -> tuple[list[tuple[str, int]], str]:
     """Servers and chroot, the latter without an end; empty: none. Raises `Mistake`."""
     servers, _, below = hosts.partition("/")
+    if "," in below or ";" in below:
+        right = "write the chroot once, after the last host (zk1:2181,zk2:2181/vms)"
+        raise Mistake("hosts", f"{right}: {STOP_ALL}")
+    check_stray_characters(below, "hosts")
     parts = [part for part in below.split("/") if part]
     if not {".", ".."}.isdisjoint(parts):
         raise Mistake("hosts", "the chroot, from the first '/' on, holds no '.' or '..'")

@@ -8,6 +8,7 @@ would be right, and never shows what stands there: it may be a secret, or next t
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any, NamedTuple
@@ -17,6 +18,8 @@ _PORT = re.compile(r"[0-9]{1,5}")
 _URL = re.compile(
     r"[a-z][a-z0-9+.-]*://(?:([^:@/?#\s]*)(?::([^@/?#\s]*))?@)?([^@/?#\s]*)(/[^?#\s]*)?"
 )
+STOP_ALL = "stop all controllers that run with this value, then correct it"
+"""Advice for a value that selects a store by accident; a rolling change would use two stores."""
 
 
 class Mistake(ValueError):
@@ -52,6 +55,27 @@ def check_timeout(settings: Any, ttl: float) -> None:
             "cost the session (if it is left out, it is 2)"
         )
         raise Mistake("timeout", right)
+
+
+def check_stray_characters(name: str, key: str) -> None:
+    """Refuse characters that get into a name by accident, and make it the name of another store.
+
+    They come from environment files and secret files: line ends, blanks, quotes, a byte order mark.
+    Removing them instead would move this controller away from others that have kept them.
+
+    Raises:
+        Mistake: ``name``, the value of ``key``, has such a character.
+    """
+    last = name.rpartition("/")[2]
+    if invisible := [char for char in name if unicodedata.category(char) in ("Cc", "Cf")]:
+        found = f"contains the invisible character U+{ord(invisible[0]):04X}"
+    elif name != name.strip() or last != last.strip():
+        found = "begins or ends with white space"
+    elif name.endswith(("'", '"')):
+        found = "ends with a quotation mark"
+    else:
+        return
+    raise Mistake(key, f"{found}, and so names another store: {STOP_ALL}")
 
 
 def host_and_port(text: str, port: int | None, key: str) -> tuple[str, int]:
