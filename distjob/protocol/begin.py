@@ -293,7 +293,6 @@ class _Attempt(Telling):
         early = me.early.pop(self.vm, ABSENT) > view.version
         if early or me.views.get(self.vm) is not view:
             me.holdings.suspect(self.vm)  # what came since said nothing of it
-        me.unread |= self.in_line  # more may come, of whom its end should know
         self.tell_begun(held, queued=self.in_line)
         return held
 

@@ -76,21 +76,18 @@ def _must_listen(me: ClientState) -> bool:
     """Whoever waits listens for all, unless the store does not answer him."""
     if me.waiters:
         return me.clock.monotonic() >= me.deaf_since + me.ttl / DEAF
-    return me.pushed or me.holdings.long > 0 or (me.unread and bool(me.holdings.by_vm))
+    return me.pushed or bool(me.holdings.by_vm)
 
 
 def _listen(me: ClientState, session: Session, seconds: float) -> Op[None]:
     """Nobody waits: hear who takes one's jobs away, or asks for their end.
 
-    A store that pushes nothing is listened to for jobs that were held when the session was renewed
-    last, or that had to wait, so that short ones on a free VM cost nothing.
+    A store that has to be polled is polled only while this client holds a job.
     """
     me.receiver = HANDS
-    me.unread = False
     try:
         for event in (yield from ask(Receive(session.id, seconds))):
             hear(me, event)
-        me.unread = bool(me.holdings.by_vm)
     finally:
         me.receiver = None  # before any call, out of which a signal's handler could raise
         me.deaf_since = me.clock.monotonic()

@@ -91,8 +91,5 @@ def _renew(me: ClientState, session: Session) -> Op[None]:
         session.trouble, session.failures = "", 0
         seconds = session.deadline - me.clock.monotonic()
         me.holdings.tell(Renewed(session=session.id, late=late, ttl=session.ttl, seconds=seconds))
-        if not me.pushed:
-            me.unread = True
-            me.stir.set()
     else:  # too late: what was lost, and perhaps told to be, is never held again
         yield from lose(me, session, session.late)

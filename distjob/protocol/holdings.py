@@ -29,8 +29,6 @@ class Holdings:
         """Set when callbacks are to be called."""
         self.by_vm: dict[str, tuple[HeldJob, ...]] = {}
         """A VM has a job for each slot, mostly one: a dict for each would weigh four times more."""
-        self.long = 0
-        """How many async jobs are among them."""
         self.suspects: set[str] = set()
         """VMs to be read: something held there may have been taken away, or is to abort."""
         self.unsaid: set[HeldJob] = set()
@@ -59,9 +57,7 @@ class Holdings:
     def keep(self, held: HeldJob) -> None:
         """Watch this granted job for its loss and for requests to abort."""
         self.by_vm[held.vm] = (*self.by_vm.get(held.vm, ()), held)
-        if held.long:
-            self.long += 1
-            self._stir.set()  # somebody must listen for who wants it to abort
+        self._stir.set()  # the client must receive an eviction or an abort from now on
 
     def part(self, held: HeldJob) -> None:
         """Watch this job no more: its holder ends it."""
@@ -102,7 +98,6 @@ class Holdings:
         self.by_vm.clear()
         self.suspects.clear()
         self.unsaid.clear()
-        self.long = 0
         for held in lost:
             if held.ended:
                 held.stir()
@@ -165,9 +160,7 @@ class Holdings:
         else:
             del self.by_vm[held.vm]
             self.suspects.discard(held.vm)
-        if held.long:
-            self.long -= 1
-            self.unsaid.discard(held)
+        self.unsaid.discard(held)
         return True
 
     def fall(self, held: HeldJob, why: str, how: How) -> None:

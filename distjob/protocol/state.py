@@ -43,8 +43,6 @@ class ClientState:
     pulse       `lose`, `close`                       a loss is found while the heart waits for its
                                                       next beat
     stir        whoever leaves something to do        it comes while the hands wait
-    unread      heart (a renewal came through),       a store that pushes nothing has messages that
-                begin (it had to wait), hands         nobody waits for
     dropped     a finalizer, without a lock           nobody has the client any more
     closing     `close`                               what is under way while the client closes
     over        the shells, with the store            errors of a closed store are no outage
@@ -102,8 +100,6 @@ class ClientState:
         """Set when the heart has something to do before the next beat."""
         self.stir = signal()
         """Set when the hands have something to do."""
-        self.unread = False
-        """Messages that are not pushed are to be looked for."""
         self.closing = False
         self.dropped = False
         """The client is garbage: it closes itself."""

@@ -270,6 +270,16 @@ def test_an_operator_breaks_a_job(clients, pool):
     assert b.list() == []
 
 
+def test_an_evicted_holder_is_notified_before_its_next_renewal(clients):
+    holder, operator = clients("holder", ttl=600), clients("operator")
+    lease, lost = holder.begin("vm", Job.MODIFY), threading.Event()
+    lease.on_lost(lost.set)
+    operator.evict("vm", [operator.status("vm").holders[0].ticket])
+    assert lost.wait(PATIENCE)
+    with pytest.raises(LeaseLost, match="by force"):
+        lease.check()
+
+
 def test_who_waits_and_is_evicted_is_refused_and_told_why(clients, pool, open_store):
     a, b, c = clients("a"), clients("b", ttl=60), clients("eve")
     held = a.begin("vm", Job.MODIFY)

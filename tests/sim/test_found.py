@@ -31,6 +31,36 @@ class Found(NamedTuple):
     """So rare that no world of today's protocol is known: it is one of a client that forgets."""
 
 
+POLLS_LATE = (
+    ("state.py", "self.pushed = pushed\n", "self.pushed, self.unread = pushed, False\n"),
+    ("holdings.py", "self._stir.set()  # the client must", "held.long and self._stir.set()  #"),
+    (
+        "heart.py",
+        'session.trouble, session.failures = "", 0\n',
+        'session.trouble, session.failures = "", 0; me.unread = True; me.pushed or me.stir.set()\n',
+    ),
+    ("begin.py", "self.wish.take(held)\n", "self.wish.take(held); me.unread |= self.in_line\n"),
+    (
+        "hands.py",
+        "me.pushed or bool(me.holdings.by_vm)",
+        "me.pushed or any(me.unread or held.long for held in me.holdings.jobs())",
+    ),
+    ("hands.py", "me.receiver = HANDS\n", "me.receiver, me.unread = HANDS, False\n"),
+    (
+        "hands.py",
+        "hear(me, event)\n",
+        "hear(me, event)\n        me.unread = bool(me.holdings.by_vm)\n",
+    ),
+    (
+        "../testing/sim/judges/overdue.py",
+        'not told", late)',
+        'not told", late + world.ttl * (not (machine.me.pushed or lease.held.long)))',
+    ),
+)
+"""Every seed is replayed with a client that starts to poll at its first renewal after a grant.
+
+A seed fixes the order of all steps, and these seeds were found with that client.
+"""
 FORGETS = (
     ("lately.py", "MOMENT = 0.1\n", "MOMENT = 0.0\n"),
     ("lately.py", "self._told = told\n", "self._told = False\n"),
@@ -160,7 +190,7 @@ def without(found: Found, folder: Path) -> Path:
 def copied(folder: Path, edits: Iterable[tuple[str, str, str]]) -> Path:
     """A copy of the package with these edits."""
     shutil.copytree(HERE / "distjob", folder / "distjob", ignore=shutil.ignore_patterns("__pyc*"))
-    for name, text, instead in edits:
+    for name, text, instead in (*POLLS_LATE, *edits):
         file = folder / "distjob" / "protocol" / name
         source = file.read_text(encoding="utf-8")
         assert source.count(text) == 1, f"{name} does not hold once: {text}"
@@ -187,7 +217,7 @@ def worlds(folder: Path, profile: str, seed: int, count: int = 1) -> dict[int, s
 
 @pytest.mark.parametrize("found", FOUND, ids=lambda found: found.name.replace(" ", "-"))
 def test_what_was_found_comes_back_without_its_fix(found: Found, tmp_path: Path) -> None:
-    mended = copied(tmp_path / "mended", FORGETS) if found.forgets else HERE
+    mended = copied(tmp_path / "mended", FORGETS * found.forgets)
     assert worlds(mended, found.profile, found.seed) == {}
     assert found.seed in worlds(without(found, tmp_path / "not"), found.profile, found.seed)
 
@@ -204,7 +234,8 @@ def main() -> None:
     for found in FOUND:
         with tempfile.TemporaryDirectory() as name:
             broken = worlds(without(found, Path(name)), found.profile, 0, 2000)
-        good = [seed for seed in broken if not worlds(HERE, found.profile, seed)]
+            mended = copied(Path(name, "mended"), FORGETS * found.forgets)
+            good = [seed for seed in broken if not worlds(mended, found.profile, seed)]
         print(found.name, found.profile, good[:10], flush=True)
 
 

@@ -104,9 +104,7 @@ class Overdue:
             return
         late = world.ttl if world.profile.slow else 0.0
         if taken is not None and (lease.held.long or machine.disturbed < taken):
-            listens = machine.me.pushed or lease.held.long
-            most = late + (0.0 if listens else world.ttl)
-            yield f"{mine} taken", _Stuck("force told", f"{lease.call.name} was not told", most)
+            yield f"{mine} taken", _Stuck("force told", f"{lease.call.name} was not told", late)
         state = watch.states.get(vm) or Plain()
         running = state.running
         if running is None or running["id"] != mine or state.left:
