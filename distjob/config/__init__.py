@@ -155,6 +155,12 @@ class _Verbatim(str):
     __repr__ = str.__str__
 
 
+def sets(source: str | os.PathLike[str], key: str) -> bool:
+    """Return whether ``source`` sets the top-level ``key`` itself. Raises ConfigError."""
+    _, root = _read(source)
+    return isinstance(root.value, dict) and not root.value.keys().isdisjoint((key, key + FILE))
+
+
 def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = None) -> Settings:
     """Read and check settings; nothing is connected to.
 

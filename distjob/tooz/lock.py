@@ -157,8 +157,11 @@ class Lock(locking.Lock):
         if lease is None or lease.lost:
             return False
         with tooz_errors():
-            holders = self._client().status(self._vm).holders
-        return any(holder.token == lease.token for holder in holders)
+            try:
+                lease.check(ask=True)
+            except (LeaseLost, NotOwner):
+                return False
+        return True
 
     def heartbeat(self) -> bool:
         """Whether it is acquired and not known to be lost. The coordinator renews it by itself."""
@@ -167,8 +170,8 @@ class Lock(locking.Lock):
 
     @property
     def acquired(self) -> bool:
-        """Whether it was acquired and not released since, though it be lost meanwhile."""
-        return self._lease is not None
+        """Whether the lock is acquired, not released, and not known to be lost."""
+        return self.heartbeat()
 
     @property
     def fence(self) -> Fence | None:

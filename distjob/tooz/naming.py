@@ -9,7 +9,7 @@ from urllib.parse import SplitResult, parse_qsl, urlencode
 
 import msgspec
 
-from distjob.config import Settings, load
+from distjob.config import Settings, load, sets
 from distjob.config.backends import of_url
 from distjob.drive.names import MAX_LABEL, MAX_VM_BYTES
 from distjob.errors import ConfigError
@@ -43,9 +43,11 @@ def settings_of(parsed: SplitResult, options: Mapping[str, Any], member: bytes) 
     """The settings that a coordinator's URL means.
 
     ``options``: what stands behind its ``?``, and keyword arguments of ``get_coordinator``, each a
-    list. ``config`` names a file of settings, which then says everything; else the URL does, but
-    for ``namespace`` and ``timeout``: seconds after which the locks of a member that died are free.
-    What else the store's URL may say stays in it. Raises ConfigError.
+    list. ``config`` names a file of settings, which must name the namespace and says everything;
+    else the URL does, but for ``namespace`` and ``timeout``: seconds after which the locks of a
+    member that died are free. What else the store's URL may say stays in it.
+
+    Raises ConfigError.
     """
     backend = parsed.scheme.removeprefix(PREFIX)
     query = dict(parse_qsl(parsed.query))
@@ -55,11 +57,19 @@ def settings_of(parsed: SplitResult, options: Mapping[str, Any], member: bytes) 
             known = ", ".join(OPTIONS)
             raise ConfigError(f"{parsed.scheme}: unknown option {name!r} (known: {known})")
     if "config" in own:
-        settings = load(own.pop("config"))
+        settings = load(file := own.pop("config"))
         if own or parsed.netloc or settings.backend != backend:
             raise ConfigError(
                 f"{parsed.scheme}: beside a file of settings, for {settings.backend}, nothing else"
                 f" can be said: {PREFIX}{settings.backend}://?config=FILE"
+            )
+        # No default is safe: members with a plain URL use "tooz", and members of earlier releases
+        # with such a file use "default".
+        if not sets(file, "namespace"):
+            raise ConfigError(
+                f"{parsed.scheme}: the settings file names no namespace. Add 'namespace: default'"
+                f" if running members use this file, or 'namespace: {NAMESPACE}' to share locks"
+                " with members that use a plain URL"
             )
     else:
         left = urlencode([(name, text) for name, text in query.items() if name not in OPTIONS])

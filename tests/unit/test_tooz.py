@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import gc
+import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -109,7 +111,7 @@ def test_whoever_breaks_a_lock_breaks_no_other_job(start: Any, jobs: distjob.Cli
     assert other.break_()
     assert not mine.is_still_owner()
     until(lambda: not mine.heartbeat())
-    assert mine.acquired
+    assert not mine.acquired
     assert other.acquire(blocking=False)
     assert not mine.release()
     assert not mine.acquired
@@ -297,6 +299,36 @@ def test_a_file_of_settings_says_all(tmp_path: Path) -> None:
     ):
         with pytest.raises(coordination.ToozConnectionError, match="nothing else"):
             coordination.get_coordinator(url, b"a").start()
+
+
+@pytest.mark.parametrize("text", ["", "backend: sqlite\n"])
+def test_a_file_without_a_namespace_is_refused(tmp_path: Path, text: str) -> None:
+    file = tmp_path / "distjob.yaml"
+    file.write_text(text)
+    with pytest.raises(distjob.ConfigError, match=r"'namespace: default'.*'namespace: tooz'"):
+        settings(f"distjob+sqlite://?config={file}")
+    file.write_text(f"{text}namespace: default\n")
+    assert settings(f"distjob+sqlite://?config={file}").namespace == "default"
+
+
+def test_a_file_with_the_namespace_tooz_shares_locks_with_a_url(start: Any, tmp_path: Path) -> None:
+    file = tmp_path / "distjob.yaml"
+    file.write_text("namespace: tooz\nsqlite: {path: locks.db}\n")
+    other = coordination.get_coordinator(f"distjob+sqlite://?config={file}", b"b")
+    other.start()
+    try:
+        with start().get_lock(b"volume"):
+            assert not other.get_lock(b"volume").acquire(blocking=False)
+    finally:
+        other.stop()
+
+
+def test_a_member_whose_session_has_ended_is_not_the_owner(start: Any, tmp_path: Path) -> None:
+    lock = start(timeout=600).get_lock(b"volume")
+    assert lock.acquire()
+    with closing(sqlite3.connect(tmp_path / "locks.db")) as database, database:
+        database.execute("UPDATE session SET deadline = 0")  # the record still names the holder
+    assert not lock.is_still_owner()
 
 
 def test_characteristics_are_what_the_store_promises(start: Any) -> None:
