@@ -29,6 +29,9 @@ class Steps(Protocol):
 
     me: ClientState
 
+    @property
+    def forked(self) -> bool: ...
+
     def check_process(self) -> None: ...
 
     def drop(self, held: HeldJob) -> bool: ...
@@ -65,6 +68,10 @@ class LeaseFacts:
         if not self._held.ended:
             self._held.gives_back = gives_back
             self._drop()
+
+    def _renew_every(self, seconds: float) -> None:
+        """Renew the session more often, for a holder that must stop well before its deadline."""
+        self._runner.step(holding.renew_every(self._runner.me, self._held, seconds))
 
     def __del__(self) -> None:
         """A job whose lease is garbage is nobody's: it is ended, and where it began is told."""
@@ -107,7 +114,7 @@ class LeaseFacts:
         """For so many seconds you surely hold the job, even if it can't be renewed; 0.0 if you do
         not.
         """
-        if self.ended or self._held.taken or not self._held.session.alive:
+        if self.ended or self._held.taken or not self._held.session.alive or self._runner.forked:
             return 0.0
         return max(0.0, self._held.deadline - self._runner.me.clock.monotonic())
 
@@ -116,7 +123,7 @@ class LeaseFacts:
         """Whether the job was lost before it was ended.
 
         Its session has ended, or could not be renewed in time; somebody took it away by force; or
-        it was held for as long as ``hold`` allows.
+        it was held for as long as ``hold`` allows. A forked child never holds its parent's job.
         """
         return not self.ended and self.remaining <= 0
 
@@ -135,6 +142,12 @@ class LeaseFacts:
         (in a forked child, or another event loop, where nobody renews it).
         """
         self._runner.check_process()
+        holding.check(self._runner.me, self._held)
+
+    def _check_in_any_thread(self) -> None:
+        """Raise as `check` does, also in a worker thread of an asyncio client."""
+        if self._runner.forked:
+            self._runner.check_process()
         holding.check(self._runner.me, self._held)
 
     def on_lost(self, callback: Callable[[], None]) -> None:

@@ -75,6 +75,7 @@ class AsyncPart(Subject):
         asked = self._asked(name, args, options)
         holder = _Holder(self._settings, self.vm, self._domain)
         if asked.takes == subject.NO_JOB:
+            self._held.check(ended_ok=True)
             result = await _threaded(asked.do)
         elif subject.kills(asked):
             result = await self._kill(asked)
@@ -88,14 +89,19 @@ class AsyncPart(Subject):
         return kind(self._settings, raw)
 
     async def _kill(self, asked: Asked) -> Any:
-        kill = Kill(asked, self._domain)
+        kill, block = Kill(self._domain), self._held
         holder = _Holder(self._settings, self.vm, None)  # it asks for the state by itself
-        await _threaded(kill.first)
-        if self._held.lease is not None:
-            return await _threaded(kill.again)
+        requests(self.vm, asked.what, asked.takes, block)  # refuses a job that is too weak
+
+        async def step(do: Callable[[Callable[[], Any]], Any], held: Held) -> Any:
+            call = partial(do, subject.under(self._settings, self.vm, held, asked.do))
+            held.check()
+            return await _uninterrupted(call)
+
+        await step(kill.first, block)
         try:
-            async with holder.hold(asked, NOTHING) as held:
-                return await holder.do(asked._replace(do=kill.again), held)
+            async with holder.hold(asked, block) as held:
+                return await step(kill.again, held)
         except DistjobError as error:
             kill.explain(error)
             raise
@@ -166,8 +172,8 @@ class _Holder:
     async def hold(self, asked: Asked, held: Held) -> AsyncIterator[Held]:
         """Hold what ``asked`` takes beside ``held``, for the block; the state is asked anew."""
         begins = requests(self._vm, asked.what, asked.takes, held)
+        held.check()
         if not begins:
-            held.check()
             if asked.takes.kind is not None:
                 await held.long.set_phase(asked.what)
             yield held
@@ -184,8 +190,9 @@ class _Holder:
                 held = held.plus(one, lease)
                 if one.kind is not None:
                     held = await stack.enter_async_context(self.attended(held))
+            held.check()  # that of the block may be lost while this one was waited for
             now = await self.seen(held)
-            now.check()  # that of the block may be lost while this one was waited for
+            now.check()
             yield now
 
     async def seen(self, held: Held) -> Held:
@@ -197,9 +204,10 @@ class _Holder:
     @asynccontextmanager
     async def attended(self, held: Held) -> AsyncIterator[Held]:
         """Have the async job of ``held`` stop libvirt's when it must; wait for what goes on."""
-        watch = Watch(self._domain, asyncio.Event())
+        admit = partial(subject.admit, self._settings, self._vm, held)
+        watch = Watch(self._domain, asyncio.Event(), held, admit)
         held.long.on_abort(watch.stop)
-        held.long.on_lost(watch.stop)
+        held.long.on_lost(watch.bell.set)
         held = held._replace(watch=watch)
         over, look = partial(_threaded, watch.has_ended), partial(_look, held)
         try:
@@ -219,11 +227,17 @@ class _Holder:
         watch: Watch[asyncio.Event] = held.watch
         if subject.goes_on(asked.takes.kind):
             do = watch.outlived(do)
-        call = _threaded(do)
         if asked.takes.kind is None:
-            return await _result(call, partial(asyncio.wait, (call,)), subject.nothing)
+            return await _uninterrupted(do)
+        call = _threaded(do)
         call.add_done_callback(lambda _: watch.bell.set())
         return await _result(call, partial(_look, held), watch.stop)
+
+
+async def _uninterrupted(do: Callable[[], T]) -> T:
+    """Run ``do`` in a thread. A cancellation is raised only after it has returned."""
+    call = _threaded(do)
+    return await _result(call, partial(asyncio.wait, (call,)), subject.nothing)
 
 
 async def _result(

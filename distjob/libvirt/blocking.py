@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from distjob.client import Client
@@ -79,6 +80,7 @@ class Part(Subject):
         asked = self._asked(name, args, options)
         holder = _Holder(self._settings, self.vm, self._domain)
         if asked.takes == subject.NO_JOB:
+            self._held.check(ended_ok=True)
             result = asked.do()
         elif subject.kills(asked):
             result = self._kill(asked)
@@ -91,14 +93,19 @@ class Part(Subject):
         return (Domain if subject.kind_of(raw) == "virDomain" else Part)(self._settings, raw)
 
     def _kill(self, asked: Asked) -> Any:
-        kill = Kill(asked, self._domain)
+        kill, block = Kill(self._domain), self._held
         holder = _Holder(self._settings, self.vm, None)  # it asks for the state by itself
-        kill.first()
-        if self._held.lease is not None:
-            return kill.again()
+        requests(self.vm, asked.what, asked.takes, block)  # refuses a job that is too weak
+
+        def step(do: Callable[[Callable[[], Any]], Any], held: Held) -> Any:
+            call = partial(do, subject.under(self._settings, self.vm, held, asked.do))
+            held.check()
+            return call()
+
+        step(kill.first, block)
         try:
-            with holder.hold(asked, NOTHING) as held:
-                return holder.do(asked._replace(do=kill.again), held)
+            with holder.hold(asked, block) as held:
+                return step(kill.again, held)
         except DistjobError as error:
             kill.explain(error)
             raise
@@ -182,8 +189,8 @@ class _Holder:
     def hold(self, asked: Asked, held: Held) -> Iterator[Held]:
         """Hold what ``asked`` takes beside ``held``, for the block; the state is asked anew."""
         begins = requests(self._vm, asked.what, asked.takes, held)
+        held.check()
         if not begins:
-            held.check()
             if asked.takes.kind is not None:
                 held.long.set_phase(asked.what)
             yield held
@@ -199,8 +206,9 @@ class _Holder:
                 held = held.plus(one, lease)
                 if one.kind is not None:
                     held = stack.enter_context(self.attended(held))
+            held.check()  # that of the block may be lost while this one was waited for
             now = self.seen(held)
-            now.check()  # that of the block may be lost while this one was waited for
+            now.check()
             yield now
 
     def seen(self, held: Held) -> Held:
@@ -210,10 +218,10 @@ class _Holder:
     @contextmanager
     def attended(self, held: Held) -> Iterator[Held]:
         """Have the async job of ``held`` stop libvirt's when it must; wait for what goes on."""
-        bell = threading.Event()
-        watch = Watch(self._domain, bell)
+        admit = partial(subject.admit, self._settings, self._vm, held)
+        watch = Watch(self._domain, threading.Event(), held, admit)
         held.long.on_abort(watch.stop)
-        held.long.on_lost(watch.stop)
+        held.long.on_lost(watch.bell.set)
         held = held._replace(watch=watch)
         try:
             yield held

@@ -7,35 +7,35 @@ is granted, it is killed again.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import libvirt
 
-from distjob.libvirt.subject import Asked, failed_as
+from distjob.libvirt.subject import failed_as
 
 
 class Kill:
-    """One destroy, in two steps: `first`, before any job, and `again`, with the job held."""
+    """One destroy, in two steps: `first`, before its own job, and `again`, with the job held."""
 
-    def __init__(self, asked: Asked, domain: Any) -> None:
-        self._asked = asked
+    def __init__(self, domain: Any) -> None:
         self._domain = domain
         self._not_running: libvirt.libvirtError | None = None
         self._result: Any = None
 
-    def first(self) -> None:
+    def first(self, destroy: Callable[[], Any]) -> None:
         """Kill it. That it does not run is no error yet: it may be about to start."""
         try:
-            self._result = self._asked.do()
+            self._result = destroy()
         except libvirt.libvirtError as error:
             if not failed_as(error, "VIR_ERR_OPERATION_INVALID"):
                 raise
             self._not_running = error
 
-    def again(self) -> Any:
+    def again(self, destroy: Callable[[], Any]) -> Any:
         """What ``destroy`` returns. Raises libvirtError if there was nothing to kill."""
         if self._is_active():
-            return self._asked.do()
+            return destroy()
         if self._not_running is not None:
             raise self._not_running
         return self._result

@@ -25,7 +25,7 @@ COVERS: Mapping[Job, frozenset[Job]] = MappingProxyType(
         Job.MIGRATION_OP: frozenset({Job.QUERY, Job.MIGRATION_OP}),
         Job.MODIFY_MIGRATION_SAFE: frozenset({Job.QUERY, Job.MODIFY_MIGRATION_SAFE}),
         Job.ABORT: frozenset({Job.QUERY, Job.ABORT}),
-        Job.MODIFY: frozenset(PLAIN_JOBS) - {Job.ABORT, Job.DESTROY},
+        Job.MODIFY: frozenset(PLAIN_JOBS) - {Job.ABORT},
         Job.DESTROY: frozenset(PLAIN_JOBS),
         Job.ASYNC_NESTED: frozenset(PLAIN_JOBS),
     }
@@ -88,11 +88,14 @@ class Held(NamedTuple):
             agent=begun.agent or self.agent,
         )
 
-    def check(self) -> None:
-        """Raise as `Lease.check` does, if something of it is not held any more."""
+    def check(self, *, ended_ok: bool = False) -> None:
+        """Raise as `Lease.check` does unless all of these jobs are held. Works in any thread.
+
+        ``ended_ok``: skip the jobs that their owner has ended or detached.
+        """
         for lease in (self.long, self.lease, self.newest):
-            if lease is not None:
-                lease.check()
+            if lease is not None and not (ended_ok and lease.ended):
+                lease._check_in_any_thread()  # noqa: SLF001
 
 
 def block(vm: str, job: object, agent: object, mask: Iterable[object] | None) -> Takes:

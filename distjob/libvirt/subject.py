@@ -232,14 +232,19 @@ def failed_as(error: BaseException, *names: str) -> bool:
     return error.get_error_code() in [constant(name) for name in names]
 
 
+def admit(settings: Settings, vm: str, held: Held) -> None:
+    """Raise unless the jobs of ``held`` are still held and the guard, if any, admits them."""
+    held.check()
+    if settings.guard is not None and held.newest is not None:
+        settings.guard.admit(vm, held.fence)
+        held.check()  # the guard may have blocked for longer than the lease lasted
+
+
 def under(settings: Settings, vm: str, held: Held, do: Callable[[], Any]) -> Callable[[], Any]:
-    """``do``, once the guard has admitted what is held; without either, ``do`` itself."""
-    guard = settings.guard
-    if guard is None or held.newest is None:
-        return do
+    """Return ``do`` preceded by `admit`, so that both run in the thread that calls libvirt."""
 
     def admitted() -> Any:
-        guard.admit(vm, held.fence)
+        admit(settings, vm, held)
         return do()
 
     return admitted

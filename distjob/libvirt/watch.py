@@ -2,17 +2,23 @@
 
 A request to abort reaches the owner of a job, who passes it on to libvirt by ``abortJob``. It may
 come before libvirt has begun, or between two of its steps, so it is repeated until the call has
-returned. A lease that is lost stops the call, too: the VM may be another's.
+returned. Once the lease is lost, libvirt is not called any more, not even to abort: its job may
+belong to another controller that has adopted it, or that has started a new one.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import libvirt
 
+from distjob.errors import DistjobError
+from distjob.libvirt.plan import Held
 from distjob.libvirt.subject import failed_as
+
+log = logging.getLogger("distjob")
 
 PAUSE = 1.0
 """Seconds from one look to the next: a lease writes its progress no more often."""
@@ -44,7 +50,11 @@ class Watch(Generic[B]):
     seconds, and when the ``bell`` rings.
     """
 
-    def __init__(self, domain: Any, bell: B) -> None:
+    def __init__(self, domain: Any, bell: B, held: Held, admit: Callable[[], None]) -> None:
+        """``admit`` raises unless ``held`` may change the domain at this moment."""
+        self._held = held
+        self._admit = admit
+        self._refused = False
         self._domain = domain
         self.bell = bell
         self._tells = self._aborts = True
@@ -57,21 +67,35 @@ class Watch(Generic[B]):
         return AGAIN if self.stopping else PAUSE
 
     def stop(self, *_: object) -> None:
-        """Have libvirt's job aborted: a callback for `on_abort` and `on_lost`."""
+        """Have libvirt's job aborted: a callback for `on_abort`."""
         self.stopping = True
         self.bell.set()
 
     def look(self) -> Progress | None:
         """Abort if that is wanted; else how far libvirt's job has come, if it tells."""
-        if self._domain is None:  # it is being made
+        if self._domain is None or not self._owns():  # None: it is being made
             return None
         if self.stopping:
             self._abort()
             return None
         return self._progress()
 
+    def _owns(self) -> bool:
+        try:
+            self._held.check()
+        except DistjobError:
+            return False
+        return True
+
     def _abort(self) -> None:
         if not self._aborts:
+            return
+        try:
+            self._admit()
+        except Exception as error:  # noqa: BLE001  the job stays held until the call has returned
+            if not self._refused:
+                log.warning("distjob: the abort is not passed on to libvirt: %s", error)
+            self._refused = True
             return
         try:
             self._domain.abortJob()
@@ -108,8 +132,11 @@ class Watch(Generic[B]):
     def has_ended(self) -> bool:
         """Whether libvirt's job, which had outlived its call, is over; or the domain is.
 
-        Raises libvirt.libvirtError if the connection is lost: nobody can be asked any more.
+        Also true once the lease is lost: `judge` raises then. Raises libvirt.libvirtError if the
+        connection is lost: nobody can be asked any more.
         """
+        if not self._owns():
+            return True
         try:
             return bool(self._domain.jobInfo()[0] == libvirt.VIR_DOMAIN_JOB_NONE)
         except libvirt.libvirtError as error:
@@ -122,7 +149,9 @@ class Watch(Generic[B]):
         """Raise libvirt.libvirtError if the job that `has_ended` has not done what it should.
 
         That an owner has ended it by ``abortJob``, as is right in pull mode, is no failure.
+        Raises LeaseLost if the lease is lost: libvirt's job may still run then.
         """
+        self._held.check(ended_ok=True)
         if self.stopping:
             raise libvirt.libvirtError("operation aborted: backup: the job was asked to stop")
         stats = self._domain.jobStats(libvirt.VIR_DOMAIN_JOB_STATS_COMPLETED)

@@ -156,6 +156,16 @@ def _confirm(me: ClientState, held: HeldJob, changed: Changed[R]) -> Op[None]:
         raise refusal(held)
 
 
+def renew_every(me: ClientState, held: HeldJob, seconds: float) -> Op[None]:
+    """Renew the session of ``held`` at least every ``seconds``, until that session ends."""
+    yield from ()
+    session = held.session
+    if seconds < session.interval:
+        session.next_beat -= session.interval - seconds
+        session.interval = seconds
+        me.pulse.set()
+
+
 def on_lost(me: ClientState, held: HeldJob, callback: Callable[[], None]) -> Op[bool]:
     """Have ``callback`` called if the job is lost; False if it is, so that the caller does it."""
     yield from ()

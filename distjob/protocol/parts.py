@@ -89,12 +89,14 @@ class Session:
 
     __slots__ = (
         *("_count", "alive", "deadline", "doubted", "doubts", "failures", "given_back", "how"),
-        *("id", "next_beat", "said", "trouble", "ttl", "why"),
+        *("id", "interval", "next_beat", "said", "trouble", "ttl", "why"),
     )
 
     def __init__(self, session_id: str, ttl: float, sent: float) -> None:
         self.id = session_id
         self.ttl = ttl
+        self.interval = ttl / 3
+        """Seconds between two renewals."""
         self.alive = True
         self.why = ""
         self.how: How = "session"
@@ -118,7 +120,7 @@ class Session:
 
     def renewed(self, sent: float) -> None:
         self.deadline = sent + (1 - MARGIN) * self.ttl
-        self.next_beat = sent if sent < self.said else sent + self.ttl / 3
+        self.next_beat = sent if sent < self.said else sent + self.interval
 
     def suspect(self, now: float) -> None:
         """The store has said that it has ended, or may have: a renewal will tell."""

@@ -443,6 +443,8 @@ def test_a_forked_copy_refuses_to_work(clients, request):
                 call()
             except ClientClosed as error:
                 told.append(str(error))
+        if not lease.lost or lease.remaining:
+            told.append("the child holds its parent's job")
         a.close()
         os.write(write, json.dumps(told).encode())
         os._exit(0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -121,7 +121,7 @@ def test_a_cancelled_task_aborts_its_migration(hosts: Hosts) -> None:
     assert hosts.stays
 
 
-def test_a_lost_lease_stops_the_migration(hosts: Hosts) -> None:
+def test_an_owner_that_has_lost_its_lease_leaves_the_migration_alone(hosts: Hosts) -> None:
     hosts.guest.migrateSetMaxSpeed(SLOW)
     with hosts.controller() as jobs, hosts.controller() as other, ThreadPoolExecutor() as pool:
         dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest)
@@ -129,6 +129,8 @@ def test_a_lost_lease_stops_the_migration(hosts: Hosts) -> None:
         until(lambda: hosts.guest.jobStats().get("operation"), 60)
         (job,) = other.status(dom.vm).holders
         other.evict(dom.vm, [job.ticket])
+        assert not wait([migration], timeout=1).done
+        import_module("distjob.libvirt").Domains(other).domain(hosts.guest).abortJob()
         with pytest.raises(libvirt_here().libvirtError, match="canceled by client"):
             migration.result(60)
     assert hosts.stays

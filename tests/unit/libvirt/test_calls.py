@@ -240,6 +240,8 @@ def test_ctrl_c_in_a_long_call_keeps_the_job_until_libvirt_has_done(scene: Scene
     watched, held = threading.Event(), []
 
     def act(_: Fence) -> None:
+        if watched.is_set():
+            return  # the guard is also asked before the abort
         os.kill(os.getpid(), signal.SIGINT)
         until(watched.is_set)
         held.extend(scene.jobs.status(scene.vm).holders)

@@ -1,0 +1,132 @@
+"""No call reaches libvirt under a lost lease or under a job that is too weak, in either API."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from distjob import BadRequest, LeaseLost, StaleToken
+from distjob.fencing import Fence, Guard
+from until import until
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def in_block(request, scene):
+    """Return a function that makes one call in a block, after ``before(held)``."""
+
+    def blocking(block, call, *args, before=lambda _: None, **options):
+        scene.have(**options)
+        with scene.dom.job(**block) as held:
+            before(held)
+            getattr(scene.dom, call)(*args)
+
+    async def in_task(block, call, *args, before=lambda _: None, **options):
+        async with scene.on_asyncio(**options) as dom, dom.job(**block) as held:
+            await asyncio.to_thread(before, held)
+            await getattr(dom, call)(*args)
+
+    if request.param == "blocking":
+        return blocking
+    return lambda *args, **options: asyncio.run(in_task(*args, **options))
+
+
+def evict(scene, held):
+    scene.jobs.evict(scene.vm, [job.ticket for job in scene.jobs.status(scene.vm).holders])
+    until(lambda: held.lease.lost)
+
+
+def record(scene, *names):
+    """Replace these methods of libvirt's domain, and return the list of their calls."""
+    calls = []
+    for name in names:
+        setattr(scene.raw, name, lambda *_, name=name: calls.append(name) or {})
+    return calls
+
+
+@pytest.mark.parametrize("job", ["modify", "save"])
+@pytest.mark.parametrize("call", ["destroy", "destroyFlags", "managedSaveRemove", "fsFreeze"])
+def test_call_in_a_lost_block_does_not_reach_libvirt(scene, in_block, job, call):
+    calls = record(scene, call)
+    with pytest.raises(LeaseLost):
+        in_block({"job": job}, call, before=lambda held: evict(scene, held))
+    assert calls == []
+
+
+@pytest.mark.parametrize("block", [{"job": "query"}, {"job": "suspend"}, {"agent": "modify"}])
+def test_destroy_is_refused_under_a_weaker_job(scene, in_block, block):
+    with pytest.raises(BadRequest, match="takes destroy"):
+        in_block(block, "destroy")
+    assert scene.raw.isActive()
+
+
+@pytest.mark.parametrize("job", ["modify", "destroy", "save"])
+def test_destroy_works_under_a_job_that_is_strong_enough(scene, in_block, job):
+    in_block({"job": job}, "destroy")
+    assert not scene.raw.isActive()
+
+
+def test_destroy_in_a_block_asks_the_guard_first(scene, in_block, tmp_path):
+    with Guard(tmp_path / "marks.db", volatile=True) as guard:
+        guard.admit(scene.vm, Fence.parse("sync:sync=9999,agent=9999,async=9999"))
+        with pytest.raises(StaleToken):
+            in_block({"job": "modify"}, "destroy", guard=guard)
+    assert scene.raw.isActive()
+
+
+def test_lease_that_is_lost_while_the_guard_is_asked_prevents_the_call(scene, in_block):
+    calls, blocks = record(scene, "suspend"), []
+    guard = SimpleNamespace(admit=lambda *_: evict(scene, *blocks))
+    with pytest.raises(LeaseLost):
+        in_block({"job": "modify"}, "suspend", before=blocks.append, guard=guard)
+    assert calls == []
+
+
+def test_call_without_a_job_works_after_the_block_has_detached(scene):
+    with scene.dom.job("save") as held:
+        held.lease.detach()
+        assert scene.dom.isActive()
+
+
+@pytest.mark.parametrize("cause", ["lost lease", "stale fence"])
+def test_former_owner_does_not_abort_a_long_call(scene, in_block, cause):
+    calls, blocks = record(scene, "abortJob", "jobStats"), []
+    started, finish = threading.Event(), threading.Event()
+    scene.raw.managedSave = lambda: started.set() or finish.wait(30)
+
+    def admit(*_):
+        if started.is_set():
+            raise OSError("the guard refuses this fence")
+
+    options = {"before": blocks.append, "guard": SimpleNamespace(admit=admit)}
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(in_block, {"job": "save"}, "managedSave", **options)
+        assert started.wait(30)
+        if cause == "lost lease":
+            evict(scene, *blocks)
+        else:
+            scene.jobs.abort(scene.vm)
+        ended_early = wait([call], timeout=0.3).done
+        finish.set()
+        with pytest.raises(LeaseLost) if cause == "lost lease" else nullcontext():
+            call.result(30)
+    assert not ended_early
+    assert "abortJob" not in calls
+
+
+def test_backup_is_not_awaited_or_aborted_after_the_lease_is_lost(scene, in_block):
+    calls, blocks = record(scene, "abortJob", "backupBegin"), []
+
+    def job_info():
+        evict(scene, *blocks)
+        calls.append("jobInfo")
+        return [1]  # the backup is still running
+
+    scene.raw.jobInfo = job_info
+    with pytest.raises(LeaseLost):
+        in_block({"job": "backup"}, "backupBegin", before=blocks.append)
+    assert calls == ["backupBegin", "jobInfo"]
