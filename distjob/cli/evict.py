@@ -70,6 +70,9 @@ def evict(
             fail(f"VM {vm!r}: there is nothing to evict: {_what(slot, ticket)}", 1)
         if not yes:
             _ask(vm, shown)
+            if started := _started(shown, client.status(vm)):
+                said = f"{started.job} of {started.controller} was waiting and holds the VM now"
+                fail(f"VM {vm!r}: nothing was evicted: {said}. Repeat the command to evict it", 1)
         broken = client.evict(vm, [job.ticket for job in shown], reason=reason)
     gone = {job.ticket for job in broken}
     for job in broken:
@@ -115,6 +118,12 @@ def _ask(vm: str, shown: list[JobStatus]) -> None:
     jobs = "this job" if len(shown) == 1 else f"these {len(shown)} jobs"
     if not click.confirm(f"Evict {jobs} by force?", default=False):
         fail("nothing was evicted", 1)
+
+
+def _started(shown: list[JobStatus], now: VMStatus) -> JobStatus | None:
+    """Return a job that was shown as waiting and has been granted since."""
+    waiting = {job.ticket for job in shown if job.slot is None}
+    return next((job for job in now.holders if job.ticket in waiting), None)
 
 
 def _as_seen(job: JobStatus, shown: list[JobStatus]) -> JobStatus:

@@ -15,7 +15,7 @@ from starlette.responses import JSONResponse, Response
 
 from distjob import clock
 from distjob.aio import AsyncClient
-from distjob.errors import DistjobError
+from distjob.errors import DistjobError, WrongJob
 from distjob.protocol.look import JobStatus
 from distjob.serve.people import People
 from distjob.serve.watcher import Watcher
@@ -44,6 +44,8 @@ class Evict(msgspec.Struct, forbid_unknown_fields=True):
     vm: str
     tickets: list[str]
     reason: str = ""
+    waiting: list[str] = []
+    """The tickets that the user saw in the queue. If one holds the VM now, nothing is evicted."""
 
 
 Wish = TypeVar("Wish", Abort, Discard, Evict)
@@ -81,6 +83,10 @@ class Writes:
         """Evict jobs."""
 
         async def do(client: AsyncClient, who: str, wish: Evict) -> list[JobStatus]:
+            for job in (await client.status(wish.vm)).holders if wish.waiting else ():
+                if job.ticket in wish.waiting:
+                    said = f"{job.job} of {job.controller} was waiting and holds the VM now"
+                    raise WrongJob(f"VM {wish.vm!r}: nothing was evicted: {said}")
             return list(await client.evict(wish.vm, wish.tickets, reason=_reason(who, wish)))
 
         return await self._do(request, Evict, do)

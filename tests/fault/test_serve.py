@@ -130,6 +130,13 @@ def test_an_abort_tells_the_owner_who_asked(jobs: Client, server: Served) -> Non
     assert (got.status, "no async job runs" in got.json["error"]) == (409, True)
 
 
+def test_evict_spares_a_waiter_that_holds_the_vm_by_now(jobs: Client, server: Served) -> None:
+    with jobs.begin("vm", "modify"):
+        tickets = [jobs.status("vm").holders[0].ticket]
+        body = {"vm": "vm", "tickets": tickets, "waiting": tickets}
+        assert server.ask("/v1/evict", body, token=TOKEN).status == 409
+
+
 def test_evict_and_discard(jobs: Client, server: Served) -> None:
     lease = jobs.begin("vm", "modify")
     ticket = jobs.status("vm").holders[0].ticket

@@ -109,7 +109,8 @@ function evict(vm) {
   show(`Evict jobs on ${vm.vm}`, "Evict by force", [h("p", {}, text), ...labels, h("label", {}, "Reason, for those who wait ", reason)], async () => {
     const tickets = boxes.filter((box) => box.checked).map((box) => box.value);
     if (!tickets.length) throw new Error("Choose at least one job.");
-    await act("v1/evict", { vm: vm.vm, tickets, reason: reason.value }, "evicted:");
+    const waiting = vm.waiters.map((job) => job.ticket).filter((ticket) => tickets.includes(ticket));
+    await act("v1/evict", { vm: vm.vm, tickets, waiting, reason: reason.value }, "evicted:");
   });
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -38,6 +39,19 @@ def test_evict_breaks_what_it_has_shown(config: Path) -> None:
         for lease in (step, long):
             with pytest.raises(errors.LeaseLost):
                 lease.end()
+
+
+def test_evict_spares_a_waiter_that_is_granted_during_the_prompt(config, monkeypatch) -> None:
+    with connect(config) as client, ThreadPoolExecutor() as pool:
+        first = client.begin("vm", "modify")
+        second = pool.submit(client.begin, "vm", "modify")
+        until(lambda: client.status("vm").waiters)
+        monkeypatch.setattr("distjob.cli.evict._ask", lambda *_: first.end())
+        ticket = client.status("vm").waiters[0].ticket
+        result = invoke("evict", "vm", "--ticket", ticket, "--config", config)
+        assert result.exit_code == 1
+        assert "was waiting and holds the VM now" in result.stderr
+        second.result().end()
 
 
 def test_evict_asks_nobody_where_nobody_is(config: Path) -> None:
