@@ -12,16 +12,18 @@ from contextlib import contextmanager
 
 import click
 
-from distjob.cli.hold import check_system, connected, hold
+from distjob.cli.hold import check_system, connected, hold, inherited_descriptors
 from distjob.cli.options import (
     Runs,
     Source,
     Words,
+    stop_options,
     store_options,
     ticket_option,
     vm_argument,
 )
 from distjob.cli.output import mute_evictions, mute_for_readers, printable, say, terminable
+from distjob.cli.run.warden import Policy
 from distjob.cli.show import facts_of
 from distjob.config import load
 from distjob.errors import DistjobError
@@ -34,10 +36,19 @@ from distjob.sharded import connect
 @vm_argument()
 @click.argument("kind", type=Words(AsyncJob))
 @ticket_option
+@stop_options
 @click.option("--api", default="", help="What you do; those who wait see it.")
 @store_options
 def adopt(
-    *, vm: str, kind: str, command: tuple[str, ...], ticket: str | None, api: str, source: Source
+    *,
+    vm: str,
+    kind: str,
+    command: tuple[str, ...],
+    ticket: str | None,
+    kill_after: float,
+    leave_running: bool,
+    api: str,
+    source: Source,
 ) -> None:
     """Take over VM's async job of type KIND, and run COMMAND as its owner.
 
@@ -54,6 +65,7 @@ def adopt(
     owner lives.
     """
     check_system()
+    descriptors = inherited_descriptors()
     settings = load(source)
     with terminable(), connected(settings) as client:
         lease = client.adopt(vm, AsyncJob(kind), ticket=ticket, api=api)
@@ -65,6 +77,8 @@ def adopt(
                 command,
                 settings=settings,
                 finish=lambda code: _finish(lease, code),
+                policy=Policy(kill_after=kill_after, leave_running=leave_running),
+                descriptors=descriptors,
                 DISTJOB_PHASE=lease.phase,
                 DISTJOB_PROGRESS="" if progress is None else f"{progress.done:.12g}",
                 DISTJOB_ABORT="" if abort is None else abort.reason or "no reason given",

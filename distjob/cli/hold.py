@@ -12,17 +12,18 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from math import inf
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 from distjob.cli.output import EX_LOST, EX_OSERR, EX_TEMPFAIL, fail, say
-from distjob.cli.run.supervise import Outcome, supervise
+from distjob.cli.run.supervise import RENEWAL, Outcome, supervise
+from distjob.cli.run.warden import Policy, restore_locale
 from distjob.client import Client
 from distjob.config import Settings
 from distjob.errors import DistjobError, LeaseLost
 from distjob.hooks import Event, Waiting
 from distjob.hooks.logs import LogHook
-from distjob.lease import Lease
+from distjob.lease import AsyncJobLease, Lease
 from distjob.leases import Leases
 from distjob.rules.words import owner_name
 from distjob.sharded import connect
@@ -38,6 +39,19 @@ def check_system() -> None:
         fail("running a command under a job needs Linux", EX_OSERR)
 
 
+def inherited_descriptors() -> list[int]:
+    """Return the open files above stderr that this process was started with.
+
+    Call it before connecting: a client library may open descriptors that are inheritable, too.
+    """
+    found = []
+    for entry in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):  # the descriptor of the listing itself
+            if int(entry.name) > 2 and os.get_inheritable(int(entry.name)):
+                found.append(int(entry.name))
+    return found
+
+
 def hold(
     client: Client,
     lease: Lease | Leases,
@@ -45,30 +59,51 @@ def hold(
     *,
     settings: Settings,
     finish: Callable[[int], None],
-    most: float = inf,
+    policy: Policy,
+    descriptors: Sequence[int],
     **more: str,
 ) -> int:
     """Run ``command`` while ``lease`` is held, and return the exit code.
 
-    ``finish`` is given the exit code if the lease is held then, and does what is to be done with
-    the job. ``most``: the seconds after which the command is stopped. ``more``: variables of the
-    environment, beside VM, job, token and fence.
+    The code is 0 only if the store has confirmed that the job was held until the command ended.
+
+    ``finish`` is given the exit code, and ends or detaches the job. ``descriptors``: open files
+    that the command inherits. ``more``: variables of the environment, beside VM, job, token and
+    fence. An abort stops the command, unless the command is started with it in ``DISTJOB_ABORT``.
     """
     each = [lease] if isinstance(lease, Lease) else list(lease.values())
-    environment = _environment(each) | more
+    abortable = [one for one in each if isinstance(one, AsyncJobLease)]
+    ttl = settings.session.ttl
+    for one in each:
+        one._renew_every(RENEWAL * ttl)  # noqa: SLF001
     try:
-        ttl = settings.session.ttl
-        outcome = supervise(lease, ttl, command, environment, say, name=_name(each), most=most)
+        outcome = supervise(
+            lease,
+            ttl,
+            command,
+            _environment(each) | more,
+            say,
+            name=_name(each),
+            policy=policy,
+            descriptors=descriptors,
+            abortable=[] if more.get("DISTJOB_ABORT") else abortable,
+        )
     except OSError as error:
         fail(f"no process can be started: {error}", EX_OSERR)
-    if outcome.forced or outcome.late:
+    reported = outcome.forced or outcome.late
+    if reported:
         _tell_loss(client, each, outcome)
     code = _code(outcome, command[0])
+    if reported and lease.lost:
+        return code
     try:
-        if not lease.lost:
-            finish(code)
+        lease.check()
+        finish(code)
     except DistjobError as error:
         say(str(error))
+        if code == 0:
+            say("the command exited with 0, but the job may have been lost before that")
+            return EX_LOST
     return code
 
 
@@ -85,6 +120,7 @@ def _environment(leases: Sequence[Lease]) -> dict[str, str]:
             told[f"DISTJOB_JOB{ending}"] = lease.job
             told[f"DISTJOB_TOKEN{ending}"] = str(lease.token)
             told[f"DISTJOB_FENCE{ending}"] = str(lease.fence)
+    restore_locale(inherited)
     return inherited | told
 
 
@@ -106,9 +142,11 @@ def _code(outcome: Outcome, program: str) -> int:
         return _NOT_RUN.get(outcome.failure, 126)
     if outcome.late:
         return EX_TEMPFAIL
-    if outcome.forced or outcome.timed_out:
+    if outcome.forced or outcome.timed_out or outcome.aborted:
         return EX_LOST
     code = os.waitstatus_to_exitcode(outcome.status or 0)
+    if code == 0 and outcome.cut_short:
+        return EX_LOST
     return code if code >= 0 else 128 - code
 
 

@@ -113,6 +113,27 @@ def early_options(command: F) -> F:
     return verbose_option(_sources(expose=False)(command))
 
 
+def stop_options(command: F) -> F:
+    """Add ``--kill-after`` and ``--leave-running`` to a subcommand that runs another command."""
+
+    def positive(_ctx: click.Context, _param: click.Parameter, value: float | None) -> float:
+        if value is not None and value <= 0:
+            raise click.UsageError("--kill-after needs a time above 0")
+        return value or 0.0
+
+    leave = click.option(
+        "--leave-running", is_flag=True, help="Do not wait for background processes."
+    )
+    kill = click.option(
+        "--kill-after",
+        type=Seconds(),
+        metavar="S",
+        callback=positive,
+        help="Time from SIGTERM to SIGKILL.",
+    )
+    return kill(leave(command))
+
+
 class Runs(click.Command):
     """A command that runs another one, whose own options must not be taken for this one's.
 

@@ -7,9 +7,18 @@ from math import inf
 
 import click
 
-from distjob.cli.hold import check_system, connected, hold
-from distjob.cli.options import Runs, Seconds, Source, Words, store_options, vms_argument
+from distjob.cli.hold import check_system, connected, hold, inherited_descriptors
+from distjob.cli.options import (
+    Runs,
+    Seconds,
+    Source,
+    Words,
+    stop_options,
+    store_options,
+    vms_argument,
+)
 from distjob.cli.output import terminable
+from distjob.cli.run.warden import Policy
 from distjob.config import load
 from distjob.leases import Leases
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AnyJobLike, AsyncJob, Job
@@ -30,6 +39,7 @@ from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AnyJobLike, AsyncJob, Job
 @click.option(
     "--hold", "most", type=Seconds(), default=inf, metavar="S", help="Stop COMMAND after S."
 )
+@stop_options
 @click.option("--api", default="", help="What you do; those who wait see it.")
 @store_options
 def run(
@@ -42,6 +52,8 @@ def run(
     mask: tuple[str, ...],
     wait: float | None,
     most: float,
+    kill_after: float,
+    leave_running: bool,
     api: str,
     source: Source,
 ) -> None:
@@ -62,9 +74,12 @@ def run(
     process is killed, or the store can't be reached. What they have started elsewhere (by systemd,
     docker or ssh) goes on: protect the resource by "distjob guard admit".
 
-    Exit code: that of COMMAND, or 128+N after signal N. 70: COMMAND was stopped, since the job was
-    about to be lost, or --hold was over. 75: the job did not begin in time. 77: somebody has
-    evicted the request. 78: wrong settings. 126, 127: COMMAND can't be executed, or was not found.
+    The job is held until the background processes of COMMAND have exited, too. To start a daemon,
+    give --leave-running. "distjob abort" sends SIGTERM to all processes of COMMAND.
+
+    Exit code: that of COMMAND, or 128+N after signal N. 70: the job was lost or aborted, --hold was
+    over, or the store did not confirm the job's end. 75: the job did not begin in time. 77: the
+    request was evicted. 78: wrong settings. 126, 127: COMMAND can't be executed, or was not found.
     """
     if kind and (job or agent):
         raise click.UsageError("give --async, or --job and --agent, not both")
@@ -77,6 +92,7 @@ def run(
     if most <= 0:
         raise click.UsageError("--hold needs a time above 0")
     check_system()
+    descriptors = inherited_descriptors()
     settings = load(source)
     with terminable(), connected(settings) as client:
         if kind and mask:
@@ -87,7 +103,16 @@ def run(
             wanted = dict.fromkeys(vms, _job(job, agent, kind))
             leases = client.begin_many(wanted, api=api, wait=wait)
         end = lambda _code: leases.end()  # noqa: E731
-        code = hold(client, leases, command, settings=settings, finish=end, most=most)
+        policy = Policy(most, kill_after, leave_running)
+        code = hold(
+            client,
+            leases,
+            command,
+            settings=settings,
+            finish=end,
+            policy=policy,
+            descriptors=descriptors,
+        )
     sys.exit(code)
 
 

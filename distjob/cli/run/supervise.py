@@ -14,21 +14,30 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from math import inf
 from types import FrameType
 from typing import NamedTuple
 
 from distjob import clock
 from distjob.cli.run import warden
-from distjob.lease import Lease
+from distjob.errors import LeaseLost
+from distjob.lease import AsyncJobLease, Lease
 from distjob.leases import Leases
+from distjob.rules.words import owner_name
 
 FORWARDED = (
     *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM),
     *(signal.SIGUSR1, signal.SIGUSR2),
 )
 _LOST = 0
-"""Among the numbers of signals in the wakeup pipe: the lease is lost."""
+"""Among the numbers of signals in the wakeup pipe: the lease is lost, or is asked to abort."""
+RENEWAL = 0.1
+"""Between two renewals of the session, in TTLs.
+
+The warden stops the command 0.7 TTL after the last renewal. An outage of half a TTL fits in before
+that: it begins within 0.1, the retry follows within 0.05, and the warden is told within `_UPDATE`.
+"""
+_UPDATE = 0.025
+"""Between two messages with the deadline to the warden, in TTLs."""
 
 
 class Outcome(NamedTuple):
@@ -44,6 +53,10 @@ class Outcome(NamedTuple):
     """It was stopped because the lease could not be renewed."""
     timed_out: bool = False
     """It was stopped because it ran for as long as it was allowed to."""
+    aborted: bool = False
+    """It was stopped because of a request to abort the job."""
+    cut_short: bool = False
+    """Its background processes were stopped after a signal."""
     overdue: bool = False
     """It could not be stopped before the local deadline."""
     orphaned: bool = False
@@ -58,12 +71,15 @@ def supervise(
     say: Callable[[str], None],
     *,
     name: str,
-    most: float = inf,
+    policy: warden.Policy,
+    descriptors: Sequence[int],
+    abortable: Sequence[AsyncJobLease],
 ) -> Outcome:
-    """Run ``command`` for as long as ``lease`` is held; nothing of it is left when this returns.
+    """Run ``command`` for as long as ``lease`` is held, and wait for all of its processes.
 
     ``ttl``: of the lease's session, in seconds. ``name``: what the lease is called when something
-    is said of it. ``most``: the seconds after which the command is stopped.
+    is said of it. ``descriptors``: open files that the command inherits. ``abortable``: the leases
+    whose abort stops the command.
     Main thread only. Raises OSError if no process can be started.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -71,22 +87,25 @@ def supervise(
         ours.settimeout(0)
         warden.become_subreaper()  # for what a killed warden would leave behind
         supervision = _Supervision(lease, name, ours, wakeups, say)
-        supervision.most = most + (warden.GRACE + warden.MARGIN) * ttl  # it stops so long before
         supervision.renew()  # before the start: a command without a deadline must not be
         lease.on_lost(lambda: _poke(wakeup))  # perhaps long after: a closed socket is no fd
+        for one in abortable:
+            with suppress(LeaseLost):  # the warden's deadline covers this case
+                one.on_abort(lambda _: _poke(wakeup))
         with theirs:
             process = subprocess.Popen(  # noqa: S603  the user's own command
                 [
                     *(sys.executable, "-I", "-S", warden.__file__),
                     *(str(theirs.fileno()), repr(ttl), str(os.getpgrp())),
+                    *map(repr, policy),
                     *command,
                 ],
-                pass_fds=(theirs.fileno(),),
+                pass_fds=(theirs.fileno(), *descriptors),
                 env=environment,
                 process_group=0,  # not to be stopped or killed with run's own group
             )
         with process:
-            supervision.watch(ttl / 10)
+            supervision.watch(_UPDATE * ttl, abortable)
         outcome = supervision.outcome
         if outcome.status is None and not outcome.failure and not outcome.late:
             warden.kill_descendants()
@@ -104,18 +123,15 @@ class _Supervision:
         say: Callable[[str], None],
     ) -> None:
         self.outcome = Outcome()
-        self.most = inf
-        """Seconds from the command's start to the last deadline that the warden is told."""
-        self._last = inf
-        self._timed_out = False
-        """The warden was told that one."""
+        self._abort = ""
+        """The request to abort, as a message for the user; empty if there is none."""
         self._lease = lease
         self._name = name
         self._control = control
         self._wakeups = wakeups
         self._say = say
 
-    def watch(self, interval: float) -> None:
+    def watch(self, interval: float, abortable: Sequence[AsyncJobLease]) -> None:
         """Until the warden has ended, which closes its end of the socket."""
         with selectors.DefaultSelector() as selector:
             selector.register(self._control, selectors.EVENT_READ, self.hear)
@@ -123,14 +139,22 @@ class _Supervision:
             open_ = True
             while open_:
                 self.renew()
+                self.pass_on_abort(abortable)
                 for key, _ in selector.select(interval):
                     open_ = key.data() and open_
 
     def renew(self) -> None:
         # The clock first: a pause between the two readings makes the deadline earlier, never later.
-        deadline = min(clock.monotonic() + self._lease.remaining, self._last)
-        self._timed_out = deadline == self._last
+        deadline = clock.monotonic() + self._lease.remaining
         self.tell(f"deadline {deadline!r}")
+
+    def pass_on_abort(self, leases: Sequence[AsyncJobLease]) -> None:
+        """Repeat a request to abort until the warden has confirmed it."""
+        for lease in leases:
+            if (request := lease.abort_requested) and not self.outcome.aborted:
+                who, why = owner_name(request.by), request.reason or "no reason given"
+                self._abort = f"VM {lease.vm!r}: {who} has asked {lease.job} to abort ({why})"
+                self.tell("abort 0")
 
     def forward(self) -> bool:
         for number in self._wakeups.recv(4096):
@@ -149,8 +173,6 @@ class _Supervision:
         match word:
             case "":
                 return False
-            case "started":
-                self._last = clock.monotonic() + self.most
             case "exited":
                 self.outcome = self.outcome._replace(status=number)
             case "failed":
@@ -159,14 +181,23 @@ class _Supervision:
                 self.outcome = self.outcome._replace(late=True)
             case "overdue":
                 self.outcome = self.outcome._replace(overdue=True)
-            case "lease" if self._timed_out:
+            case "hold":
                 self.outcome = self.outcome._replace(timed_out=True)
                 self._say("the command has run for as long as --hold allows: stopping it")
             case "lease":
                 self.outcome = self.outcome._replace(forced=True)
                 what = "is lost" if self._lease.lost else "was not renewed in time"
                 self._say(f"{self._name} {what}: stopping the command")
+            case "abort":
+                self.outcome = self.outcome._replace(aborted=True)
+                self._say(f"{self._abort}: stopping the command")
+            case "waiting":
+                self._say(
+                    f"the command has exited; holding the job until its {number} background"
+                    " processes have, too. To start a daemon, use --leave-running"
+                )
             case "left":
+                self.outcome = self.outcome._replace(cut_short=True)
                 self._say(f"stopping what the command left running ({number} processes)")
         return True
 

@@ -17,12 +17,15 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import MutableMapping
 from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 GRACE = 0.2
-"""Between SIGTERM and SIGKILL, in TTLs."""
+"""The default time between SIGTERM and SIGKILL, in TTLs. The lease's deadline can shorten it."""
+NOTICE = 0.1
+"""Between SIGTERM and SIGKILL while the lease is not renewed, in TTLs."""
 MARGIN = 0.1
 """Between SIGKILL and the local deadline, in TTLs; the store's is another 0.1 later."""
 
@@ -34,13 +37,36 @@ _UNDISTURBED = (
 )
 """What whole cgroups and sessions are sent must not end or stop the one who watches."""
 _BORN_IGNORING = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGTTOU)
+_TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 _RESCAN = 0.02
+_QUIET = 1.0
+"""Seconds for which the warden waits for background processes before it reports them."""
 _NEVER = float("inf")
+
+
+class Policy(NamedTuple):
+    """The user's options for stopping the command. The lease's deadline overrides all of them."""
+
+    hold: float = _NEVER
+    """Seconds after which the command is stopped."""
+    kill_after: float = 0.0
+    """Seconds between SIGTERM and SIGKILL. 0 means `GRACE`, and no SIGKILL after an abort."""
+    leave_running: bool = False
+    """Do not wait for the processes that remain when the command exits by itself."""
 
 
 def now() -> float:
     """The clock of `distjob.clock.monotonic`."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def restore_locale(environment: MutableMapping[str, str]) -> None:
+    """Undo the ``LC_CTYPE`` that Python sets when it starts in the C locale (PEP 538)."""
+    environment.pop("LC_CTYPE", None)
+    for entry in Path("/proc/self/environ").read_bytes().split(b"\0"):
+        name, _, value = os.fsdecode(entry).partition("=")
+        if name == "LC_CTYPE":
+            environment[name] = value
 
 
 def become_subreaper() -> None:
@@ -86,18 +112,28 @@ def ready(descriptors: list[int], timeout: float) -> set[int]:
 class Warden:
     """Watches one command; ``control`` leads to run, whose process group is ``home``."""
 
-    def __init__(self, control: socket.socket, ttl: float, home: int) -> None:
+    def __init__(self, control: socket.socket, ttl: float, home: int, policy: Policy) -> None:
         self.control = control
-        self.grace, self.margin, self.pulse = GRACE * ttl, MARGIN * ttl, ttl / 20
+        self.policy = policy
+        self.grace = policy.kill_after or GRACE * ttl
+        self.notice, self.margin, self.pulse = NOTICE * ttl, MARGIN * ttl, ttl / 20
         self.home = home
         self.deadline = 0.0
         self.kill_at = _NEVER
-        self.stopping = False
+        self.reasons: set[str] = set()
+        """Why the command is being stopped; empty while it may run."""
+        self.interrupted = False
+        """Whether run has passed on a signal that asks for termination."""
         self.child = 0
         self.status: int | None = None
         """The command's wait status, when it has ended."""
+        self.report_at = _NEVER
+        """When to report that the warden waits for background processes."""
         self.run_lives = True
         self.has_terminal = False
+        self.terminal = -1
+        with suppress(OSError):  # there is no controlling terminal
+            self.terminal = os.open("/dev/tty", os.O_RDWR | os.O_NONBLOCK)
         self.signals, wakeup = os.pipe()
         os.set_blocking(self.signals, False)
         os.set_blocking(wakeup, False)
@@ -110,10 +146,10 @@ class Warden:
     @property
     def stop_at(self) -> float:
         """When the command is told to stop unless the lease is renewed."""
-        return self.deadline - self.margin - self.grace
+        return self.deadline - self.margin - self.notice
 
     def guard(self, command: list[str]) -> None:
-        """Run the command; returns when it, and all that it has started, is gone."""
+        """Run the command; returns when its processes are gone, or may be left running."""
         self.hear(self.pulse)
         if now() >= self.stop_at or not self.run_lives:
             self.tell("late", 0)
@@ -121,7 +157,7 @@ class Warden:
         if self.start(command):
             self.watch()
         if self.status is not None:
-            if self.stopping and now() >= self.deadline:
+            if self.reasons and now() >= self.deadline:
                 self.tell("overdue", 0)
             self.tell("exited", self.status)
 
@@ -152,7 +188,6 @@ class Warden:
             self.give_back_terminal()
             self.tell("failed", int(reason))
             return False
-        self.tell("started", self.child)
         return True
 
     def become(
@@ -170,36 +205,53 @@ class Warden:
                     if number in _BORN_IGNORING or signal.getsignal(number) is _unmoved:
                         signal.signal(number, signal.SIG_DFL)
                 signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-                os.execvp(command[0], command)  # noqa: S606  no shell is wanted
+                _execvp(command)
         except OSError as error:
             os.write(report, b"%d" % (error.errno or 0))
         finally:
             os._exit(127)
 
     def watch(self) -> None:
+        hold_until = now() + self.policy.hold
         while self.reap():
             moment = now()
-            if not self.stopping:
-                if not self.run_lives or moment >= self.stop_at:
-                    self.stop("lease")
-                elif self.status is not None:
-                    self.stop("left")
+            if not self.run_lives or moment >= self.stop_at:
+                self.stop("lease", self.grace)
+            elif moment >= hold_until:
+                self.stop("hold", self.grace)
+            elif self.status is not None and not self.await_background(self.status):
+                return
             last = min(self.kill_at, self.deadline - self.margin)
             if moment >= last:
                 signal_descendants(signal.SIGKILL)
                 self.hear(_RESCAN)
             else:
-                until = last if self.stopping else self.stop_at
+                due = (last, self.stop_at, hold_until, self.report_at)
                 # In short naps: poll's own clock stands still while the host is suspended.
-                self.hear(min(max(0.0, until - moment), self.pulse))
-        self.give_back_terminal()
+                self.hear(min(self.pulse, *(at - moment for at in due if at > moment)))
 
-    def stop(self, why: str) -> None:
-        """SIGTERM, and SIGKILL later; there is no way back, whatever run says afterwards."""
-        self.stopping = True
-        self.kill_at = now() + self.grace
-        count = signal_descendants(signal.SIGTERM)
+    def await_background(self, status: int) -> bool:
+        """Handle the processes that remain after the command; return False to leave them running.
+
+        They are part of the command's work, so by default the job is held until they have exited.
+        """
+        if self.interrupted or (os.WIFSIGNALED(status) and not self.reasons):
+            self.stop("left", self.grace)
+        elif self.policy.leave_running and not self.reasons:
+            return False
+        elif now() >= self.report_at:
+            self.report_at = _NEVER
+            self.tell("waiting", signal_descendants(0))
+        return True
+
+    def stop(self, why: str, grace: float) -> None:
+        """Send SIGTERM once, and SIGKILL within ``grace`` seconds. A renewal does not undo this."""
+        if why in self.reasons:
+            return
+        count = signal_descendants(0 if self.reasons else signal.SIGTERM)
         signal_descendants(signal.SIGCONT)
+        self.reasons.add(why)
+        self.kill_at = min(self.kill_at, now() + grace)
         self.tell(why, count)
 
     def reap(self) -> bool:
@@ -213,6 +265,8 @@ class Warden:
                     self.paused(pid, os.WSTOPSIG(status))
                 elif pid == self.child:
                     self.status = status
+                    self.report_at = now() + _QUIET
+                    self.give_back_terminal()  # Ctrl-C must reach run from now on
         return False
 
     def paused(self, pid: int, number: int) -> None:
@@ -223,7 +277,7 @@ class Warden:
             self.resume()
 
     def resume(self) -> None:
-        if self.take_terminal(self.child):
+        if self.status is None and self.take_terminal(self.child):
             self.signal_group(signal.SIGCONT)
 
     def signal_group(self, number: int) -> None:
@@ -234,16 +288,17 @@ class Warden:
     def take_terminal(self, group: int) -> bool:
         """Put ``group`` into the foreground if that is run's to give."""
         with suppress(OSError):
-            if os.tcgetpgrp(0) in (self.home, group):
-                os.tcsetpgrp(0, group)
+            if os.tcgetpgrp(self.terminal) in (self.home, group):
+                os.tcsetpgrp(self.terminal, group)
                 self.has_terminal = True
                 return True
         return False
 
     def give_back_terminal(self) -> None:
         with suppress(OSError):  # a shell may have taken it when run died
-            if self.has_terminal and (self.run_lives or os.tcgetpgrp(0) == self.child):
-                os.tcsetpgrp(0, self.home)
+            if self.has_terminal and (self.run_lives or os.tcgetpgrp(self.terminal) == self.child):
+                os.tcsetpgrp(self.terminal, self.home)
+        self.has_terminal = False
 
     def hear(self, timeout: float) -> None:
         """Wait for a signal or a word of run."""
@@ -260,7 +315,10 @@ class Warden:
         match word:
             case "deadline":
                 self.deadline = float(value)
+            case "abort":
+                self.stop("abort", self.policy.kill_after or _NEVER)
             case "signal":
+                self.interrupted |= int(value) in _TERMINATING
                 self.signal_group(int(value))
                 if int(value) in (signal.SIGTERM, signal.SIGHUP):
                     self.signal_group(signal.SIGCONT)  # who was stopped would not see it
@@ -278,6 +336,13 @@ def _unmoved(_number: int, _frame: object) -> None:
     pass
 
 
+def _execvp(command: list[str]) -> NoReturn:
+    """Execute ``command`` as flock and timeout do. `os.execvp` refuses a script without ``#!``."""
+    words = (ctypes.c_char_p * (len(command) + 1))(*map(os.fsencode, command))
+    ctypes.CDLL(None, use_errno=True).execvp(words[0], words)
+    raise OSError(ctypes.get_errno(), command[0])
+
+
 def _prctl(option: int, value: int) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(option, *(ctypes.c_ulong(n) for n in (value, 0, 0, 0))) != 0:
@@ -285,13 +350,15 @@ def _prctl(option: int, value: int) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """``warden.py CONTROL-FD TTL RUN'S-GROUP COMMAND...``."""
-    descriptor, ttl, home, *command = arguments
+    """``warden.py CONTROL-FD TTL RUN'S-GROUP HOLD KILL-AFTER LEAVE-RUNNING COMMAND...``."""
+    descriptor, ttl, home, hold, kill_after, leave_running, *command = arguments
+    policy = Policy(float(hold), float(kill_after), leave_running == "True")
+    restore_locale(os.environ)
     control = socket.socket(fileno=int(descriptor))
     control.set_inheritable(False)
     become_subreaper()
     _prctl(_PR_SET_PDEATHSIG, signal.SIGCONT)  # a warden that was stopped wakes up when run dies
-    Warden(control, float(ttl), int(home)).guard(command)
+    Warden(control, float(ttl), int(home), policy).guard(command)
 
 
 if __name__ == "__main__":

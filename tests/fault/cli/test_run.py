@@ -61,7 +61,7 @@ def test_a_command_that_is_quoted_as_one_word_is_told(bench: Bench) -> None:
 @pytest.mark.parametrize(
     ("command", "hold", "code"),
     [
-        (("sh", "-c", "sleep 60 & exit 3"), "60", 3),
+        (("sh", "-c", "sleep 1.5 & exit 3"), "60", 3),
         (("no-such-command",), "60", 127),
         (("sleep", "60"), "0.1", 70),
     ],
@@ -231,11 +231,13 @@ def test_lives_longer_than_the_ttl(bench: Bench) -> None:
     assert moments[-1] - moments[0] >= 1.4 * TTL
 
 
-def test_what_the_command_leaves_running_is_stopped(bench: Bench) -> None:
-    run = bench.run("sh", "-c", '"$@" & exec sleep 0.3', "sh", *bench.beat(60, "stubborn"))
+def test_what_a_killed_command_leaves_running_is_stopped(bench: Bench) -> None:
+    script = '"$@" & read line; kill -KILL $$'
+    run = bench.run("sh", "-c", script, "sh", *bench.beat(60, "stubborn"), stdin=subprocess.PIPE)
+    bench.until(bench.beats)
     code, _, err = ended(run)
     finished = clock.monotonic()
-    assert code == 0
+    assert code == 137
     assert "left running" in err
     assert max(moment for _, moment in bench.beats()) < finished
 

@@ -138,3 +138,15 @@ def test_in_a_pipeline_the_command_gets_the_terminal_when_it_asks(
     os.write(terminal.master, b"abc\n")
     terminal.read_until("got-abc")
     assert shell.wait(PATIENCE) == 0
+
+
+def test_command_with_redirected_input_can_prompt_on_the_terminal(
+    bench: Bench, terminal: Terminal
+) -> None:
+    through = (sys.executable, "-c", TERMINAL, "/bin/sh", "-c", 'exec "$@" < /dev/null', "sh")
+    script = "echo password?; read line < /dev/tty; echo got-$line"
+    run = bench.run("sh", "-c", script, stdin=terminal.slave, through=through)
+    terminal.read_until(r"password\?")
+    os.write(terminal.master, b"abc\n")
+    terminal.read_until("got-abc")
+    assert run.wait(PATIENCE) == 0
