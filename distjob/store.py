@@ -92,7 +92,34 @@ class Settled(msgspec.Struct, frozen=True):
     """
 
 
-Reply = Committed | Stale | Gone | Settled
+class Paused(msgspec.Struct, frozen=True):
+    """An exclusive `Marked` value was refused: the store may have lost writes. Nothing was changed.
+
+    The pause lasts until every session that may rely on a lost write has expired or been notified.
+    """
+
+    seconds: float
+    """The time until the pause ends."""
+    why: str
+    """What happened to the store, for error messages."""
+
+
+Reply = Committed | Stale | Gone | Settled | Paused
+
+
+class Marked(bytes):
+    """A value, with what its commit requires of a store that can lose acknowledged writes.
+
+    Only a store with `Guarantees.pauses` is given one. The marks are not stored.
+    """
+
+    exclusive = False
+    """The value is only safe if no write was lost. During a pause the reply is `Paused`."""
+    replicated = False
+    """The value matters after its session has ended, so a pause cannot protect it.
+
+    The commit returns once the replicas have it, or fails as if its reply had been lost.
+    """
 
 
 class Woken(msgspec.Struct, frozen=True):
@@ -129,6 +156,18 @@ class Void(msgspec.Struct, frozen=True):
         return False
 
 
+class Recovered(msgspec.Struct, frozen=True):
+    """True: the session was renewed, but the store may have lost writes since it was opened.
+
+    Every renewal returns an equal value until the next possible loss.
+    """
+
+    epoch: int
+
+
+Renewal = bool | Void | Recovered
+
+
 class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     """What a store promises, and what not, as data: the contract suite tests it, docs print it."""
 
@@ -146,6 +185,8 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     """How far one order of versions reaches; those of one VM always rise."""
     failover: Literal["none", "lossy", "quorum"] = "none"
     """Another server takes over: never; without the last writes, perhaps; with all acknowledged."""
+    pauses: bool = False
+    """Whether it detects that it may have lost writes: see `Marked`, `Paused` and `Recovered`."""
     shortest_ttl: float = 0.0
     """Seconds; a session with a shorter TTL may live this long."""
     grace: float = 0.0
@@ -168,10 +209,11 @@ class Store(Protocol):
         the moment this returns are received. ``owner`` is for people who look into the store.
         """
 
-    def keep_alive(self, session: str) -> bool | Void:
+    def keep_alive(self, session: str) -> Renewal:
         """Renew ``session`` for its full TTL; False if it has ended. Never revives one.
 
         `Void`, which is false, too: it is not to be relied upon any more, and was ended.
+        `Recovered`, which is true: the caller must read its values again before it relies on them.
         """
 
     def close_session(self, session: str) -> None:
@@ -266,7 +308,7 @@ class AsyncStore(Verbs, Protocol):
 
     async def open_session(self, ttl: float, owner: str) -> str: ...
 
-    async def keep_alive(self, session: str) -> bool | Void: ...
+    async def keep_alive(self, session: str) -> Renewal: ...
 
     async def close_session(self, session: str) -> None: ...
 

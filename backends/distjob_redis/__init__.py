@@ -8,6 +8,7 @@ One server, a primary behind sentinels, or a cluster. Begin with source.py.
     layout.py           the keys, and how values, sessions and wake-ups are written; pure
     commit.lua          the script of a commit: compare, set, wake; settle.lua: of a settling;
                         overdue.lua: ends what a clock that was set back would keep
+    epoch.py            the pause after a fail-over or restart; epoch.lua, register.lua: its scripts
     feed.py             what the servers tell: wake-ups
     connecting.py       what is checked and agreed on at connect, and a rehearsal
     watch.py            clocks that were set, policies that evict, ways that others read
@@ -17,9 +18,9 @@ One server, a primary behind sentinels, or a cluster. Begin with source.py.
 
 A source is one server, or one slot of a cluster, with a session of its own: shards fail alone.
 Held as long as the servers keep their word: one that crashes without having its writes on disk, or
-a replica that takes over, may have forgotten who holds what. Versions (tokens) go on rising even
-then, so that a guard at the resource still decides; across a fail-over, as long as the new
-primary's clock is not behind the old one's by longer than that took.
+a replica that takes over, may have forgotten who holds what. Grants then pause for the longest TTL.
+Versions (tokens) go on rising, so that a guard at the resource still decides; across a fail-over,
+as long as the new primary's clock is not behind the old one's by longer than that took.
 """
 
 from __future__ import annotations

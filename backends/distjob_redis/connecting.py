@@ -58,7 +58,9 @@ async def connected(
             await place.compare()
         await _agree(place, layout, shards, facts)
         durable = all(one.get("appendfsync") == "always" and one["aof_enabled"] for one in facts)
-        promised = msgspec.structs.replace(PROMISES[place.kind], durable=durable)
+        promised = msgspec.structs.replace(
+            PROMISES[place.kind], durable=durable, pauses=settings.failover_pause
+        )
         source = RedisSource(place, layout, promised, world, ttl)
         await _rehearse(place, layout, source.name)
     except BaseException as error:

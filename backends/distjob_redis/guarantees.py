@@ -1,7 +1,8 @@
 """What the store promises by topology, if all servers have each write on disk before they answer.
 
 A fail-over, of sentinels or of a cluster, may lose the writes that the old primary acknowledged
-last: replicas follow a moment later. Imports no redis-py: docs print this where it is missing.
+last: replicas follow a moment later. Grants then pause; see `distjob_redis.epoch`.
+Imports no redis-py: docs print this where it is missing.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ _ALL: dict[str, Any] = {
     "ends": "timed",
     "durable": True,  # with `appendfsync always`; else a crash can lose seconds
     "versions_survive_loss": True,
+    "pauses": True,  # unless `redis.failover_pause` is false
 }
 PROMISES: Mapping[str, Guarantees] = {
     "single": Guarantees(**_ALL),

@@ -2,6 +2,7 @@
 
     distjob:{namespace}:format              number of this layout, the same for all controllers
     distjob:{namespace}:version             the last version given out; all that an idle VM leaves
+    distjob:{namespace}:epoch               replication id, pause and TTLs in use: see epoch.lua
     distjob:{namespace}:vm:<name>           "version:value", and behind it what was appended
     distjob:{namespace}:session:<client>.n  "number:secret:ttl:owner", expires with the session
     distjob:{namespace}:session:<client>    the client's channel; no key
@@ -33,7 +34,9 @@ from distjob.store import (
     Ended,
     Event,
     Gone,
+    Marked,
     Missed,
+    Paused,
     Reply,
     Settled,
     Stale,
@@ -47,6 +50,11 @@ _NOTHING = Versioned(version=ABSENT, value=None)
 _FAREWELL = b"ended:"
 _PUT = 1
 """What the answer of `APPEND` begins with if it has done so."""
+MADE = b"made"
+"""The first item of the reply to a commit of a replicated value."""
+SETTLED, _PAUSED = -1, -2
+"""The first items of the replies to a commit that was overtaken by a settling, or paused."""
+MAY_HAVE_LOST = "Redis has restarted or failed over, and may have lost grants that are still in use"
 _TTL = re.compile(rb"\d+:\w*:(\d+):")
 
 
@@ -64,7 +72,9 @@ class Script(NamedTuple):
         return cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
 
 
-COMMIT, APPEND = Script.load("version.lua", "commit.lua"), Script.load("version.lua", "append.lua")
+COMMIT = Script.load("version.lua", "epoch.lua", "commit.lua")
+APPEND = Script.load("version.lua", "append.lua")
+REGISTER = Script.load("epoch.lua", "register.lua")
 SETTLE, OVERDUE = Script.load("settle.lua"), Script.load("overdue.lua")
 
 
@@ -78,6 +88,7 @@ class Layout:
         tag = name if shard is None else f"{name}:{shard}"
         self.prefix = f"distjob:{{{tag}}}:".encode()
         self.version = self.prefix + b"version"
+        self.epoch = self.prefix + b"epoch"
         self.vms = self.prefix + b"vm:"
         self._sessions = self.prefix + b"session:"
         self.publish: tuple[str, ...] = ()
@@ -118,14 +129,20 @@ class Layout:
     ) -> tuple[Any, ...]:
         """What `COMMIT` is given; ``sessions``: the author, whose ``number`` it is, and whom to
         wake."""
+        marks = b""
+        if isinstance(value, Marked):
+            marks = b"x" * value.exclusive + b"r" * value.replicated
         return (
-            len(sessions) + 2,
+            len(sessions) + 3,
             self.version,
             self.vms + vm.encode(),
-            *map(self.session, sessions),
+            self.session(sessions[0]),
+            self.epoch,
+            *map(self.session, sessions[1:]),
             expected,
             b"" if value is None else b":" + value,
             number,
+            marks,
             *self.publish,
         )
 
@@ -152,6 +169,10 @@ def replied(answer: Any, vm: str, sessions: Sequence[str]) -> Reply:
     if not isinstance(answer, list):
         current = versioned(answer, vm)
         return Stale(version=current.version, value=current.value)
+    if answer[0] == MADE:
+        return Committed(version=answer[1])
+    if answer[0] == _PAUSED:
+        return Paused(seconds=answer[1] / 1e6, why=MAY_HAVE_LOST)
     return refused(answer, sessions)
 
 

@@ -132,6 +132,14 @@ class RedisSettings(Private, frozen=True, kw_only=True):
             description="With sentinel or cluster: TLS to all servers and sentinels.",
         ),
     ] = False
+    failover_pause: Annotated[
+        bool,
+        msgspec.Meta(
+            description="After a fail-over or a restart, grant no job until the longest TTL in use "
+            "has passed; and wait for the replicas to confirm jobs that outlive their lease. With "
+            "false, a grant that Redis has lost can be made twice."
+        ),
+    ] = True
     timeout: Timeout = 2.0
     ca_file: CaFile = ""
     cert_file: CertFile = ""

@@ -1,7 +1,8 @@
 """The verbs on Redis, as `distjob.backend.source.Source` says, on the servers of one shard.
 
-Each is one command, but for renewing a session, before which sentinels are asked who is the
-primary. What is sent, and how answers are read, is in `distjob_redis.layout`.
+Each is one round trip, with two exceptions: before a session is opened or renewed, sentinels or
+other cluster nodes confirm the primary; and a replicated value waits for the replicas.
+What is sent, and how answers are read, is in `distjob_redis.layout`.
 """
 
 from __future__ import annotations
@@ -18,15 +19,29 @@ from distjob.backend.settling import Numbers
 from distjob.backend.source import Fault, Feed
 from distjob.backend.world import World
 from distjob.errors import RecordError
-from distjob.store import Entry, Gone, Guarantees, Reply, Settled, Unreadable, Versioned, Void
+from distjob.store import (
+    Entry,
+    Gone,
+    Guarantees,
+    Recovered,
+    Renewal,
+    Reply,
+    Settled,
+    Unreadable,
+    Versioned,
+    Void,
+)
 from distjob_redis.client.server import Command, Place, all_of, facts_of, is_lost
+from distjob_redis.epoch import Epoch
 from distjob_redis.faults import Why
 from distjob_redis.feed import Channel, Ear
 from distjob_redis.layout import (
     APPEND,
     COMMIT,
+    MADE,
     OVERDUE,
     SETTLE,
+    SETTLED,
     Layout,
     Post,
     Script,
@@ -64,6 +79,9 @@ class RedisSource:
         self._sessions = itertools.count(1)
         self.ttl = ttl
         self._ttls: dict[str, float] = {}
+        self._epoch = Epoch(place, layout.epoch, world, enforced=guarantees.pauses)
+        self._opened_in: dict[str, int] = {}
+        """The epoch in which each session was opened."""
         self._numbers = Numbers()
         self._watch = Watch()
         self._overdue = Overdue()
@@ -76,15 +94,17 @@ class RedisSource:
         session = f"{self.name}.{next(self._sessions)}"
         key, lasts = self._layout.session(session), milliseconds(ttl)
         value = session_value(self._secret, lasts, owner)
-        await self._looking(("SET", key, value, "PX", lasts), ttl)
+        await self._confirm_primary()
+        _, _, registered = await self._looking(("SET", key, value, "PX", lasts), ttl)
+        self._opened_in[session] = await self._epoch.registered(ttl, registered, opening=True)
         self._ttls[session] = ttl
         return session
 
-    async def renew(self, session: str) -> bool | Void:
+    async def renew(self, session: str) -> Renewal:
         """Given up, and ended, if the server's clock was set: TTLs follow it."""
-        await self.place.confirm()
+        await self._confirm_primary()
         ttl = self._ttls.get(session, self.ttl)
-        alive, stepped = await self._looking(
+        alive, stepped, registered = await self._looking(
             ("PEXPIRE", self._layout.session(session), milliseconds(ttl)), ttl
         )
         if stepped:
@@ -93,21 +113,33 @@ class RedisSource:
                 await self.end(session)
         if stepped or not alive:
             self._forget(session)
-        return Void(stepped) if stepped else bool(alive)
+            return Void(stepped) if stepped else False
+        epoch = await self._epoch.registered(ttl, registered)
+        return epoch == self._opened_in.get(session, epoch) or Recovered(epoch)
 
-    async def _looking(self, command: Command, ttl: float) -> tuple[Any, str]:
-        """The reply to ``command``; and of a step of the server's clock, if it has made one.
+    async def _confirm_primary(self) -> None:
+        """Raise `Fault` if the server may have been replaced: a lease must not be extended there.
 
-        In one round trip. Raises `Fault` if the server evicts by now.
+        The pause on the new primary covers only the leases that were extended before it began.
         """
-        asked = (("TIME",), ("INFO", "memory"), command)
+        if self.guarantees.pauses or self.place.kind == "sentinel":
+            await self.place.confirm()
+
+    async def _looking(self, command: Command, ttl: float) -> tuple[Any, str, Any]:
+        """Send ``command``, check the server and register ``ttl``, in one round trip.
+
+        Returns the reply, a description of a step of the server's clock ("" if there was none), and
+        the reply for `Epoch.registered`. Raises `Fault` if the server evicts by now.
+        """
+        asked = (("TIME",), ("INFO", "memory"), command, self._epoch.register(ttl))
         sent = self._world.monotonic()
-        time, memory, reply = all_of(await self.place.exchange(asked, change=True))
+        *replies, registered = await self.place.exchange(asked, change=True)
+        time, memory, reply = all_of(replies)
         if policy := evicting(facts_of(memory)):
             raise Fault(f"Redis at {self.place.name} {policy}", NO_EVICTION)
         by = self._watch.step(time, sent, self._world.monotonic())
         text = f"the clock of Redis at {self.place.name} was set by {by:+.1f} s"
-        return reply, text if abs(by) > ttl / STEP else ""
+        return reply, text if abs(by) > ttl / STEP else "", registered
 
     async def end(self, session: str) -> None:
         await self.place.ask("DEL", self._layout.session(session), change=True)
@@ -131,7 +163,10 @@ class RedisSource:
     ) -> Reply:
         sessions = (author, *wake)
         given = self._layout.commit(vm, expected, value, sessions, self._numbers.of(author))
-        return replied(await self._change(vm, author, COMMIT, given), vm, sessions)
+        answer = await self._change(vm, author, COMMIT, given)
+        if isinstance(answer, list) and answer[0] == MADE:
+            await self._epoch.replicate(answer[2], self.ttl, replicas=answer[3] > 0)
+        return replied(answer, vm, sessions)
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         given = self._layout.append(vm, line, author, self._numbers.of(author))
@@ -146,7 +181,7 @@ class RedisSource:
             if fault.why is Why.DAMAGED:
                 raise RecordError(f"VM {vm!r}: {fault}") from fault.__cause__
             raise
-        if isinstance(answer, list) and answer[0] < 0:
+        if isinstance(answer, list) and answer[0] == SETTLED:
             self._numbers.learn(author, answer[1])
         return answer
 
@@ -239,6 +274,7 @@ class RedisSource:
     def _forget(self, session: str) -> None:
         """``session`` has ended."""
         self._ttls.pop(session, None)
+        self._opened_in.pop(session, None)
         self._numbers.learn(session, 0)
 
 

@@ -30,10 +30,10 @@ from distjob.store import (
     Event,
     Gone,
     Guarantees,
+    Renewal,
     Reply,
     Settled,
     Versioned,
-    Void,
 )
 
 T = TypeVar("T")
@@ -79,7 +79,7 @@ class OpenStore:
         self._inbox.begin(session)
         return session
 
-    async def keep_alive(self, session: str) -> bool | Void:
+    async def keep_alive(self, session: str) -> Renewal:
         self._life.check()
         alive = await told(self.source.renew(session))
         if not alive:

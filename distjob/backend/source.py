@@ -22,7 +22,7 @@ from collections.abc import Collection, Sequence
 from math import inf
 from typing import Literal, Protocol
 
-from distjob.store import Event, Verbs, Void
+from distjob.store import Event, Renewal, Verbs
 
 EVERYBODY = ""
 """The session under which a `Feed` tells an event that concerns all sessions of its source."""
@@ -70,10 +70,11 @@ class Source(Verbs, Protocol):
         a feed that is open, or else a later `Feed.open` says that something may be missed.
         """
 
-    async def renew(self, session: str) -> bool | Void:
+    async def renew(self, session: str) -> Renewal:
         """Renew for the full TTL; False if it has ended. Never revives one.
 
         `Void` if it can't be relied upon, for a reason of the servers': then it was ended.
+        `Recovered` only from a source with `distjob.store.Guarantees.pauses`.
         """
 
     async def end(self, session: str) -> None:

@@ -52,6 +52,7 @@ def controller(
         wait=check_wait(wait),
         max_queued=max_queued,
         pushed=guarantees.wakes == "push",
+        pauses=guarantees.pauses,
         clock=clock,
         signal=signal,
         bell=bell,

@@ -98,7 +98,7 @@ class _Attempt(Telling):
 
     __slots__ = (
         *("adopts", "confirming", "earlier", "in_line", "session", "settled", "until", "verdict"),
-        *("wait", "wish"),
+        *("recoveries", "wait", "wish"),
     )
 
     def __init__(
@@ -122,6 +122,7 @@ class _Attempt(Telling):
         self.verdict = Verdict.BUSY
         self.in_line = self.confirming = False
         self.settled = False
+        self.recoveries = session.recoveries
 
     def run(self) -> Op[HeldJob]:
         key = self.vm, self.ticket.id
@@ -129,6 +130,12 @@ class _Attempt(Telling):
         try:
             self.me.asking[key] = self.adopts
             view = yield from self.get_in()
+            while self.verdict is Verdict.GRANTED and self.recoveries != self.session.recoveries:
+                # The store may have lost this grant, and the heart verifies only held jobs.
+                self.recoveries = self.session.recoveries
+                self.me.views.pop(self.vm, None)
+                self.confirming = True
+                view = yield from self.get_in()
             held = self.taken(view)
             self.settled = True
         except (SessionEnded, ClientClosed, JobTimeout):
@@ -297,7 +304,7 @@ class _Attempt(Telling):
         return held
 
     def refuse(self, record: JobRecord) -> NoReturn:
-        if self.verdict is Verdict.BUSY:
+        if self.verdict is Verdict.BUSY and not self.adopts:
             raise Busy
         self.tell_given_up()
         if why := eviction_of(record, self.ticket.id, self.earlier):

@@ -21,9 +21,10 @@ from distjob.protocol.tries import Tries, settle
 from distjob.protocol.turns import NoTurn, Turn
 from distjob.rules.async_job import clear, detach
 from distjob.rules.codec import decode
+from distjob.rules.pause import pause, resume
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AsyncHolder
-from distjob.store import Committed, Settled, Stale, Versioned
+from distjob.store import Committed, Paused, Settled, Stale, Versioned
 
 R = TypeVar("R")
 
@@ -121,7 +122,7 @@ def change(
             raise
 
 
-def _change(
+def _change(  # noqa: C901, PLR0912  one branch for each reply of the store
     me: ClientState,
     session: Session,
     vm: str,
@@ -141,13 +142,15 @@ def _change(
                 view, certain, must_read = (yield from look(me, vm)), True, False
                 tries.looked(view.version)
             wall = me.clock.wall()
-            record = view.record.evict(ended, wall=wall) if ended else view.record
+            old = pause(view.record) if me.paused() else view.record
+            record = old.evict(ended, wall=wall) if ended else old
             new, found = edit(record.promote(wall))  # requests of a tail may start
-            if new is view.record:
+            if new is old and not tries.unreplicated:
                 if certain and vm not in session.doubts:  # no commit was given up since the look
                     return Changed(view, found, made=False, unheard=tries.unheard)
                 must_read = True
                 continue
+            new = resume(new)
             sent = tries.request(view, new, ended)
             reply = yield from tries.send(sent, view.version, found)
         except (BackendUnavailable, ClientClosed) as error:
@@ -163,6 +166,8 @@ def _change(
             view, certain = View(reply.version, decode(vm, reply.version, reply.value)), True
             yield from saw(me, vm, view)
             tries.overtaken(view.record, wall)
+        elif isinstance(reply, Paused):  # the next try makes the same change without a grant
+            me.paused_until, me.paused_why = me.clock.monotonic() + reply.seconds, reply.why
         elif isinstance(reply, Settled):
             continue  # by another task of this session; nothing was changed
         elif session.id in reply.sessions:

@@ -12,7 +12,7 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
-from distjob.store import AsyncStore, Entry, Event, Gone, Reply, Settled, Store, Versioned, Void
+from distjob.store import AsyncStore, Entry, Event, Gone, Renewal, Reply, Settled, Store, Versioned
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -86,10 +86,10 @@ class OpenSession(Effect[str], frozen=True):
         return io.store.open_session(self.ttl, self.owner)
 
 
-class KeepAlive(Effect[bool | Void], frozen=True):
+class KeepAlive(Effect[Renewal], frozen=True):
     session: str
 
-    def perform(self, io: Doer) -> bool | Void | Awaitable[bool | Void]:
+    def perform(self, io: Doer) -> Renewal | Awaitable[Renewal]:
         return io.store.keep_alive(self.session)
 
 

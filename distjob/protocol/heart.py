@@ -13,6 +13,7 @@ from distjob.hooks import RenewalFailed, Renewed
 from distjob.protocol.change import lose
 from distjob.protocol.effects import KeepAlive, Op, OpenSession, Report, Wait, ask
 from distjob.protocol.parts import Session
+from distjob.protocol.recovery import verify
 from distjob.protocol.state import ClientState
 from distjob.protocol.tries import patiently
 from distjob.store import Void
@@ -83,6 +84,9 @@ def _renew(me: ClientState, session: Session) -> Op[None]:
     me.early = {vm: version for vm, version in me.early.items() if vm in me.turns}
     alive = yield from ask(KeepAlive(session.id))
     late = max(0.0, me.clock.monotonic() - due)
+    if alive and me.pauses and alive != session.epoch:
+        yield from verify(me, session)
+        session.epoch = alive
     if not alive:
         why = alive.why if isinstance(alive, Void) else "the store ended it"
         yield from lose(me, session, why)

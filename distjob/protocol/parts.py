@@ -19,7 +19,7 @@ from distjob.rules.fence import Fence
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Owner, Progress, Ticket
-from distjob.store import ABSENT
+from distjob.store import ABSENT, Renewal
 
 
 class View(msgspec.Struct, frozen=True, gc=False):
@@ -89,7 +89,7 @@ class Session:
 
     __slots__ = (
         *("_count", "alive", "deadline", "doubted", "doubts", "failures", "given_back", "how"),
-        *("id", "interval", "next_beat", "said", "trouble", "ttl", "why"),
+        *("epoch", "id", "interval", "next_beat", "recoveries", "said", "trouble", "ttl", "why"),
     )
 
     def __init__(self, session_id: str, ttl: float, sent: float) -> None:
@@ -115,6 +115,10 @@ class Session:
         """Tickets that were detached last: if the store loses that, they are detached again."""
         self.said = -inf
         """When the store has said last that it may have ended."""
+        self.epoch: Renewal = True
+        """The store's reply to the renewal after which the held jobs were last verified."""
+        self.recoveries = 0
+        """How often a renewal has reported that the store may have lost writes."""
         self._count = 0
         self.renewed(sent)
 

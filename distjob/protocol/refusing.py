@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NoReturn
 
 from distjob.errors import (
+    BackendUnavailable,
     JobEvicted,
     JobTimeout,
     NotOwner,
@@ -50,6 +51,8 @@ def refuse_heir(
     me: ClientState, vm: str, ticket: Ticket, record: JobRecord, verdict: Verdict, *, last: str
 ) -> NoReturn:
     """The same of a request to adopt; ``last``: the ticket by which the job was meant."""
+    if verdict is Verdict.BUSY:
+        raise BackendUnavailable(f"VM {vm!r}: {job_name(ticket)} was not adopted: {_pause(me)}")
     text = unadoptable_text(vm, record, ticket, last, me.clock.wall())
     raise (NotOwner if verdict is Verdict.NOT_OWNER else WrongJob)(text)
 
@@ -58,13 +61,22 @@ def timed_out(
     me: ClientState, vm: str, ticket: Ticket, record: JobRecord, waited: float
 ) -> JobTimeout:
     """What is raised of a begin whose time is up, and which was kept waiting by ``record``."""
+    paused = me.paused_until > me.clock.monotonic() - waited
+    pause = _pause(me) if paused else ""
     return JobTimeout(
-        timeout_text(vm, record, ticket, waited, me.clock.wall()),
+        timeout_text(vm, record, ticket, waited, me.clock.wall(), pause=pause),
         vm=vm,
         job=job_name(ticket),
         blockers=tuple(holder for _, holder in record.blockers(ticket)),
         libvirt_text=libvirt_text(record, ticket),
     )
+
+
+def _pause(me: ClientState) -> str:
+    """Describe the store's last pause for an error message."""
+    left = me.paused_until - me.clock.monotonic()
+    state = f"are paused for another {left:.1f} s" if left > 0 else "were paused"
+    return f"grants {state} because {me.paused_why}"
 
 
 def refuse_evicted(me: ClientState, vm: str, ticket: Ticket, why: Eviction) -> NoReturn:

@@ -19,6 +19,7 @@ from distjob.protocol.lately import Lately
 from distjob.protocol.parts import IDLE, HeldJob, Leftover, Session, Sharing, View, Waiter, Wish
 from distjob.protocol.turns import Turns
 from distjob.rules.line import stirred
+from distjob.rules.pause import due
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import ABSENT
@@ -49,6 +50,7 @@ class ClientState:
     views       `saw`, closing                        the next commit starts from what was seen
     out_at      `saw`                                 a reply, or a message, that is overtaken, of a
                                                       record that this session stands in no more
+    paused_*    `change`                              the store refuses grants: see rules/pause.py
     lately      `saw`, hearing, waiting               see `Lately`
     waiters     `enroll`, `dismiss`                   a wake-up that comes before the reply to the
                                                       commit that got in line
@@ -70,7 +72,7 @@ class ClientState:
     ==========  ====================================  =============================================
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0915
         self,
         owner: Owner,
         *,
@@ -83,12 +85,18 @@ class ClientState:
         bell: Callable[[], Signal] | None = None,
         hooked: bool = False,
         told: bool = False,
+        pauses: bool = False,
     ) -> None:
         self.owner = owner
         self.ttl, self.wait = ttl, wait
         self.max_queued = max_queued
         self.pushed = pushed
         """Whether the store sends wake-ups by itself, so that listening costs nothing."""
+        self.pauses = pauses
+        """Whether the store pauses grants after it may have lost writes."""
+        self.paused_until = -inf
+        """When the last known pause ends, on the local clock."""
+        self.paused_why = ""
         self.clock = clock
         self.new_signal = signal
         self.session: Session | None = None
@@ -176,6 +184,10 @@ class ClientState:
         if self.session is not None:
             self.session.suspect(self.clock.monotonic())
             self.pulse.set()
+
+    def paused(self) -> bool:
+        """Return whether the store is known to refuse grants now."""
+        return self.clock.monotonic() < self.paused_until
 
     def check_open(self) -> None:
         """Raises ClientClosed from the moment on at which `close` was called."""
@@ -280,6 +292,8 @@ class ClientState:
             still = {ticket.id for ticket in view.record.queue}
             some = () if still.isdisjoint(here) else stirred(old.record, view.record)
             moved = {ticket.id for ticket in some}
+            if self.pauses:
+                moved.update(ticket.id for ticket in due(view.record))
             for waiter in here.values():
                 if waiter.ticket_id in moved or waiter.ticket_id not in still:
                     waiter.wake()

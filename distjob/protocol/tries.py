@@ -18,9 +18,10 @@ from distjob.protocol.parts import Session, View
 from distjob.protocol.state import ClientState
 from distjob.rules.codec import encode
 from distjob.rules.line import woken
+from distjob.rules.pause import due, grants, needs_replicas
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import line_of
-from distjob.store import Reply, Versioned
+from distjob.store import Marked, Reply, Versioned
 
 R = TypeVar("R")
 
@@ -61,7 +62,17 @@ class Tries(Generic[R]):
     """How often a change has failed, and what follows: the next try, a pause, or an error."""
 
     __slots__ = (
-        *("doubted", "failures", "me", "refused", "session", "unheard", "until", "vm"),
+        *(
+            "doubted",
+            "failures",
+            "me",
+            "refused",
+            "session",
+            "unheard",
+            "unreplicated",
+            "until",
+            "vm",
+        ),
         *("_expected", "_found"),
     )
     _found: R
@@ -76,6 +87,9 @@ class Tries(Generic[R]):
         """The last commit was not answered, and the record was not read since it was settled."""
         self.unheard: tuple[R, ...] = ()
         """As `Changed.unheard`."""
+        self.unreplicated = False
+        """A commit that needs the replicas was not answered. Finding it in the record does not show
+        that they have it, so the record is written again."""
         self.refused = 0
         """How often another was first."""
 
@@ -107,10 +121,24 @@ class Tries(Generic[R]):
     def request(self, view: View, new: JobRecord, ended: frozenset[str]) -> Append | Commit:
         """What makes the record that was seen into the ``new`` one; the ``ended`` hear nothing."""
         author = self.session.id
-        if self.crowded and (line := line_of(view.record, new, author)):
+        # Waiters that a pause keeps waiting must know it: they claim their jobs when it ends.
+        delayed = due(new) if self.me.pauses else ()
+        if self.crowded and not delayed and (line := line_of(view.record, new, author)):
             return Append(self.vm, line, author)
-        wake = woken(view.record, new, author) - ended
-        return Commit(self.vm, view.version, encode(new), author, wake)
+        wake = woken(view.record, new, author)
+        if delayed:
+            wake |= {ticket.session for ticket in delayed}
+        return Commit(self.vm, view.version, self._value(view.record, new), author, wake - ended)
+
+    def _value(self, old: JobRecord, new: JobRecord) -> bytes | None:
+        """Encode ``new``, with marks if the store can lose writes."""
+        value = encode(new)
+        if value is None or not self.me.pauses:
+            return value
+        marked = Marked(value)
+        marked.exclusive = grants(new)
+        marked.replicated = self.unreplicated or needs_replicas(old, new)
+        return marked
 
     def send(self, change: Append | Commit, expected: int, found: R) -> Op[Reply | Versioned]:
         """Send what the edit has made of the record of that version, in which it found that."""
@@ -121,6 +149,8 @@ class Tries(Generic[R]):
             raise
         except BackendUnavailable as error:
             if error.unanswered:
+                if isinstance(change, Commit) and isinstance(change.value, Marked):
+                    self.unreplicated = change.value.replicated
                 self.doubted, self._expected, self._found = True, expected, found
                 self.session.doubt(self.vm)
             raise
@@ -146,6 +176,6 @@ class Tries(Generic[R]):
             if self.me.clock.monotonic() < self.until:
                 yield from ask(Wait(_pause(self.failures)))
                 return
-        if self.doubted or self.unheard:
+        if self.doubted or self.unheard or self.unreplicated:
             raise OutcomeUnknown(f"VM {self.vm!r}: {error}", vm=self.vm) from error
         raise error

@@ -18,6 +18,7 @@ from distjob.protocol.sharing import TooLate, shared
 from distjob.protocol.state import HANDS, ClientState
 from distjob.protocol.tries import LONG
 from distjob.rules.line import watched
+from distjob.rules.pause import due
 from distjob.rules.record import JobRecord
 
 RETRY = 0.25
@@ -65,6 +66,11 @@ def wait_in_line(
                 view = yield from _look_again(me, session, vm, waiter, until, silent=silent)
                 continue
             soonest = min(until, probe_at, waiter.read_at, session.deadline)
+            if me.pauses and any(ticket.id == ticket_id for ticket in due(view.record)):
+                if not me.paused():
+                    view = yield from _evict(me, session, vm, NOBODY, until)
+                    continue
+                soonest = min(soonest, me.paused_until)
             yield from _listen(me, session, waiter, soonest)
         except (BackendUnavailable, TooLate):
             waiter.missed = True
@@ -159,6 +165,8 @@ def _look_again(
         view = yield from look(me, vm)
         if silent and (ended := (yield from the_dead(me, view.record))):
             view = yield from _evict(me, session, vm, ended, until)
+        elif silent and me.pauses and due(view.record):  # the due waiter may be stuck
+            view = yield from _evict(me, session, vm, NOBODY, until)
         for one in me.waiters.get(vm, {}).values() if silent else ():
             one.read_at = me.clock.monotonic() + me.ttl / 2
         return view
@@ -175,6 +183,7 @@ def _look_again(
 def _evict(
     me: ClientState, session: Session, vm: str, ended: frozenset[str], until: float
 ) -> Op[View]:
+    """Remove the ``ended`` sessions, if any, and grant the jobs that can start."""
     changed = yield from change(
         me, session, vm, lambda record: (record, None), until=until, ended=ended
     )

@@ -116,6 +116,8 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
         return Verdict.WRONG_JOB, record
     if not running.owner_gone:
         return Verdict.NOT_OWNER, record
+    if record.paused:
+        return Verdict.BUSY, record
     policy = running.ticket.on_owner_loss
     heir = msgspec.structs.replace(ticket, on_owner_loss=policy)
     adopted = _with(record, running, ticket=heir, token=0, owner_gone=None)

@@ -54,6 +54,11 @@ class JobRecord(
     def idle(self) -> bool:
         return not (self.sync or self.agent or self.async_ or self.queue or self.evicted)
 
+    @property
+    def paused(self) -> bool:
+        """Whether grants are suspended; see pause.py."""
+        return False
+
     def holders(self) -> Iterator[tuple[Slot, Holder]]:
         """The slots that are taken. A request for a sync and an agent job holds two."""
         if self.sync:
@@ -283,7 +288,7 @@ class JobRecord(
         """Free the slots whose ticket passes ``free``, drop the waiters that pass ``drop``."""
 
         sync, agent, async_ = self.sync, self.agent, self.async_
-        return JobRecord(
+        return type(self)(  # a paused record stays paused
             None if sync is None or free(sync.ticket) else sync,
             None if agent is None or free(agent.ticket) else agent,
             None if async_ is None or free(async_.ticket) else async_,

@@ -112,12 +112,16 @@ def held_out_text(vm: str, ticket: Asked, token: int, seconds: float) -> str:
     )
 
 
-def timeout_text(vm: str, record: JobRecord, ticket: Ticket, waited: float, wall: float) -> str:
-    """The message of `JobTimeout`."""
+def timeout_text(
+    vm: str, record: JobRecord, ticket: Ticket, waited: float, wall: float, *, pause: str = ""
+) -> str:
+    """The message of `JobTimeout`; ``pause`` describes a pause of grants during the wait."""
     facts = [
         holder_facts(slot, holder, wall) + _if_own(slot, holder, ticket)
         for slot, holder in record.blockers(ticket)
     ]
+    if pause:
+        facts.append(pause)
     return (
         f"{libvirt_text(record, ticket)}: VM {vm!r}: {job_name(ticket)} waited {waited:.1f} s; "
         + ("; ".join(facts) or "others came first")

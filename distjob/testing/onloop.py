@@ -22,10 +22,10 @@ from distjob.store import (
     Event,
     Gone,
     Guarantees,
+    Renewal,
     Reply,
     Settled,
     Versioned,
-    Void,
 )
 
 T = TypeVar("T")
@@ -137,7 +137,7 @@ class OnLoop:
     def open_session(self, ttl: float, owner: str) -> str:
         return self._thread.run(self.store.open_session(ttl, owner))
 
-    def keep_alive(self, session: str) -> bool | Void:
+    def keep_alive(self, session: str) -> Renewal:
         return self._thread.run(self.store.keep_alive(session))
 
     def close_session(self, session: str) -> None:

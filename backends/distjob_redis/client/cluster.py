@@ -82,6 +82,46 @@ class Slot(Sought):
                 advice = "name the nodes of one in redis.cluster.hosts, or make these one cluster"
                 raise Fault(msg, advice, unfit=True)
 
+    async def confirm(self) -> None:
+        """Check that a majority of the primaries, its own node included, agree who has the slot.
+
+        A replica is promoted by a majority, so at least one of them knows. The old primary itself
+        may accept writes for another ``cluster-node-timeout``. Raises `Fault`.
+        """
+        for _ in range(2):
+            owner = await self.server()
+            dissenter = await self._dissenter(owner)
+            if dissenter is None:
+                return
+            self._suspects.add(dissenter)  # either may be out of date: a third node is asked first
+            self.doubt(owner)
+        msg = f"Redis {self.name}: {owner.name} and {dissenter.name} disagree on slot {self.slot}"
+        raise Fault(msg, "a fail-over is under way", why=Why.LOST)
+
+    async def _dissenter(self, owner: Server) -> Server | None:
+        """Return a primary that names another owner; None if enough agree. Raises `Fault`."""
+        needed = (len(self._primaries) - 1) // 2  # with the owner, these overlap every majority
+        others = [server for server in self._primaries if server is not owner]
+        failures: list[Fault] = []
+        for server in sorted(others, key=lambda one: one in self._suspects):
+            if not needed:
+                break
+            try:
+                slots = await server.ask("CLUSTER", "SLOTS")
+            except Fault as fault:
+                self._suspects.add(server)
+                failures.append(fault)
+                continue
+            named = (node for first, last, node, *_ in slots if first <= self.slot <= last)
+            if [_address(node, server) for node in named] != [owner.address]:
+                return server
+            needed -= 1
+        if needed:
+            self.doubt(owner)  # the list of primaries may be out of date
+            msg = f"Redis {self.name}: too few primaries confirm {owner.name}: {failures[0]}"
+            raise Fault(msg, why=Why.LOST)
+        return None
+
     def doubt(self, server: Server) -> None:
         self._suspects.add(server)
         super().doubt(server)

@@ -2,8 +2,8 @@
 
 A primary that was replaced may not know it yet and go on answering, so a server is taken for the
 primary only while most of the sentinels that were named say so: when a connection to it is made,
-and before each renewal of a session. Of those that disagree the one that saw the latest fail-over
-is right. What a replaced primary acknowledged last may be lost all the same.
+and before a session is opened or renewed. Any two majorities overlap, so once one client uses the
+new primary, no client can renew a session on the old one. The pause after a fail-over relies on it.
 """
 
 from __future__ import annotations
@@ -78,7 +78,13 @@ class Primary(Sought):
                 closing.push_async_callback(sentinel.close)
             closing.push_async_callback(super().close)
 
-    def _alarm(self) -> None:
+    def _alarm(self, message: bytes | None) -> None:
+        """Doubt the primary after a ``+switch-master`` message; None: one may have been missed."""
+        if message is not None:
+            words = _text(message).split()  # name, old host, old port, new host, new port
+            known = self._found is not None and self._found.name == ":".join(words[3:])
+            if known or words[:1] != [self._title]:
+                return  # every sentinel announces the switch, some of them seconds later
         self._alarms += 1
         self._doubtful = True
 
@@ -95,9 +101,9 @@ class Primary(Sought):
         return found
 
     async def _named(self) -> Address:
-        """The address that the most knowing of most sentinels name.
+        """Return the address that a majority of the sentinels name after the latest fail-over.
 
-        Raises `Fault` if too few answer.
+        Raises `Fault` if too few answer, or too few know of that fail-over yet.
         """
         enough = len(self.sentinels) // 2 + 1
         found: list[tuple[int, Address, str]] = []
@@ -111,8 +117,11 @@ class Primary(Sought):
             except Fault as fault:
                 failures.append(fault)
                 self._order = [*(one for one in self._order if one is not sentinel), sentinel]
-            if len(found) == enough:
+            if sum(epoch == max(found)[0] for epoch, _, _ in found) == enough:
                 return self._latest(found)
+        if len(found) >= enough:
+            msg = f"Redis Sentinel: fewer than {enough} sentinels agree on the primary"
+            raise Fault(f"{msg} {self._title!r}", "a fail-over is under way", why=Why.LOST)
         if not found:  # perhaps they can't be used at all
             for failure in failures:
                 if failure.unfit:
@@ -167,7 +176,7 @@ class Alarm(Ear):
 
     vital = False
 
-    def __init__(self, sentinel: Server, ring: Callable[[], None]) -> None:
+    def __init__(self, sentinel: Server, ring: Callable[[bytes | None], None]) -> None:
         self.server = sentinel
         self._ring = ring
         self._again = self._warned = False
@@ -177,12 +186,12 @@ class Alarm(Ear):
 
     def opened(self) -> None:
         if self._again:
-            self._ring()  # it may have been said meanwhile
+            self._ring(None)  # it may have been said meanwhile
         self._again = True
 
     def hear(self, messages: Sequence[bytes]) -> Sequence[tuple[str, Event]]:
-        if messages:
-            self._ring()
+        for message in messages:
+            self._ring(message)
         return ()
 
     def failed(self, fault: Fault) -> None:

@@ -1,0 +1,128 @@
+"""Protection against the writes that Redis loses at a fail-over or a restart.
+
+The scripts detect a possible loss and pause exclusive commits for the longest TTL in use; see
+epoch.lua. This module registers the client's TTL for that, and waits for the replicas where a pause
+is not enough.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from typing import Any
+
+from distjob.backend.source import Fault
+from distjob.backend.world import World
+from distjob.patience import left
+from distjob_redis.client.server import Command, Place, facts_of
+from distjob_redis.faults import Why
+from distjob_redis.layout import MAY_HAVE_LOST, REGISTER
+
+log = logging.getLogger("distjob.redis")
+
+WAIT_MS = 20
+"""The timeout of one WAIT. It is short because on asyncio other commands share the connection."""
+POLL = 0.05
+"""Seconds between two checks of the replicas."""
+_REPLICA = re.compile(rb"^slave\d+:(ip=.*?,port=\d+),state=online,offset=(\d+)", re.MULTILINE)
+
+
+class Epoch:
+    """One client's knowledge of the epoch at ``key``.
+
+    With ``enforced`` false the client still registers its TTL for the others, but never waits.
+    """
+
+    def __init__(self, place: Place, key: bytes, world: World, *, enforced: bool) -> None:
+        self._place = place
+        self._key = key
+        self._world = world
+        self._enforced = enforced
+        self._seen = 0, 0
+        """The start of the epoch and the longest TTL in use, in microseconds, as last seen."""
+        self._replicas_expected_until = -math.inf
+
+    def register(self, ttl: float, *, replicated: bool = False) -> Command:
+        """Return the command that registers ``ttl`` seconds. Pass its reply to `registered`."""
+        microseconds = math.ceil(ttl * 1000) * 1000
+        return "EVALSHA", REGISTER.digest, 1, self._key, microseconds, *self._seen, int(replicated)
+
+    async def registered(self, ttl: float, reply: Any, *, opening: bool = False) -> int:
+        """Return the id of the current epoch, given the reply to `register`.
+
+        A session that is ``opening`` with a new longest TTL waits until the replicas know that TTL.
+        Otherwise the pause after a fail-over could be shorter than its leases.
+
+        Raises:
+            Fault: The server refused the script, or the replicas did not confirm the TTL.
+        """
+        if isinstance(reply, Fault):
+            if reply.why is not Why.NO_SCRIPT:
+                raise reply
+            reply = await self._place.run(REGISTER, *self.register(ttl)[2:])
+        since, longest, pause, history, replicated = reply
+        if self._enforced and pause and since != self._seen[0]:
+            name = self._place.name
+            log.warning("%s: grants are paused for %.1f s: %s", name, pause / 1e6, MAY_HAVE_LOST)
+        self._seen = since, longest
+        if self._enforced and opening and not replicated:
+            await self.replicate(history, ttl)
+            await self._place.run(REGISTER, *self.register(ttl, replicated=True)[2:])
+        return int(since)
+
+    async def replicate(self, history: bytes, ttl: float, *, replicas: bool = True) -> None:
+        """Wait until all connected replicas have the writes made so far.
+
+        Args:
+            history: The replication id of the server that made the write.
+            ttl: Seconds for which a replica that failed to confirm is still required after it has
+                disconnected. It may have been promoted.
+            replicas: False if the server had no replica when it made the write.
+
+        Raises:
+            Fault: The write was made, but a fail-over may lose it.
+        """
+        expected = self._world.monotonic() < self._replicas_expected_until
+        if not (replicas or expected):
+            return
+        try:
+            if not await self._confirmed(history) and expected:
+                raise Fault(f"Redis at {self._place.name} has lost its replicas")
+        except Fault as fault:
+            if replicas:
+                self._replicas_expected_until = self._world.monotonic() + ttl
+            text = f"a write that must survive a fail-over was not confirmed: {fault.text}"
+            raise Fault(text, "check INFO replication", made="unknown") from fault.__cause__
+
+    async def _confirmed(self, history: bytes) -> int:
+        """Return the number of replicas once all have caught up. Raises `Fault` on a timeout.
+
+        The offsets in INFO decide. WAIT only makes the replicas report at once instead of once per
+        second, so an ACL user without WAIT is slower but just as safe.
+        """
+        server = await self._place.server()
+        until = self._world.monotonic() + left(server.timeout) - 2 * POLL
+        target, offsets = self._offsets(await self._place.ask("INFO", "replication"), history)
+        required = list(offsets)
+        first = True
+        while behind := sum(offsets.get(replica, -1) < target for replica in required):
+            if not first:
+                if self._world.monotonic() >= until:
+                    raise Fault(f"{behind} of {len(required)} replicas of {server.name} lag behind")
+                await self._world.answered(lambda _: None, POLL)
+            first = False
+            # WAIT covers only the writes of its own connection, hence the empty APPEND.
+            wait = ("APPEND", self._key, b""), ("WAIT", len(required), WAIT_MS)
+            *_, info = await self._place.exchange([*wait, ("INFO", "replication")])
+            _, offsets = self._offsets(info, history)
+        return len(required)
+
+    def _offsets(self, info: bytes | Fault, history: bytes) -> tuple[int, dict[bytes, int]]:
+        """Return the primary's offset and those of its replicas from INFO. Raises `Fault`."""
+        if isinstance(info, Fault):
+            raise info
+        if b"master_replid:" + history not in info or b"role:master" not in info:
+            raise Fault(f"Redis at {self._place.name} has restarted or failed over")
+        replicas = {replica: int(offset) for replica, offset in _REPLICA.findall(info)}
+        return facts_of(info)["master_repl_offset"], replicas

@@ -1,0 +1,60 @@
+"""The rules for a store that can lose acknowledged writes, as Redis can at a fail-over.
+
+A lost grant has a holder that the record does not show. Such a store therefore pauses grants until
+that holder's lease has expired. All other changes continue: jobs end, requests join and leave the
+queue. A record can then have waiters that are *due*: only the pause keeps them waiting.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import astuple
+
+from distjob.rules.record import JobRecord
+from distjob.rules.ticket import Left, Ticket
+
+
+class PausedRecord(JobRecord, frozen=True, gc=False):
+    """A record on which every rule works as usual, except that no job is granted."""
+
+    @property
+    def paused(self) -> bool:
+        return True
+
+    def admits(self, ticket: Ticket) -> bool:  # noqa: ARG002
+        return False
+
+
+def pause(record: JobRecord) -> JobRecord:
+    """Return ``record`` with grants suspended."""
+    return PausedRecord(*astuple(record))
+
+
+def resume(record: JobRecord) -> JobRecord:
+    """Return ``record`` under the usual rules. No waiter is granted its job yet."""
+    return JobRecord(*astuple(record)) if record.paused else record
+
+
+def due(record: JobRecord) -> list[Ticket]:
+    """Return the waiters that the next commit outside a pause would grant their jobs."""
+    promoted = record.promote(0.0)
+    return [] if promoted is record else [h.ticket for h in promoted.owners() if not h.token]
+
+
+def grants(new: JobRecord) -> bool:
+    """Return whether the commit that writes ``new`` grants a job, or lets one be adopted."""
+    return not all(holder.token for holder in new.owners())
+
+
+def needs_replicas(old: JobRecord, new: JobRecord) -> bool:
+    """Return whether the loss of this change would still matter after a pause.
+
+    This is so if an async job starts to outlive its owner, is detached, or narrows its mask.
+    """
+    before, after = old.async_, new.async_
+    if before is None or after is None or before.ticket.id != after.ticket.id:
+        return False
+    return (
+        (after.outlives and not before.outlives)
+        or (after.owner_gone is Left.DETACHED and not before.owner_gone)
+        or not set(before.mask) <= set(after.mask)
+    )
