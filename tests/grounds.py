@@ -13,10 +13,16 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any
 
+from redis.crc import key_slot
+
+from distjob.rules.shards import shard_of
 from distjob.testing.campaign.ground import Blow, Ground
+from distjob_redis.layout import Layout
+from distjob_redis.settings import SHARDS
+from proxy import Proxy
 from servers.containers import Container
 from servers.machine import output
-from servers.node import Group, Node
+from servers.node import Group, Node, wait_for
 from servers.plan import run
 from servers.redis_one import RedisServer
 from stores import settings_of
@@ -236,6 +242,23 @@ class Sentinel(Redis):
     def reign(self) -> Hashable:
         return reigns(self.there.redises, 1)
 
+    @contextmanager
+    def stalled(self, rng: Random) -> Iterator[Callable[[], str]]:
+        """The replica follows through a proxy that forwards nothing."""
+        old, new = self.there.primary(), self.there.replica()
+        with ExitStack() as stack:
+            stack.callback(self.heal)
+            if isinstance(new.machine, Container):  # it cannot reach a proxy: its link goes down
+                stack.callback(new.ask, "CONFIG", "SET", "masterauth", '""')
+                new.ask("CONFIG", "SET", "masterauth", "refused")
+                old.ask("CLIENT", "KILL", "TYPE", "replica")
+            else:
+                proxy = stack.enter_context(Proxy((old.host, old.port)))
+                new.ask("REPLICAOF", "127.0.0.1", str(proxy.port))
+                wait_for(lambda: _replication(new).get("master_link_status") == "up", "a replica")
+                proxy.stall()
+            yield partial(_promoted, old, new, self.there.fail_over)
+
 
 class Cluster(Redis):
     """The same, in each shard."""
@@ -247,6 +270,43 @@ class Cluster(Redis):
 
     def reign(self) -> Hashable:
         return reigns(self.there.nodes, 3)
+
+    @contextmanager
+    def stalled(self, rng: Random) -> Iterator[Callable[[], str]]:
+        """The replica of the primary that has one of the first VMs applies no more writes."""
+        shard = shard_of(f"vm-{rng.randrange(2)}", SHARDS)
+        old = self.there.owner(key_slot(Layout(self.settings["namespace"], shard).prefix))
+        new = self.there.replica_of(old)
+
+        def promote() -> None:
+            def promoted() -> bool:
+                new.ask("CLUSTER", "FAILOVER", "FORCE")
+                return try_for(lambda: _replication(new).get("role") == "master", 3.0)
+
+            wait_for(promoted, f"{new.address} as primary")
+            new.ask("CLIENT", "UNPAUSE")
+
+        new.ask("CLIENT", "PAUSE", "600000", "WRITE")
+        try:
+            yield partial(_promoted, old, new, promote)
+        finally:
+            new.ask("CLIENT", "UNPAUSE")
+            self.heal()
+
+
+def try_for(condition: Callable[[], bool], seconds: float) -> bool:
+    """Return whether ``condition`` becomes true within ``seconds``."""
+    with suppress(RuntimeError):
+        wait_for(condition, "", seconds)
+        return True
+    return False
+
+
+def _promoted(old: RedisServer, new: RedisServer, promote: Callable[[], object]) -> str:
+    written = int(_replication(old)["master_repl_offset"])
+    promote()
+    lost = max(0, written + 1 - int(_replication(new)["second_repl_offset"]))
+    return f"{old.address} to {new.address}, at least {lost} bytes lost"
 
 
 def reigns(nodes: Sequence[RedisServer], shards: int) -> Hashable:

@@ -93,6 +93,10 @@ def _begin(me: ClientState, vm: str, wish: Wish, wait: float | None) -> Op[HeldJ
             raise LeaseLost(msg, vm=vm)
 
 
+def _unchanged(record: JobRecord) -> tuple[JobRecord, None]:
+    return record, None
+
+
 class _Attempt(Telling):
     """One ticket's way, with one session."""
 
@@ -130,12 +134,6 @@ class _Attempt(Telling):
         try:
             self.me.asking[key] = self.adopts
             view = yield from self.get_in()
-            while self.verdict is Verdict.GRANTED and self.recoveries != self.session.recoveries:
-                # The store may have lost this grant, and the heart verifies only held jobs.
-                self.recoveries = self.session.recoveries
-                self.me.views.pop(self.vm, None)
-                self.confirming = True
-                view = yield from self.get_in()
             held = self.taken(view)
             self.settled = True
         except (SessionEnded, ClientClosed, JobTimeout):
@@ -190,6 +188,10 @@ class _Attempt(Telling):
                 view = yield from self.ask_for_it()
         if self.verdict is Verdict.GRANTED and self.ticket.stays:
             view = yield from self.confirm(view)
+        if self.verdict is Verdict.GRANTED and self.recoveries != self.session.recoveries:
+            view = yield from self.verify()
+        if self.verdict is Verdict.GRANTED and not view.record.holder_of(self.ticket.id):
+            return (yield from self.get_in())  # the store has lost the grant
         if self.verdict is Verdict.GRANTED and not self.session.holds(self.me.clock.monotonic()):
             raise SessionEnded  # the grant came too late to be of use
         if self.me.clock.monotonic() >= self.wish.until:  # whatever became of it
@@ -241,7 +243,21 @@ class _Attempt(Telling):
         until = max(self.until, self.me.clock.monotonic() + GRACE)
         changed = yield from change(self.me, self.session, self.vm, self.sure, until=until)
         taken = changed.view.record.owned(self.ticket.id) is None  # whoever holds it will be told
-        return granted if taken else changed.view
+        return granted if taken and not self.me.pauses else changed.view
+
+    def verify(self) -> Op[View]:
+        """Read the record again: the store may have lost the grant while this begin was under way.
+
+        The heart verifies only the jobs that are held already; see recovery.py.
+        """
+        self.confirming = True
+        until = max(self.until, self.me.clock.monotonic() + GRACE)
+        while True:
+            recoveries = self.session.recoveries
+            self.me.views.pop(self.vm, None)
+            read = yield from change(self.me, self.session, self.vm, _unchanged, until=until)
+            if recoveries == self.session.recoveries:
+                return read.view
 
     def sure(self, record: JobRecord) -> tuple[JobRecord, None]:
         return async_job.confirm(record, self.ticket.id), None

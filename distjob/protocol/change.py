@@ -145,7 +145,7 @@ def _change(  # noqa: C901, PLR0912  one branch for each reply of the store
             old = pause(view.record) if me.paused() else view.record
             record = old.evict(ended, wall=wall) if ended else old
             new, found = edit(record.promote(wall))  # requests of a tail may start
-            if new is old and not tries.unreplicated:
+            if new is old and not tries.rewrites(old):
                 if certain and vm not in session.doubts:  # no commit was given up since the look
                     return Changed(view, found, made=False, unheard=tries.unheard)
                 must_read = True

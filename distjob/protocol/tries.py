@@ -16,11 +16,13 @@ from distjob.protocol.effects import Append, Commit, Op, Settle, Wait, ask
 from distjob.protocol.lately import MOMENT
 from distjob.protocol.parts import Session, View
 from distjob.protocol.state import ClientState
+from distjob.rules.async_job import same_job
 from distjob.rules.codec import encode
 from distjob.rules.line import woken
 from distjob.rules.pause import due, grants, needs_replicas
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import line_of
+from distjob.rules.ticket import AsyncHolder
 from distjob.store import Marked, Reply, Versioned
 
 R = TypeVar("R")
@@ -62,18 +64,8 @@ class Tries(Generic[R]):
     """How often a change has failed, and what follows: the next try, a pause, or an error."""
 
     __slots__ = (
-        *(
-            "doubted",
-            "failures",
-            "me",
-            "refused",
-            "session",
-            "unheard",
-            "unreplicated",
-            "until",
-            "vm",
-        ),
-        *("_expected", "_found"),
+        *("doubted", "failures", "me", "refused", "session", "unheard", "until", "vm"),
+        *("_expected", "_found", "unreplicated"),
     )
     _found: R
 
@@ -87,9 +79,8 @@ class Tries(Generic[R]):
         """The last commit was not answered, and the record was not read since it was settled."""
         self.unheard: tuple[R, ...] = ()
         """As `Changed.unheard`."""
-        self.unreplicated = False
-        """A commit that needs the replicas was not answered. Finding it in the record does not show
-        that they have it, so the record is written again."""
+        self.unreplicated: AsyncHolder | None = None
+        """The async job of the last commit that needs the replicas; see `rewrites`."""
         self.refused = 0
         """How often another was first."""
 
@@ -137,8 +128,23 @@ class Tries(Generic[R]):
             return value
         marked = Marked(value)
         marked.exclusive = grants(new)
-        marked.replicated = self.unreplicated or needs_replicas(old, new)
+        if needs_replicas(old, new):
+            self.unreplicated = new.async_
+        marked.replicated = self.unreplicated is not None
         return marked
+
+    def rewrites(self, record: JobRecord) -> bool:
+        """Return whether ``record`` must be written again although the edit changes nothing.
+
+        This is so if an unanswered commit needed the replicas: a read shows only that the primary
+        has it. Raises OutcomeUnknown if its async job is gone, since a fail-over may have lost it.
+        """
+        if self.unreplicated is None or not self.unheard:
+            return False
+        if same_job(record.async_, self.unreplicated):
+            return True
+        msg = "the store did not confirm a change of the async job, which has ended or was lost"
+        raise OutcomeUnknown(f"VM {self.vm!r}: {msg}", vm=self.vm)
 
     def send(self, change: Append | Commit, expected: int, found: R) -> Op[Reply | Versioned]:
         """Send what the edit has made of the record of that version, in which it found that."""
@@ -149,8 +155,6 @@ class Tries(Generic[R]):
             raise
         except BackendUnavailable as error:
             if error.unanswered:
-                if isinstance(change, Commit) and isinstance(change.value, Marked):
-                    self.unreplicated = change.value.replicated
                 self.doubted, self._expected, self._found = True, expected, found
                 self.session.doubt(self.vm)
             raise
@@ -176,6 +180,6 @@ class Tries(Generic[R]):
             if self.me.clock.monotonic() < self.until:
                 yield from ask(Wait(_pause(self.failures)))
                 return
-        if self.doubted or self.unheard or self.unreplicated:
+        if self.doubted or self.unheard:
             raise OutcomeUnknown(f"VM {self.vm!r}: {error}", vm=self.vm) from error
         raise error

@@ -8,6 +8,7 @@ a TTL of silence.
 from __future__ import annotations
 
 from itertools import pairwise
+from math import inf
 
 from distjob.errors import BackendUnavailable, ClientClosed
 from distjob.protocol.change import NOBODY, SessionEnded, change, look
@@ -66,12 +67,11 @@ def wait_in_line(
                 view = yield from _look_again(me, session, vm, waiter, until, silent=silent)
                 continue
             soonest = min(until, probe_at, waiter.read_at, session.deadline)
-            if me.pauses and any(ticket.id == ticket_id for ticket in due(view.record)):
-                if not me.paused():
-                    view = yield from _evict(me, session, vm, NOBODY, until)
-                    continue
-                soonest = min(soonest, me.paused_until)
-            yield from _listen(me, session, waiter, soonest)
+            claim_at = _claim_at(me, view.record, ticket_id)
+            if now >= claim_at:
+                view = yield from _evict(me, session, vm, NOBODY, until)
+                continue
+            yield from _listen(me, session, waiter, min(soonest, claim_at))
         except (BackendUnavailable, TooLate):
             waiter.missed = True
             yield from ask(Wait(min(RETRY, until - now)))
@@ -80,6 +80,13 @@ def wait_in_line(
         if vm not in me.views:
             waiter.missed = True
     return view
+
+
+def _claim_at(me: ClientState, record: JobRecord, ticket_id: str) -> float:
+    """Return when a waiter that only a pause keeps waiting grants itself the job; else infinity."""
+    if me.pauses and any(ticket.id == ticket_id for ticket in due(record)):
+        return me.paused_until
+    return inf
 
 
 def _trusted(me: ClientState, record: JobRecord, ticket_id: str) -> frozenset[str]:

@@ -58,6 +58,28 @@ def test_a_campaign(kind: str, ground: Ground, tmp_path: Path) -> None:
     assert outcome.verdict == "held", f"{file} says why; again: {again}"
 
 
+@pytest.mark.long
+@pytest.mark.timeout(SECONDS * 4 + 900)
+@pytest.mark.parametrize("kind", ["redis-sentinel", "redis-cluster"])
+def test_no_leases_overlap_at_forced_failovers(kind: str, ground: Ground, tmp_path: Path) -> None:
+    """With ``PAUSE=false`` in DISTJOB_CAMPAIGN, a longer run shows that it can fail."""
+    ground.settings["redis"]["failover_pause"] = ASKED.get("PAUSE") != "false"
+    name = f"{kind}-failovers-{SEED}"
+    folder = Path(FOLDER).resolve() / name if FOLDER else tmp_path / "campaign"
+    folder.mkdir(parents=True)
+    campaign = Campaign(ground, folder, seed=SEED, ttl=TTL, vms=6, failovers=True)
+    outcome = judged(folder, campaign.run(SECONDS))
+    again = (
+        f'DISTJOB_CAMPAIGN="SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}" python -m pytest -n 0 -s'
+        f" tests/fault/test_campaign.py -k 'forced_failovers and {kind}'"
+    )
+    text = page(f"{name}, {SECONDS:.0f} s", outcome, again, folder)
+    file = write(folder, text, outcome.played)
+    print(f"\n{text}\n{file}")
+    assert outcome.played.pauses
+    assert outcome.verdict == "held", f"{file} says why; again: {again}"
+
+
 class Sabotage(Ground):
     """A store whose records vanish again and again, which no store may do."""
 

@@ -8,6 +8,7 @@
     model.py     the rules for one VM in sequence
     search.py    looks for an order in which they explain a history
     judge.py     a whole history, in parts if need be; a violation, made small
+    overlap.py   two leases for one slot that were valid together, also around a fail-over
     outcome.py   `judged`: all that was found; report.py: as a page
 
     campaign = Campaign(ground, folder, seed=1)

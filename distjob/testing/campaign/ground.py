@@ -40,6 +40,13 @@ class Ground:
         """What can be done to the servers."""
         return ()
 
+    def stalled(self, rng: Random) -> AbstractContextManager[Callable[[], str]]:
+        """Stall the replication of one primary. Only a `lossy` ground needs this.
+
+        The context manager yields a function that promotes the replica, and describes the result.
+        """
+        raise NotImplementedError
+
     def heal(self) -> None:
         """Have all servers up, and one again; returns when they are."""
 

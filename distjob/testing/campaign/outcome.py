@@ -12,6 +12,7 @@ import msgspec
 from distjob.testing.campaign import register
 from distjob.testing.campaign.judge import Judged, judge
 from distjob.testing.campaign.logs import Fact, calls, histories, refusals
+from distjob.testing.campaign.overlap import overlaps
 from distjob.testing.campaign.run import Played
 
 LATE = 5.0
@@ -28,6 +29,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """By VM."""
     lost: Sequence[str]
     """Updates of registers."""
+    overlaps: Sequence[str]
+    """Leases for one slot that were valid together."""
     writes: int
     refused: Sequence[Fact]
     """Writes that the guard kept off: two believed that they hold."""
@@ -40,7 +43,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     def verdict(self) -> str:
         """``held``, ``violated``, or ``not finished``, which is no pass."""
         wrong = any(one.violations for one in self.judged.values())
-        if wrong or self.lost or self.played.left or self.played.complaints:
+        if wrong or self.lost or self.overlaps or self.played.left or self.played.complaints:
             return "violated"
         return "not finished" if any(one.unfinished for one in self.judged.values()) else "held"
 
@@ -61,6 +64,7 @@ def judged(folder: Path, played: Played) -> Outcome:
             vm: judge(ops, played.gaps) for vm, ops in histories(made, LATE * played.ttl).items()
         },
         lost=lost,
+        overlaps=list(overlaps(made)),
         writes=register.writes(folder),
         refused=[one for file in files for one in refusals(file)],
         forced={

@@ -41,6 +41,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     hands: int
     """Threads that play."""
     asyncio: bool
+    linger: float = 0.0
+    """Seconds for which some jobs are held at most, with their leases checked all the time."""
     ways: Mapping[str, str]
     """For the address of each server, where to connect to in its stead."""
 
@@ -54,6 +56,7 @@ class Player:
         self.jobs = jobs
         self.journal = journal
         self.vms = task.vms
+        self.linger = task.linger
         self.registers = registers
         self.rng = random.Random(f"{task.seed} {hand}")
         self.who = f"{task.name}.{hand}"
@@ -162,6 +165,8 @@ class Player:
         try:
             seen = {name: there.read(name, fence) for name in registers}
             threading.Event().wait(self.rng.choice((0.0, 0.01, 0.03, 0.3)))
+            if self.linger and self.rng.random() < 0.15:
+                self._linger(lease)
             if self.rng.random() < 0.7:
                 self._do("holds", lease.check, slots=[str(lease.slot)], of=lease.token)
             for name, value in seen.items():
@@ -172,6 +177,13 @@ class Player:
                 refused=str(error), at=clock.monotonic(), vm=self.vm, token=lease.token,
                 slots=[str(lease.slot)], lost=lease.lost, who=self.who,
             )  # fmt: skip
+
+    def _linger(self, lease: Any) -> None:
+        """Hold the job for long enough to span a fail-over, and record that the lease is valid."""
+        until = clock.monotonic() + self.linger * self.rng.random()
+        while clock.monotonic() < until and not lease.lost:
+            self._do("holds", lease.check, slots=[str(lease.slot)], of=lease.token)
+            threading.Event().wait(0.1)
 
     def _meddle(self) -> None:
         """With jobs of others; of half of them it says which one it means."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import msgspec
@@ -41,7 +42,11 @@ def _figures(outcome: Outcome) -> Iterator[str]:
     yield f"- {played.ended - played.began:.0f} s, {len(played.faults)} faults"
     yield f"- {checked} operations explained by the rules in sequence"
     if played.gaps:
-        yield f"- {outside} during {len(played.gaps)} fail-overs that may lose writes: not judged"
+        yield f"- {outside} during {len(played.gaps)} fail-overs that may lose writes: not ordered"
+    yield f"- {len(outcome.overlaps)} overlaps of valid leases"
+    if pauses := played.pauses:
+        spread = f"{min(pauses):.1f} to {max(pauses):.1f} s, median {median(pauses):.1f} s"
+        yield f"- grants paused after {len(pauses)} forced fail-overs for {spread}"
     for vm, one in outcome.judged.items():
         for op in one.unfinished:
             yield f"- NOT FINISHED: {vm}: the search was given up at {_told(op, played.began)}"
@@ -83,6 +88,7 @@ def _violations(outcome: Outcome) -> Iterator[str]:
         yield "```"
         yield from _around(outcome.played, one.op)
     for name, found in (
+        ("Overlaps of valid leases", outcome.overlaps),
         ("Lost updates", outcome.lost),
         ("Left behind", outcome.played.left),
         ("Complaints of players", outcome.played.complaints),

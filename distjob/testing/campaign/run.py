@@ -18,10 +18,10 @@ import msgspec
 
 import distjob
 from distjob import clock
-from distjob.errors import NotOwner, WrongJob
+from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnknown, WrongJob
 from distjob.testing.campaign.ground import Blow, Ground, network
 from distjob.testing.campaign.judge import Gap
-from distjob.testing.campaign.links import Links
+from distjob.testing.campaign.links import Links, Way
 from distjob.testing.campaign.logs import served
 from distjob.testing.campaign.player import Task
 
@@ -29,6 +29,8 @@ PATIENCE = 240.0
 """Seconds for what takes one, on a busy machine: the end of a player, a job of an idle VM."""
 AFTER = 1.0
 """Seconds that a new leader, and its clients, have before it is taken at its word."""
+PROBES = 32
+"""Idle VMs on which a pause of grants is measured: enough to be in all of eight shards."""
 TROUBLE = ("Traceback", "ResourceWarning", "never retrieved", "never awaited", "left in the loop")
 """What no player may complain of."""
 
@@ -50,6 +52,8 @@ class Played(msgspec.Struct, frozen=True, kw_only=True):
     ended: float
     faults: Sequence[Struck]
     gaps: Sequence[Gap]
+    pauses: Sequence[float] = ()
+    """Seconds from each forced fail-over until idle VMs of all shards were granted again."""
     left: Sequence[str]
     """What was there in the end, and should not have been."""
     complaints: Sequence[str]
@@ -60,7 +64,8 @@ class Campaign:
     """``players`` processes, of so many ``hands`` (threads), play on ``vms`` VMs of ``ground``.
 
     ``seed``: what they do, and what is done to them and to the servers. ``folder``: for journals
-    and registers; it should be empty.
+    and registers; it should be empty. With ``failovers`` the only fault of the servers is a forced
+    fail-over under stalled replication (`Ground.stalled`), and some jobs are held for long.
     """
 
     def __init__(
@@ -73,6 +78,7 @@ class Campaign:
         players: int = 4,
         hands: int = 2,
         vms: int = 3,
+        failovers: bool = False,
     ) -> None:
         self.ground = ground
         self.folder = folder
@@ -83,6 +89,8 @@ class Campaign:
         self._links = Links()
         self._players: list[tuple[str, subprocess.Popen[bytes]]] = []
         self._size, self._hands = players, hands
+        self._failovers = failovers
+        self._pauses: list[float] = []
         self._started = 0
         self._faults: list[Struck] = []
         self._over = threading.Event()
@@ -91,7 +99,7 @@ class Campaign:
     def run(self, seconds: float) -> Played:
         """Fight for so long, then rest. Raises what went wrong with the campaign itself."""
         reigns: list[tuple[float, Any]] = []
-        jobs = [self._hurt_players, self._hurt_servers]
+        jobs = [self._hurt_players, self._fail_over if self._failovers else self._hurt_servers]
         if self.ground.lossy:
             jobs.append(lambda: self._watch(reigns))
         hands = [threading.Thread(target=self._guarded, args=(job,)) for job in jobs]
@@ -119,6 +127,7 @@ class Campaign:
             ended=clock.monotonic(),
             faults=sorted(self._faults, key=lambda one: one.began),
             gaps=gaps_of(reigns),
+            pauses=self._pauses,
             left=left,
             complaints=list(self._complaints()),
         )
@@ -147,6 +156,7 @@ class Campaign:
             vms=self.vms,
             hands=self._hands,
             asyncio=self._started % 2 == 0,
+            linger=1.5 * self.ttl if self._failovers else 0.0,
             ways=ways,
         )
         words = ["-W", "always::ResourceWarning", "-m", "distjob.testing.campaign.player"]
@@ -202,6 +212,36 @@ class Campaign:
             fault = bag.pop()
             with fault.strike(rng) as on, self._written(fault.name, on):
                 self._over.wait(self.ttl * rng.uniform(fault.shortest, fault.longest))
+
+    def _fail_over(self) -> None:
+        """Force fail-overs that lose writes, while half of the players can reach no server."""
+        rng = random.Random(f"{self.seed} fail-overs")
+        while not self._over.wait(self.ttl * rng.uniform(0.5, 1.0)):
+            with self.ground.stalled(rng) as promote:
+                self._over.wait(self.ttl * rng.uniform(0.2, 0.5))
+                players = self._links.players()
+                cut_off = rng.sample(players, len(players) // 2)
+                ways = [way for player in cut_off for way in self._links.of(player)]
+                self._links.do(ways, Way.hang)
+                try:
+                    with self._written("a fail-over under stalled replication", promote()):
+                        self._pauses.append(self._until_granted())
+                finally:
+                    self._links.do(ways, Way.flow)
+
+    def _until_granted(self) -> float:
+        """Return the seconds until a new client has been granted idle VMs of all shards."""
+        began = clock.monotonic()
+        while True:
+            try:
+                with distjob.connect(self._settings) as jobs:
+                    for number in range(PROBES):
+                        jobs.begin(f"probe-{number}", distjob.Job.MODIFY, wait=PATIENCE).end()
+                    return clock.monotonic() - began
+            except (BackendUnavailable, LeaseLost, OutcomeUnknown):
+                if clock.monotonic() > began + PATIENCE:
+                    raise
+                threading.Event().wait(0.1)
 
     @contextmanager
     def _written(self, fault: str, on: str) -> Iterator[None]:

@@ -63,9 +63,10 @@ class Request:
     def answer(self, reply: Any, settled: dict[str, int]) -> None:
         """The reply has reached the client, if that can be reached now.
 
-        ``settled``: the sessions' numbers when it set out.
+        ``settled``: the sessions' numbers when it set out. A ``reply`` that is an error is a change
+        that was made and not confirmed.
         """
-        if self._net.reaches(self._task.machine):
+        if self._net.reaches(self._task.machine) and not isinstance(reply, BackendUnavailable):
             if isinstance(self._effect, Settle) or isinstance(reply, Settled):
                 self._task.machine.learn(settled)
             self._task.machine.pending -= 1

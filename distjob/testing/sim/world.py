@@ -159,16 +159,21 @@ class World:
         self.watch.overdue.tick()
         self.after(0.5, self._tick)
 
+    @property
+    def replay(self) -> str:
+        """The command that plays this world again."""
+        options = f"--seed {self.seed} --profile {self.profile.name} --trace"
+        return f"python -m distjob.testing.sim.world {options}"
+
     def story(self) -> str:
         """The last steps, and how to see them all."""
         lines = [_line(*entry) for entry in self._history]
-        replay = "python -m distjob.testing.sim.world"
         return "\n".join(
             [
                 f"seed {self.seed}, profile {self.profile.name}, TTL {self.ttl:g}",
                 f"max_queued {self.max_queued}, polite {self.polite}; the last steps:",
                 *lines,
-                f"replay: {replay} --seed {self.seed} --profile {self.profile.name} --trace",
+                f"replay: {self.replay}",
             ]
         )
 

@@ -90,7 +90,7 @@ def test_an_idle_vm_leaves_nothing(
     store.close_session(me)
     prefix = f"distjob:{{{fresh_namespace}}}:"
     kept = {key.decode() for key in admin.scan_iter(f"{prefix}*", count=1000)}
-    assert kept == {f"{prefix}version", f"{prefix}format"}
+    assert kept == {f"{prefix}version", f"{prefix}format", f"{prefix}epoch"}
 
 
 def test_a_forgotten_script_is_sent_again(connect: Connect, admin: redis.Redis) -> None:

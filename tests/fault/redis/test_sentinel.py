@@ -70,14 +70,22 @@ def test_a_killed_primary_is_replaced(connect: Connect, redis_sentinel: RedisSen
     assert try_until(lambda: store.keep_alive(me))
     again = try_until(lambda: committed(other, "vm", b"y", you, me))
     assert again > last
-    heard = list(store.receive(me, 5.0))
-    for _ in range(3):  # each sentinel tells of the switch, late perhaps: the store listens anew
-        if Missed() not in heard:
-            break
-        store.receive(me, 0.0)
-        again = try_until(lambda: committed(other, "vm", b"y", you, me))
-        heard = list(store.receive(me, 5.0))
-    assert heard == [Woken("vm", again, b"y")]
+    assert list(store.receive(me, 5.0)) == [Woken("vm", again, b"y")]
+
+
+def test_a_late_announcement_of_the_current_primary_is_ignored(
+    connect: Connect, redis_sentinel: RedisSentinel
+) -> None:
+    """So is the fail-over of another primary that the same sentinels watch."""
+    store = connect()
+    me = store.open_session(30.0, "me")
+    primary = redis_sentinel.primary()
+    place: Any = source_of(store).place
+    place._alarm(f"{redis_sentinel.name} 127.0.0.1 1 {primary.host} {primary.port}".encode())
+    place._alarm(b"another 127.0.0.1 1 127.0.0.1 2")
+    assert list(store.receive(me, 0.0)) == []
+    version = committed(store, "vm", b"x", me, me)
+    assert list(store.receive(me, PATIENCE)) == [Woken("vm", version, b"x")]
 
 
 def test_a_primary_that_is_replaced_while_it_works_is_left_at_once(
