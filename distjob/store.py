@@ -181,6 +181,8 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     """Whether values and versions survive a restart of all its servers."""
     versions_survive_loss: bool
     """Whether versions go on rising when the store has lost all its data."""
+    durable_with: str = ""
+    """The server setting on which ``durable`` depends, if it is not the server's default."""
     versions: Literal["store", "shard"] = "store"
     """How far one order of versions reaches; those of one VM always rise."""
     failover: Literal["none", "lossy", "quorum"] = "none"

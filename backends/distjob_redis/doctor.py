@@ -96,7 +96,7 @@ def _persistence(name: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
     if fsync == "always":
         yield ok(f"{name} has each write on disk before it answers")
     else:
-        what = f"{name} {lost.get(fsync, fsync)}: jobs that were granted then are granted again"
+        what = f"{name} {lost.get(fsync, fsync)}: holders lose those jobs, and holds can vanish"
         yield warning(what, "set appendfsync always, and use guards")
     if delayed := facts.get("aof_delayed_fsync"):
         what = f"{name} had to wait {delayed} time(s) for its disk to sync"

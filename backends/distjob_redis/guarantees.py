@@ -16,7 +16,8 @@ _ALL: dict[str, Any] = {
     "reach": "network",
     "wakes": "push",
     "ends": "timed",
-    "durable": True,  # with `appendfsync always`; else a crash can lose seconds
+    "durable": True,
+    "durable_with": "appendfsync always",  # otherwise a crash can lose seconds
     "versions_survive_loss": True,
     "pauses": True,  # unless `redis.failover_pause` is false
 }

@@ -4,7 +4,7 @@
 #
 # For other hosts, publish the TLS port and give the controllers a user: see users.acl. Each begin
 # and end is on disk before it is answered: with `appendfsync everysec`, which is quicker, a crash can
-# lose the last two seconds, and a job is granted twice. Held jobs must never be evicted, hence
+# lose the jobs and holds of the last two seconds. Held jobs must never be evicted, hence
 # noeviction.
 services:
   redis:

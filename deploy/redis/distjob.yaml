@@ -23,6 +23,7 @@ redis:
   # is never shown. Or keep the whole URL in a file: url_file: /run/secrets/distjob-redis-url
   url: "rediss://distjob:${REDIS_PASSWORD}@redis1.example.org:6380/0"
   timeout: 2                          # seconds for a connection, and for each answer
+  failover_pause: true                # after a restart or fail-over, grant nothing for one TTL
   # TLS, for rediss:// only. Left out: the system's certificate authorities, no own certificate.
   # ca_file: /etc/distjob/tls/ca.pem
   # cert_file: /etc/distjob/tls/client.pem

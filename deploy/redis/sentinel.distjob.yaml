@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on a Redis primary with replicas, watched by sentinels: another server takes over when the
 # primary dies. Needs pip install "distjob-vm[redis]". Every key is optional but sentinel.hosts;
-# docs/reference/configuration.md explains each. A fail-over may lose the last writes:
+# docs/reference/configuration.md explains each. After a fail-over, grants pause for one TTL:
 # docs/reference/backends.md.
 
 # Controllers of one namespace share jobs; two namespaces know nothing of each other.

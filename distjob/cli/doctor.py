@@ -134,6 +134,8 @@ def promised(guarantees: Guarantees) -> str:
             "quorum": "fail-over that loses nothing acknowledged",
         }[guarantees.failover],
     ]
+    if guarantees.pauses:
+        words.append("a pause of grants after it may have lost writes")
     return "it promises: " + ", ".join(words)
 
 

@@ -10,14 +10,25 @@ from collections.abc import Callable, Iterator
 from distjob.config import backends
 from distjob.store import Guarantees
 
+
+def _restart(it: Guarantees) -> str:
+    return f"only with `{it.durable_with}`" if it.durable and it.durable_with else _yes(it.durable)
+
+
+def _failover(it: Guarantees) -> str:
+    if it.failover != "lossy":
+        return it.failover
+    return "grants pause for one TTL" if it.pauses else "may lose the last writes"
+
+
 _CLAIMS: tuple[tuple[str, Callable[[Guarantees], str]], ...] = (
     ("clients", lambda it: {"network": "on any host", "host": "of one host"}.get(it.reach, "")),
     ("wake-ups", lambda it: "pushed" if it.wakes == "push" else "polled"),
     ("a session's end", lambda it: "told" if it.ends == "told" else "looked for in time"),
-    ("survives a restart", lambda it: _yes(it.durable)),
+    ("survives a restart", _restart),
     ("tokens rise across loss of all data", lambda it: _yes(it.versions_survive_loss)),
     ("tokens rise over", lambda it: f"the whole {it.versions}"),
-    ("fail-over", lambda it: {"lossy": "may lose the last writes"}.get(it.failover, it.failover)),
+    ("fail-over", _failover),
     ("shortest TTL", lambda it: f"{it.shortest_ttl:g} s" if it.shortest_ttl else "any"),
     (
         "a dead controller's jobs end within",

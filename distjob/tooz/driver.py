@@ -97,7 +97,7 @@ class EtcdDriver(Driver):
 
 
 class RedisDriver(Driver):
-    """``distjob+redis://host``, ``distjob+rediss://host``. A fail-over may lose the last writes."""
+    """``distjob+redis://host``, ``distjob+rediss://host``. Locks pause after a fail-over."""
 
     CHARACTERISTICS = (*_ANYWHERE, Characteristics.CAUSAL)
 

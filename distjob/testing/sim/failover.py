@@ -56,7 +56,7 @@ class Replicated(SimServer):
     def replica(self) -> Replicated:
         """Return a server with the data that this one has now."""
         other = copy.copy(self)  # the numbers of settlings stay shared: Redis restores them
-        other._values, other._sessions = dict(self._values), copy.deepcopy(self._sessions)
+        vars(other).update(_values=dict(self._values), _sessions=copy.deepcopy(self._sessions))
         return other
 
     def promote(self, old: Replicated) -> None:
@@ -79,6 +79,10 @@ class LossyNetwork(Network):
         self.paused_until = 0.0
         self._pauses = pauses
         self._opened_in: dict[str, int] = {}
+
+    def heal(self) -> None:
+        """Lose no more requests or replies."""
+        self.faulty = False
 
     def stall(self) -> None:
         """Stop replication."""
@@ -176,7 +180,7 @@ class FailoverWorld(World):
             self.after(stall + rng.uniform(0.1, self.ttl), self.net.fail_over)
         for fault in rng.sample((mishaps.crash, mishaps.sleep, mishaps.cut), rng.randint(0, 2)):
             self.after(rng.uniform(0.5, SPAN / 2), fault, self, rng.choice(self.machines))
-        self.after(SPAN / 2, setattr, self.net, "faulty", False)
+        self.after(SPAN / 2, self.net.heal)
         self._every(0.25, self._check_waiters)
         self._go_on(200.0, lambda: self._check_leases() or all(user.done for user in users))
         if not all(user.done for user in users):

@@ -1,0 +1,314 @@
+"""A Redis that may have lost a grant makes no new one until the old leases have expired."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import pytest
+from redis.crc import key_slot
+
+from distjob import AsyncJob, Client, Job, OnOwnerLoss, clock
+from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
+from distjob.store import ABSENT, Committed, Marked, Paused, Recovered
+from distjob.testing.contract import try_until
+from distjob.testing.onloop import ProxyClient
+from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings
+from distjob_redis.layout import Layout
+from keeping import keep
+from on_redis import asking, connected, connected_async, in_step, opened_in, source_of
+from proxy import Proxy
+from servers import wait_for
+from servers.plan import process_plan
+from servers.redis_one import redis_process
+
+PATIENCE = 60.0
+LONG = 600.0
+"""A TTL that no test outlasts."""
+SHORT = 3.0
+
+
+@pytest.fixture
+def stack():
+    with contextlib.ExitStack() as closing:
+        yield closing
+
+
+@pytest.fixture
+def start(stack, tmp_path):
+    """Starts a server that has no persistence."""
+
+    def start(name, *flags):
+        folder = tmp_path / name
+        folder.mkdir()
+        config = folder / "redis.conf"
+        config.touch()
+        flags = flags or ("--save", "", "--repl-diskless-sync-delay", "0")
+        server = redis_process(process_plan("redis"), folder, *flags, config=config)
+        stack.callback(server.kill)
+        server.wait_until_ready()
+        return server
+
+    return start
+
+
+@pytest.fixture
+def server(start):
+    return start("primary")
+
+
+@pytest.fixture
+def client(stack, world, fresh_namespace):
+    def client(url, ttl=LONG, **settings):
+        section = RedisSettings(url=url, timeout=min(2.0, ttl / 3), **settings)
+        if world == "asyncio":
+            made = ProxyClient(partial(connected_async, section, fresh_namespace, ttl), ttl=ttl)
+        else:
+            made = Client(connected(section, fresh_namespace, ttl), ttl=ttl)
+        stack.callback(made.__exit__, None, None, None)
+        return made
+
+    return client
+
+
+@pytest.fixture
+def store(stack, world, fresh_namespace):
+    def store(section):
+        opened = opened_in(world, section, fresh_namespace)
+        stack.callback(opened.close)
+        return opened
+
+    return store
+
+
+class Replica:
+    """A replica that follows through ``link``."""
+
+    def __init__(self, node, link):
+        self.node, self.link = node, link
+
+    def promote(self):
+        self.node.ask("REPLICAOF", "NO", "ONE")
+        return self.node.url
+
+
+@pytest.fixture
+def replica(stack, start, server):
+    node, link = start("replica"), stack.enter_context(Proxy((server.host, server.port)))
+    node.ask("REPLICAOF", "127.0.0.1", str(link.port))
+    wait_for(lambda: server.ask("SET", "probe", "1") and ":1" in node.ask("DBSIZE"), "a replica")
+    server.ask("SET", "second", "1")
+    wait_for(lambda: ":2" in node.ask("DBSIZE"), "a replica that follows")
+    return Replica(node, link)
+
+
+def new_history(server):
+    """Give the server another replication id, as a promotion does. No data is lost."""
+    with Proxy((server.host, server.port)) as nobody:
+        nobody.stall()
+        server.ask("REPLICAOF", "127.0.0.1", str(nobody.port))
+        server.ask("REPLICAOF", "NO", "ONE")
+
+
+def exclusive():
+    value = Marked(b"x")
+    value.exclusive = True
+    return value
+
+
+def test_a_lost_grant_is_not_repeated_while_its_lease_is_valid(client, server, replica):
+    first = client(server.url)
+    replica.link.stall()
+    lease = keep(first.begin("vm", Job.MODIFY))
+    second = client(replica.promote(), ttl=LONG / 10)
+    assert second.try_begin("vm", Job.MODIFY) is None
+    reason = r"grants are paused for another 5\d\d\.\d s because Redis has restarted or failed over"
+    with pytest.raises(JobTimeout, match=reason):
+        second.begin("vm", Job.MODIFY, wait=0.2)
+    assert not lease.lost
+    assert second.status("vm").idle
+
+
+def test_the_pause_can_be_turned_off(client, server, replica):
+    first = client(server.url)
+    replica.link.stall()
+    lease = keep(first.begin("vm", Job.MODIFY))
+    assert keep(client(replica.promote(), failover_pause=False).try_begin("vm", Job.MODIFY))
+    assert not lease.lost
+
+
+def test_a_restart_from_an_older_snapshot_pauses_grants(client, server):
+    first = client(server.url)
+    server.ask("SAVE")
+    keep(first.begin("vm", Job.MODIFY))
+    server.kill()
+    server.start()
+    assert client(server.url).try_begin("vm", Job.MODIFY) is None
+
+
+def test_an_earlier_client_starts_the_pause_after_a_wipe(store, server):
+    """Even if a new client, which cannot know of the wipe, was there first."""
+    section = RedisSettings(url=server.url)
+    earlier = store(section)
+    old = earlier.open_session(LONG, "earlier")
+    server.ask("FLUSHALL")
+    newcomer = store(section)
+    new = newcomer.open_session(LONG / 10, "newcomer")
+    assert isinstance(newcomer.commit("a", ABSENT, exclusive(), new, ()), Committed)
+    assert not earlier.keep_alive(old)
+    with contextlib.suppress(BackendUnavailable):  # it may refuse the namespace's new identity
+        earlier.open_session(LONG / 10, "earlier")
+    paused = newcomer.commit("b", ABSENT, exclusive(), new, ())
+    assert isinstance(paused, Paused)
+    assert paused.seconds > LONG - PATIENCE
+
+
+def test_a_ttl_that_is_no_longer_in_use_does_not_prolong_the_pause(store, server, fresh_namespace):
+    opened = store(RedisSettings(url=server.url))
+    me = opened.open_session(LONG / 10, "me")
+    server.ask("APPEND", Layout(fresh_namespace).epoch.decode(), f'" {LONG * 1e6:.0f}:1:1"')
+    assert opened.keep_alive(me) is True
+    new_history(server)
+    paused = opened.commit("vm", ABSENT, exclusive(), me, ())
+    assert isinstance(paused, Paused)
+    assert paused.seconds == LONG / 10
+    assert isinstance(opened.keep_alive(me), Recovered)
+    assert isinstance(opened.commit("vm", ABSENT, b"plain", me, ()), Committed)
+
+
+def test_during_the_pause_jobs_continue_and_end_but_none_begins(client, server):
+    holder, other = client(server.url), client(server.url)
+    lease = holder.begin("vm", Job.MODIFY)
+    backup = holder.begin_async("long", AsyncJob.BACKUP)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(other.begin, "vm", Job.MODIFY, wait=PATIENCE)
+        wait_for(lambda: holder.status("vm").waiters, "a waiter")
+        new_history(server)
+        lease.end()
+        status = holder.status("vm")
+        assert (len(status.holders), len(status.waiters)) == (0, 1)
+        backup.set_phase("copy")
+        with pytest.raises(JobTimeout, match="grants are paused"):
+            backup.nested(wait=0.1)
+        backup.detach()
+        with pytest.raises(BackendUnavailable, match="not adopted: grants are paused"):
+            holder.adopt("long", AsyncJob.BACKUP)
+        assert not waiting.done()
+        other.close()
+
+
+@pytest.mark.long
+def test_waiters_are_granted_in_order_when_the_pause_ends(client, server):
+    holder, *others = (client(server.url, ttl=SHORT) for _ in range(3))
+    lease, kept = holder.begin("vm", Job.MODIFY), keep(holder.begin("kept", Job.MODIFY))
+
+    def use(jobs):
+        with jobs.begin("vm", Job.MODIFY, wait=PATIENCE):
+            return clock.monotonic()
+
+    with ThreadPoolExecutor(2) as pool:
+        waiting = []
+        for jobs in others:
+            waiting.append(pool.submit(use, jobs))
+            wait_for(lambda: len(holder.status("vm").waiters) == len(waiting), "a waiter")
+        began = clock.monotonic()
+        new_history(server)
+        lease.end()
+        assert began + SHORT <= waiting[0].result(PATIENCE) < waiting[1].result(PATIENCE)
+    kept.check()
+
+
+@pytest.mark.long
+def test_a_surviving_session_loses_only_the_job_that_was_lost(client, server, fresh_namespace):
+    """The subscription stays intact here, so only the renewal can notice the loss."""
+    jobs = client(server.url, ttl=SHORT)
+    lost, kept = (keep(jobs.begin(vm, Job.MODIFY)) for vm in ("lost", "kept"))
+    told, layout = threading.Event(), Layout(fresh_namespace)
+    lost.on_lost(lambda *_: told.set())
+    with asking(server) as admin:
+        admin.setrange(layout.epoch, 0, "0" * 40)  # the replication id of an earlier primary
+        admin.delete(layout.vm("lost"))
+    assert told.wait(PATIENCE)
+    with client(server.url, ttl=SHORT).begin("lost", Job.MODIFY, wait=PATIENCE):
+        assert lost.lost
+        kept.check()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("acl", ["+wait", "-wait"])
+def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replica, acl):
+    server.ask("ACL", "SETUSER", "default", acl)
+    jobs = client(server.url)
+    orphaning = partial(jobs.begin_async, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
+    confirmed = keep(orphaning("confirmed"))
+    plain = keep(jobs.begin_async("plain", AsyncJob.BACKUP))
+    replica.link.stall()
+    with pytest.raises(OutcomeUnknown, match="1 of 1 replicas"):
+        orphaning("unconfirmed", wait=0.1)
+    wait_for(lambda: jobs.status("unconfirmed").idle, "the withdrawal")
+    with pytest.raises(OutcomeUnknown, match="1 of 1 replicas"):
+        plain.allow(Job.QUERY)
+    promoted = client(replica.promote())
+    assert promoted.status("confirmed").long.token == confirmed.token
+
+
+@pytest.mark.long
+def test_a_new_longest_ttl_needs_the_replicas(store, server, replica):
+    opened = store(RedisSettings(url=server.url, timeout=1.0))
+    try_until(lambda: opened.open_session(LONG / 10, "me"))
+    in_step(server)
+    replica.link.stall()
+    opened.open_session(LONG / 20, "shorter")
+    for _ in range(2):
+        with pytest.raises(BackendUnavailable, match="not confirmed"):
+            opened.open_session(LONG, "longer")
+    server.ask("CLIENT", "KILL", "TYPE", "replica")
+    value = Marked(b"x")
+    value.replicated = True
+    me = opened.open_session(LONG / 10, "me")
+    with pytest.raises(BackendUnavailable, match="lost its replicas"):
+        opened.commit("vm", ABSENT, value, me, ())
+
+
+@pytest.mark.long
+def test_a_new_primary_is_used_only_when_most_sentinels_name_it(store, redis_sentinel):
+    """Otherwise a client that asks the other sentinels could still renew on the old one."""
+    hosts = tuple(node.address for node in redis_sentinel.watchers)
+    opened = store(RedisSettings(sentinel=SentinelSettings(hosts=hosts)))
+    me = opened.open_session(LONG, "me")
+    place = source_of(opened).place
+    state = place.state
+
+    async def first_is_ahead(sentinel):
+        told = await state(sentinel)
+        ahead = {"config-epoch": str(int(told["config-epoch"]) + 1)}
+        return told | ahead if sentinel is place.sentinels[0] else told
+
+    place.state = first_is_ahead
+    with pytest.raises(BackendUnavailable, match="fewer than 2 sentinels agree"):
+        opened.keep_alive(me)
+    with pytest.raises(BackendUnavailable, match="fewer than 2 sentinels agree"):
+        opened.open_session(LONG, "another")
+
+
+@pytest.mark.long
+def test_a_replaced_cluster_primary_renews_no_session(store, redis_cluster, fresh_namespace):
+    """It is not even asked: one that is cut off from the others would still accept the renewal."""
+    hosts = tuple(node.address for node in redis_cluster.nodes)
+    opened = store(RedisSettings(cluster=ClusterSettings(hosts=hosts, shards=1)))
+    me = opened.open_session(LONG, "me")
+    old = redis_cluster.owner(key_slot(Layout(fresh_namespace).prefix))
+    in_step(old)
+    stale = source_of(opened).place._found
+    exchange, asked = stale.exchange, []
+
+    async def recorded(commands, **options):
+        asked.extend(command[0] for command in commands)
+        return await exchange(commands, **options)
+
+    redis_cluster.fail_over(old)
+    stale.exchange = recorded
+    assert isinstance(try_until(lambda: opened.keep_alive(me)), Recovered)
+    assert "PEXPIRE" not in asked
