@@ -18,8 +18,7 @@ end
 -- Returns the current epoch, which the caller stores. `ttl` is the caller's own. A missing key
 -- counts as lost data unless `first` is set.
 local function load_epoch(key, ttl, first)
-  local time = redis.call('TIME')
-  local epoch = {now = time[1] * 1000000 + time[2], stored = redis.call('GET', key)}
+  local epoch = {now = microseconds(), stored = redis.call('GET', key)}
   local id, since, pause, ttls = string.match(epoch.stored or '', '^(%x+) (%d+) (%d+)(.*)$')
   epoch.id, epoch.replicas = replication()
   epoch.since, epoch.pause, epoch.ttls = tonumber(since), tonumber(pause) or 0, ttls or ''

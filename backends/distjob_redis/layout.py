@@ -72,9 +72,9 @@ class Script(NamedTuple):
         return cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
 
 
-COMMIT = Script.load("version.lua", "epoch.lua", "commit.lua")
-APPEND = Script.load("version.lua", "append.lua")
-REGISTER = Script.load("epoch.lua", "register.lua")
+COMMIT = Script.load("clock.lua", "version.lua", "epoch.lua", "commit.lua")
+APPEND = Script.load("clock.lua", "version.lua", "append.lua")
+REGISTER = Script.load("clock.lua", "epoch.lua", "register.lua")
 SETTLE, OVERDUE = Script.load("settle.lua"), Script.load("overdue.lua")
 
 

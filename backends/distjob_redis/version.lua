@@ -5,8 +5,7 @@
 -- the counter keeps them rising when the clock was set back. Both are exact in a double, which is
 -- why a counter beyond that is refused.
 local function next_version(key)
-  local now = redis.call('TIME')
-  local version = now[1] * 1000000 + now[2]
+  local version = microseconds()
   local last = redis.call('GET', key)
   if last then
     if not string.match(last, '^%d+$') or tonumber(last) >= 2^53 then

@@ -21,9 +21,12 @@ from stores import REAL, settings_of
 Asked = Callable[[], Mapping[str, int]]
 NETWORK = [kind for kind in REAL if kind != "sqlite"]
 _SCRIPT = {"evalsha": 1, "get": 3, "time": 1}
-"""Redis counts what a script calls, too: with these the commit is the only thing that was sent."""
+"""Redis counts what a script calls, too: with these the commit is the only thing that was sent.
+
+A grant also reads the epoch.
+"""
 ONCE = {
-    "redis": ({**_SCRIPT, "set": 2}, {**_SCRIPT, "set": 1, "del": 1}),
+    "redis": ({**_SCRIPT, "get": 4, "set": 2}, {**_SCRIPT, "set": 1, "del": 1}),
     "etcd": ({"Txn": 1}, {"Txn": 1}),
     "zookeeper": ({"packets_received": 1}, {"packets_received": 1}),
 }

@@ -100,11 +100,12 @@ class Campaign:
         """Fight for so long, then rest. Raises what went wrong with the campaign itself."""
         reigns: list[tuple[float, Any]] = []
         jobs = [self._hurt_players, self._fail_over if self._failovers else self._hurt_servers]
-        if self.ground.lossy:
-            jobs.append(lambda: self._watch(reigns))
+        rested = threading.Event()  # a fail-over may outlast the faults, so the watch goes on
+        watch = threading.Thread(target=self._guarded, args=(lambda: self._watch(reigns, rested),))
         hands = [threading.Thread(target=self._guarded, args=(job,)) for job in jobs]
         self._players = [self._start() for _ in range(self._size)]
         try:
+            watch.start()
             self._wait_for_players()
             began = clock.monotonic()
             for hand in hands:
@@ -113,11 +114,13 @@ class Campaign:
             self._over.set()
             for hand in hands:
                 hand.join()
+            left = [] if self._errors else self._rest()
             if self._errors:
                 raise self._errors[0]
-            left = self._rest()
         finally:
             self._over.set()
+            rested.set()
+            watch.join()
             for _, player in self._players:
                 _end(player)
             self._links.close()
@@ -251,8 +254,8 @@ class Campaign:
         finally:
             self._faults.append(Struck(fault, on, began, clock.monotonic()))
 
-    def _watch(self, reigns: list[tuple[float, Any]]) -> None:
-        while not self._over.wait(0.2):
+    def _watch(self, reigns: list[tuple[float, Any]], rested: threading.Event) -> None:
+        while self.ground.lossy and not rested.wait(0.2):
             asked = clock.monotonic()
             if (reign := self.ground.reign()) is not None:
                 reigns.append((asked, reign))
