@@ -29,7 +29,7 @@ PATIENCE = 240.0
 """Seconds for what takes one, on a busy machine: the end of a player, a job of an idle VM."""
 AFTER = 1.0
 """Seconds that a new leader, and its clients, have before it is taken at its word."""
-PROBES = 32
+PROBES = [f"probe-{number}" for number in range(32)]
 """Idle VMs on which a pause of grants is measured: enough to be in all of eight shards."""
 TROUBLE = ("Traceback", "ResourceWarning", "never retrieved", "never awaited", "left in the loop")
 """What no player may complain of."""
@@ -238,8 +238,12 @@ class Campaign:
         while True:
             try:
                 with distjob.connect(self._settings) as jobs:
-                    for number in range(PROBES):
-                        jobs.begin(f"probe-{number}", distjob.Job.MODIFY, wait=PATIENCE).end()
+                    # A shard's pause begins with the first request that reaches it.
+                    for vm in PROBES:
+                        if lease := jobs.try_begin(vm, distjob.Job.MODIFY):
+                            lease.end()
+                    for vm in PROBES:
+                        jobs.begin(vm, distjob.Job.MODIFY, wait=PATIENCE).end()
                     return clock.monotonic() - began
             except (BackendUnavailable, LeaseLost, OutcomeUnknown):
                 if clock.monotonic() > began + PATIENCE:

@@ -53,6 +53,8 @@ PROMPT = 1.5
 class Replicated(SimServer):
     """A server whose data can be copied to a replica."""
 
+    paused_until = 0.0
+
     def replica(self) -> Replicated:
         """Return a server with the data that this one has now."""
         other = copy.copy(self)  # the numbers of settlings stay shared: Redis restores them
@@ -67,6 +69,8 @@ class Replicated(SimServer):
 class LossyNetwork(Network):
     """A primary with one replica. With ``pauses`` false, grants continue after a fail-over."""
 
+    server: Replicated
+
     def __init__(self, world: World, server: Replicated, *, pauses: bool) -> None:
         super().__init__(world, server, PROFILE)
         self.tells_ends = False
@@ -76,7 +80,6 @@ class LossyNetwork(Network):
         self.behind: dict[Machine, Replicated] = {}
         """The controllers that still use an old primary."""
         self.epoch = 0
-        self.paused_until = 0.0
         self._pauses = pauses
         self._opened_in: dict[str, int] = {}
 
@@ -97,7 +100,8 @@ class LossyNetwork(Network):
         self.epoch += 1
         world.seen["lost writes"] += self.primary.scan() != old.scan()
         if self._pauses:
-            self.paused_until = world.now + max(machine.me.ttl for machine in world.machines)
+            longest = max(machine.me.ttl for machine in world.machines)
+            self.primary.paused_until = world.now + longest
         for machine in world.machines:
             self.behind.setdefault(machine, old)
             world.after(world.rng.random() ** 3 * world.ttl, self._switch, machine)
@@ -106,7 +110,7 @@ class LossyNetwork(Network):
 
     def _switch(self, machine: Machine) -> None:
         # The news of the fail-over may never reach a controller's listener.
-        if self.behind.pop(machine, None) and self.world.rng.random() < 0.7:
+        if self.behind.pop(machine, None) and self.world.rng.random() < 0.5:
             self._disconnect(machine)
 
     def apply(self, machine: Machine, effect: Effect[Any], settled: int) -> Any:
@@ -127,7 +131,7 @@ class LossyNetwork(Network):
         server, value = self.server, effect.value
         if server.alive(effect.author) and settled != server.settled[effect.author]:
             return Settled()
-        pause = self.paused_until - self.world.now if server is self.primary else 0.0
+        pause = server.paused_until - self.world.now
         if isinstance(value, Marked) and value.exclusive and pause > 0:
             self.world.seen["paused"] += 1
             return Paused(pause, "the simulated store has failed over")
@@ -210,7 +214,8 @@ class FailoverWorld(World):
         self.seen["granted"] += 1
         self.log(machine.name, f"holds {held.ticket.id} of {held.vm}")
         epoch = self.net.epoch
-        yield from ask(Wait(rng.choice((0.1, 0.5, 2 * self.ttl)) * rng.random()))
+        longest = 4 * self.ttl if self.net.stalled else 2 * self.ttl  # a lost grant is held on
+        yield from ask(Wait(rng.choice((0.1, 0.5, longest)) * rng.random()))
         self.seen["survived"] += epoch != self.net.epoch and held.holds(me.clock.monotonic())
         if held.long and rng.random() < 0.5:
             step = Wish("step", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=held.ticket.id)
@@ -246,7 +251,7 @@ class FailoverWorld(World):
         ]
         self._due_since = {t.id: self._due_since.get(t.id, self.now) for t in waiting}
         self.seen["due"] += len(waiting)
-        calm = max(self.net.paused_until, self.disturbed, SPAN / 2)
+        calm = max(primary.paused_until, self.disturbed, SPAN / 2)
         for ticket, since in self._due_since.items():
             if self.now > max(since, calm) + PROMPT:
                 self.watch.fail("in time", f"{ticket} waits for a free slot")

@@ -245,10 +245,10 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
     confirmed = keep(orphaning("confirmed"))
     plain = keep(jobs.begin_async("plain", AsyncJob.BACKUP))
     replica.link.stall()
-    with pytest.raises(OutcomeUnknown, match="1 of 1 replicas"):
+    with pytest.raises(OutcomeUnknown, match="not confirmed"):
         orphaning("unconfirmed", wait=0.1)
     wait_for(lambda: jobs.status("unconfirmed").idle, "the withdrawal")
-    with pytest.raises(OutcomeUnknown, match="1 of 1 replicas"):
+    with pytest.raises(OutcomeUnknown, match="not confirmed"):
         plain.allow(Job.QUERY)
     promoted = client(replica.promote())
     assert promoted.status("confirmed").long.token == confirmed.token
