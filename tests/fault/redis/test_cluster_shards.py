@@ -65,7 +65,7 @@ def test_every_shard_works_alone(
     tags = [f"{fresh_namespace}:{number}" for number in range(SHARDS)]
     assert left == {
         f"distjob:{{{fresh_namespace}}}:format",
-        *(f"distjob:{{{tag}}}:version" for tag in tags),
+        *(f"distjob:{{{tag}}}:{key}" for tag in tags for key in ("version", "epoch")),
     }
 
 
