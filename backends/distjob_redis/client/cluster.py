@@ -95,7 +95,7 @@ class Slot(Sought):
                 return
             self._suspects.add(dissenter)  # either may be out of date: a third node is asked first
             self.doubt(owner)
-        msg = f"Redis {self.name}: {owner.name} and {dissenter.name} disagree on slot {self.slot}"
+        msg = f"Redis {self.name}: the primaries disagree on the owner of slot {self.slot}"
         raise Fault(msg, "a fail-over is under way", why=Why.LOST)
 
     async def _dissenter(self, owner: Server) -> Server | None:

@@ -61,5 +61,5 @@ def _evicts(call: Fact, vm: str, lease: _Lease) -> bool:
     if call["vm"] != vm:
         return False
     if told.get("error") in ("OutcomeUnknown", "killed"):
-        return call["at"] < lease.checked and told["at"] > lease.asked
+        return bool(call["at"] < lease.checked and told["at"] > lease.asked)
     return any(token == lease.token for _, token, _ in told.get("took", ()))

@@ -248,6 +248,8 @@ class FailoverWorld(World):
             for vm, found in primary.scan()
             for ticket in due(decode(vm, found.version, found.value))
             if primary.alive(ticket.session)
+            # A fail-over can bring back a ticket that has left. The next commit removes it.
+            and (vm, ticket.id) in self.watch.homes[ticket.session].me.asking
         ]
         self._due_since = {t.id: self._due_since.get(t.id, self.now) for t in waiting}
         self.seen["due"] += len(waiting)
