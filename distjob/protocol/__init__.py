@@ -14,5 +14,6 @@ refusing.py telling.py   what is said of a begin that is not granted, and to the
 closing.py beside.py  the end of a client; many small operations at a time
 leaving.py sharing.py   taking tickets out of a record; one operation does it for many
 many.py         jobs of several VMs, all or none
+recovery.py     held jobs are verified after the store may have lost writes
 sweep.py        what dead controllers have left
 """

@@ -6,6 +6,7 @@ record.py       all jobs of one VM: who may start, who is let in, what the next 
 async_job.py    the life of an async job: phase, abort, detach, adopt
 line.py         who waits watches whom, and whom a change wakes
 eviction.py     what those who wait are told if they are taken out by force
+pause.py        no grants while the store may have lost one
 fence.py        what a grant made void, for a guard at the resource
 codec.py        a record as bytes, and what neighbouring versions make of each other's
 tail.py         who came or left since the last commit, as lines behind the record

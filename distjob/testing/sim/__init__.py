@@ -6,6 +6,7 @@ users.py workers.py longjobs.py what users do, also with async jobs
 calls.py                        what they asked for and were told
 faults.py disasters.py mishaps.py  what goes wrong: on the way, everywhere, to one of them
 request.py steps.py             a request on its way to the store; the back room in virtual time
+failover.py                     worlds whose store loses its last writes
 resource.py                     what the jobs guard
 judges/                         what must hold
 """
