@@ -181,7 +181,8 @@ class BeginsMany:
 
         They are begun one after the other, in the order of the VMs' names. Everybody keeps to that
         order, so such calls never wait for each other in a circle. But hold nothing else that they
-        may wait for. If a job is lost while the next ones are waited for, it is asked for again.
+        may wait for. If a job is lost while the next ones are waited for, it is asked for again. So
+        is a sync job that would block the steps of an async job for more than 0.5 s of the wait.
 
         If this raises, you hold nothing: it is the error of the VM that failed, as for `begin`, and
         all others are given back. JobTimeout and QueueFull say in ``vm`` and ``blockers`` which VM

@@ -3,15 +3,20 @@
 It decides the order, which keeps requests that cross from waiting for each other in a circle; what
 is asked for again; what is given back. VMs may be in several stores, each with a client of its own:
 so a plan yields which client is to run which operation next, and is told how that came out.
+
+The order does not cover steps. A step needs its VM's sync slot, and its caller may already hold
+async jobs on later VMs. So a plan that holds a sync slot during an async job waits for other VMs
+only until `MAX_STEP_DELAY` has passed. Then it ends that job, waits for the busy VM, and requests
+the job again, this time without waiting, because it now holds a later VM.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from distjob.errors import DistjobError, LeaseLost
+from distjob.errors import BackendUnavailable, DistjobError, JobTimeout, LeaseLost, OutcomeUnknown
 from distjob.protocol import begin as beginning
 from distjob.protocol import held as holding
 from distjob.protocol.effects import Op
@@ -19,6 +24,7 @@ from distjob.protocol.leaving import abandon
 from distjob.protocol.limits import limit
 from distjob.protocol.parts import HeldJob, Wish
 from distjob.protocol.state import ClientState
+from distjob.rules.jobs import Slot
 
 
 class Runs(Protocol):
@@ -33,6 +39,12 @@ T = TypeVar("T")
 Plan: TypeAlias = Generator[tuple[R, Op[Any]], Any, T]
 """Yields an operation and who is to run it; is sent its result, or thrown its error."""
 Held: TypeAlias = tuple[R, HeldJob]
+
+MAX_STEP_DELAY = 0.5
+"""Seconds for which a waiting plan keeps a sync slot that a step may need.
+
+With 0, plans that contend for the same VMs would keep exchanging their jobs and never hold all.
+"""
 
 
 class Part(NamedTuple):
@@ -57,34 +69,77 @@ def begin_many(
     before all are held is asked for again, and so is each that comes after it: whoever waits holds
     nothing that is later in the order.
     """
-    held: list[Held[R]] = []
+    held: dict[int, Held[R]] = {}  # by index in parts
     until = started + wait
     try:
         while len(held) < len(parts):
-            runner, (vm, wish) = parts[len(held)]
-            patience = max(0.0, until - runner.me.clock.monotonic())
-            job: HeldJob = yield runner, beginning.begin(runner.me, vm, wish, patience)
-            held.append((runner, job))
+            index = next(index for index in range(len(parts)) if index not in held)
+            vm = parts[index][1].vm
+            yield from _begin_next(parts[index], index, held, until)
             if (lost := _first_lost(held)) is None:
                 continue
             runner, job = held[lost]
             vm, error = job.vm, holding.refusal(job)
             if runner.me.clock.monotonic() >= until:
                 raise error
-            back, held = held[lost:], held[:lost]
-            yield from _give_back(back)
-        for runner, job in held if hold < math.inf else ():
+            yield from _release(held, [index for index in held if index >= lost])
+        for runner, job in held.values() if hold < math.inf else ():
             yield runner, _limiting(runner.me, job, hold)
     except GeneratorExit:  # nobody runs anything any more: the leases are dropped
         raise
     except BaseException as error:
-        at_once = yield from _give_back(held)
+        at_once = yield from _give_back(_in_order(held))
         if isinstance(error, DistjobError) and len(parts) > 1:
             seconds = parts[0][0].me.clock.monotonic() - started
-            others = [job.vm for _, job in held if job.vm != vm]
+            others = [job.vm for _, job in _in_order(held) if job.vm != vm]
             error.add_note(_note(vm, others, len(parts), seconds, at_once=at_once))
         raise
-    return held
+    return _in_order(held)
+
+
+def _begin_next(
+    part: tuple[R, Part], index: int, held: dict[int, Held[R]], until: float
+) -> Plan[R, None]:
+    """Begin the job at ``index`` and add it to ``held``; first end jobs that could deadlock."""
+    runner, (vm, wish) = part
+
+    def begin(deadline: float) -> Plan[R, None]:
+        timeout = max(0.0, deadline - runner.me.clock.monotonic())
+        held[index] = runner, (yield runner, beginning.begin(runner.me, vm, wish, timeout))
+
+    keep_until = {
+        other: -math.inf if other > index else job.begun + MAX_STEP_DELAY
+        for other, (its_runner, job) in held.items()
+        if other > index or _blocks_steps(its_runner.me, job)
+    }
+    deadline = min(keep_until.values(), default=until)
+    if max(deadline, runner.me.clock.monotonic()) < until:
+        try:
+            return (yield from begin(deadline))
+        except (JobTimeout, BackendUnavailable, OutcomeUnknown):
+            pass  # the caller's deadline has not passed: the next request waits for it
+        yield from _release(held, keep_until)
+    return (yield from begin(until))
+
+
+def _blocks_steps(me: ClientState, job: HeldJob) -> bool:
+    """Return whether the job holds the sync slot of a VM that has an async job.
+
+    No async job starts while the sync slot is held, so a result of False stays valid.
+    """
+    view = me.views.get(job.vm)
+    return Slot.SYNC in job.fence.own and view is not None and view.record.async_ is not None
+
+
+def _release(held: dict[int, Held[R]], indexes: Collection[int]) -> Plan[R, None]:
+    """End the jobs at ``indexes`` and remove them from ``held``."""
+    yield from _give_back([held[index] for index in sorted(indexes)])
+    for index in indexes:  # last, so that an interrupted plan still ends them
+        del held[index]
+
+
+def _in_order(held: dict[int, Held[R]]) -> list[Held[R]]:
+    return [held[index] for index in sorted(held)]
 
 
 def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
@@ -118,8 +173,8 @@ def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
         raise gravest
 
 
-def _first_lost(held: Sequence[Held[R]]) -> int | None:
-    for number, (runner, job) in enumerate(held):
+def _first_lost(held: dict[int, Held[R]]) -> int | None:
+    for number, (runner, job) in sorted(held.items()):
         if not job.holds(runner.me.clock.monotonic()):
             return number
     return None

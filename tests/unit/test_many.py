@@ -22,6 +22,7 @@ from distjob import (
     NotOwner,
     QueueFull,
     Slot,
+    clock,
 )
 from distjob.aio import AsyncClient
 from distjob.hooks import Begun, Ended, Event, Lost
@@ -367,3 +368,55 @@ def test_a_loss_cancels_the_body_on_asyncio() -> None:
             assert await other.list() == []
 
     asyncio.run(steps())
+
+
+# -- steps of another caller ----------------------------------------------------------------------
+
+
+@BOTH
+def test_a_waiting_call_does_not_block_the_steps_of_the_job_that_it_waits_for(
+    clients: Any, pool: ThreadPoolExecutor
+) -> None:
+    owner, me = clients("owner"), clients("me")
+    with owner.begin_many({"a": "snapshot", "c": "snapshot"}) as snapshots:
+        future = pool.submit(me.begin_many, {"a": "query", "b": "modify", "c": "modify"}, wait=LONG)
+        until(lambda: waiters(owner, "c"))
+        with snapshots["a"].nested(wait=LONG / 4):
+            assert of("b", owner).controller == "me"  # this job blocks no step, so it is kept
+    with future.result(LONG) as leases:
+        leases.check()
+        assert {vm: of(vm, owner).token for vm in "abc"} == {vm: leases[vm].token for vm in "abc"}
+    assert owner.list() == []
+
+
+@BOTH
+def test_a_call_releases_a_later_vm_before_it_waits_for_an_earlier_one(
+    clients: Any, pool: ThreadPoolExecutor
+) -> None:
+    owner, me = clients("owner"), clients("me")
+    backup, blocker = owner.begin_async("a", "backup"), owner.begin("b", "modify")
+    future = pool.submit(me.begin_many, {"a": "query", "b": "modify"}, wait=LONG)
+    until(lambda: waiters(owner, "b"))
+    with backup.nested(wait=LONG / 4):
+        until(lambda: waiters(owner, "b"))
+        blocker.end()
+        until(lambda: waiters(owner, "a"))
+        owner.begin("b", "modify", wait=LONG / 4).end()
+    future.result(LONG).end()
+    backup.end()
+    assert owner.list() == []
+
+
+@BOTH
+def test_a_call_that_released_a_sync_job_times_out_at_its_own_deadline(
+    clients: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("distjob.protocol.many.MAX_STEP_DELAY", 0.0)
+    owner, me = clients("owner"), clients("me")
+    with owner.begin_many({"a": "snapshot", "b": "snapshot"}):
+        started = clock.monotonic()
+        with pytest.raises(JobTimeout) as caught:
+            me.begin_many({"a": "query", "b": "modify"}, wait=0.3)
+        assert clock.monotonic() - started >= 0.3
+        assert caught.value.vm == "b"
+        assert of("a", owner).controller == "owner"
