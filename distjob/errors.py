@@ -96,7 +96,10 @@ class JobCancelled(_Refused):
 
 
 class QueueFull(_Refused):
-    """``max_queued`` jobs are held or waited for already, or 10,000 wait. Nothing was changed."""
+    """The VM's queue has no room: ``max_queued``, 10,000 waiters, or the store's size limit.
+
+    The job is not held, and the request does not wait.
+    """
 
 
 class NotOwner(DistjobError):
@@ -198,3 +201,10 @@ class ConfigError(DistjobError):
 
 class RecordError(DistjobError):
     """Bytes in the store that this version can't read. Nothing is granted on a guess."""
+
+    too_large: bool
+    """Whether the store refused a commit because of its size. Nothing was changed."""
+
+    def __init__(self, message: str, *, too_large: bool = False) -> None:
+        super().__init__(message)
+        self.too_large = too_large

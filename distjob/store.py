@@ -196,7 +196,10 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     idle: Literal["nothing", "an empty node"] = "nothing"
     """What stays behind for a VM without a value."""
     largest_value: int | None = None
-    """Bytes; a larger value is refused by `RecordError`. None: no limit worth naming."""
+    """Bytes; a larger value is refused by `RecordError`. None: no limit worth naming.
+
+    A store that refuses a smaller commit because of its size sets `RecordError.too_large`.
+    """
 
 
 class Store(Protocol):
@@ -249,6 +252,8 @@ class Store(Protocol):
         feed, the version that the last commit gave the value, and a blank. The next commit replaces
         them all, and is stale if it does not know them. Nothing is done, and `ABSENT` returned, if
         ``vm`` has no value. Neither value nor line may have a line feed. One round trip.
+
+        A store may drop the newest lines only if they are so large that no commit could succeed.
         """
 
     def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:

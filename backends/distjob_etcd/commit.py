@@ -62,7 +62,7 @@ class Commit(NamedTuple):
                 f"VM {self.vm!r}: its record would take {len(self.value)} bytes; etcd is used for "
                 f"{LARGEST} at most: let fewer wait, with job.max_queued"
             )
-            raise RecordError(msg)
+            raise RecordError(msg, too_large=True)
         key, owner = self.layout.vm_key(self.vm), self.layout.owner_key(self.author)
         keys = [self.layout.session_key(session) for session in self.woken]
         whole, lines = self.layout.around(key), lines_of(key)

@@ -150,7 +150,7 @@ class EtcdSource:
                 raise
             size = 0 if value is None else len(value)
             msg = f"VM {vm!r}, record of {size} bytes, {len(wake)} to wake: {fault}"
-            raise RecordError(msg) from fault
+            raise RecordError(msg, too_large=True) from fault
         if author in self._lost:  # whatever came of it: nobody counts on it any more
             return Gone(frozenset({author}))
         reply = commit.reply(answer)

@@ -137,7 +137,7 @@ class Commit:
                 f"VM {self._vm!r}: a commit of {size} bytes: a value of {value}, with its "
                 f"{len(self.wake)} wake-ups; ZooKeeper takes {LARGEST}, and {PACKET} in all"
             )
-            raise RecordError(msg)
+            raise RecordError(msg, too_large=True)
 
 
 def gathering(layout: Layout, vm: str, found: Versioned) -> Callable[[Any], None] | None:
@@ -158,6 +158,30 @@ def gathering(layout: Layout, vm: str, found: Versioned) -> Callable[[Any], None
         steps.set_data(path, packed(old.life, value), old.number)
         for node in old.behind:
             steps.delete(f"{path}/{node}")
+
+    return build
+
+
+def trimming(layout: Layout, vm: str, version: int) -> Callable[[Any], None] | None:
+    """Return a multi that deletes the newest lines if they take over half a packet, else None.
+
+    A commit deletes all lines in one request. If they do not fit, no commit can succeed, however
+    small its value. The lines are then lost, as after a fail-over of a replicated store: clients
+    request their jobs again, and remove tickets that came back.
+    """
+    path = layout.vm(vm)
+    if not isinstance(version, Version) or (excess := _deleted(path, version) - PACKET // 2) <= 0:
+        return None
+
+    def build(steps: Any) -> None:
+        steps.check(f"{path}/{version.life}", -1)
+        steps.check(path, version.number)
+        size = 0
+        for node in reversed(version.behind):
+            steps.delete(f"{path}/{node}")
+            size += len(path) + len(node) + 32
+            if size >= min(excess, PACKET // 2):
+                return
 
     return build
 

@@ -24,7 +24,7 @@ from distjob_zookeeper import guarantees
 from distjob_zookeeper.client.asking import Refused, below, children, data, exists, multi, sync
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.making import recipe
-from distjob_zookeeper.commit import GATHERED, Commit, gathering
+from distjob_zookeeper.commit import GATHERED, Commit, gathering, trimming
 from distjob_zookeeper.connecting import compare, prepare, try_size
 from distjob_zookeeper.layout import NEVER, NOTHING, Layout, Version, decoded
 from distjob_zookeeper.sessions import Sessions
@@ -108,7 +108,10 @@ class ZookeeperSource:
         if expected != ABSENT and not isinstance(expected, Version):
             expected = NEVER  # a number says too little; the answer says all
         life = f"{self._name[:16]}-{next(self._lives)}"
-        commit = Commit(self.layout, vm, expected, value, wake=wake, life=life)
+        try:
+            commit = Commit(self.layout, vm, expected, value, wake=wake, life=life)
+        except RecordError as too_large:
+            return await self._trim(vm, expected, too_large)
         results = await self._try(commit, author)
         if isinstance(results, Refused) and commit.lacks_folder(results):
             await self.prepare()  # somebody has deleted it
@@ -126,6 +129,16 @@ class ZookeeperSource:
         else:  # it may be of a crowd, whose lines would take another round trip
             found = await self._together(vm, *await self.connection.ask(node, lines))
         commit.judge(results, found)
+        return Stale(found.version, found.value)
+
+    async def _trim(self, vm: str, expected: int, too_large: RecordError) -> Stale:
+        """Delete lines that keep every commit from fitting into a packet; else raise the error."""
+        if (build := trimming(self.layout, vm, expected)) is None:
+            raise too_large
+        await self.connection.ask(multi(build), change=True)
+        found = await self.read(vm)
+        if found.version == expected:
+            raise too_large
         return Stale(found.version, found.value)
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:

@@ -58,6 +58,7 @@ def controller(
         bell=bell,
         hooked=hooked,
         told=guarantees.ends == "told",
+        max_record_size=guarantees.largest_value or math.inf,
     )
 
 

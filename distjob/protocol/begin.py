@@ -102,7 +102,7 @@ class _Attempt(Telling):
 
     __slots__ = (
         *("adopts", "confirming", "earlier", "in_line", "session", "settled", "until", "verdict"),
-        *("recoveries", "wait", "wish"),
+        *("no_room", "recoveries", "wait", "wish"),
     )
 
     def __init__(
@@ -127,6 +127,8 @@ class _Attempt(Telling):
         self.in_line = self.confirming = False
         self.settled = False
         self.recoveries = session.recoveries
+        self.no_room = False
+        """The store has refused the record with this ticket in its queue as too large."""
 
     def run(self) -> Op[HeldJob]:
         key = self.vm, self.ticket.id
@@ -211,6 +213,8 @@ class _Attempt(Telling):
             max_queued=self.me.max_queued,
             wait=self.wait is not None,
         )
+        if verdict is Verdict.WAITING and new is not record and self.no_room:
+            return record, Verdict.FULL
         if verdict is Verdict.WAITING:  # before the commit, so that no wake-up is missed
             self.me.enroll(self.vm, self.ticket.id)
         return new, verdict
@@ -223,11 +227,17 @@ class _Attempt(Telling):
         ended = NOBODY
         until = max(self.until, self.me.clock.monotonic() + GRACE) if in_turn else self.until
         while True:
-            changed = yield from change(
-                *(self.me, self.session, self.vm, self.edit),
-                until=until, ended=ended, in_turn=in_turn,
-            )  # fmt: skip
-            self.verdict = changed.found
+            try:
+                changed = yield from change(
+                    *(self.me, self.session, self.vm, self.edit),
+                    until=until, ended=ended, in_turn=in_turn,
+                )  # fmt: skip
+            except RecordError as error:
+                if self.no_room or not error.too_large:
+                    raise
+                self.no_room = True
+                continue
+            self.verdict, self.no_room = changed.found, False
             if self.verdict in (Verdict.GRANTED, Verdict.WAITING, Verdict.EVICTED):
                 return changed.view
             mine = self.session.id

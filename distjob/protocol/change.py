@@ -3,6 +3,10 @@
 It starts from what this client saw last (nothing seen: an idle VM), so that the usual begin and
 end are one round trip. A commit whose reply never came is settled first, by tries.py: then the
 record is read, and the edit decides on what is certain. It knows no rule of jobs: the edit does.
+
+A record that is too large for the store must not block its VM. So the commit is repeated without
+the newest waiters, which then request their jobs again. Only a change that adds a waiter, or that
+is too large even with an empty queue, raises `RecordError`.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 import msgspec
 
-from distjob.errors import BackendUnavailable, ClientClosed
+from distjob.errors import BackendUnavailable, ClientClosed, RecordError
 from distjob.hooks import Fate
 from distjob.protocol.effects import Interrupt, Op, Read, Wait, ask
 from distjob.protocol.parts import IDLE, Session, View
@@ -145,16 +149,20 @@ def _change(  # noqa: C901, PLR0912  one branch for each reply of the store
             old = pause(view.record) if me.paused() else view.record
             record = old.evict(ended, wall=wall) if ended else old
             new, found = edit(record.promote(wall))  # requests of a tail may start
-            if new is old and not tries.rewrites(old):
+            if new is old and not tries.rewrites(old) and not tries.must_notify(view):
                 if certain and vm not in session.doubts:  # no commit was given up since the look
                     return Changed(view, found, made=False, unheard=tries.unheard)
                 must_read = True
                 continue
-            new = resume(new)
+            new = tries.fit(view.record, resume(new))
             sent = tries.request(view, new, ended)
             reply = yield from tries.send(sent, view.version, found)
         except (BackendUnavailable, ClientClosed) as error:
             yield from tries.failed(error)
+            continue
+        except RecordError as error:
+            tries.make_room(error, current=certain)
+            must_read = not certain
             continue
         if isinstance(reply, Committed):
             if ended:  # our own were told of when they were lost
@@ -163,7 +171,7 @@ def _change(  # noqa: C901, PLR0912  one branch for each reply of the store
             me.saw(vm, view, reply.version)
             return Changed(view, found, made=True, unheard=tries.unheard)
         if isinstance(reply, Stale | Versioned):  # another was first; or it has our line now
-            view, certain = View(reply.version, decode(vm, reply.version, reply.value)), True
+            view, certain = _view(vm, reply), True
             yield from saw(me, vm, view)
             tries.overtaken(view.record, wall)
         elif isinstance(reply, Paused):  # the next try makes the same change without a grant
@@ -209,10 +217,13 @@ def forsake(me: ClientState, vm: str, ticket_id: str, *, gives_back: bool, outli
 
 def look(me: ClientState, vm: str) -> Op[View]:
     """Read ``vm``'s record. Raises BackendUnavailable, RecordError."""
-    read = yield from ask(Read(vm))
-    view = View(read.version, decode(vm, read.version, read.value))
+    view = _view(vm, (yield from ask(Read(vm))))
     yield from saw(me, vm, view)
     return view
+
+
+def _view(vm: str, stored: Stale | Versioned) -> View:
+    return View(stored.version, decode(vm, stored.version, stored.value), stored.value)
 
 
 def saw(me: ClientState, vm: str, view: View) -> Op[None]:

@@ -45,7 +45,7 @@ def _woken(me: ClientState, vm: str, version: int, value: bytes | None) -> None:
     news = version > me.out_at.get(vm, ABSENT)
     try:
         if value is not None and (known or news):
-            me.saw(vm, View(version, decode(vm, version, value)))
+            me.saw(vm, View(version, decode(vm, version, value), value))
             return
     except RecordError:
         pass  # whoever waits reads it again, and raises

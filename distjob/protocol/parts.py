@@ -27,6 +27,8 @@ class View(msgspec.Struct, frozen=True, gc=False):
 
     version: int
     record: JobRecord
+    value: bytes | None = None
+    """The stored bytes, with the tail. None after this client's commit, which leaves no tail."""
 
 
 IDLE = View(ABSENT, JobRecord())

@@ -86,10 +86,13 @@ class ClientState:
         hooked: bool = False,
         told: bool = False,
         pauses: bool = False,
+        max_record_size: float = inf,
     ) -> None:
         self.owner = owner
         self.ttl, self.wait = ttl, wait
         self.max_queued = max_queued
+        self.max_record_size = max_record_size
+        """The store's limit for a value, in bytes."""
         self.pushed = pushed
         """Whether the store sends wake-ups by itself, so that listening costs nothing."""
         self.pauses = pauses

@@ -21,7 +21,7 @@ from distjob.errors import RecordError
 from distjob.rules.jobs import PLAIN_JOBS, Job
 from distjob.rules.packed import PackedLine, pack, unpack
 from distjob.rules.record import LONGEST_LINE, JobRecord
-from distjob.rules.tail import committed_at, fold
+from distjob.rules.tail import committed_at, fold, has_leaves, unnotified
 from distjob.rules.ticket import UNSAID, AsyncHolder, Eviction, Holder
 
 FORMAT = 2
@@ -109,6 +109,17 @@ def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
     if flaw := _flaw(record, committed):
         raise _broken(vm, flaw)
     return record
+
+
+def sessions_to_notify(vm: str, value: bytes | None) -> frozenset[str]:
+    """Return the sessions that a commit must wake when it replaces the tail of ``value``.
+
+    ``value`` must have passed `decode`.
+    """
+    committed, _, tail = (value or b"").partition(b"\n")
+    if not has_leaves(tail):
+        return frozenset()
+    return unnotified(decode(vm, committed_at(tail), committed), tail)
 
 
 def _flaw(record: JobRecord, version: int) -> str:

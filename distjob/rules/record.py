@@ -183,6 +183,15 @@ class JobRecord(
             return self
         return msgspec.structs.replace(self, queue=queue)
 
+    def overflow(self, count: int) -> list[Ticket]:
+        """Return the ``count`` waiters to drop from a record that is too large for its store.
+
+        The newest come first. Steps and destroy jobs come after all others.
+        """
+        urgent = (Job.DESTROY, Job.ASYNC_NESTED)
+        newest_first = self.queue[::-1]
+        return sorted(newest_first, key=lambda ticket: ticket.job in urgent)[:count]
+
     def end(self, ticket_id: str, *, wall: float) -> JobRecord:
         """End the job of this ticket; the same record if it holds none.
 

@@ -3,13 +3,18 @@
 A change of the line alone frees nothing, and is right on any record. So it need not compare, as a
 commit does: it is appended. Of a crowd that comes at one moment each is in line at its third
 request at the latest, where by comparing each would be refused by nearly all the others. The next
-commit writes the record with its tail folded in. Nobody is woken by a line: who stood behind one
-that has left finds out whom to watch when it looks, after half a TTL of silence at the latest.
+commit writes the record with its tail folded in.
+
+An append wakes nobody, so the waiter behind a ticket that left this way still watches that ticket's
+session. The next commit wakes these waiters (`unnotified`). A client that appends and finds any of
+them sends that commit itself; if the commit is stale, the later writer has the same duty.
 """
 
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterator
+from itertools import pairwise
 
 import msgspec
 
@@ -70,18 +75,42 @@ def fold(record: JobRecord, tail: bytes) -> JobRecord:
         msg = "a ticket stands in it twice"
         raise ValueError(msg)
     held = {holder.ticket.id for holder in record.owners()}
-    for line in tail.split(b"\n"):
-        _, crc, body = line.split(b" ", 2)
-        if crc != b"%08x" % zlib.crc32(body):
-            msg = "the checksum of a line behind it is wrong"
-            raise ValueError(msg)
-        entry = _decoder.decode(body)
+    for entry in _entries(tail):
         comes = entry.joins
         if comes and len(queue) < LONGEST_LINE and comes.id not in held:
             queue.setdefault(comes.id, comes)
         for ticket_id in entry.leave:
             queue.pop(ticket_id, None)
     return msgspec.structs.replace(record, queue=tuple(queue.values()))
+
+
+def has_leaves(tail: bytes) -> bool:
+    """Return whether the tail may remove a ticket, without decoding it."""
+    return b'"leave"' in tail
+
+
+def unnotified(committed: JobRecord, tail: bytes) -> frozenset[str]:
+    """Return the sessions of the waiters whose predecessor the tail removes from the queue."""
+    order = list(committed.queue)
+    left: set[str] = set()
+    for entry in _entries(tail):
+        if entry.joins:
+            order.append(entry.joins)
+        left.update(entry.leave)
+    return frozenset(
+        ticket.session
+        for before, ticket in pairwise(order)
+        if before.id in left and ticket.id not in left
+    )
+
+
+def _entries(tail: bytes) -> Iterator[_Entry]:
+    for line in tail.split(b"\n"):
+        _, crc, body = line.split(b" ", 2)
+        if crc != b"%08x" % zlib.crc32(body):
+            msg = "the checksum of a line behind it is wrong"
+            raise ValueError(msg)
+        yield _decoder.decode(body)
 
 
 def _line(entry: _Entry) -> bytes:

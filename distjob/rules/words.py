@@ -142,8 +142,12 @@ def _if_own(slot: Slot, holder: Holder, ticket: Ticket) -> str:
 def full_text(vm: str, record: JobRecord, ticket: Ticket, limit: int, wall: float) -> str:
     """The message of `QueueFull`."""
     facts = [holder_facts(slot, holder, wall) for slot, holder in record.blockers(ticket)]
-    reached = 0 < limit <= record.count()
-    bound = f"max_queued is {limit}" if reached else f"more than {LONGEST_LINE} can't wait for a VM"
+    if 0 < limit <= record.count() and not ticket.exempt:
+        bound = f"max_queued is {limit}"
+    elif len(record.queue) >= LONGEST_LINE:
+        bound = f"more than {LONGEST_LINE} can't wait for a VM"
+    else:
+        bound = "the store accepts no larger record"
     count = f"{record.count()} jobs are held or waited for, {bound}"
     return (
         f"{libvirt_text(record, ticket, full=True)}: VM {vm!r}: {job_name(ticket)} refused:"

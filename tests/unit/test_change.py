@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
@@ -10,9 +11,10 @@ from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, OutcomeUnknown, RecordError
 from distjob.protocol.begin import begin
 from distjob.protocol.change import Changed, change
-from distjob.protocol.effects import Append, Commit, Op, Wait
+from distjob.protocol.effects import Append, Commit, Op, Read, Settle, Wait
 from distjob.protocol.parts import Session, View, Wish
 from distjob.protocol.state import ClientState
+from distjob.protocol.tries import MAX_DROPPED_WAKEUPS
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
 from distjob.rules.record import JobRecord
@@ -143,6 +145,52 @@ def test_where_few_may_wait_it_is_compared(me: ClientState, clock: Clock) -> Non
         assert store.asked.expected == store.version
 
 
+def leave_by_append(me: ClientState, clock: Clock, *, last: bool) -> tuple[Op[Any], Versioned]:
+    """Start to leave a queue, up to the append; return the operation and the store's reply."""
+    holder, behind, mine = (me.opened(name, clock.now) for name in ("holder", "behind", "mine"))
+    tickets = [me.ticket(one, Wish("x", job=Job.MODIFY)) for one in (holder, mine, behind)]
+    record = JobRecord()
+    for ticket in tickets[: 2 if last else 3]:
+        record = record.request(ticket, wall=0.0)[1]
+    me.saw("vm", View(1, record.at(1)))
+
+    def withdraw(record: JobRecord) -> tuple[JobRecord, None]:
+        return record.withdraw(tickets[1].id, wall=0.0), None
+
+    op = change(me, mine, "vm", withdraw, until=clock.now + 30)
+    asked, version = next(op), 1
+    while isinstance(asked, Commit):
+        version += 1
+        asked = op.send(Stale(version, encode(record)))
+    return op, Versioned(version + 1, appended(encode(record), version, asked.line))
+
+
+@pytest.mark.parametrize("stale", [False, True])
+def test_a_leave_by_append_sends_one_commit_that_wakes_the_next_waiter(
+    me: ClientState, clock: Clock, stale: bool
+) -> None:
+    op, stored = leave_by_append(me, clock, last=False)
+    commit: Any = op.send(stored)
+    assert (commit.expected, commit.wake) == (stored.version, {"behind"})
+    with pytest.raises(StopIteration):
+        op.send(Stale(99, stored.value) if stale else Committed(99))
+
+
+def test_a_leave_by_append_wakes_the_next_waiter_after_a_lost_reply(
+    me: ClientState, clock: Clock
+) -> None:
+    op, stored = leave_by_append(me, clock, last=False)
+    assert isinstance(op.throw(BackendUnavailable("no reply", unanswered=True)), Settle)
+    assert isinstance(op.send(None), Read)
+    assert op.send(stored).wake == {"behind"}
+
+
+def test_the_last_waiter_leaves_by_append_without_a_commit(me: ClientState, clock: Clock) -> None:
+    op, stored = leave_by_append(me, clock, last=True)
+    with pytest.raises(StopIteration):
+        op.send(stored)
+
+
 def test_who_came_too_late_to_be_put_behind_a_line_begins(me: ClientState, clock: Clock) -> None:
     store = Store(me, clock)
     for _ in range(2):
@@ -233,3 +281,77 @@ def test_a_step_is_not_let_in_by_the_commit_that_ends_its_job(
     second: Any = op.send(Gone(frozenset((dead.id,))))
     assert (second.expected, second.value) == (5, None), "nobody holds or waits any more"
     assert second.wake == {mine.id}, "whose step is told"
+
+
+class SmallStore:
+    """Runs operations on one record, and refuses commits as a backend with a size limit does."""
+
+    def __init__(self, me: ClientState, clock: Clock, waiters: int, *, flag: bool = True) -> None:
+        self.me, self.flag = me, flag
+        self.record = JobRecord()
+        for number in range(waiters + 1):
+            ticket = me.ticket(me.opened(f"s{number}", clock.now), Wish("x", job=Job.MODIFY))
+            self.record = self.record.request(ticket, wall=0.0)[1]
+        self.session = me.opened("mine", clock.now)
+        self.limit = len(encode(self.record)) // 2
+
+    def commit(self, edit: Any) -> Commit:
+        """Run a change and return the first commit that the store accepts."""
+        op = change(self.me, self.session, "vm", edit, until=math.inf)
+        asked: Any = next(op)
+        while True:
+            if isinstance(asked, Read):
+                asked = op.send(Versioned(1, encode(self.record)))
+            elif len(asked.value) > self.limit:
+                asked = op.throw(RecordError("too large", too_large=self.flag))
+            elif asked.expected != 1:
+                asked = op.send(Stale(1, encode(self.record)))
+            else:
+                op.close()
+                return asked
+
+    def end(self, record: JobRecord) -> tuple[JobRecord, None]:
+        return record.end("s0.1", wall=0.0), None
+
+
+def test_a_commit_that_drops_many_waiters_wakes_the_next_holder_and_few_others(
+    me: ClientState, clock: Clock
+) -> None:
+    store = SmallStore(me, clock, 500)
+    commit = store.commit(store.end)
+    assert "s1" in commit.wake
+    assert MAX_DROPPED_WAKEUPS < len(commit.wake) <= MAX_DROPPED_WAKEUPS + 3
+
+
+def test_the_declared_size_limit_is_enough_to_recognize_a_refusal(
+    me: ClientState, clock: Clock
+) -> None:
+    store = SmallStore(me, clock, 50, flag=False)
+    with pytest.raises(RecordError):
+        store.commit(store.end)
+    me.max_record_size = store.limit
+    assert decode("vm", 2, store.commit(store.end).value).sync.ticket.id == "s1.1"
+
+
+def test_a_commit_that_is_too_large_without_waiters_raises(me: ClientState, clock: Clock) -> None:
+    store = SmallStore(me, clock, 50)
+    store.limit = 10
+    with pytest.raises(RecordError, match="too large"):
+        store.commit(store.end)
+
+
+def test_no_waiter_is_dropped_because_of_a_cached_record(me: ClientState, clock: Clock) -> None:
+    store = SmallStore(me, clock, 50)
+    me.views["vm"] = View(0, store.record)
+    store.record = store.record.part([f"s{number}.1" for number in range(5, 51)])
+    assert len(decode("vm", 2, store.commit(store.end).value).queue) == 3
+
+
+def test_a_waiter_does_not_append_to_a_record_of_half_the_size_limit(
+    me: ClientState, clock: Clock
+) -> None:
+    store = Store(me, clock)
+    me.max_record_size = 2 * len(store.value)
+    for _ in range(5):
+        store.refuse()
+    assert isinstance(store.asked, Commit)

@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 
 from distjob.backend.appending import appended
 from distjob.errors import RecordError
-from distjob.rules.codec import decode, encode
+from distjob.rules.codec import decode, encode, sessions_to_notify
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
+from distjob.rules.line import watched
 from distjob.rules.record import LONGEST_LINE, JobRecord
 from distjob.rules.tail import line_of
 from distjob.rules.ticket import Owner, Ticket
@@ -57,6 +58,26 @@ def test_all_of_a_client_leave_at_once() -> None:
     new = crowd.without(lambda _: False, lambda one: one.session == "c")
     assert put(crowd, line_of(crowd, new, "c")) == new.at(5)
     assert line_of(crowd, new, "b") is None
+
+
+@given(st.lists(st.integers(0, 7), unique=True), st.integers(0, 8))
+def test_the_commit_after_a_tail_notifies_each_waiter_with_a_new_predecessor(
+    leavers: list[int], committed: int
+) -> None:
+    """The first ``committed`` waiters are in the record; the others have joined by an append."""
+    waiters = [ticket(f"{session}1") for session in "bcdefghi"]
+    record = asked(JobRecord(), ticket("a1"), *waiters[:committed])
+    value = encode(record)
+    for one in waiters[committed:]:
+        old, record = record, asked(record, one)
+        value = appended(value, 5, line_of(old, record, one.session))
+    full = record
+    for one in (waiters[index] for index in leavers):
+        old, record = record, record.withdraw(one.id, wall=0.0)
+        value = appended(value, 5, line_of(old, record, one.session))
+    assert sessions_to_notify("vm", value) == {
+        one.session for one in record.queue if watched(full, one.id) != watched(record, one.id)
+    }
 
 
 def test_who_was_let_in_meanwhile_holds() -> None:

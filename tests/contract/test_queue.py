@@ -1,0 +1,158 @@
+"""Tests of a VM's queue under contention, on every store."""
+
+from __future__ import annotations
+
+import math
+import threading
+
+import pytest
+
+from distjob import Client, Job, JobCancelled, QueueFull
+from distjob.protocol.tries import Tries
+from distjob.protocol.waiting import probe
+from distjob.rules.codec import decode, encode
+from distjob.rules.record import JobRecord
+from distjob.rules.tail import line_of
+from distjob.rules.ticket import Owner, Ticket
+from distjob.store import ABSENT
+from until import until
+
+LONG = 60.0
+
+
+def on_stores(*kinds):
+    names = [f"{kind}{api}" for kind in kinds for api in ("", "+asyncio")]
+    return pytest.mark.parametrize("open_store", names, indirect=True)
+
+
+@pytest.fixture
+def store(open_store):
+    store = open_store()
+    yield store
+    store.close()
+
+
+@pytest.fixture
+def leaver(open_store):
+    """A client with the blocking API, whose wait an event can cancel."""
+    with Client(open_store(), ttl=15.0) as client:
+        yield client
+
+
+def ticket(session, number, job=Job.MODIFY, api="x"):
+    owner = Owner("other", "host", 1)
+    return Ticket(
+        id=f"{session}.{number}", session=session, owner=owner, api=api, asked=0.0, job=job
+    )
+
+
+def queued(client):
+    return len(client.status("vm").waiters)
+
+
+@on_stores("memory", "sqlite", "redis", "etcd", "zookeeper")
+def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
+    store, leaver, clients, pool, monkeypatch
+):
+    monkeypatch.setattr(Tries, "crowded", lambda *_: True)  # append as after repeated conflicts
+    waiter = clients("waiter", ttl=15.0)
+    holder = store.open_session(LONG, "holder")
+    held = JobRecord().request(ticket(holder, 1), wall=0.0)[1]
+    store.commit("vm", ABSENT, encode(held), holder, ())
+    cancel = threading.Event()
+    leaving = pool.submit(leaver.begin, "vm", "modify", wait=LONG, cancel=cancel)
+    until(lambda: queued(leaver) == 1)
+    waiting = pool.submit(waiter.begin, "vm", "modify", wait=LONG)
+    until(lambda: "vm" in waiter._me.views and waiter._me.receiver in waiters_of(waiter))
+    [state] = waiters_of(waiter)
+    state.read_at = math.inf  # the waiter must not find out by polling
+    probed = set()
+
+    def recording_probe(me, sessions):
+        if me.owner.controller == "waiter":
+            probed.update(sessions)
+        return probe(me, sessions)
+
+    monkeypatch.setattr("distjob.protocol.waiting.probe", recording_probe)
+    cancel.set()
+    with pytest.raises(JobCancelled):
+        leaving.result(LONG)
+    until(lambda: holder in probed)
+    leaver.evict("vm", [f"{holder}.1"])
+    waiting.result(LONG).end()
+
+
+def waiters_of(client):
+    return list(client._me.waiters.get("vm", {}).values())
+
+
+def stored(store):
+    found = store.read("vm")
+    return decode("vm", found.version, found.value)
+
+
+def overfill(store, session, size=5_000):
+    """Append tickets of ``session`` until the record is larger than the store's limit."""
+    # Each ticket is much larger than a real one, so that few appends are needed.
+    for number in range(store.guarantees.largest_value // size + 3):
+        one = ticket(session, number, api=str(number).ljust(size, "x"))
+        store.append("vm", line_of(JobRecord(), JobRecord(queue=(one,)), session), session)
+    assert len(encode(stored(store))) > store.guarantees.largest_value
+
+
+@pytest.mark.long
+@on_stores("etcd", "zookeeper")
+def test_end_succeeds_after_appends_have_passed_the_size_limit(store, clients):
+    lease = clients("holder", ttl=15.0).begin("vm", "modify")
+    session = store.open_session(LONG, "crowd")
+    overfill(store, session)
+    before = stored(store).queue
+    lease.end()
+    after = stored(store)
+    assert after.sync.ticket == before[0]
+    assert after.queue == before[1 : len(after.queue) + 1]
+    assert len(after.queue) > len(before) / 3
+
+
+@pytest.mark.long
+@on_stores("etcd", "zookeeper")
+def test_a_full_record_refuses_new_waiters_but_not_destroy(store, clients, pool):
+    holder, other = clients("holder", ttl=15.0), clients("other", ttl=15.0)
+    lease = holder.begin("vm", "modify")
+    session = store.open_session(LONG, "crowd")
+    overfill(store, session)
+    with pytest.raises(QueueFull, match="the store accepts no larger record"):
+        other.begin("vm", "modify", wait=LONG)
+    destroy = pool.submit(other.begin, "vm", "destroy", wait=LONG)
+    until(lambda: stored(store).queue[-1].job is Job.DESTROY or destroy.done())
+    store.close_session(session)
+    lease.end()
+    destroy.result(LONG).end()
+    assert other.list() == []
+
+
+@pytest.mark.long
+@on_stores("etcd", "zookeeper")
+def test_expired_sessions_do_not_keep_a_record_full(store, clients, pool):
+    holder, other = clients("holder", ttl=15.0), clients("other", ttl=15.0)
+    with holder.begin("vm", "modify"):
+        session = store.open_session(LONG, "crowd")
+        overfill(store, session)
+        store.close_session(session)
+        waiting = pool.submit(other.begin, "vm", "modify", wait=LONG)
+        until(lambda: len(stored(store).queue) == 1 or waiting.done())
+    waiting.result(LONG).end()
+
+
+@on_stores("zookeeper")
+def test_end_succeeds_when_one_request_cannot_delete_all_appended_entries(store, clients):
+    lease = clients("holder", ttl=15.0).begin("vm", "modify")
+    session = store.open_session(LONG, "crowd")
+    for number in range(40):
+        one = ticket(session, number, api="x" * 50_000)
+        store.append("vm", line_of(JobRecord(), JobRecord(queue=(one,)), session), session)
+    before = stored(store).queue
+    lease.end()
+    after = stored(store)
+    assert (after.sync.ticket, *after.queue) == before[: len(after.queue) + 1]
+    assert after.queue
