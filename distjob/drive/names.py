@@ -7,7 +7,9 @@ of stores, jobs or files.
 
 from __future__ import annotations
 
+import logging
 import re
+import unicodedata
 from datetime import timedelta
 from typing import TypeAlias
 
@@ -22,14 +24,26 @@ MAX_WAIT = 31_536_000.0
 MIN_HOLD = 0.1
 MIN_TTL = 0.1
 MAX_TTL = 86_400.0
+MAX_SPELLING_WARNINGS = 100
+"""How many VM names a process warns about; a large fleet would otherwise flood the log."""
+
+log = logging.getLogger("distjob")
+
+_UUID = re.compile(
+    r"(?<![0-9a-z])(?:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32})(?![0-9a-z])",
+    re.ASCII | re.IGNORECASE,
+)
+_warned: dict[str, object] = {}
 
 
 def check_vm(vm: object) -> str:
     """Return ``vm`` if it can name a VM: a str of 1 to 255 bytes in UTF-8, of any characters.
 
+    Logs a warning, once, if other controllers are likely to spell the name differently.
+
     Raises BadRequest, which says what it got and what would be right. Thread-safe.
     """
-    if type(vm) is str and 0 < len(vm) < 64 and vm.isascii():
+    if type(vm) is str and 0 < len(vm) < 64 and vm.isascii() and vm.islower() and vm == vm.strip():
         return vm
     if not isinstance(vm, str):
         raise BadRequest(
@@ -50,7 +64,33 @@ def check_vm(vm: object) -> str:
             f"the name of VM {_short(vm)} has {size} bytes in UTF-8;"
             f" it may have 1 to {MAX_VM_BYTES}: use the VM's UUID"
         )
+    _warn_about_spelling(vm)
     return vm
+
+
+def _warn_about_spelling(vm: str) -> None:
+    """Warn if ``vm`` has an unusual spelling. The name is a stored key, so it is not changed."""
+    stripped = vm.strip()
+    composed = unicodedata.normalize("NFC", stripped)
+    usual = _UUID.sub(lambda uuid: uuid[0].lower(), composed)
+    if usual == vm or len(_warned) >= MAX_SPELLING_WARNINGS:
+        return
+    token = object()
+    if _warned.setdefault(vm, token) is not token:  # atomic, so only one thread warns
+        return
+    causes = {
+        "outer white space": stripped != vm,
+        "a Unicode form other than NFC": composed != stripped,
+        "an upper-case UUID": usual != composed,
+    }
+    # Escapes show the difference between two normal forms, which otherwise look the same.
+    show = ascii if composed != stripped else repr
+    log.warning(
+        "VM name %s has %s, and each spelling is a separate VM: use %s on all controllers",
+        show(vm),
+        " and ".join(cause for cause, found in causes.items() if found),
+        show(usual) if usual else "a name with visible characters",
+    )
 
 
 def check_label(what: str, label: object) -> str:
