@@ -15,6 +15,7 @@ from distjob.protocol import waiting
 from distjob.testing.bench.locks.known import OURS
 from distjob.testing.bench.measures.play import Game, play
 from stores import settings_of
+from until import until
 
 CROWD, TEAM = 60, 4
 
@@ -67,11 +68,19 @@ def gather(crowd, team, lead, **wait):
 
 @pytest.mark.parametrize("open_store", ["redis"], indirect=True)
 def test_an_end_wakes_only_those_it_concerns(clients, team, crowd, calls, monkeypatch):
-    # Newcomers put off asking for the one before them; on a slow machine that would be counted.
-    monkeypatch.setattr(waiting, "FRESH", 60.0)
+    probe, probed = waiting._ask_for, set()
+
+    def recording_probe(me, waiter, watch):
+        result = yield from probe(me, waiter, watch)
+        probed.add(waiter.ticket_id)
+        return result
+
+    monkeypatch.setattr(waiting, "_ask_for", recording_probe)
     lead = clients("lead", ttl=30)
     lease = lead.begin("vm", Job.MODIFY)
     futures, order = gather(crowd, team, lead)
+    # New waiters delay their first probe. It is a cost of joining, so it must not be counted.
+    until(lambda: len(probed) == CROWD)
     calls()
     lease.end()
     for future in futures:

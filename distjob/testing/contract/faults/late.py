@@ -5,12 +5,13 @@ from __future__ import annotations
 import threading
 
 from distjob import clock
+from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Store, Versioned
-from distjob.testing.contract.appending import lines_of
+from distjob.testing.contract.appending import append, lines_of
 from distjob.testing.contract.faults.base import SETTLED, TTL, Connect, Faults, failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.faults.replies import LOST, SHORT
-from distjob.testing.contract.helpers import try_until
+from distjob.testing.contract.helpers import PATIENCE, try_until
 
 
 class Late(Faults):
@@ -47,9 +48,7 @@ class Late(Faults):
         assert try_until(lambda: store.read(LOST)).value == b"one"
         proxy.release()
         stays(store, LOST, b"one")
-        found = try_until(lambda: store.append(LOST, b"next", me))
-        assert isinstance(found, Versioned)
-        assert set(lines_of(found.value)) == {b"next"}  # twice if a reply was late
+        assert lines_of(append_once(store, LOST, b"next", me).value) == [b"next"]
 
     def test_what_was_made_is_seen_after_a_settling(self, through: Store, proxy: Proxy) -> None:
         me = through.open_session(TTL, "me")
@@ -74,6 +73,20 @@ class Late(Faults):
         until = clock.monotonic() + TTL / 2
         while not isinstance(store.commit("vm", ABSENT, b"x", me, ()), Committed):
             assert clock.monotonic() < until, "a settling that was given up still overtakes"
+
+
+def append_once(store: Store, vm: str, line: bytes, author: str) -> Versioned:
+    """Append ``line`` and return the value. After a timeout, retry only if the line is missing."""
+    until = clock.monotonic() + PATIENCE
+    while True:
+        assert clock.monotonic() < until, "the store did not accept the append"
+        try:
+            return append(store, vm, line, author)
+        except BackendUnavailable:
+            try_until(lambda: store.settle(author))
+        found = try_until(lambda: store.read(vm))
+        if line in lines_of(found.value):
+            return found
 
 
 def stays(store: Store, vm: str, value: bytes | None) -> None:
