@@ -117,7 +117,7 @@ def sessions_to_notify(vm: str, value: bytes | None) -> frozenset[str]:
     ``value`` must have passed `decode`.
     """
     committed, _, tail = (value or b"").partition(b"\n")
-    if not has_leaves(tail):
+    if not tail or not has_leaves(tail):
         return frozenset()
     return unnotified(decode(vm, committed_at(tail), committed), tail)
 

@@ -67,7 +67,7 @@ FORGETS = (
     ("tries.py", "LONG = 4\n", "LONG = 10**9\n"),
     ("tries.py", "self.refused += 2 if", "self.refused += 1 if"),
     ("begin.py", "me.unread |= self.in_line", "pass"),
-    ("../rules/codec.py", "if not has_leaves(tail):", "if True:"),
+    ("../rules/codec.py", "if not tail or not has_leaves(tail):", "if True:"),
 )
 """What begins each job as if the VM were idle, and takes no notice of a crowd."""
 FOUND = (
