@@ -87,8 +87,14 @@ class Holdings:
         return [held for held in self.jobs() if held.ended]
 
     def take_away(self, held: HeldJob) -> None:
-        """Tell of a job that somebody has ended by force, though the session lives."""
-        if self._remove(held):
+        """Report the loss of a job that the record no longer names."""
+        if not self._remove(held):
+            return
+        session = held.session
+        if self._clock.monotonic() >= session.deadline:
+            # After a freeze, the new record can arrive before the keep-alive notices the expiry.
+            self.fall(held, session.why or session.late, session.how)
+        else:
             held.taken = True
             self.fall(held, "it was taken away by force", "force")
 

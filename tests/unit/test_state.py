@@ -1,11 +1,14 @@
 """What a client remembers of records, when replies overtake each other."""
 
+import pytest
+
 from distjob import clock
 from distjob.protocol.hearing import hear
-from distjob.protocol.parts import IDLE, View, Wish
+from distjob.protocol.parts import IDLE, HeldJob, View, Wish
 from distjob.protocol.state import REMEMBERED
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
+from distjob.rules.ticket import Holder
 from distjob.store import Ended, Missed
 from states import client_state
 
@@ -69,3 +72,15 @@ def test_whoever_may_have_missed_it_is_renewed_but_not_each_time():
     session.renewed(clock.monotonic() - me.ttl / 5)
     hear(me, Missed())
     assert session.next_beat <= clock.monotonic()
+
+
+@pytest.mark.parametrize(("frozen", "how"), [(0, "force"), (60, "session")])
+def test_a_job_that_is_gone_after_the_deadline_is_not_reported_as_evicted(frozen, how):
+    me = state()
+    session = me.opened("s1", clock.monotonic() - frozen)
+    holder = Holder(me.ticket(session, Wish("x", job=Job.MODIFY)), 0.0)
+    held = HeldJob("vm", holder, None, session, clock.monotonic())
+    me.holdings.keep(held)
+    me.saw("vm", IDLE, 7)
+    assert held.how == how
+    assert not held.holds(clock.monotonic())
