@@ -107,7 +107,7 @@ def test_job_is_held_until_background_work_is_done(bench: Bench, detach: str) ->
 def test_signal_that_stops_background_work_is_no_success(bench: Bench) -> None:
     run = ready(bench, "sleep 600 & echo ready", "--job", "modify")
     assert "background" in run.stderr.readline()
-    run.send_signal(signal.SIGINT)
+    run.send_signal(signal.SIGTERM)
     assert ended(run)[0] == 70
 
 
