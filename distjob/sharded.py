@@ -17,7 +17,7 @@ from typing import Any, Never, Self
 
 from distjob import clock
 from distjob.client import Client
-from distjob.config import Settings, load, open_backend, shards_of
+from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.meant import refuse_keywords
 from distjob.drive.arguments import hooks_of
 from distjob.drive.blocking import check_fork
@@ -253,9 +253,9 @@ def connect(
         refuse_keywords(unknown)
     settings = load(source)
     options = options_of(settings, hooks)
-    if (shards := shards_of(settings)) == 1:
+    if len(identities := identities_of(settings)) == 1:
         return Client(open_backend(settings), **options)
-    opens = [partial(open_backend, settings, shard=number) for number in range(shards)]
+    opens = [partial(open_backend, settings, *shard) for shard in enumerate(identities)]
     return ShardedClient(opens, **options)
 
 

@@ -35,7 +35,6 @@ import msgspec
 if TYPE_CHECKING:
     from distjob.backend.findings import Finding
     from distjob.backend.source import Source
-    from distjob.backend.world import World
 
 ABSENT = 0
 """The version of a VM that has no value.
@@ -339,7 +338,7 @@ class Backend(msgspec.Struct, frozen=True):
 
     What does not go together its ``__post_init__`` refuses, by `distjob.backend.sections.Mistake`.
     """
-    source: Callable[[Any, str, float, World, int], Coroutine[Any, Any, Source]]
+    source: Callable[..., Coroutine[Any, Any, Source]]
     """(settings, namespace, TTL of the sessions in seconds, world, shard) -> a source.
 
     Imports the client library; checks what the server must have and what all controllers of the
@@ -365,3 +364,8 @@ class Backend(msgspec.Struct, frozen=True):
     """
     examine: Callable[[Any], Iterable[Finding]] | None = None
     """What could make the server behind a store of ours unsafe. Changes nothing that stays."""
+    identifies: bool = False
+    """Whether a namespace has an identity, which the setting ``store_id`` can pin.
+
+    If so, ``source`` gets a `distjob.backend.identity.Identity` as the keyword ``identity``.
+    """

@@ -9,14 +9,11 @@ from typing import Any, cast
 
 import redis
 
-from distjob.backend.opened import Blocking, opened
-from distjob.backend.tasks import Tasks
-from distjob.backend.threads import Threads
-from distjob.backend.world import now
+from distjob.backend.opened import Blocking
 from distjob.config import backends
 from distjob.store import AsyncStore, Committed, Store
 from distjob.testing.onloop import OnLoop
-from distjob_redis import RedisSettings, backend
+from distjob_redis import RedisSettings
 from distjob_redis.source import RedisSource
 from servers import RedisServer, wait_for
 
@@ -48,17 +45,9 @@ def opened_shard(
     world: str, section: RedisSettings, namespace: str, shard: int, ttl: float = TTL
 ) -> Store:
     """The same of one shard of a cluster."""
-    assert backend.source is not None
-    source = backend.source
-
-    async def on_loop() -> AsyncStore:
-        tasks = Tasks()
-        return await opened(source(section, namespace, ttl, tasks, shard), tasks, ttl)
-
     if world == "asyncio":
-        return OnLoop(on_loop)
-    threads = Threads()
-    return Blocking(now(opened(source(section, namespace, ttl, threads, shard), threads, ttl)))
+        return OnLoop(partial(backends.connect_async, "redis", section, namespace, ttl, shard))
+    return backends.connect("redis", section, namespace, ttl, shard)
 
 
 def source_of(store: Any) -> RedisSource:

@@ -51,4 +51,5 @@ backend = Backend(
     promises={"single": SINGLE, "cluster": CLUSTER},
     examine=later("distjob_etcd.doctor:examine"),
     urls={"etcd": _section},
+    identifies=True,
 )

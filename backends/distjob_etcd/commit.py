@@ -102,8 +102,8 @@ class Commit(NamedTuple):
             return Committed(version=self.layout.base + answer.header.revision)
         value, _, *found = (op.response_range for op in answer.responses)
         gone = {name for name, key in zip(self.woken, found, strict=True) if not key.count}
-        if not (number := number_in(answer)):
-            return Gone(sessions=frozenset({self.author, *gone}))
+        if not (number := number_in(answer)):  # the author alone: this may be another cluster
+            return Gone(sessions=frozenset({self.author}))
         if number != self.number:
             return Settled()
         current = self.layout.versioned(value.kvs)

@@ -7,6 +7,7 @@ import re
 
 import msgspec
 
+from distjob.backend.identity import Identity
 from distjob.backend.settling import FIRST
 from distjob.backend.transport import READABLE
 from distjob.backend.world import World
@@ -20,7 +21,7 @@ from distjob_etcd.faults import EtcdFault
 from distjob_etcd.guarantees import CLUSTER, SINGLE
 from distjob_etcd.layout import Layout, new_lease, session_id
 from distjob_etcd.settings import EtcdSettings
-from distjob_etcd.source import EtcdSource, agree, compare, revoke
+from distjob_etcd.source import EtcdSource, agree, compare, identify, revoke
 
 log = logging.getLogger("distjob.etcd")
 
@@ -28,17 +29,24 @@ OLDEST = (3, 4)
 
 
 async def connected(
-    settings: EtcdSettings, namespace: str, ttl: float, world: World, _shard: int
+    settings: EtcdSettings,
+    namespace: str,
+    ttl: float,
+    world: World,
+    _shard: int,
+    *,
+    identity: Identity | None = None,
 ) -> EtcdSource:
     """The source of a cluster that can be used, as far as that can be seen.
 
     Raises `ConfigError`, `Fault`; then all channels of our own are closed.
     """
+    identity = identity or Identity(namespace, ttl)
     cluster, layout = Cluster.of(settings, world), Layout(namespace)
     cluster.prefix = layout.prefix.decode()
     until = cluster.until()
     try:
-        await _greet(cluster, layout, until)
+        await _greet(cluster, layout, identity, until)
         voters = await _voters(cluster, until)
         if voters < len(cluster.members):  # else nobody is asked who may be down for a long time
             await compare(cluster, layout, cluster.until())
@@ -58,10 +66,10 @@ async def connected(
             guarantees.shortest_ttl,
             ttl,
         )
-    return EtcdSource(cluster, layout, guarantees)
+    return EtcdSource(cluster, layout, guarantees, identity)
 
 
-async def _greet(cluster: Cluster, layout: Layout, until: float) -> None:
+async def _greet(cluster: Cluster, layout: Layout, identity: Identity, until: float) -> None:
     """Check all that can be checked. Raises `ConfigError`, `Fault`."""
     await cluster.log_in(until)
     try:
@@ -69,6 +77,7 @@ async def _greet(cluster: Cluster, layout: Layout, until: float) -> None:
     except EtcdFault as fault:
         if not fault.failure.forbidden:  # 3.5.28 to 3.5.31, 3.6.0 to 3.6.11 tell root only
             raise
+    await identify(cluster, layout, identity, until)
     await agree(cluster, layout, until)
     # A transaction's rights are checked as a whole: this one is by a session that never was.
     nobody = session_id("0" * 16, new_lease(), ttl=1.0)

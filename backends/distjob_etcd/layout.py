@@ -1,6 +1,7 @@
 """The keys, and how values, versions and wake-ups are written in them.
 
     distjob/{namespace}/format              number of this layout, and the base of all versions
+    distjob/{namespace}/identity            a random UUID, see `distjob.backend.identity`
     distjob/{namespace}/vm/<name>/value     a VM's value; the name is percent-encoded
     distjob/{namespace}/vm/<name>/value/..  the lines behind it, until its next commit
     distjob/{namespace}/session/<id>        lives as long as the session's lease; the text of the
@@ -66,6 +67,7 @@ class Layout:
         quoted = quote(namespace, safe="", errors="surrogatepass")
         self.prefix = f"distjob/{quoted}/".encode()
         self.format_key = self.prefix + b"format"
+        self.identity_key = self.prefix + b"identity"
         self.vms = self.prefix + b"vm/"
         self.vms_end = self.prefix + b"vm0"  # "0" follows "/"
         self.sessions = self.prefix + b"session/"
@@ -110,6 +112,18 @@ class Layout:
             failure=[ranging(key=self.format_key)],
         )
 
+    def identified(self, *ranges: rpc.RangeRequest) -> rpc.TxnRequest:
+        """Return a request that reads the identity, and ``ranges`` in the same step."""
+        asked = (rpc.RangeRequest(key=self.identity_key), *ranges)
+        return rpc.TxnRequest(success=[rpc.RequestOp(request_range=one) for one in asked])
+
+    def claim(self, identity: str, *, overwrite: bool) -> rpc.TxnRequest:
+        """Return a request that writes the identity if there is none, or with ``overwrite``."""
+        return rpc.TxnRequest(
+            compare=[] if overwrite else [equal(self.identity_key, create_revision=0)],
+            success=[putting(key=self.identity_key, value=identity.encode())],
+        )
+
     def agreed(self, answer: rpc.TxnResponse) -> str:
         """What ``format`` holds if it is not ours; if it is, "", and its base is kept."""
         found = answer.responses[-1].response_range.kvs[0].value
@@ -148,8 +162,9 @@ class Layout:
         """Make a session's keys, on its lease, if the namespace is there; for `agreed`, too."""
         lease, text = lease_of(session), owner.encode(errors="replace")
         return rpc.TxnRequest(
-            compare=[there(self.format_key)],
+            compare=[there(self.format_key), there(self.identity_key)],
             success=[
+                ranging(key=self.identity_key),
                 putting(key=self.session_key(session), lease=lease),
                 putting(key=self.owner_key(session), value=text, lease=lease),
                 ranging(key=self.format_key),
@@ -163,11 +178,6 @@ class Layout:
     def exists(self, session: str) -> rpc.RangeRequest:
         """Whether a session's key is there, and on which lease."""
         return rpc.RangeRequest(key=self.session_key(session), keys_only=True)
-
-    def exist(self, sessions: Sequence[str]) -> rpc.TxnRequest:
-        """The same of several, `LARGEST_ASKED` at most."""
-        asked = (rpc.RequestOp(request_range=self.exists(session)) for session in sessions)
-        return rpc.TxnRequest(success=asked)
 
     def held(self, vm: str) -> rpc.RangeRequest:
         """All that is of a VM; for `versioned`."""

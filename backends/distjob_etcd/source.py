@@ -7,14 +7,19 @@ that it was renewed). What is asked, and how answers are read, is in `distjob_et
 **A revision never falls**, unless the cluster was restored from a backup, or wiped, under living
 controllers: then what was granted since the backup is forgotten, and all sessions that are open
 here are taken for lost, though their keys may be in the backup.
+
+**Every read includes the identity of the namespace**, because gRPC reconnects without notice. A
+write needs no such check: it depends on the session's key, which no other cluster has.
 """
 
 from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 
+from distjob.backend.identity import Identity, WrongStore
 from distjob.backend.settling import Numbers
 from distjob.backend.source import Fault, Feed
 from distjob.clock import wall
@@ -46,7 +51,10 @@ _PAGE = 500
 class EtcdSource:
     """One client's, by the channels of ``cluster``, which are given up in the end."""
 
-    def __init__(self, cluster: Cluster, layout: Layout, guarantees: Guarantees) -> None:
+    def __init__(
+        self, cluster: Cluster, layout: Layout, guarantees: Guarantees, identity: Identity
+    ) -> None:
+        self._identity = identity
         self.cluster = cluster
         self.guarantees = guarantees
         self._layout = layout
@@ -66,6 +74,7 @@ class EtcdSource:
         for lost in list(self._lost):
             await self.end(lost)
         if self._fallen:
+            await self._identify()
             await self._rise()
         # A lease whose grant or key is not answered for is renewed by nobody, and ends.
         lease = new_lease()
@@ -74,9 +83,18 @@ class EtcdSource:
         session = session_id(self._name, lease, ttl)
         enter = self._layout.enter(session, owner)
         entered = await self.cluster.ask(TXN, enter, change=True)
-        if not entered.succeeded:  # somebody has removed the namespace
-            await agree(self.cluster, self._layout, self.cluster.until())
-            entered = await self.cluster.ask(TXN, enter, change=True)
+        try:
+            if not entered.succeeded:  # somebody has removed the namespace
+                await self._identify()
+                await agree(self.cluster, self._layout, self.cluster.until())
+                entered = await self.cluster.ask(TXN, enter, change=True)
+            if entered.succeeded:
+                with self._same_store():
+                    _check_identity(self.cluster, self._identity, entered)
+        except WrongStore:
+            with suppress(Fault):  # otherwise the lease expires
+                await self.end(session)
+            raise
         _check_agreed(self.cluster, self._layout, entered)
         self._own.add(session)
         if self._fallen:  # as this answer has told: the next session has versions that rise
@@ -131,7 +149,7 @@ class EtcdSource:
         self._numbers.learn(session, settled(answer, number))
 
     async def read(self, vm: str) -> Versioned:
-        found = await self.cluster.ask(RANGE, self._layout.held(vm))
+        [found] = await self._read(self._layout.held(vm))
         return self._layout.versioned(found.kvs)
 
     async def commit(
@@ -175,9 +193,9 @@ class EtcdSource:
         asked = list(dict.fromkeys(sessions))
         for start in range(0, len(asked), LARGEST_ASKED):
             some = asked[start : start + LARGEST_ASKED]
-            answer = await self.cluster.ask(TXN, self._layout.exist(some))
-            for session, found in zip(some, answer.responses, strict=True):
-                left[session] = seconds_left(session, found.response_range)
+            answers = await self._read(*map(self._layout.exists, some))
+            for session, found in zip(some, answers, strict=True):
+                left[session] = seconds_left(session, found)
         self._feed.unwatch([session for session, seconds in left.items() if not seconds])
         return left
 
@@ -185,19 +203,19 @@ class EtcdSource:
         start, more = self._layout.vms, True
         while more:
             try:
-                found = await self.cluster.ask(RANGE, self._layout.page(start, self._page))
+                [found] = await self._read(self._layout.page(start, self._page))
             except EtcdFault as fault:
                 if not fault.failure.answer_too_large or self._page == 1:
                     raise
                 self._page = max(1, self._page // 4)  # a channel of the user's has its limits
                 continue
-            kvs, more = found.kvs, found.more
+            kvs, more = list(found.kvs), found.more
             if more:  # the last VM may go on, but the next page is of another moment
                 first, end = self._layout.around(kvs[-1].key)
                 start, kvs = first, [kv for kv in kvs if kv.key < first]
                 if not kvs:  # it fills the page
                     asked = rpc.RangeRequest(key=first, range_end=end)
-                    start, kvs = end, (await self.cluster.ask(RANGE, asked)).kvs
+                    start, kvs = end, list((await self._read(asked))[0].kvs)
             for vm, some in self._layout.by_vm(kvs):
                 if some[0].key == self._layout.vm_key(vm):  # else somebody else has put it
                     yield vm, self._layout.versioned(some)
@@ -207,6 +225,26 @@ class EtcdSource:
 
     async def let_go(self) -> None:
         await self.cluster.close()
+
+    async def _read(self, *ranges: rpc.RangeRequest) -> list[rpc.RangeResponse]:
+        """Read ``ranges`` in one step. Raises `Fault`, also if another store has answered."""
+        answer = await self.cluster.ask(TXN, self._layout.identified(*ranges))
+        with self._same_store():
+            _check_identity(self.cluster, self._identity, answer)
+        return [one.response_range for one in answer.responses[1:]]
+
+    async def _identify(self) -> None:
+        with self._same_store():
+            await identify(self.cluster, self._layout, self._identity, self.cluster.until())
+
+    @contextmanager
+    def _same_store(self) -> Iterator[None]:
+        """Do not take the lower revision of another store for a restored backup of this one."""
+        try:
+            yield
+        except WrongStore:
+            self._fallen = 0
+            raise
 
     async def _rise(self) -> None:
         """Else tokens would repeat, and a guard take the old holder for the new one."""
@@ -242,6 +280,23 @@ async def revoke(cluster: Cluster, lease: int, until: float) -> None:
     except EtcdFault as fault:
         if not fault.failure.lease_ended:
             raise
+
+
+async def identify(cluster: Cluster, layout: Layout, identity: Identity, until: float) -> None:
+    """Check the namespace's identity, after writing it if that is allowed. Raises `Fault`."""
+    answer = await cluster.ask(TXN, layout.identified(), until=until)
+    missing = not answer.responses[0].response_range.kvs
+    if (proposal := identity.proposal()) and (missing or identity.overwrites):
+        claim = layout.claim(proposal, overwrite=identity.overwrites)
+        await cluster.ask(TXN, claim, change=True, again=True, until=until)
+        answer = await cluster.ask(TXN, layout.identified(), until=until)
+    _check_identity(cluster, identity, answer)
+
+
+def _check_identity(cluster: Cluster, identity: Identity, answer: rpc.TxnResponse) -> None:
+    """Check the identity that the first operation of a transaction has read."""
+    found = answer.responses[0].response_range.kvs
+    identity.check(found[0].value if found else None, f"etcd at {cluster.name}")
 
 
 async def agree(cluster: Cluster, layout: Layout, until: float) -> None:

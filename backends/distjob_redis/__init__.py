@@ -11,6 +11,7 @@ One server, a primary behind sentinels, or a cluster. Begin with source.py.
     epoch.py            the pause after a fail-over or restart; epoch.lua, register.lua: its scripts
     feed.py             what the servers tell: wake-ups
     connecting.py       what is checked and agreed on at connect, and a rehearsal
+    agreement.py        the identity and the format of a namespace, in every shard
     watch.py            clocks that were set, policies that evict, ways that others read
     faults.py           what redis-py's errors mean
     doctor.py           what an operator should know of the servers
@@ -42,4 +43,5 @@ backend = Backend(
     promises=PROMISES,
     examine=later("distjob_redis.doctor:examine"),
     urls=dict.fromkeys(("redis", "rediss", "unix"), lambda url: {"url": url}),
+    identifies=True,
 )

@@ -7,24 +7,26 @@ that differently would not see each other's jobs. Then all that will ever be sen
 
 from __future__ import annotations
 
+import contextlib
 import logging
-import re
 from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
+from distjob.backend.identity import Identity
 from distjob.backend.source import Fault
 from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob.store import ABSENT
+from distjob_redis.agreement import SHARDED_WAKES, Agreement
 from distjob_redis.client.cluster import Slot
 from distjob_redis.client.making import Maker
 from distjob_redis.client.sentinel import Primary
-from distjob_redis.client.server import Command, Place, all_of
+from distjob_redis.client.server import Command, Place, Server
 from distjob_redis.faults import suspect_tls
 from distjob_redis.guarantees import PROMISES
-from distjob_redis.layout import APPEND, COMMIT, FORMAT, OVERDUE, SETTLE, Layout, session_value
+from distjob_redis.layout import APPEND, COMMIT, OVERDUE, SETTLE, Layout, session_value
 from distjob_redis.settings import RedisSettings
 from distjob_redis.source import RedisSource
 from distjob_redis.url import taken_apart
@@ -33,18 +35,41 @@ from distjob_redis.watch import NO_EVICTION, evicting, exposed, secret_of
 log = logging.getLogger("distjob.redis")
 
 OLDEST = (6, 2)
-SHARDED_WAKES = (7, 0)
-"""The first version with SPUBLISH. Before, a cluster carries each wake-up to all of its nodes."""
-_LAYOUT = re.compile(rb"(\d+) shards=(\d+) wake=(PUBLISH|SPUBLISH)")
+
+
+class VerifiedSource(RedisSource):
+    """A source that checks the agreement for every new session.
+
+    A store that loses its data loses all sessions, so every client notices the loss here.
+    """
+
+    agreement: Agreement
+
+    async def open(self, ttl: float, owner: str) -> str:
+        session = await super().open(ttl, owner)
+        try:
+            await self.agreement.verify(self.place)  # afterwards: no loss can come in between
+        except Fault:
+            with contextlib.suppress(Fault):  # otherwise it expires
+                await self.end(session)
+            raise
+        return session
 
 
 async def connected(
-    settings: RedisSettings, namespace: str, ttl: float, world: World, shard: int
+    settings: RedisSettings,
+    namespace: str,
+    ttl: float,
+    world: World,
+    shard: int,
+    *,
+    identity: Identity | None = None,
 ) -> RedisSource:
     """The source of servers that can be used. Raises `ConfigError`, `Fault`; then all is closed."""
-    shards = settings.cluster.shards if settings.cluster else 1
-    layout = Layout(namespace, shard if shards > 1 else None)
-    maker = Maker(settings, world)
+    identity = identity or Identity(namespace, ttl)
+    agreement = Agreement(settings, namespace, shard, identity)
+    layout, maker = agreement.layout, Maker(settings, world, agreement.greet)
+    down: dict[Server, Fault] = {}
     place: Place
     if settings.sentinel is not None:
         place = Primary(maker, settings.sentinel)
@@ -53,15 +78,18 @@ async def connected(
     else:
         place = maker.single()
     try:
-        facts = await _facts(place)
+        facts = await _facts(place, down)
         if isinstance(place, Slot):
             await place.compare()
-        await _agree(place, layout, shards, facts)
+        oldest = min(numbers(str(one["redis_version"])) for one in facts)
+        agreement.sharded_wakes = oldest >= SHARDED_WAKES
+        await agreement.establish(place, down)
         durable = all(one.get("appendfsync") == "always" and one["aof_enabled"] for one in facts)
         promised = msgspec.structs.replace(
             PROMISES[place.kind], durable=durable, pauses=settings.failover_pause
         )
-        source = RedisSource(place, layout, promised, world, ttl)
+        source = VerifiedSource(place, layout, promised, world, ttl)
+        source.agreement = agreement
         await _rehearse(place, layout, source.name)
     except BaseException as error:
         await place.close()
@@ -71,8 +99,8 @@ async def connected(
     return source
 
 
-async def _facts(place: Place) -> list[Mapping[str, Any]]:
-    """What every server says of itself, checked. Of a cluster, a part may be down."""
+async def _facts(place: Place, down: dict[Server, Fault]) -> list[Mapping[str, Any]]:
+    """What every server says of itself, checked. Of a cluster, a part may be ``down``."""
     found: list[Mapping[str, Any]] = []
     failure: Fault | None = None
     servers = await place.servers()
@@ -85,42 +113,12 @@ async def _facts(place: Place) -> list[Mapping[str, Any]]:
             check(facts, server.name, cluster=place.kind == "cluster")
             found.append(facts)
         except Fault as fault:
-            failure = fault
+            failure = down[server] = fault
             if place.kind == "cluster":
                 log.warning("%s: what is there can't be used until it is back", fault)
     if not found and failure is not None:
         raise failure
     return found
-
-
-async def _agree(place: Place, layout: Layout, shards: int, facts: list[Mapping[str, Any]]) -> None:
-    """Set how sessions are woken. Raises `ConfigError` if others keep the namespace otherwise."""
-    sharded = all(numbers(str(one["redis_version"])) >= SHARDED_WAKES for one in facts)
-    ours = b"%d" % FORMAT
-    if isinstance(place, Slot):
-        ours += b" shards=%d wake=%s" % (shards, b"SPUBLISH" if sharded else b"PUBLISH")
-        place = place.beside(layout.format)  # of all shards: it is in a slot of its own
-    asked = [("SET", layout.format, ours, "NX"), ("GET", layout.format)]
-    found = all_of(await place.exchange(asked, change=True))[1] or b"?"
-    mine, theirs = _LAYOUT.fullmatch(ours), _LAYOUT.fullmatch(found)
-    layout.publish = ("SPUBLISH",) if found.endswith(b"wake=SPUBLISH") else ()
-    if found == ours:
-        return
-    if mine is None or theirs is None or mine[1] != theirs[1]:
-        wrong = (
-            f"is kept in format {found.decode(errors='replace')}, this distjob reads format "
-            f"{ours.decode()}: run the same version with the same settings on every controller"
-        )
-    elif mine[2] != theirs[2]:
-        wrong = (
-            f"has {theirs[2].decode()} shards, redis.cluster.shards is {mine[2].decode()} here: "
-            "set the same on every controller"
-        )
-    elif layout.publish and not sharded:
-        wrong = f"needs version {SHARDED_WAKES[0]} on every node"
-    else:
-        return
-    raise ConfigError(f"Redis at {place.name}: this namespace {wrong}")
 
 
 async def _rehearse(place: Place, layout: Layout, name: str) -> None:

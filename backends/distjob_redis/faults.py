@@ -42,6 +42,7 @@ class Elsewhere(NamedTuple):
     to: Address
     moved: bool
     """For good; else for this one command, as the slot is about to move."""
+    slot: int
 
 
 class _Answer(NamedTuple):
@@ -138,7 +139,7 @@ def meaning(
         return Fault(text, why=Why.NO_SCRIPT)
     if isinstance(error, AskError):  # MovedError, too
         to = error.host or host, error.port
-        return Fault(text, why=Elsewhere(to, moved=isinstance(error, MovedError)))
+        return Fault(text, why=Elsewhere(to, isinstance(error, MovedError), error.slot_id))
     answered = isinstance(error, ResponseError)
     # The text of an answer only: that of a lost connection may hold any host name.
     signs = f"{type(error).__name__} {error if answered else ''}"

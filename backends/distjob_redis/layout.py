@@ -1,5 +1,6 @@
 """The keys, and how values, sessions and wake-ups are written. Pure.
 
+    distjob:{namespace}:identity            a random UUID, see `distjob.backend.identity`
     distjob:{namespace}:format              number of this layout, the same for all controllers
     distjob:{namespace}:version             the last version given out; all that an idle VM leaves
     distjob:{namespace}:epoch               replication id, pause and TTLs in use: see epoch.lua
@@ -8,7 +9,7 @@
     distjob:{namespace}:session:<client>    the client's channel; no key
 
 The braces put all keys of a namespace into one hash slot. Where VMs are spread over several shards,
-each is a slot of its own: but for ``format``, every key has ``{namespace:shard}`` in place of the
+each is a slot of its own (see agreement.py): every key has ``{namespace:shard}`` in place of the
 above. *number* says how often the session was settled: a commit names it, and is refused once it
 was raised. *secret* comes with each wake-up of the session, as whoever may publish needs no key.
 *ttl*, in milliseconds, tells a session that the server's clock keeps for too long.
@@ -84,9 +85,9 @@ class Layout:
     def __init__(self, namespace: str, shard: int | None = None) -> None:
         # A brace would end the hash tag early, a star would match other keys in a scan.
         name = quote(namespace, safe="", errors="surrogatepass")
-        self.format = f"distjob:{{{name}}}:format".encode()
         tag = name if shard is None else f"{name}:{shard}"
         self.prefix = f"distjob:{{{tag}}}:".encode()
+        self.format, self.identity = self.prefix + b"format", self.prefix + b"identity"
         self.version = self.prefix + b"version"
         self.epoch = self.prefix + b"epoch"
         self.vms = self.prefix + b"vm:"

@@ -32,6 +32,7 @@ _Host = Annotated[
 _Hosts = Annotated[tuple[_Host, ...], msgspec.Meta(min_length=1, max_length=1000)]
 DEFAULT_URL = "redis://localhost:6379/0"
 SHARDS = 8
+MOST_SHARDS = 256
 
 
 class SentinelSettings(Private, frozen=True, kw_only=True):
@@ -80,7 +81,7 @@ class ClusterSettings(Private, frozen=True, kw_only=True):
         int,
         msgspec.Meta(
             ge=1,
-            le=256,
+            le=MOST_SHARDS,
             description="Among how many hash slots VMs are spread. The same on every controller, "
             "and for ever: the first one to connect writes it into the namespace.",
         ),

@@ -9,6 +9,7 @@ feed.py        mail: the file is looked at, as it tells nobody
 bell.py        wakes a session that waits, by a FIFO beside the file
 elsewhere.py   sessions on another clock: of another boot, or of a container with its own
 database.py    the layout, and which files are refused
+identity.py    the identity of each namespace in the file
 faults.py      what a fault of the file means for a controller
 doctor.py      what an operator should know of the file
 """
@@ -45,4 +46,5 @@ backend = Backend(
     where=_where,
     examine=later("distjob_sqlite.doctor:examine"),
     urls={"sqlite": _section},
+    identifies=True,
 )

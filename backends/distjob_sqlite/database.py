@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -73,7 +73,14 @@ class Database(SqliteFile):
     layout = _LAYOUT
     reserve = 2**19
 
-    def __init__(self, path: Path, patience: float) -> None:
+    def __init__(
+        self,
+        path: Path,
+        patience: float,
+        identify: Callable[[sqlite3.Connection], None] = lambda _: None,
+    ) -> None:
+        self.identify = identify
+        """Checks the identity of the namespace; called for every new connection."""
         _refuse_network(path)
         _refuse_another_way(path)
         super().__init__(path, patience)
@@ -109,6 +116,7 @@ class Database(SqliteFile):
             )
             raise Fault(what, unfit=True)
         sql.execute(Elsewhere.table)  # a file of before has none
+        self.identify(sql)
 
     def explain(self, fault: FileFault, what: str, *, unanswered: bool = False) -> Exception:
         connecting = not self.openings

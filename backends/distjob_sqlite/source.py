@@ -105,6 +105,7 @@ class SqliteSource:
 
         def insert() -> None:
             with self._sweeping() as (sql, now):
+                self.database.identify(sql)
                 sql.execute(
                     "INSERT INTO session (id, namespace, owner, boot, ttl, deadline)"
                     " VALUES (?, ?, ?, ?, ?, ?)",

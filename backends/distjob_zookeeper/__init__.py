@@ -10,6 +10,7 @@
     beats.py       since when a session was not renewed, so that it may be ended
     feed.py        what the servers tell: wake-ups, ends of sessions, beats
     connecting.py  what all controllers agree on, and a rehearsal
+    restore.py     keeps versions rising after a backup was restored
     faults.py      what errors mean
     doctor.py      what an operator should know of the servers
     client/        kazoo, bounded in time, and never silent about what may have been done
@@ -45,4 +46,5 @@ backend = Backend(
     promises=PROMISES,
     examine=later("distjob_zookeeper.doctor:examine"),
     urls={"zookeeper": _section},
+    identifies=True,
 )

@@ -11,7 +11,9 @@ from functools import partial
 from typing import Any
 
 from kazoo.exceptions import NoNodeError
+from kazoo.protocol.states import ZnodeStat
 
+from distjob.backend.identity import Identity
 from distjob.backend.source import Fault
 from distjob.clock import wall
 from distjob_zookeeper.client.asking import Refused, children, data, exists, multi, sync
@@ -24,12 +26,14 @@ TRIES = 3
 """So often a large request is cut off before it is taken for too large."""
 
 
-async def prepare(connection: Connection, layout: Layout, name: str) -> None:
+async def prepare(connection: Connection, layout: Layout, identity: Identity, name: str) -> float:
     """Make what nodes are missing, and find out that we may do all that we will have to.
 
-    ``name``: of nodes that nobody else makes. Raises `Fault`.
+    ``name``: of nodes that nobody else makes. Returns the leader's time, in seconds since 1970.
+    Raises `Fault`.
     """
     try:
+        await identify(connection, layout, identity)
         await _make(connection, layout)
         told, *rehearsed = await connection.ask(
             data(layout.format),
@@ -45,6 +49,29 @@ async def prepare(connection: Connection, layout: Layout, name: str) -> None:
     if any(isinstance(answer, NoNodeError | Refused) for answer in (told, *rehearsed)):
         raise Fault(f"{connection.where}: somebody deletes the nodes in {layout.root}")
     agree(connection, layout, told)
+    return next(float(one.last_modified) for one in rehearsed[-1] if isinstance(one, ZnodeStat))
+
+
+async def identify(
+    connection: Connection, layout: Layout, identity: Identity, *, urgent: bool = False
+) -> None:
+    """Check the namespace's identity, after writing it if that is allowed. Raises `Fault`."""
+    read = data(layout.identity)
+    _, found = await connection.ask(sync(layout.root), read, urgent=urgent)
+    if proposal := identity.proposal().encode():
+        if isinstance(found, NoNodeError):
+            await _make(connection, layout)
+            create = multi(lambda steps: steps.create(layout.identity, proposal))
+            _, found = await connection.ask(create, read, change=True)
+        if identity.overwrites:
+            replace = multi(lambda steps: steps.set_data(layout.identity, proposal))
+            _, found = await connection.ask(replace, read, change=True)
+    check_identity(connection, identity, found)
+
+
+def check_identity(connection: Connection, identity: Identity, found: Any) -> None:
+    """Check the answer to a read of the identity. Raises `Fault`."""
+    identity.check(None if isinstance(found, NoNodeError) else found[0], connection.where)
 
 
 def agree(connection: Connection, layout: Layout, told: Any) -> None:
@@ -84,7 +111,7 @@ async def rise(connection: Connection, layout: Layout, known: int) -> None:
 
 
 async def compare(connection: Connection, layout: Layout) -> None:
-    """Refuse servers that are no ensemble, by the base that each has. Raises `Fault`.
+    """Refuse servers that are no ensemble, by the creation of ``format`` on each. Raises `Fault`.
 
     kazoo goes to any of those that are named: clients of different ones would all be granted the
     same job. A member of an ensemble names the others; then nobody else is asked.
@@ -96,10 +123,11 @@ async def compare(connection: Connection, layout: Layout) -> None:
         (told,) = await connection.ask(data(_MEMBERS))
         if not isinstance(told, NoNodeError) and b"server." in told[0]:
             return
+    (ours,) = await connection.ask(exists(layout.format))
     for host, port in hosts:
         with suppress(Fault):  # it is down, perhaps for a long time
-            found = await connection.ask_one(host, port, data(layout.format))
-            if isinstance(found, NoNodeError) or not layout.same(found[0]):
+            found = await connection.ask_one(host, port, exists(layout.format))
+            if not found or not ours or (found.czxid, found.ctime) != (ours.czxid, ours.ctime):
                 break
     else:
         return

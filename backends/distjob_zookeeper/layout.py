@@ -1,6 +1,7 @@
 """The nodes: where everything stands, and how values and wake-ups are written in them.
 
     distjob/<namespace>/format            the number of this layout, and the base of all versions
+    distjob/<namespace>/identity          a random UUID, see `distjob.backend.identity`
     distjob/<namespace>/vm/<name>         <life>=<value>, with lines that were gathered behind it
     distjob/<namespace>/vm/<name>/<life>  empty; made and deleted with the node above it. Its data
                                           version counts the lines that were put behind the value
@@ -24,6 +25,7 @@ microseconds, when the namespace was made: servers that were wiped count zxids f
 versions go on rising. An election raises the zxid by 2**32, which is 72 minutes of the clock. No
 session outlives the base that it began with: if the base is lost, so are its nodes. Where a backup
 was restored, whoever knows later versions makes a new base, and ends all sessions in the same step.
+A client that opens the only session raises the base, so that versions catch up with the clock.
 
 Names are percent-encoded, "." too, which ZooKeeper would read as a relative path. Knows nothing
 of kazoo, and does no IO.
@@ -94,6 +96,7 @@ class Layout:
     def __init__(self, namespace: str, chroot: str = "") -> None:
         self.root = f"{chroot}/distjob/{encoded(namespace)}"
         self.format = f"{self.root}/format"
+        self.identity = f"{self.root}/identity"
         self.vms = f"{self.root}/vm"
         self.sessions = f"{self.root}/session"
         self.beats = f"{self.root}/beat"
@@ -119,15 +122,13 @@ class Layout:
 
     def agreed(self, data: bytes) -> bool:
         """Whether ``format`` holds the number of this layout; if so the base is kept."""
-        number, _, base = data.partition(b" ")
-        ours = number == b"%d" % FORMAT and base.isdigit()
-        if ours:
-            self.base = int(base)
-        return ours
+        if (base := _base(data)) is not None:
+            self.base = base
+        return base is not None
 
-    def same(self, data: bytes) -> bool:
-        """Whether ``format`` is that of this very namespace: no other has its base."""
-        return data == b"%d %d" % (FORMAT, self.base)
+    def advance(self, data: bytes) -> None:
+        """Keep the base in ``format`` if it is higher than the known one."""
+        self.base = max(self.base, _base(data) or 0)
 
     def line(self, vm: str, text: bytes) -> str:
         """Where this line stands; ZooKeeper puts a number behind it, which rises."""
@@ -168,6 +169,12 @@ class Layout:
         if written == b"-":
             return Woken(vm, int(version), None)
         return Woken(vm, version, written[1:] if written else None)
+
+
+def _base(data: bytes) -> int | None:
+    """Return the base in the data of ``format``; None if it belongs to another layout."""
+    number, _, base = data.partition(b" ")
+    return int(base) if number == b"%d" % FORMAT and base.isdigit() else None
 
 
 def agreement(now: int, known: int = 0) -> bytes:

@@ -29,14 +29,16 @@ from typing import Any
 
 from kazoo.exceptions import NoNodeError
 
+from distjob.backend.identity import Identity
 from distjob.backend.source import Fault
 from distjob.store import Void
 from distjob_zookeeper.beats import Beats
-from distjob_zookeeper.client.asking import Refused, data, multi, sync
+from distjob_zookeeper.client.asking import Ask, Refused, data, multi, sync
 from distjob_zookeeper.client.connection import Connection
-from distjob_zookeeper.connecting import agree, prepare, rise
+from distjob_zookeeper.connecting import agree, check_identity, identify, prepare, rise
 from distjob_zookeeper.feed import Own, Watches
 from distjob_zookeeper.layout import Layout, session_id
+from distjob_zookeeper.restore import catch_up
 
 log = logging.getLogger("distjob.zookeeper")
 
@@ -48,7 +50,10 @@ FALLEN = "the servers know less than before, as when a backup is restored"
 class Sessions:
     """Those of one source, ``ttl`` seconds long unless they are opened with another TTL."""
 
-    def __init__(self, connection: Connection, layout: Layout, ttl: float, name: str) -> None:
+    def __init__(
+        self, connection: Connection, layout: Layout, identity: Identity, ttl: float, name: str
+    ) -> None:
+        self._identity = identity
         self.own: dict[str, Own] = {}
         """Sessions that were opened here, and whose nodes may be there."""
         self.beats = Beats()
@@ -71,15 +76,19 @@ class Sessions:
         """A ``ttl`` above that of connecting needs a connection that lasts."""
         async with self._opening:
             await self._freshen(ttl)
+            if self.all_over():
+                self._met = -1  # the namespace may have been deleted without a new connection
             await self.meet()
             if self._fallen:
-                await prepare(self.connection, self.layout, self._name)
+                await self.prepare()
                 await rise(self.connection, self.layout, self._known)
                 self._fallen = False
+            if self.all_over():
+                await catch_up(self.connection, self.layout)
             name = session_id(self._name, next(self._numbers), ttl)
             if not await self._open(name, ttl, owner):
                 # All was deleted since we connected.
-                await prepare(self.connection, self.layout, self._name)
+                await self.prepare()
                 if not await self._open(name, ttl, owner):
                     msg = f"{self.connection.where}: somebody deletes {self.layout.root}"
                     raise Fault(msg)
@@ -88,8 +97,28 @@ class Sessions:
                 raise Fault(f"{self.connection.where}: {FALLEN}", "try again")
             return name
 
+    async def prepare(self) -> float:
+        """Create the nodes that are missing: see `distjob_zookeeper.connecting.prepare`."""
+        return await prepare(self.connection, self.layout, self._identity, self._name)
+
+    async def read(self, *asks: Ask) -> list[Any]:
+        """Return the answers to reads whose zxids become versions. Raises `Fault`.
+
+        Without a session, the base is read as well: another client may have raised it.
+        """
+        await self.meet()
+        if not self.all_over():
+            return await self.connection.ask(*asks)
+        *answers, told = await self.connection.ask(*asks, data(self.layout.format))
+        if not isinstance(told, NoNodeError) and await self._opening.take(0.0):
+            try:
+                self.layout.advance(told[0] or b"")
+            finally:
+                self._opening.leave()
+        return answers
+
     async def meet(self, *, urgent: bool = False) -> None:
-        """By a new connection, see that our beats have not fallen, before anything else is done.
+        """On a new connection, first check the identity, and that our beats have not fallen.
 
         Servers that were restored may know our sessions, but hold something else under a version
         that is compared, and count zxids anew.
@@ -97,6 +126,7 @@ class Sessions:
         generation, now = self.connection.generation, self.world.monotonic()
         if self._met == generation:
             return
+        await identify(self.connection, self.layout, self._identity, urgent=urgent)
         known = {name: own.beat for name, own in list(self.own.items()) if not own.over(now)}
         if known:
             asks = (data(self.layout.beat(session)) for session in known)
@@ -151,8 +181,9 @@ class Sessions:
                 steps.create(node, ephemeral=True)
 
         try:
-            made, told, *answers = await self.connection.ask(
-                multi(build), data(self.layout.format), *self.feed.watching(name), change=True
+            reads = data(self.layout.identity), data(self.layout.format), *self.feed.watching(name)
+            made, found, told, *answers = await self.connection.ask(
+                multi(build), *reads, change=True
             )
         except Fault as fault:
             if fault.made == "no":
@@ -161,6 +192,7 @@ class Sessions:
         if isinstance(made, Refused):
             del self.own[name]
             return False
+        check_identity(self.connection, self._identity, found)
         agree(self.connection, self.layout, told)
         own.lost = False  # from here on `lost` tells it
         if era != self.beats.era:  # its ZooKeeper session has ended meanwhile

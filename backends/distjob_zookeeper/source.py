@@ -15,6 +15,7 @@ from typing import Any
 
 from kazoo.exceptions import NoNodeError
 
+from distjob.backend.identity import Identity
 from distjob.backend.source import Fault, Feed
 from distjob.backend.transport import READABLE
 from distjob.backend.world import World
@@ -25,8 +26,9 @@ from distjob_zookeeper.client.asking import Refused, below, children, data, exis
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.making import recipe
 from distjob_zookeeper.commit import GATHERED, Commit, gathering, trimming
-from distjob_zookeeper.connecting import compare, prepare, try_size
+from distjob_zookeeper.connecting import compare, try_size
 from distjob_zookeeper.layout import NEVER, NOTHING, Layout, Version, decoded
+from distjob_zookeeper.restore import end_restored_sessions
 from distjob_zookeeper.sessions import Sessions
 from distjob_zookeeper.settings import ZookeeperSettings
 from distjob_zookeeper.witness import AT_ONCE, Witness, chunks
@@ -38,12 +40,19 @@ REMEMBERED = 1000
 
 
 async def connected(
-    settings: ZookeeperSettings, namespace: str, ttl: float, world: World, _shard: int
+    settings: ZookeeperSettings,
+    namespace: str,
+    ttl: float,
+    world: World,
+    _shard: int,
+    *,
+    identity: Identity | None = None,
 ) -> ZookeeperSource:
     """See `distjob.store.Backend.source`."""
+    identity = identity or Identity(namespace, ttl)
     made, chroot = recipe(settings, guarantees.needed(ttl))
     connection = Connection(made, world, settings.timeout)
-    source = ZookeeperSource(settings, connection, Layout(namespace, chroot), ttl)
+    source = ZookeeperSource(settings, connection, Layout(namespace, chroot), identity, ttl)
     try:
         await connection.start()
         await source.prepare()
@@ -61,7 +70,12 @@ class ZookeeperSource:
     """One server, or one ensemble, for one client; see `distjob.backend.source.Source`."""
 
     def __init__(
-        self, settings: ZookeeperSettings, connection: Connection, layout: Layout, ttl: float
+        self,
+        settings: ZookeeperSettings,
+        connection: Connection,
+        layout: Layout,
+        identity: Identity,
+        ttl: float,
     ) -> None:
         self.settings = settings
         self.connection = connection
@@ -72,7 +86,7 @@ class ZookeeperSource:
         self._seen_last = OrderedDict[str, Version]()
         """By VM, the versions that were read last: a line is put into the life that they tell.
         Threads share it without a lock, so between two of its methods it may have changed."""
-        self._sessions = Sessions(connection, layout, ttl, self._name)
+        self._sessions = Sessions(connection, layout, identity, ttl, self._name)
         self.connection.lost = self._sessions.lost
         self._witness = Witness(self._sessions)
         self.open, self.renew = self._sessions.open, self._sessions.renew
@@ -80,8 +94,9 @@ class ZookeeperSource:
         self.remaining = self._witness.remaining
 
     async def prepare(self) -> None:
-        """Make what nodes are missing; see `connecting`."""
-        await prepare(self.connection, self.layout, self._name)
+        """Create missing nodes, and end the sessions that a backup has brought back."""
+        now = await self._sessions.prepare()
+        await end_restored_sessions(self.connection, self.layout, self._witness, now)
 
     async def feeds(self) -> Collection[Feed]:
         await self._sessions.revive()
@@ -95,7 +110,7 @@ class ZookeeperSource:
 
     async def read(self, vm: str) -> Versioned:
         path = self.layout.vm(vm)
-        _, answer = await self.connection.ask(sync(path), data(path))
+        _, answer = await self._sessions.read(sync(path), data(path))
         return await self._seen(vm, answer)
 
     async def commit(
@@ -114,7 +129,7 @@ class ZookeeperSource:
             return await self._trim(vm, expected, too_large)
         results = await self._try(commit, author)
         if isinstance(results, Refused) and commit.lacks_folder(results):
-            await self.prepare()  # somebody has deleted it
+            await self._sessions.prepare()  # somebody has deleted it
             results = await self._try(commit, author)
         if not isinstance(results, Refused):
             return commit.done(results)
@@ -209,11 +224,11 @@ class ZookeeperSource:
 
     async def scan(self) -> AsyncIterator[Entry]:
         folder = self.layout.vms
-        _, names = await self.connection.ask(sync(folder), children(folder))
+        _, names = await self._sessions.read(sync(folder), children(folder))
         if isinstance(names, NoNodeError):
             return
         for some in chunks(names, AT_ONCE):
-            answers = await self.connection.ask(*(data(f"{folder}/{node}") for node in some))
+            answers = await self._sessions.read(*(data(f"{folder}/{node}") for node in some))
             for node, answer in zip(some, answers, strict=True):
                 vm = decoded(node)
                 try:

@@ -6,6 +6,9 @@
 # Controllers of one namespace share jobs; two namespaces know nothing of each other.
 namespace: prod
 
+# Refuses any other store, and one that has lost its data. `distjob init` prints the value.
+# store_id: ${DISTJOB_STORE_ID}
+
 # Shown to people beside the pid, wherever a job is held or waited for. Left out: the host's name.
 # controller: ctl-a
 

@@ -16,7 +16,7 @@ from distjob import clock, sharded
 from distjob.aio.client import AsyncClient
 from distjob.aio.lease import AsyncJobLease, Lease
 from distjob.aio.opening import like, opens
-from distjob.config import Settings, load, open_backend_async, shards_of
+from distjob.config import Settings, identities_of, load, open_backend_async
 from distjob.config.meant import refuse_keywords
 from distjob.drive.blocking import check_fork
 from distjob.drive.names import Seconds, check_vm
@@ -234,8 +234,8 @@ async def connect(
         refuse_keywords(unknown)
     settings = load(source)
     options = sharded.options_of(settings, hooks)
-    if (shards := shards_of(settings)) > 1:
-        each = [partial(open_backend_async, settings, shard=number) for number in range(shards)]
+    if len(identities := identities_of(settings)) > 1:
+        each = [partial(open_backend_async, settings, *shard) for shard in enumerate(identities)]
         return await AsyncShardedClient(each, **options)
     store = await open_backend_async(settings)
     try:

@@ -6,6 +6,7 @@ opened.py               a source, opened: the store that a client uses; what a f
 listening.py inbox.py   feeds kept open; what has come by them
 settling.py             which commits were overtaken by a settling
 appending.py            how a line is put behind a value
+identity.py             the identity of a namespace, and which store a client accepts
 life.py                 whether a store may be used
 transport.py            what settings have in common: secrets, TLS files
 sections.py             how they are checked, hosts and URLs taken apart

@@ -17,6 +17,7 @@ from collections.abc import (
 )
 from typing import Any, TypeVar
 
+from distjob.backend.identity import Identity, WrongStore
 from distjob.backend.inbox import Inbox
 from distjob.backend.life import Life
 from distjob.backend.listening import Listening
@@ -34,19 +35,26 @@ from distjob.store import (
     Reply,
     Settled,
     Versioned,
+    Void,
 )
 
 T = TypeVar("T")
 
 
-async def opened(connecting: Coroutine[Any, Any, Source], world: World, ttl: float) -> OpenStore:
+async def opened(
+    connecting: Coroutine[Any, Any, Source],
+    world: World,
+    ttl: float,
+    identity: Identity | None = None,
+) -> OpenStore:
     """The store of the source that ``connecting`` returns, listening already.
 
     ``world``: the one that the source awaits. ``ttl``: seconds, of the sessions to come. Raises
-    `ConfigError`, `BackendUnavailable`; then all connections are given up.
+    `ConfigError`, `BackendUnavailable`; then all connections are given up. ``identity``: the one
+    that the source checks, if any.
     """
     try:
-        store = OpenStore(await told(connecting, connecting=True), world, ttl)
+        store = OpenStore(await told(connecting, connecting=True), world, ttl, identity)
     except BaseException:
         world.close()
         raise
@@ -61,7 +69,10 @@ async def opened(connecting: Coroutine[Any, Any, Source], world: World, ttl: flo
 class OpenStore:
     """A `distjob.store.AsyncStore`; what each verb does is said there."""
 
-    def __init__(self, source: Source, world: World, ttl: float) -> None:
+    def __init__(
+        self, source: Source, world: World, ttl: float, identity: Identity | None = None
+    ) -> None:
+        self._identity = identity
         self.source = source
         self.guarantees: Guarantees = source.guarantees
         self._world = world
@@ -81,9 +92,18 @@ class OpenStore:
 
     async def keep_alive(self, session: str) -> Renewal:
         self._life.check()
-        alive = await told(self.source.renew(session))
+        alive = await told(self._renew(session))
         if not alive:
             self._inbox.end(session)
+        return alive
+
+    async def _renew(self, session: str) -> Renewal:
+        try:
+            alive = await self.source.renew(session)
+        except WrongStore as fault:  # that store may grant this session's jobs to others
+            return Void(fault.text)
+        if alive and self._identity is not None:
+            self._identity.confirm()
         return alive
 
     async def close_session(self, session: str) -> None:

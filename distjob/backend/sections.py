@@ -40,9 +40,9 @@ def later(path: str) -> Callable[..., Any]:
     For a `distjob.store.Backend`: what it does may need a client library, which is an extra.
     """
 
-    def call(*given: Any) -> Any:
+    def call(*given: Any, **named: Any) -> Any:
         module, _, name = path.partition(":")
-        return getattr(import_module(module), name)(*given)
+        return getattr(import_module(module), name)(*given, **named)
 
     return call
 

@@ -21,6 +21,7 @@ _COMMANDS = {
         ("sweep", "sweep", "Remove the jobs of dead controllers."),
         ("guard", "guard", "Refuse late changes, at the resource."),
         ("config", "config", "Check the settings, or show which are used."),
+        ("init", "init", "Create or restore the identity of a namespace."),
         ("doctor", "doctor", "Find what makes the store unsafe or slow."),
         ("bench", "bench", "Measure the store, and distjob on it."),
         ("schema", "schema", "Print a JSON Schema."),

@@ -21,7 +21,7 @@ from distjob.cli.data import doctor_json
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import EX_CONFIG, EX_TEMPFAIL, mute_for_readers, printable, terminable
 from distjob.client import Client
-from distjob.config import Settings, load, open_backend
+from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find
 from distjob.errors import BackendUnavailable, ConfigError, RecordError
 from distjob.protocol.look import view_of
@@ -77,9 +77,12 @@ def _show(finding: Finding) -> None:
 
 def _findings(settings: Settings) -> Iterator[Finding]:
     backend = find(settings.backend)
-    store = open_backend(settings)
+    identity = identities_of(settings)[0]
+    store = open_backend(settings, identity=identity)
     try:
         yield Finding("ok", f"connected to {settings.backend}, namespace {settings.namespace!r}")
+        if backend.identifies:
+            yield _identity(identity.value, settings)
         yield _round_trip(store, settings)
         yield from backend.examine(store) if backend.examine else ()
         yield from _broken_records(store)
@@ -87,6 +90,12 @@ def _findings(settings: Settings) -> Iterator[Finding]:
     finally:
         store.close()
     yield from _a_job_from_hand_to_hand(settings)
+
+
+def _identity(found: str, settings: Settings) -> Finding:
+    if settings.store_id:
+        return Finding("ok", f"identity {found}, pinned by store_id")
+    return Finding("ok", f"identity {found}, not pinned: set store_id to refuse other stores")
 
 
 def _round_trip(store: Store, settings: Settings) -> Finding:

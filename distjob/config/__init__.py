@@ -27,6 +27,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from distjob.backend.identity import Identity, Write
 from distjob.config import backends
 from distjob.config.build import FILE, Builder
 from distjob.config.meant import for_path, for_store, home_of
@@ -49,6 +50,9 @@ __all__ = [
 
 log = logging.getLogger("distjob")
 _NAMESPACE = r"^[A-Za-z0-9._-]{1,64}\Z"
+_STORE_ID = r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\Z"
+_A_STORE_ID = "a UUID in lower case, as 'distjob init' prints it"
+_NO_IDENTITY = "backend {!r} does not keep an identity: remove this key"
 _URL = re.compile(r"[a-z][a-z0-9+.-]*://")
 _MAX_FILE = 1 << 20
 
@@ -102,6 +106,16 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             "of one namespace share jobs.",
         ),
     ] = "default"
+    store_id: Annotated[
+        str,
+        msgspec.Meta(
+            pattern=_STORE_ID,
+            extra={"right": f"text: {_A_STORE_ID}"},
+            description="The identity that the namespace must have, as `distjob init` prints it. "
+            "Any other store is refused, and so is one that has lost its data. Left out: the "
+            "identity that a client finds when it connects.",
+        ),
+    ] = msgspec.field(default_factory=str)  # a factory keeps "" out of the schema
     controller: Annotated[
         str,
         msgspec.Meta(
@@ -136,6 +150,8 @@ class Settings(Common, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if not re.match(_NAMESPACE, self.namespace):
             raise ConfigError("namespace: must be 1 to 64 characters of A-Z a-z 0-9 . _ -")
+        if self.store_id != "" and not re.match(_STORE_ID, str(self.store_id)):
+            raise ConfigError(f"store_id: must be {_A_STORE_ID}")
 
     def __rich_repr__(self) -> list[tuple[str, Any]]:
         """The fields, with secrets blotted out, for rich as well as for `repr`."""
@@ -211,6 +227,8 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
         settings = backends.find(common.backend).settings
         built[common.backend] = builder.build(Node({}, root.line), settings, common.backend)
     section = built[common.backend]
+    if common.store_id and not backends.find(common.backend).identifies:
+        raise where.fail("store_id", root.line_of("store_id"), _NO_IDENTITY.format(common.backend))
     if found := backends.mistake(common.backend, section, common.session.ttl):
         path, right = found
         line = root.line_of(path) or root.line_of("session.ttl") or root.line_of(common.backend)
@@ -240,22 +258,35 @@ def shards_of(settings: Settings) -> int:
     return backends.shards(settings.backend, _section(settings))
 
 
-def open_backend(settings: Settings, shard: int = 0) -> Store:
+def identities_of(settings: Settings, write: Write = "never") -> list[Identity]:
+    """Return the `Identity` of each shard, for one client."""
+    if settings.store_id and not backends.find(settings.backend).identifies:
+        raise ConfigError(f"store_id: {_NO_IDENTITY.format(settings.backend)}")
+    first = Identity(settings.namespace, settings.session.ttl, settings.store_id, write)
+    return [first, *(first.sibling() for _ in range(shards_of(settings) - 1))]
+
+
+def open_backend(settings: Settings, shard: int = 0, identity: Identity | None = None) -> Store:
     """Connect to the store that ``settings`` name, or to one of its shards; the caller closes it.
+
+    ``identity`` makes all shards of one client expect the same namespace; by default only
+    ``store_id`` is expected.
 
     Raises ConfigError for a backend that is unknown, whose client library is missing (it says
     what to install) or whose server can't be used; BackendUnavailable if it can't be reached.
     """
-    return backends.connect(
-        settings.backend, _section(settings), settings.namespace, settings.session.ttl, shard
-    )
+    where = settings.backend, _section(settings), settings.namespace
+    identity = identity or identities_of(settings)[0]
+    return backends.connect(*where, settings.session.ttl, shard, identity=identity)
 
 
-async def open_backend_async(settings: Settings, shard: int = 0) -> AsyncStore:
+async def open_backend_async(
+    settings: Settings, shard: int = 0, identity: Identity | None = None
+) -> AsyncStore:
     """As `open_backend`, on asyncio: the store belongs to the event loop that runs."""
-    return await backends.connect_async(
-        settings.backend, _section(settings), settings.namespace, settings.session.ttl, shard
-    )
+    where = settings.backend, _section(settings), settings.namespace
+    identity = identity or identities_of(settings)[0]
+    return await backends.connect_async(*where, settings.session.ttl, shard, identity=identity)
 
 
 def _section(settings: Settings) -> Any:

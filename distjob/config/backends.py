@@ -13,6 +13,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Protocol
 
+from distjob.backend.identity import Identity
 from distjob.backend.opened import Blocking, opened
 from distjob.backend.sections import Mistake
 from distjob.backend.threads import Threads
@@ -160,25 +161,42 @@ def shards(name: str, section: Any) -> int:
     return find(name).shards(section)
 
 
-def connect(name: str, section: Any, namespace: str, ttl: float, shard: int = 0) -> Store:
+def connect(
+    name: str,
+    section: Any,
+    namespace: str,
+    ttl: float,
+    shard: int = 0,
+    *,
+    identity: Identity | None = None,
+) -> Store:
     """Open the store of the backend called ``name``. Raises ConfigError, BackendUnavailable."""
-    backend = _checked(name, section, ttl)
+    backend, identity = _checked(name, section, ttl), identity or Identity(namespace, ttl)
+    more = {"identity": identity} if backend.identifies else {}
     with _extra(name, backend):
         world = Threads()
-        source = backend.source(section, namespace, ttl, world, shard)
-        return Blocking(now(opened(source, world, ttl)))
+        source = backend.source(section, namespace, ttl, world, shard, **more)
+        return Blocking(now(opened(source, world, ttl, identity)))
 
 
 async def connect_async(
-    name: str, section: Any, namespace: str, ttl: float, shard: int = 0
+    name: str,
+    section: Any,
+    namespace: str,
+    ttl: float,
+    shard: int = 0,
+    *,
+    identity: Identity | None = None,
 ) -> AsyncStore:
     """As `connect`, for the event loop that runs."""
-    backend = _checked(name, section, ttl)
+    backend, identity = _checked(name, section, ttl), identity or Identity(namespace, ttl)
+    more = {"identity": identity} if backend.identifies else {}
     with _extra(name, backend):
         from distjob.backend.tasks import Tasks  # a blocking program needs no asyncio
 
         world = Tasks()
-        return await opened(backend.source(section, namespace, ttl, world, shard), world, ttl)
+        source = backend.source(section, namespace, ttl, world, shard, **more)
+        return await opened(source, world, ttl, identity)
 
 
 def _checked(name: str, section: Any, ttl: float) -> Backend:

@@ -25,6 +25,8 @@ _VARIABLE = re.compile(r"\$\{[A-Za-z_][A-Za-z0-9_]*\}")
 def as_yaml(settings: Settings) -> str:
     """The file that means these settings."""
     common = {name: getattr(settings, name) for name in Common.__struct_fields__}
+    if not settings.store_id:  # an empty value is refused, so that an empty variable unpins nothing
+        del common["store_id"]
     nested = [name for name, value in common.items() if isinstance(value, msgspec.Struct)]
     lines: list[str] = []
     for name in sorted(common, key=lambda name: name in nested):  # scalars first

@@ -113,7 +113,7 @@ def refused(commit: Commit, version: int, number: int, **alive: bool) -> Reply:
 def test_the_order_of_refusals() -> None:
     """An ended author, a settling, the version, whom to wake."""
     commit = Commit(LAYOUT, "vm", 7, b"y", "me", ("you",), number=2)
-    assert refused(commit, 8, 0) == Gone(frozenset({"me", "you"}))
+    assert refused(commit, 8, 0) == Gone(frozenset({"me"}))
     assert refused(commit, 8, 0, you=True) == Gone(frozenset({"me"}))
     assert refused(commit, 8, 3) == Settled()
     assert refused(commit, 8, 2) == Stale(8, b"x")

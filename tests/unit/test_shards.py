@@ -207,11 +207,11 @@ def test_the_settings_say_how_many(shards: Shards, monkeypatch: pytest.MonkeyPat
     """A backend's, by `Backend.shards`; each is opened by its number."""
     asked: list[int] = []
 
-    def connects(_: str, __: Section, ___: str, ____: float, shard: int = 0) -> Store:
+    def connects(name, section, namespace, ttl, shard, identity) -> Store:
         asked.append(shard)
         return shards.opens[shard]()
 
-    async def connects_async(_: str, __: Section, ___: str, ____: float, shard: int) -> AsyncStore:
+    async def connects_async(name, section, namespace, ttl, shard, identity) -> AsyncStore:
         asked.append(shard)
         return await shards.opens_async[shard]()
 

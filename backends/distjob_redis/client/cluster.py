@@ -28,15 +28,10 @@ class Slot(Sought):
 
     kind = "cluster"
 
-    def __init__(
-        self,
-        maker: Maker,
-        settings: ClusterSettings,
-        prefix: bytes,
-        known: dict[Address, Server] | None = None,
-    ) -> None:
-        super().__init__(maker.world, maker.data, {} if known is None else known)
-        self._given = maker, settings
+    def __init__(self, maker: Maker, settings: ClusterSettings, prefix: bytes) -> None:
+        super().__init__(maker.world, maker.data, {})
+        self._ranges: list[tuple[range, Server]] = []
+        """The slots of each primary."""
         self._seeds = [address(host, 6379) for host in settings.hosts]
         self._primaries: list[Server] = []
         self._nodes: dict[Address, bytes] = {}
@@ -46,9 +41,31 @@ class Slot(Sought):
         self.slot = key_slot(prefix)
         self.name = "cluster of " + ", ".join(f"{host}:{port}" for host, port in self._seeds)
 
-    def beside(self, prefix: bytes) -> Slot:
-        """Another slot, by the same connections. Not to be closed."""
-        return Slot(*self._given, prefix, self._known)
+    async def scatter(self, commands: Sequence[Command], down: dict[Server, Fault]) -> list[Any]:
+        """Send commands for any slots, in one round trip for each node, and return the replies.
+
+        The key is a command's first argument, and the command must be safe to repeat. A `Fault`
+        stands in the place of a missing reply. Nodes in ``down`` are skipped; others that fail are
+        added to it.
+        """
+        await self.server()
+        replies: list[Any] = [Fault(f"Redis {self.name}: a slot has no node")] * len(commands)
+        groups: dict[Server, list[int]] = {}
+        for index, command in enumerate(commands):
+            slot = key_slot(command[1])
+            if owner := next((node for slots, node in self._ranges if slot in slots), None):
+                groups.setdefault(owner, []).append(index)
+        for server, indexes in groups.items():
+            if server not in down:
+                try:
+                    answers = await server.exchange([commands[index] for index in indexes])
+                except Fault as fault:
+                    down[server] = fault
+            if server in down:
+                answers = [down[server]] * len(indexes)
+            for index, answer in zip(indexes, answers, strict=True):
+                replies[index] = await self._followed(commands[index], answer, change=False)
+        return replies
 
     async def exchange(self, commands: Sequence[Command], *, change: bool = False) -> list[Any]:
         replies = await super().exchange(commands, change=change)
@@ -133,7 +150,8 @@ class Slot(Sought):
                 return reply
             there = self._at(reply.why.to)
             if reply.why.moved:
-                await self._take(there)
+                if reply.why.slot == self.slot:
+                    await self._take(there)
                 sent: Sequence[Command] = (command,)
             else:  # the slot is on its way there: say that we know
                 sent = (("ASKING",), command)
@@ -165,13 +183,14 @@ class Slot(Sought):
             raise Fault(msg, "create the cluster first", unfit=True)
         self._nodes = _nodes(slots, told_by)
         found: Server | None = None
-        primaries = []
+        ranges = []
         for first, last, primary_of, *_ in slots:
             primary = self._at(_address(primary_of, told_by))
-            primaries.append(primary)
+            ranges.append((range(first, last + 1), primary))
             if first <= self.slot <= last:
                 found = primary
-        self._primaries = list(dict.fromkeys(primaries))
+        self._ranges = ranges
+        self._primaries = list(dict.fromkeys(primary for _, primary in ranges))
         if found is None:
             msg = f"Redis {self.name}: no node has slot {self.slot}"
             raise Fault(msg, "see redis-cli --cluster check")

@@ -13,7 +13,7 @@ from redis.retry import Retry
 from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob_redis.client.pipeline import AsyncServer
-from distjob_redis.client.server import Greet, Server
+from distjob_redis.client.server import Ask, Greet, Server
 from distjob_redis.client.threads import BlockingServer
 from distjob_redis.faults import Address
 from distjob_redis.settings import RedisRecipe, RedisSettings, SentinelSettings
@@ -23,7 +23,9 @@ from distjob_redis.url import taken_apart
 class Maker:
     """Makes the servers that the settings name, for one world."""
 
-    def __init__(self, settings: RedisSettings, world: World) -> None:
+    def __init__(self, settings: RedisSettings, world: World, greet: Greet | None = None) -> None:
+        self._greet = greet
+        """Checks every new connection to a server with data."""
         self.settings = settings
         self.world = world
         on_loop = world.kind == "tasks"
@@ -36,14 +38,19 @@ class Maker:
         url = taken_apart(self.settings.url)
         login = {"username": url.user or None, "password": url.password or None, "db": url.db}
         if url.path:
-            return self._server({"unix_socket_path": url.path, **login})
-        return self._server({**self._tcp((url.host, url.port), tls=url.tls), **login})
+            return self._server({"unix_socket_path": url.path, **login}, self._greet)
+        return self._server({**self._tcp((url.host, url.port), tls=url.tls), **login}, self._greet)
 
     def data(self, at: Address, greet: Greet | None = None) -> Server:
         """A primary behind sentinels, or a node of a cluster."""
         chosen = self.settings
         options = {**self._tcp(at, tls=chosen.tls), **_login(chosen), "db": chosen.db}
-        return self._server(options, greet)
+
+        async def greet_both(at: Address, ask: Ask) -> None:
+            for one in filter(None, (greet, self._greet)):
+                await one(at, ask)
+
+        return self._server(options, greet_both)
 
     def sentinel(self, at: Address, sentinel: SentinelSettings) -> Server:
         """One of the sentinels."""

@@ -84,7 +84,8 @@ def run(
     `BadRequest` for a measure without any of these sizes. Whatever ends it, nothing of it is left
     in the store.
     """
-    own = msgspec.structs.replace(settings, namespace=f"bench-{secrets.token_hex(4)}")
+    namespace = f"bench-{secrets.token_hex(4)}"  # a new one, which cannot have the pinned identity
+    own = msgspec.structs.replace(settings, namespace=namespace, store_id="")
     connect(own).close()  # what is wrong is told now, and the client library is imported
     others = [known for known in PEERS.get(own.backend, {}).values() if peers]
     crew.prepare(*filter(importable, (known.module for known in others if known.opens)))

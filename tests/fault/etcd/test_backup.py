@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from data_loss import open_after_data_loss
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Ended, Gone, Store, Void
 from distjob.testing.contract import committed, try_until
@@ -88,11 +89,11 @@ def test_a_namespace_that_was_removed_under_a_store(
     assert not store.keep_alive(me)
     other = connect(etcd_server)
     last = committed(other, "vm", b"y", other.open_session(TTL, "you"))
-    again = store.open_session(TTL, "again")
+    again = open_after_data_loss(store, TTL, "again")
     assert store.read("vm").version == last
     assert committed(store, "vm", b"z", again) > last
     etcd_server.cli("del", "--prefix", f"distjob/{fresh_namespace}/")
-    assert committed(store, "vm", b"z", store.open_session(TTL, "first again")) > last
+    assert committed(store, "vm", b"z", open_after_data_loss(store, TTL, "first again")) > last
     etcd_server.cli("put", f"distjob/{fresh_namespace}/format", "99 1")
     with pytest.raises(BackendUnavailable, match="kept in format 99 1"):
         store.open_session(TTL, "another's")

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 import pytest
 
+from data_loss import open_after_data_loss
 from distjob.backend.tasks import Tasks
 from distjob.backend.world import now
 from distjob.store import Ended, Missed, Store, Woken
@@ -176,10 +177,10 @@ def test_a_server_that_has_lost_all_its_data(
         last = commit_waking(store, old)
     node.wipe()
     node.start()
-    assert try_until(lambda: store.read("vm")).value is None
     received(store, old, Missed())
-    assert not store.keep_alive(old)
-    me, other = store.open_session(60.0, "me"), store.open_session(60.0, "other")
+    assert not try_until(lambda: store.keep_alive(old))
+    me, other = open_after_data_loss(store, 60.0, "me"), store.open_session(60.0, "other")
+    assert store.read("vm").value is None
     assert store.remaining([other])[other] > 0
     version = commit_waking(store, me)
     assert version > last

@@ -14,9 +14,11 @@ import distjob
 from distjob import clock
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.rules.jobs import Job
+from distjob.rules.shards import shard_of
 from distjob.store import ABSENT, Committed, Gone, Missed, Stale, Woken
 from distjob.testing.contract import committed, try_until
 from distjob_redis import ClusterSettings, RedisSettings
+from distjob_redis.layout import Layout
 from distjob_redis.settings import SHARDS
 from on_cluster import PATIENCE, VMS, connecting, on_different_nodes, slot_of
 from on_redis import TTL, Connect, asking, opened_shard
@@ -63,8 +65,11 @@ def test_every_shard_works_alone(
         store.close_session(sessions[number])
     left = keys_of(redis_cluster, fresh_namespace)
     tags = [f"{fresh_namespace}:{number}" for number in range(SHARDS)]
+    agreed = [
+        f"{{{tag}}}:{key}" for tag in (fresh_namespace, *tags) for key in ("format", "identity")
+    ]
     assert left == {
-        f"distjob:{{{fresh_namespace}}}:format",
+        *(f"distjob:{key}" for key in agreed),
         *(f"distjob:{{{tag}}}:{key}" for tag in tags for key in ("version", "epoch")),
     }
 
@@ -132,7 +137,6 @@ def vms_at(node: RedisServer, namespace: str) -> set[str]:
 def test_a_shard_can_be_connected_to_while_another_is_down(
     connect: Connect, redis_cluster: RedisCluster, fresh_namespace: str
 ) -> None:
-    """Unless it is there that the namespace's format is kept."""
     far, near = on_different_nodes(connect, redis_cluster)
     key = f"distjob:{{{fresh_namespace}}}:format".encode()
     kept = redis_cluster.owner(redis.crc.key_slot(key))
@@ -193,6 +197,81 @@ def test_another_number_of_shards_is_refused(connect: Connect) -> None:
     with pytest.raises(ConfigError, match=r"has 4 shards, redis.cluster.shards is 8"):
         connect()
     connect(shards=4)
+
+
+def owner_of(cluster, namespace, shard=None):
+    return cluster.owner(redis.crc.key_slot(Layout(namespace, shard).prefix))
+
+
+def erase(cluster, namespace, shard=None):
+    """Delete the keys of one shard, or those in the namespace's own slot."""
+    with asking(owner_of(cluster, namespace, shard)) as client:
+        for key in client.keys(Layout(namespace, shard).prefix + b"*"):
+            client.delete(key)
+
+
+@pytest.mark.parametrize(("first", "second", "kept"), [(8, 16, 5), (16, 8, 12), (8, 1, 7)])
+def test_one_surviving_shard_refuses_another_number_of_shards(
+    connect, redis_cluster, fresh_namespace, first, second, kept
+):
+    connect(shards=first)
+    for shard in {None, *range(first)} - {kept}:
+        erase(redis_cluster, fresh_namespace, shard)
+    with pytest.raises(ConfigError, match=f"has {first} shards, redis.cluster.shards is {second}"):
+        connect(second - 1, shards=second)
+    connect(shards=first)
+
+
+def test_lost_keys_are_copied_from_the_other_shards(connect, redis_cluster, fresh_namespace):
+    """An earlier release reads only the format in the namespace's own slot."""
+    connect(3)
+    before = keys_of(redis_cluster, fresh_namespace)
+    for shard in (None, 3):
+        erase(redis_cluster, fresh_namespace, shard)
+    connect(3)
+    assert keys_of(redis_cluster, fresh_namespace) == before
+    identities = set()
+    for shard in (None, *range(SHARDS)):
+        with asking(owner_of(redis_cluster, fresh_namespace, shard)) as client:
+            identities.add(client.get(Layout(fresh_namespace, shard).identity))
+    assert len(identities) == 1
+
+
+def test_shard_opens_while_the_namespaces_own_slot_is_down(connect, redis_cluster, fresh_namespace):
+    connect()
+    down = owner_of(redis_cluster, fresh_namespace)
+    healthy = [n for n in range(SHARDS) if owner_of(redis_cluster, fresh_namespace, n) is not down]
+    redis_cluster.replica_of(down).kill()
+    down.kill()
+    store = connect(healthy[-1])
+    committed(store, "vm", b"x", store.open_session(TTL, "me"))
+
+
+def test_no_namespace_is_created_while_one_of_its_shards_is_down(
+    connect, redis_cluster, fresh_namespace
+):
+    """That shard may be the only one that still knows the number of shards."""
+    owners = [owner_of(redis_cluster, fresh_namespace, shard) for shard in range(64)]
+    root = owner_of(redis_cluster, fresh_namespace)
+    down = next(owner for owner in owners if owner is not root)
+    redis_cluster.replica_of(down).kill()
+    down.kill()
+    with pytest.raises(BackendUnavailable):
+        connect(owners.index(root), shards=64)
+    with asking(root) as client:
+        assert client.keys(f"distjob:{{{fresh_namespace}*") == []
+
+
+def test_connected_client_refuses_an_unused_shard_that_lost_its_data(
+    redis_cluster, fresh_namespace
+):
+    hosts = [node.address for node in redis_cluster.nodes]
+    settings = {"namespace": fresh_namespace, "redis": {"cluster": {"hosts": hosts}}}
+    vm = next(vm for vm in VMS if shard_of(vm, SHARDS) == 3)
+    with distjob.connect(settings) as jobs:
+        erase(redis_cluster, fresh_namespace, 3)
+        with pytest.raises(BackendUnavailable, match="has no identity"):
+            jobs.begin(vm, Job.MODIFY)
 
 
 def test_nodes_of_two_clusters_are_refused(

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from data_loss import open_after_data_loss
 from distjob.errors import ConfigError, RecordError
 from distjob.store import ABSENT, Committed, Gone, Unreadable, Versioned
 from distjob_redis.connecting import check
@@ -24,7 +25,7 @@ def test_flushall(connect: Connect, admin: redis.Redis) -> None:
     admin.flushall()
     assert not store.keep_alive(me)
     assert store.commit("vm", ABSENT, b"x", me, ()) == Gone(frozenset({me}))
-    assert commit_waking(store, store.open_session(TTL, "me")) > last
+    assert commit_waking(store, open_after_data_loss(store, TTL, "me")) > last
 
 
 def test_versions_rise_even_when_the_clock_was_set_back(
@@ -90,7 +91,7 @@ def test_an_idle_vm_leaves_nothing(
     store.close_session(me)
     prefix = f"distjob:{{{fresh_namespace}}}:"
     kept = {key.decode() for key in admin.scan_iter(f"{prefix}*", count=1000)}
-    assert kept == {f"{prefix}version", f"{prefix}format", f"{prefix}epoch"}
+    assert kept == {f"{prefix}{key}" for key in ("version", "format", "identity", "epoch")}
 
 
 def test_a_forgotten_script_is_sent_again(connect: Connect, admin: redis.Redis) -> None:

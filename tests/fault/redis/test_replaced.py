@@ -12,6 +12,7 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Versioned, Woken
 from distjob.testing.contract import committed
 from distjob_redis import RedisSettings, doctor
+from distjob_redis.layout import Layout
 from on_redis import TTL, Connect, connected, opened_in
 from proxy import Proxy
 from servers import RedisServer
@@ -20,7 +21,8 @@ from servers.redis_one import redis_process
 
 
 @pytest.fixture
-def servers(tmp_path: Path) -> Iterator[tuple[RedisServer, RedisServer]]:
+def servers(tmp_path: Path, fresh_namespace: str) -> Iterator[tuple[RedisServer, RedisServer]]:
+    """Two servers whose namespace has the same identity, as a primary and its copy have."""
     made = []
     for name in "ab":
         (tmp_path / name).mkdir()
@@ -28,6 +30,7 @@ def servers(tmp_path: Path) -> Iterator[tuple[RedisServer, RedisServer]]:
     try:
         for server in made:
             server.wait_until_ready()
+            server.ask("SET", Layout(fresh_namespace).identity.decode(), "copied")
         yield made[0], made[1]
     finally:
         for server in made:

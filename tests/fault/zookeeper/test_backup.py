@@ -1,4 +1,4 @@
-"""Servers that are restored from a backup under living controllers."""
+"""Servers that are restored from a backup, with and without running controllers."""
 
 from __future__ import annotations
 
@@ -7,9 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from distjob import clock
 from distjob.store import Gone, Store, Versioned, Void
 from distjob.testing.contract import committed, try_until
+from distjob_zookeeper import restore
+from distjob_zookeeper.guarantees import needed
 from servers import ZookeeperCluster, ZookeeperNode
+from until import until
 from zookeeper_stores import Open
 
 LONG = 60.0
@@ -80,3 +84,70 @@ def test_sessions_of_before_a_restored_backup_are_lost(
     again = try_until(lambda: store.open_session(ttl, "again"))
     assert not other.keep_alive(you), "who came later has versions that have to rise, too"
     assert committed(store, "vm", b"z", again) > max(last, theirs)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("running", [False, True], ids=["idle backup", "backup with a session"])
+def test_tokens_rise_after_a_restore_while_all_controllers_were_stopped(
+    spawn_zookeeper, opened, running
+):
+    node = spawn_zookeeper()
+    store = opened(node.hosts, 20.0)  # the servers keep its nodes for 38 s after the restore
+    if running:
+        store.open_session(0.1, "in the backup")
+    old_enough = clock.monotonic() + (needed(0.1) if running else 0.0)
+    node.back_up()
+    session = store.open_session(LONG, "after the backup")
+    last = [committed(store, "vm", b"x", session) for _ in range(50)][-1]
+    store.close()
+    node.restore()
+    node.start()
+    until(lambda: clock.monotonic() > old_enough)
+    store = opened(node.hosts)
+    assert committed(store, "vm", b"y", store.open_session(LONG, "after the restore")) > last
+
+
+def test_base_does_not_change_under_a_session(opened, hosts, admin, layout):
+    """Two sessions with different bases would give out tokens that fall."""
+    first, second = opened(hosts), opened(hosts)
+    session = first.open_session(LONG, "first")
+    before = admin.get(layout.format)[0]
+    second.open_session(LONG, "second")
+    assert admin.get(layout.format)[0] == before
+    assert first.keep_alive(session)
+
+
+def test_base_is_not_raised_if_a_session_opens_meanwhile(opened, hosts, admin, layout, monkeypatch):
+    store = opened(hosts)
+    before = admin.get(layout.format)[0]
+
+    def open_another_session_first():
+        admin.ensure_path(layout.session("another"))
+        return clock.wall() + 86_400
+
+    monkeypatch.setattr(restore, "wall", open_another_session_first)
+    store.open_session(LONG, "me")
+    assert admin.exists(layout.session("another"))
+    assert admin.get(layout.format)[0] == before
+
+
+def test_clock_that_is_behind_does_not_lower_tokens(opened, hosts, monkeypatch):
+    store = opened(hosts)
+    session = store.open_session(LONG, "me")
+    last = committed(store, "vm", b"x", session)
+    store.close_session(session)
+    monkeypatch.setattr(restore, "wall", lambda: clock.wall() - 3600)
+    assert committed(store, "vm", b"y", store.open_session(LONG, "me")) > last
+
+
+def test_session_that_only_looks_overdue_is_not_ended(opened, hosts, monkeypatch, caplog):
+    """The leader's clock may have been set forward."""
+    holder = opened(hosts)
+    session = holder.open_session(LONG, "holder")
+    monkeypatch.setattr(restore, "needed", lambda _: -0.001)
+    with ThreadPoolExecutor(1) as pool:
+        connecting = pool.submit(opened, hosts)
+        until(lambda: "old sessions to end" in caplog.text)
+        assert holder.keep_alive(session)
+        until(lambda: holder.keep_alive(session) and connecting.done())
+    assert connecting.result().remaining([session])[session] > 0

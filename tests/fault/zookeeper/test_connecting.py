@@ -71,7 +71,7 @@ def test_digest_keeps_others_out(
     for path in (layout.root, layout.format, *folders):
         acls = admin.get_acls(path)[0]
         assert [(acl.id.scheme, acl.perms) for acl in acls] == [("digest", 31)]
-    assert nodes(admin, layout.root) == 5
+    assert nodes(admin, layout.root) == 6
 
 
 def test_a_user_who_may_only_read(

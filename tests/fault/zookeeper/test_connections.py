@@ -138,7 +138,7 @@ def test_a_new_session_ends_what_was_left_of_the_last(
     threading.Event().wait(1.1)
     again = store.open_session(1.0, "again")
     assert admin.get_children(layout.sessions) == [again]
-    assert nodes(admin, layout.root) == 5 + 3
+    assert nodes(admin, layout.root) == 6 + 3
 
 
 def test_a_session_whose_opening_was_lost_leaves_no_node(
@@ -151,7 +151,7 @@ def test_a_session_whose_opening_was_lost_leaves_no_node(
     assert caught.value.unanswered
     next_one = try_until(lambda: store.open_session(TTL, "next"))
     assert admin.get_children(layout.sessions) == [next_one]
-    assert nodes(admin, layout.root) == 5 + 3
+    assert nodes(admin, layout.root) == 6 + 3
 
 
 # -- connections ----------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from data_loss import open_after_data_loss
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import ABSENT, Committed, Store, Versioned
 from distjob.testing.contract import committed, try_until
@@ -52,7 +53,7 @@ def test_a_namespace_that_was_removed_under_a_store(
     admin.delete(layout.root, recursive=True)
     other = opened(hosts)
     last = committed(other, "vm", b"y", other.open_session(TTL, "you"))
-    again = store.open_session(TTL, "again")
+    again = open_after_data_loss(store, TTL, "again")
     assert store.read("vm").version == last
     assert committed(store, "vm", b"z", again) > last
 

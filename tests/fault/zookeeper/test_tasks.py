@@ -112,13 +112,13 @@ def test_a_session_whose_opening_was_cancelled_leaves_no_node(
 ) -> None:
     async def steps() -> None:
         async with connected(through, fresh_namespace) as store:
-            proxy.stall()
-            opening = asyncio.create_task(store.open_session(TTL, "me"))
-            while len(kazoo_of(store)._pending) < 3:
+            proxy.swallow_replies(to=b"cancelled owner")
+            opening = asyncio.create_task(store.open_session(TTL, "cancelled owner"))
+            while not admin.get_children(layout.sessions):
                 await asyncio.sleep(0.01)
             opening.cancel()
             await asyncio.wait([opening])
-            proxy.flow()
+            proxy.cut()
             other = await try_until(lambda: store.open_session(TTL, "other"))
             for folder in (layout.sessions, layout.beats, layout.wakes):
                 assert admin.get_children(folder) == [other]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
+from data_loss import open_after_data_loss
 from distjob.errors import BackendUnavailable, RecordError
 from distjob.store import ABSENT, Committed, Gone, Missed, Stale, Versioned, Woken
 from distjob.testing.contract import committed, receive_woken
@@ -302,7 +303,7 @@ def test_all_was_deleted_under_a_store(
     admin.delete(layout.root, recursive=True)
     assert not store.keep_alive(me)
     assert store.commit("vm", version, b"y", me, ()) == Gone(sessions=frozenset({me}))
-    again = store.open_session(TTL, "again")
+    again = open_after_data_loss(store, TTL, "again")
     assert store.commit("vm", version, b"y", again, ()) == Stale(version=ABSENT, value=None)
     assert isinstance(store.commit("vm", ABSENT, b"y", again, ()), Committed)
 

@@ -1,0 +1,169 @@
+"""What all controllers of a namespace must agree on: its identity and its format.
+
+In a cluster the format includes the number of shards and the command that wakes a session.
+Controllers with different numbers of shards would look for the same VM in different slots.
+
+Every shard has its own copy of both keys, so a shard can be opened while other nodes are down, and
+a node that restarts empty does not erase the agreement. The keys in the namespace's own slot decide
+between controllers that create the namespace at the same time. Earlier releases read only those.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from redis.exceptions import AskError
+
+from distjob.backend.identity import Identity
+from distjob.backend.source import Fault
+from distjob_redis.client.cluster import Slot
+from distjob_redis.client.server import Ask, Command, Place, Server, all_of
+from distjob_redis.faults import Address
+from distjob_redis.layout import FORMAT, Layout
+from distjob_redis.settings import MOST_SHARDS, RedisSettings
+
+SHARDED_WAKES = (7, 0)
+"""The first version with SPUBLISH. Before, a cluster carries each wake-up to all of its nodes."""
+_CLUSTER_FORMAT = re.compile(rb"(\d+) shards=(\d+) wake=(PUBLISH|SPUBLISH)")
+
+
+class Agreement:
+    """Writes and checks the identity and the format for one shard of one client."""
+
+    def __init__(
+        self, settings: RedisSettings, namespace: str, shard: int, identity: Identity
+    ) -> None:
+        self._cluster = settings.cluster is not None
+        self._shards = settings.cluster.shards if settings.cluster else 1
+        self._namespace = namespace
+        self._identity = identity
+        self.layout = Layout(namespace, shard if self._shards > 1 else None)
+        self.sharded_wakes = False
+        """Whether all nodes have SPUBLISH. Set it before `establish`."""
+
+    async def greet(self, at: Address, ask: Ask) -> None:
+        """Check the identity on a new connection, before anything else uses it. Raises `Fault`."""
+        if not self._identity.value:
+            return  # `establish` follows, after the server itself has been checked
+        key, proposal = self.layout.identity, self._identity.proposal()
+        try:
+            stored = await ask("GET", key)
+        except AskError:
+            return  # another node has the shard; a connection to that node is checked
+        if stored is None and proposal:
+            if self._cluster:
+                return  # `verify` copies it from the other shards when a session is opened
+            await ask("SET", key, proposal, "NX")
+            stored = await ask("GET", key)
+        self._identity.check(stored, f"Redis at {at[0]}:{at[1]}" if at[1] else "Redis")
+
+    async def verify(self, place: Place) -> None:
+        """Check that the shard still has both keys, and write them again if that is allowed.
+
+        Data can be lost without a new connection, by FLUSHALL for example. Raises `Fault`.
+        """
+        asked = [("GET", self.layout.identity), ("GET", self.layout.format)]
+        identity, stored_format = all_of(await place.exchange(asked))
+        if identity and stored_format:
+            self._identity.check(identity, f"Redis at {place.name}")
+        else:
+            await place.servers()  # slots may have moved since the client connected
+            await self.establish(place, {})
+
+    async def establish(self, place: Place, down: dict[Server, Fault]) -> None:
+        """Check both keys, and write those that are missing. Raises `Fault`.
+
+        ``down`` holds the nodes that have just failed. They are not waited for again.
+        """
+        where, identity = f"Redis at {place.name}", self._identity
+        proposal, agreed = identity.proposal(), self._format()
+        if not proposal:  # checked first, so that nothing is written into a wrong store
+            identity.check(await place.ask("GET", self.layout.identity), where)
+        if isinstance(place, Slot):
+            agreed, proposal = await self._spread(place, proposal, down)
+        commands = _claim(self.layout.format, agreed)
+        self._check_format(all_of(await place.exchange(commands, change=True))[1], place)
+        self.layout.publish = ("SPUBLISH",) if agreed.endswith(b"wake=SPUBLISH") else ()
+        if proposal:
+            commands = _claim(self.layout.identity, proposal, overwrite=identity.overwrites)
+            identity.check(all_of(await place.exchange(commands, change=True))[1], where)
+
+    async def _spread(
+        self, place: Slot, proposal: str, down: dict[Server, Fault]
+    ) -> tuple[bytes, str]:
+        """Compare with all shards that answer, and copy the keys to those that lack them.
+
+        Returns the format, and the identity to write (empty if ``proposal`` is).
+        """
+        root = Layout(self._namespace)
+        # All possible shards: a controller with more shards may hold jobs beyond ours.
+        possible = [Layout(self._namespace, number) for number in range(MOST_SHARDS)]
+        ours = [root, *possible[: self._shards]] if self._shards > 1 else [root]
+        format_keys = [layout.format for layout in (root, *possible)]
+        identity_keys = [layout.identity for layout in ours]
+        keys = [*format_keys, *identity_keys]
+        replies = await place.scatter([("GET", key) for key in keys], down)
+        stored = dict(zip(keys, replies, strict=True))
+
+        formats = _present(stored, format_keys)
+        if not formats:  # the namespace is new only if no node that is down can say otherwise
+            all_of([stored[layout.format] for layout in ours])
+            formats = [all_of(await place.scatter(_claim(root.format, self._format()), down))[1]]
+        for found in formats:
+            self._check_format(found, place)
+        copies = {layout.format: formats[0] for layout in ours}
+
+        if proposal and not self._identity.overwrites:
+            known = _present(stored, identity_keys)
+            known = known or [all_of(await place.scatter(_claim(root.identity, proposal), down))[1]]
+            proposal = known[0].decode(errors="replace")
+        if proposal:
+            copies |= dict.fromkeys(identity_keys, proposal.encode())
+        # A copy that fails here is written when its shard is opened.
+        writes: list[Command] = [
+            ("SET", key, value, "NX") for key, value in copies.items() if stored[key] is None
+        ]
+        if self._identity.overwrites:
+            writes.append(("SET", root.identity, proposal))
+        await place.scatter(writes, down)
+        return formats[0], proposal
+
+    def _format(self) -> bytes:
+        """Return the format that this client gives a new namespace."""
+        if not self._cluster:
+            return b"%d" % FORMAT
+        wake = b"SPUBLISH" if self.sharded_wakes else b"PUBLISH"
+        return b"%d shards=%d wake=%s" % (FORMAT, self._shards, wake)
+
+    def _check_format(self, found: bytes | None, place: Place) -> None:
+        """Raise `Fault` if this client cannot share a namespace of that format."""
+        found, ours = found or b"?", self._format()
+        if found == ours:
+            return
+        mine, theirs = _CLUSTER_FORMAT.fullmatch(ours), _CLUSTER_FORMAT.fullmatch(found)
+        if mine is None or theirs is None or mine[1] != theirs[1]:
+            wrong = (
+                f"is kept in format {found.decode(errors='replace')}, this distjob reads format "
+                f"{ours.decode()}: run the same version with the same settings on every controller"
+            )
+        elif mine[2] != theirs[2]:
+            wrong = (
+                f"has {theirs[2].decode()} shards, redis.cluster.shards is {mine[2].decode()} "
+                "here: set the same on every controller"
+            )
+        elif theirs[3] == b"SPUBLISH":
+            wrong = f"needs version {SHARDED_WAKES[0]} on every node"
+        else:
+            return
+        raise Fault(f"Redis at {place.name}: this namespace {wrong}", unfit=True)
+
+
+def _claim(key: bytes, value: bytes | str, *, overwrite: bool = False) -> list[Command]:
+    """Return the commands that set ``key`` if it is missing, and then read it."""
+    return [("SET", key, value) if overwrite else ("SET", key, value, "NX"), ("GET", key)]
+
+
+def _present(stored: Mapping[bytes, object], keys: list[bytes]) -> list[bytes]:
+    """Return the values of those ``keys`` that exist and could be read."""
+    return [value for key in keys if isinstance(value := stored[key], bytes)]

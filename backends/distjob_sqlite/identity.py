@@ -1,0 +1,25 @@
+"""The identities of the namespaces in a file: see `distjob.backend.identity`."""
+
+from __future__ import annotations
+
+import sqlite3
+from pathlib import Path
+
+from distjob.backend.identity import Identity
+
+# Not part of the numbered layout: releases without identities ignore the table.
+_TABLE = """CREATE TABLE IF NOT EXISTS identity (
+    namespace TEXT PRIMARY KEY, id TEXT NOT NULL) WITHOUT ROWID"""
+_CREATE = "INSERT OR IGNORE INTO identity VALUES (?, ?)"
+_REPLACE = "INSERT OR REPLACE INTO identity VALUES (?, ?)"
+_READ = "SELECT CAST(id AS BLOB) FROM identity WHERE namespace = ?"
+
+
+def identify(path: Path, namespace: str, identity: Identity, sql: sqlite3.Connection) -> None:
+    """Check the namespace's identity, after writing it if that is allowed. Raises `Fault`."""
+    sql.execute(_TABLE)
+    rows = sql.execute(_READ, (namespace,)).fetchall()
+    if (proposal := identity.proposal()) and (identity.overwrites or not rows):
+        sql.execute(_REPLACE if identity.overwrites else _CREATE, (namespace, proposal))
+        rows = sql.execute(_READ, (namespace,)).fetchall()
+    identity.check(rows[0][0] if rows else None, str(path))

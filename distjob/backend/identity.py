@@ -1,0 +1,119 @@
+"""The identity of a namespace: a random UUID that tells one store from another at the same address.
+
+The first client writes it. A source reads it on every new connection and for every new session,
+and passes it to `Identity.check`. A missing or different identity means that the address leads to
+another store, or that the store has lost its data. A client cannot tell which, so:
+
+- With ``store_id`` in the settings it fails until ``distjob init`` has restored the identity.
+- Without, it gives up its session and fails for one TTL. By then the leases that the old store
+  granted have expired. If the old store has not answered in that time, the client does what a
+  restarted one would do: it accepts the identity that it finds, or creates a new one.
+
+A client never writes the identity that it has learned or pinned into an empty store. The empty
+store may be a second server, which would then pass every check.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from typing import Literal, TypeAlias
+
+from distjob import clock
+from distjob.backend.source import Fault
+
+log = logging.getLogger("distjob")
+
+Write: TypeAlias = Literal["never", "if missing", "always"]
+
+
+class WrongStore(Fault):
+    """The namespace has no identity, or not the expected one."""
+
+
+class Identity:
+    """The identity that one client expects of one shard. Any thread may use it.
+
+    Args:
+        namespace: The name of the namespace, for messages.
+        ttl: The session TTL in seconds.
+        pinned: The setting ``store_id``; empty if it is not set.
+        write: When to write ``pinned`` into the store. Only ``distjob init`` does.
+    """
+
+    def __init__(
+        self, namespace: str, ttl: float, pinned: str = "", write: Write = "never"
+    ) -> None:
+        self.value = ""
+        """The identity that was accepted last; empty before the first check."""
+        self.refused: str | None = None
+        """The identity that was refused last; empty if it was missing, None if none was refused."""
+        self._namespace = namespace
+        self._ttl = ttl
+        self._pinned = pinned
+        self._write = write
+        self._latest = [""]
+        """The identity that any shard of this client accepted last; siblings share the list."""
+        self._refused_since: float | None = None
+
+    def sibling(self) -> Identity:
+        """Return the `Identity` for another shard, which expects what this client has seen."""
+        other = Identity(self._namespace, self._ttl, self._pinned, self._write)
+        other._latest = self._latest
+        return other
+
+    @property
+    def overwrites(self) -> bool:
+        """Whether the `proposal` replaces an identity that the namespace already has."""
+        return self._write == "always" and not self.value
+
+    def proposal(self) -> str:
+        """Return the identity to write if the namespace has none; empty if none may be written."""
+        if self._pinned:
+            return "" if self._write == "never" or self.value else self._pinned
+        return "" if self._expected() else str(uuid.uuid4())
+
+    def check(self, stored: bytes | None, where: str) -> None:
+        """Accept the identity that is ``stored`` at the server ``where``.
+
+        Raises:
+            WrongStore: It is missing, or not the expected one.
+        """
+        found, expected = (stored or b"")[:64].decode(errors="replace"), self._expected()
+        if not found or expected not in ("", found):
+            raise self._refuse(found, where)
+        if self.value not in ("", found):
+            log.error(
+                "%s: namespace %r now has the identity %s instead of %s. Its earlier jobs and holds"
+                " are lost. Set store_id to refuse such a store",
+                *(where, self._namespace, found, self.value),
+            )
+        self.value = self._latest[0] = found
+        self.confirm()
+
+    def confirm(self) -> None:
+        """Note that the expected store still answers, so that no other one replaces it."""
+        self._refused_since = None
+
+    def _expected(self) -> str:
+        """Return the only identity that is acceptable now; empty if any is."""
+        since = self._refused_since
+        if self._pinned or (since is not None and clock.monotonic() - since >= self._ttl):
+            return self._pinned
+        return self.value or self._latest[0]
+
+    def _refuse(self, found: str, where: str) -> WrongStore:
+        self.refused = found
+        if self._refused_since is None:
+            self._refused_since = clock.monotonic()
+        has = f"the identity {found}" if found else "no identity"
+        text = f"{where}: namespace {self._namespace!r} has {has}"
+        if self._pinned:
+            command = "distjob init --force" if found else "distjob init"
+            advice = f"check the address and the namespace; if they are right, run '{command}'"
+            return WrongStore(f"{text}, but store_id is {self._pinned}", advice, unfit=True)
+        advice = (
+            "the store has lost its data, or its address leads to several servers; "
+            f"no job begins for {self._ttl:g} s"
+        )
+        return WrongStore(f"{text}, but had {self.value or self._latest[0] or 'one'}", advice)

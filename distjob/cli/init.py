@@ -1,0 +1,59 @@
+"""``distjob init``: create the identity of a namespace, or restore the pinned one."""
+
+from __future__ import annotations
+
+from time import sleep
+
+import click
+
+from distjob.backend.identity import Identity, Write
+from distjob.cli.options import Source, store_options
+from distjob.cli.output import mute_for_readers, remark, terminable
+from distjob.config import Settings, identities_of, load, open_backend
+from distjob.config.backends import find
+from distjob.errors import ConfigError
+
+
+@click.command()
+@store_options
+@click.option("--force", is_flag=True, help="Replace a different identity with store_id.")
+def init(source: Source, force: bool) -> None:
+    """Create or restore the identity of the namespace, and print it.
+
+    Without store_id in the settings, this gives the namespace a random identity if it has none.
+    Copy the output into the settings of every controller, as store_id. They then refuse any other
+    store, and one that has lost its data.
+
+    With store_id, this writes that identity into a namespace that has lost it. It first waits for
+    one session.ttl, so that the leases that the store has forgotten expire. Never write one
+    identity into two stores that are both in use.
+
+    Exit code 0; 75 if the store can't be reached; 78 if the settings are wrong, or if the
+    namespace has a different identity and --force is not given.
+    """
+    mute_for_readers()
+    with terminable():
+        settings = load(source)
+        if not find(settings.backend).identifies:
+            raise ConfigError(f"backend {settings.backend!r} does not keep an identity")
+        if force and not settings.store_id:
+            raise click.UsageError("--force needs store_id in the settings")
+        identities = identities_of(settings)
+        try:
+            _open_all(settings, identities)
+        except ConfigError:
+            refused = [one.refused for one in identities if one.refused is not None]
+            if not refused or (any(refused) and not force):
+                raise
+            remark(f"waiting {settings.session.ttl:g} s until earlier leases have expired")
+            sleep(settings.session.ttl)
+            write: Write = "always" if force else "if missing"
+            identities = identities_of(settings, write)
+            _open_all(settings, identities)
+    click.echo(identities[0].value)
+
+
+def _open_all(settings: Settings, identities: list[Identity]) -> None:
+    """Connect to every shard, which checks its identity and writes it if that is allowed."""
+    for shard, identity in enumerate(identities):
+        open_backend(settings, shard, identity).close()
