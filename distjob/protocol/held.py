@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from distjob.errors import BackendUnavailable, ClientClosed, LeaseLost, NotOwner, OutcomeUnknown
 from distjob.protocol.change import GRACE, Changed, Edit, SessionEnded, change, look, lose
@@ -12,8 +11,6 @@ from distjob.protocol.parts import HeldJob
 from distjob.protocol.state import ClientState
 from distjob.rules.record import JobRecord
 from distjob.rules.words import held_out_text, job_name, taken_text
-
-R = TypeVar("R")
 
 
 def check(me: ClientState, held: HeldJob) -> None:
@@ -82,9 +79,14 @@ def end(me: ClientState, held: HeldJob) -> Op[None]:
     yield from let_go(me, held, finish, gives_back=False)
 
 
-def let_go(me: ClientState, held: HeldJob, finish: Edit[R], *, gives_back: bool) -> Op[Changed[R]]:
+def let_go(me: ClientState, held: HeldJob, finish: Edit[None], *, gives_back: bool) -> Op[None]:
     """Hold the job no more, once ``finish`` has changed the record so; the errors of `end`."""
     session, ticket = held.session, held.ticket
+
+    def edit(record: JobRecord) -> tuple[JobRecord, bool]:
+        # A commit alone proves nothing: it may only grant a job to a waiter.
+        return finish(record)[0], record.holder_of(ticket.id) is not None
+
     until = min(me.clock.monotonic() + me.ttl / 2, session.deadline)
     yield from ask(Within(until))
     claim(me, held)  # in one step with what follows, so that of two ends one is refused
@@ -93,9 +95,8 @@ def let_go(me: ClientState, held: HeldJob, finish: Edit[R], *, gives_back: bool)
         if gives_back:
             session.given_back.append(ticket.id)
         held.callbacks = ()  # from here on the caller itself is told
-        changed = yield from change(me, session, held.vm, finish, until=until)
+        changed = yield from change(me, session, held.vm, edit, until=until)
         yield from _confirm(me, held, changed)
-        return changed
     except SessionEnded:
         held.ended = False
         yield from lose(me, session, "the store ended it")
@@ -140,17 +141,18 @@ def leave(me: ClientState, held: HeldJob) -> None:
         me.holdings.tell_ended(held)
 
 
-def _confirm(me: ClientState, held: HeldJob, changed: Changed[R]) -> Op[None]:
+def _confirm(me: ClientState, held: HeldJob, changed: Changed[bool]) -> Op[None]:
     """Nothing to end: an earlier try, its reply lost, has done it; or it was not held any more.
 
     If there was such a try, the job was held when its end began, and is gone: so it has ended, also
     if the session has since. But one that may outlive that may have been left, and not ended.
     """
-    if changed.made or (changed.unheard and not (held.outlives or held.gives_back)):
+    maybe_ended = any(changed.unheard)
+    if (changed.made and changed.found) or (maybe_ended and not (held.outlives or held.gives_back)):
         return
     if not (yield from ask(KeepAlive(held.session.id))):
         raise SessionEnded
-    if not changed.unheard:
+    if not maybe_ended:
         held.ended = False
         me.holdings.take_away(held)
         raise refusal(held)

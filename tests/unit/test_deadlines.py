@@ -21,6 +21,7 @@ from distjob.store import Committed, Stale, Void
 from states import client_state
 
 TTL = 10.0
+ALIVE = True
 MODIFY = Wish("x", job=Job.MODIFY)
 
 
@@ -79,7 +80,7 @@ def held(state, session):
 def test_the_deadline_counts_from_the_request_of_a_renewal(renewing, session, clock):
     sent = clock.now
     clock.now += 4.0
-    renewing.send(True)
+    renewing.send(ALIVE)
     assert session.deadline == pytest.approx(sent + 0.9 * TTL)
 
 
@@ -92,7 +93,7 @@ def test_the_first_deadline_counts_from_the_request_that_opens_the_session(state
 
 def test_a_renewal_that_is_answered_after_the_deadline_loses_the_session(renewing, session, clock):
     clock.now = session.deadline
-    renewing.send(True)
+    renewing.send(ALIVE)
     assert not session.alive
 
 
@@ -173,4 +174,4 @@ def test_end_of_an_evicted_job_raises_even_if_its_commit_grants_another_job(stat
     assert isinstance(ending.send(Stale(8, appended(encode(record), 7, joins))), Commit)
     assert ending.send(Committed(9)) == KeepAlive("mine")
     with pytest.raises(LeaseLost):
-        ending.send(True)
+        ending.send(ALIVE)
