@@ -115,7 +115,9 @@ class RedisSource:
             self._forget(session)
             return Void(stepped) if stepped else False
         epoch = await self._epoch.registered(ttl, registered)
-        return epoch == self._opened_in.get(session, epoch) or Recovered(epoch)
+        if self.guarantees.pauses and epoch != self._opened_in.get(session, epoch):
+            return Recovered(epoch)
+        return True
 
     async def _confirm_primary(self) -> None:
         """Raise `Fault` if the server may have been replaced: a lease must not be extended there.

@@ -132,6 +132,7 @@ class Slot(Sought):
             named = (node for first, last, node, *_ in slots if first <= self.slot <= last)
             if [_address(node, server) for node in named] != [owner.address]:
                 return server
+            self._suspects.discard(server)
             needed -= 1
         if needed:
             self.doubt(owner)  # the list of primaries may be out of date
