@@ -124,7 +124,8 @@ class Client(ClientFacts, BeginsMany):
         """Begin a sync job if it may start now. Otherwise return None, without waiting.
 
         Arguments and errors are those of `begin`, but it never raises JobTimeout. ``max_queued``
-        counts here, too. Source: ``virDomainObjBeginJobNowait``.
+        counts here, too. While Redis pauses grants after a fail-over, the result is None. Source:
+        ``virDomainObjBeginJobNowait``.
         """
         lease = Lease(self._runner, self)
         wish = arguments.sync(vm, job, agent, api).taken_by(lease._take)
