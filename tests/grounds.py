@@ -25,6 +25,7 @@ from servers.machine import output
 from servers.node import Group, Node, wait_for
 from servers.plan import run
 from servers.redis_one import RedisServer
+from servers.redis_sentinel import FAILOVER
 from stores import settings_of
 
 if TYPE_CHECKING:
@@ -253,6 +254,11 @@ class Sentinel(Redis):
                 new.ask("CONFIG", "SET", "masterauth", "refused")
                 old.ask("CLIENT", "KILL", "TYPE", "replica")
             else:
+                # After this timeout a sentinel points the replica back at the old primary.
+                setting = ("SENTINEL", "SET", self.there.name, "failover-timeout")
+                for watcher in self.there.watchers:
+                    watcher.ask(*setting, "600000")
+                    stack.callback(watcher.ask, *setting, f"{FAILOVER * 1000:.0f}")
                 proxy = stack.enter_context(Proxy((old.host, old.port)))
                 new.ask("REPLICAOF", "127.0.0.1", str(proxy.port))
                 wait_for(lambda: _replication(new).get("master_link_status") == "up", "a replica")
