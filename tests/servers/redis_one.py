@@ -6,6 +6,7 @@ import re
 import socket
 import tempfile
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -72,7 +73,7 @@ def redis_process(
     env: Mapping[str, str] | None = None,
 ) -> RedisServer:
     """A process on loopback, started, but perhaps not ready yet."""
-    port = free_port()
+    port = _cluster_node_port() if "--cluster-enabled" in flags else free_port()
     where = ("--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder))
     argv = (found.what, *([str(config)] if config else []), *where, *flags)
     server = RedisServer(Process(found.way, argv, folder, env), port)
@@ -80,6 +81,15 @@ def redis_process(
     server.tls_port = server.inner_tls_port = free_port()
     server.machine.start()
     return server
+
+
+def _cluster_node_port() -> int:
+    """Return a free port whose cluster bus port, 10000 higher, is free and not ephemeral."""
+    while True:
+        bus = (port := free_port()) + 10_000
+        with suppress(OSError), socket.create_server(("127.0.0.1", bus)):
+            if bus < 32_768:
+                return port
 
 
 class RedisSocket(RedisServer):
