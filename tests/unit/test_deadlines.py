@@ -13,8 +13,9 @@ from distjob.protocol.effects import CloseSession, Commit, Interrupt, KeepAlive,
 from distjob.protocol.heart import beat, open_session
 from distjob.protocol.parts import Session, Wish
 from distjob.protocol.waiting import probe
+from distjob.rules.async_job import confirm
 from distjob.rules.codec import encode
-from distjob.rules.jobs import AgentJob, Job
+from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import line_of
 from distjob.store import Committed, Stale, Void
@@ -163,6 +164,24 @@ def test_a_record_older_than_the_grant_does_not_evict_the_holder(state, held):
     state.holdings.judge("vm", JobRecord(), held.token + 1)
     with pytest.raises(LeaseLost):
         holding.check(state, held)
+
+
+def test_only_a_confirmed_job_outlives_its_expired_owner(state, session):
+    wish = Wish("x", job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
+    ticket = state.ticket(session, wish)
+    granted = JobRecord().request(ticket, wall=0.0)[1].at(1)
+    assert granted.evict({"mine"}, wall=0.0).idle
+    assert confirm(granted, ticket.id).evict({"mine"}, wall=0.0).async_.owner_gone
+
+
+def test_evicting_an_async_job_removes_its_running_and_waiting_steps(state, session):
+    backup = state.ticket(session, Wish("x", job=Job.ASYNC, kind=AsyncJob.BACKUP))
+    step = Wish("x", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=backup.id)
+    record = JobRecord()
+    for ticket in (backup, state.ticket(session, step), state.ticket(session, step)):
+        record = record.request(ticket, wall=0.0)[1]
+    assert record.count() == 3
+    assert record.at(1).remove([backup.id], wall=0.0).idle
 
 
 def test_end_of_an_evicted_job_raises_even_if_its_commit_grants_another_job(state, held, clock):
