@@ -310,5 +310,6 @@ def test_a_replaced_cluster_primary_renews_no_session(store, redis_cluster, fres
 
     redis_cluster.fail_over(old)
     stale.exchange = recorded
-    assert isinstance(try_until(lambda: opened.keep_alive(me)), Recovered)
+    renewal = try_until(lambda: opened.keep_alive(me))
     assert "PEXPIRE" not in asked
+    assert isinstance(renewal, Recovered)
