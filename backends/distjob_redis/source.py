@@ -23,6 +23,7 @@ from distjob.store import (
     Entry,
     Gone,
     Guarantees,
+    Paused,
     Recovered,
     Renewal,
     Reply,
@@ -168,7 +169,11 @@ class RedisSource:
         answer = await self._change(vm, author, COMMIT, given)
         if isinstance(answer, list) and answer[0] == MADE:
             await self._epoch.replicate(answer[2], self.ttl, replicas=answer[3] > 0)
-        return replied(answer, vm, sessions)
+        reply = replied(answer, vm, sessions)
+        if isinstance(reply, Paused):
+            left = reply.seconds
+            log.debug("VM %r: grants are paused for %.1f s", vm, left, extra={"paused_for": left})
+        return reply
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         given = self._layout.append(vm, line, author, self._numbers.of(author))

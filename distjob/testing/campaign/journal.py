@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import threading
 from collections.abc import Callable
@@ -46,6 +47,12 @@ class Journal:
             return None
         self.write(n=number, vm=vm, at=clock.monotonic(), **(told or _told)(result))
         return result
+
+    def note_pause(self, record: logging.LogRecord) -> bool:
+        """Record a pause of grants, during which an idle VM may be refused. A logging filter."""
+        if seconds := getattr(record, "paused_for", 0.0):
+            self.write(paused=seconds, at=clock.monotonic())
+        return True
 
     def hook(self, event: Event) -> None:
         """A begin that was under way then may have been granted a job that nobody was told of."""

@@ -21,6 +21,8 @@ from distjob.testing.campaign.model import FIRST_MASK, GRANTS, Fate, Op
 Fact = dict[str, Any]
 TIDY = 0.9
 """Seconds past its deadline in which a begin has tidied up, or leaves that to the background."""
+PAUSE_SLACK = 0.5
+"""Seconds by which a client may start to count a pause of grants later than the journal does."""
 UNCHANGED = frozenset(("BackendUnavailable", "JobEvicted", "JobTimeout", "NotOwner", "WrongJob"))
 """Errors that say that the caller has no job."""
 
@@ -28,6 +30,7 @@ UNCHANGED = frozenset(("BackendUnavailable", "JobEvicted", "JobTimeout", "NotOwn
 def calls(file: Path) -> list[Fact]:
     """What one player did, with what it was ``told``. A line that its death cut off is none."""
     found: dict[int, Fact] = {}
+    pauses: list[tuple[float, float]] = []
     lost, death = [], file.with_suffix(".killed")
     killed = float(death.read_text()) if death.exists() else math.inf
     for line in file.read_text(encoding="utf-8").splitlines(keepends=True):
@@ -40,9 +43,12 @@ def calls(file: Path) -> list[Fact]:
             found[fact["n"]]["told"] = fact
         elif "lost" in fact:
             lost.append(fact["at"])
+        elif "paused" in fact:
+            pauses.append((fact["at"], fact["at"] + fact["paused"] + PAUSE_SLACK))
     for call in found.values():
         told = call.setdefault("told", {"error": "killed", "at": killed})
         call["lost"] = any(call["at"] <= at <= told["at"] for at in lost)
+        call["paused"] = any(call["at"] <= end and began <= told["at"] for began, end in pauses)
     return [one for call in found.values() for one in _each(call)]
 
 
@@ -140,7 +146,7 @@ def _begin(call: Fact, op: Op, unknown: Op, error: str) -> Iterator[Op]:
         yield op._replace(**about)
     elif op.what == "several" and error in UNCHANGED:
         yield op._replace(**about, sure=False)  # held perhaps, while it waited for the other
-    elif error in ("", "JobTimeout"):
+    elif error in ("", "JobTimeout") and not call.get("paused"):
         yield op._replace(**{**about, "what": "busy"})
     # The ticket of who was told so late is taken out behind it, perhaps after a grant.
     late = error == "JobTimeout" and op.returned - op.began > call.get("wait", math.inf) + TIDY

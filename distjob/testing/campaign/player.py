@@ -6,6 +6,7 @@ ends what it holds, and closes the client; so it ends with whoever started it, t
 
 from __future__ import annotations
 
+import logging
 import random
 import socket
 import sys
@@ -254,6 +255,8 @@ def main() -> None:
     folder, over = Path(task.folder), threading.Event()
     threading.Thread(target=_until_told, args=(over,), daemon=True).start()
     journal = Journal(folder / f"{task.name}.jsonl")
+    logging.getLogger("distjob.redis").setLevel(logging.DEBUG)
+    logging.getLogger("distjob.redis").addFilter(journal.note_pause)
     thread = LoopThread() if task.asyncio else None
     jobs = _connected(task, journal, thread, over)
     if jobs is None:
