@@ -1,5 +1,7 @@
 """The setting ``store_id``, and backends that keep no identity."""
 
+from unittest.mock import Mock
+
 import pytest
 
 import distjob
@@ -7,6 +9,7 @@ from commands import invoke
 from distjob.config import Settings, load
 from distjob.config.paste import as_yaml
 from distjob.errors import ConfigError
+from distjob.testing.bench import run as bench
 
 STORE_ID = "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10"
 
@@ -43,3 +46,9 @@ def test_force_without_a_pin_is_a_usage_error(tmp_path):
     result = invoke("init", "--force", "--store", f"sqlite://{tmp_path}/jobs.db")
     assert "--force needs store_id" in result.output
     assert not list(tmp_path.iterdir())
+
+
+def test_bench_works_in_its_own_namespace_despite_the_pin(tmp_path):
+    path = {"sqlite": {"path": str(tmp_path / "jobs.db")}}
+    report = bench.run(load(path | {"store_id": STORE_ID}), [], Mock(), quick=True, peers=False)
+    assert report.quick
