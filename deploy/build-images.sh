@@ -1,109 +1,96 @@
 #!/bin/sh
-# Builds images of the servers from Debian's packages, for hosts that reach no image registry.
+# Build images from Debian packages, for hosts that cannot reach an image registry.
 #
-#   deploy/build-images.sh [redis|etcd|zookeeper|python|libvirt ...]  default: the first three
+#   deploy/build-images.sh [redis|etcd|zookeeper|python|libvirt ...]    default: the first three
 #
-# Makes distjob-redis:debian, distjob-etcd:debian and distjob-zookeeper:debian; the compose files
-# here run them as they run the official ones, e.g. with DISTJOB_REDIS_IMAGE=distjob-redis:debian.
-# distjob-python:debian is what deploy/serve/Dockerfile may start from, and distjob-libvirt:debian, libvirt's
-# daemon and its Python, is what docs/examples/control-plane runs in.
-# Needs root, debootstrap and a Docker engine. An image that is there already is left alone; remove
-# it (`docker rmi`) to build anew. SUITE and MIRROR choose another Debian release or mirror, TAG another
-# tag: SUITE=testing TAG=testing makes distjob-redis:testing, with the newest release.
+# The images are named distjob-KIND:debian. The compose files run them like the official ones, for
+# example with DISTJOB_REDIS_IMAGE=distjob-redis:debian. The python image is a base for
+# deploy/serve/Dockerfile, and docs/examples/control-plane runs in the libvirt image.
+#
+# The script needs apt and access to a Docker engine. It keeps an existing image; remove one with
+# `docker rmi` to rebuild it. SUITE and MIRROR select the packages (see debian/unpack.sh), and TAG the
+# tag: SUITE=testing TAG=testing builds distjob-redis:testing.
 set -eu
 
-suite=${SUITE:-bookworm}
-mirror=${MIRROR:-http://deb.debian.org/debian}
 tag=${TAG:-debian}
 here=$(dirname "$0")
 
-missing=""
-for kind in ${*:-redis etcd zookeeper}; do
-    case $kind in redis | etcd | zookeeper | python | libvirt) ;; *) echo "what is $kind? redis, etcd, zookeeper, python or libvirt" >&2; exit 2 ;; esac
-    if docker image inspect "distjob-$kind:$tag" >/dev/null 2>&1; then
-        echo "distjob-$kind:$tag is there already"
-    else
-        missing="$missing $kind"
-    fi
-done
-[ -n "$missing" ] || exit 0
-for tool in debootstrap docker tar; do
-    command -v "$tool" >/dev/null || { echo "build-images.sh needs $tool" >&2; exit 1; }
-done
-
-work=$(mktemp -d)
-chmod 755 "$work"  # apt downloads as a user of its own
-tidy() {
-    for root in "$work"/*; do
-        if mountpoint -q "$root/proc"; then umount "$root/proc"; fi
-    done
-    rm -rf "$work"
-}
-trap tidy EXIT
-trap 'exit 1' INT TERM
-
-install() {  # install ROOT PACKAGE...
-    root=$1; shift
-    mount -t proc proc "$root/proc"  # a JRE sets itself up by running
-    DEBIAN_FRONTEND=noninteractive chroot "$root" apt-get -o Dpkg::Options::=--force-unsafe-io \
-        install -q -y --no-install-recommends "$@" >&2
-    umount "$root/proc"
+unpack() {  # unpack PACKAGE...; the first package gives the image its version
+    "$here/debian/unpack.sh" "$root" "$@" base-passwd coreutils dash grep sed
+    version=$(sed -n "s/^$1 \([0-9]*:\)\?\([0-9.]*\).*/\2/p" "$root/versions")
+    cp "$root/usr/share/base-passwd/passwd.master" "$root/etc/passwd"
+    cp "$root/usr/share/base-passwd/group.master" "$root/etc/group"
+    mkdir -p "$root/run" "$root/tmp" "$root/var/lib"
+    chmod 1777 "$root/tmp"
 }
 
-import() {  # import KIND ROOT VERSION [CHANGE...]; what a running server never opens stays outside
-    kind=$1; root=$2; version=$3; shift 3
-    (cd "$root" && rm -rf var/cache/* var/lib/apt/lists usr/share/doc usr/share/man usr/share/locale \
-        usr/share/fonts usr/share/info usr/sbin/policy-rc.d)
-    tar -C "$root" --numeric-owner -c . | docker import "$@" \
-        --change "ENV DISTJOB_VERSION=$version" \
-        --message "Debian $suite, $kind $version" - "distjob-$kind:$tag"
+import() {  # import [--change INSTRUCTION]...
+    tar -C "$root" --owner=0 --group=0 --numeric-owner -cf "$root.tar" .
+    docker import "$@" --change "ENV DISTJOB_VERSION=$version" \
+        --message "$kind $version from Debian packages" "$root.tar" "distjob-$kind:$tag"
 }
 
-build_redis() {  # the data directory is the working directory, as in the official image
-    install "$1" redis-server
-    mkdir -p "$1/data"
-    import redis "$1" "$(dpkg_version "$1" redis-server)" --change 'WORKDIR /data' \
-        --change 'CMD ["redis-server", "--protected-mode", "no"]'
+trust_certificates() {  # as the maintainer script of ca-certificates would
+    cat "$root"/usr/share/ca-certificates/mozilla/*.crt >"$root/etc/ssl/certs/ca-certificates.crt"
+    ln -sfn /etc/ssl/certs/ca-certificates.crt "$root/usr/lib/ssl/cert.pem"
+}
+
+build_redis() {  # as in the official image, the data directory is the working directory
+    unpack redis-server
+    mkdir "$root/data"
+    import --change 'WORKDIR /data' --change 'CMD ["redis-server", "--protected-mode", "no"]'
 }
 
 build_etcd() {
-    install "$1" etcd-server etcd-client
-    import etcd "$1" "$(dpkg_version "$1" etcd-server)" --change 'CMD ["etcd"]'
+    unpack etcd-server etcd-client
+    import --change 'CMD ["etcd"]'
 }
 
-build_zookeeper() {  # the package zookeeper itself wants a JRE with a desktop, and adds but scripts
-    install "$1" libzookeeper-java default-jre-headless
-    cp "$here/debian/zkServer.sh" "$here/debian/zkCli.sh" "$1/usr/local/bin/"
-    mkdir -p "$1/conf" "$1/data" "$1/datalog"
-    import zookeeper "$1" "$(dpkg_version "$1" libzookeeper-java)" --change 'WORKDIR /data' \
-        --change 'ENV ZOO_CONF_DIR=/conf ZOO_DATA_DIR=/data ZOO_DATA_LOG_DIR=/datalog' \
-        --change 'CMD ["zkServer.sh", "start-foreground"]'
+build_zookeeper() {  # the package "zookeeper" adds only scripts, and depends on a desktop JRE
+    unpack libzookeeper-java default-jre-headless
+    mkdir -p "$root/conf" "$root/data" "$root/datalog" "$root/usr/local/bin"
+    cp "$here/debian/zkServer.sh" "$here/debian/zkCli.sh" "$root/usr/local/bin/"
+    import --change 'WORKDIR /data' --change 'CMD ["zkServer.sh", "start-foreground"]' \
+        --change 'ENV ZOO_CONF_DIR=/conf ZOO_DATA_DIR=/data ZOO_DATA_LOG_DIR=/datalog'
 }
 
 build_python() {
-    install "$1" python3 python3-venv ca-certificates
-    import python "$1" "$(dpkg_version "$1" python3)" --change 'CMD ["python3"]'
+    unpack python3 python3-venv ca-certificates
+    trust_certificates
+    import --change 'CMD ["python3"]'
 }
 
-build_libvirt() {  # of its drivers the test driver is enough, which is a part of the library
-    install "$1" libvirt-daemon python3-libvirt python3-venv ca-certificates
-    import libvirt "$1" "$(dpkg_version "$1" libvirt-daemon)" --change 'CMD ["libvirtd", "--listen"]'
+build_libvirt() {  # the example needs only the test driver, which is part of the library
+    unpack libvirt-daemon python3-libvirt python3-venv ca-certificates
+    trust_certificates
+    import --change 'CMD ["libvirtd", "--listen"]'
 }
 
-dpkg_version() { chroot "$1" dpkg-query -W -f '${Version}' "$2" | sed 's/^[0-9]*://; s/[-+~].*//'; }
-
-debootstrap --variant=minbase "$suite" "$work/base" "$mirror" >&2
-printf '#!/bin/sh\nexit 101\n' >"$work/base/usr/sbin/policy-rc.d"  # no daemon is started in there
-chmod 755 "$work/base/usr/sbin/policy-rc.d"
-printf 'path-exclude=/usr/share/%s/*\n' doc man locale maven-repo >"$work/base/etc/dpkg/dpkg.cfg.d/lean"
-
-running=""
-for kind in $missing; do
-    (trap - EXIT; cp -a "$work/base" "$work/$kind"; "build_$kind" "$work/$kind") &
-    running="$running $!"
+[ $# -gt 0 ] || set -- redis etcd zookeeper
+for kind; do
+    case $kind in
+    redis | etcd | zookeeper | python | libvirt) ;;
+    *) echo "unknown image $kind; choose redis, etcd, zookeeper, python or libvirt" >&2; exit 2 ;;
+    esac
 done
-failed=0
-for one in $running; do
-    wait "$one" || failed=1
+command -v docker >/dev/null || { echo "build-images.sh needs docker" >&2; exit 1; }
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+trap 'exit 1' INT TERM
+
+builds=""
+for kind; do
+    root=$work/$kind
+    if docker image inspect "distjob-$kind:$tag" >/dev/null 2>&1; then
+        echo "distjob-$kind:$tag exists already"
+    else
+        (trap - EXIT; "build_$kind") &
+        builds="$builds $!"
+    fi
 done
-exit $failed
+status=0
+for build in $builds; do
+    wait "$build" || status=1
+done
+exit $status

@@ -1,10 +1,7 @@
-"""Which tests are run once more when they fail: those in which something did not come in time.
+"""Rerun a test only if a real server was late to start or to elect a leader.
 
-Dozens of real servers and processes share two cores here, and one of them may be too slow for its
-own peers: it elects another leader, or starts late. The store's own error says so, be it in what a
-command has printed; or a test has awaited an event in vain. What is wrong fails at once: it may be
-the wrong grant that comes once in a thousand runs. The summary shows what was run again, with its
-traceback. Read it: a wait in vain may also be a rare hang of distjob's.
+Many servers share few cores, so that can happen without a fault in distjob. Every other failure,
+including a timeout or `BackendUnavailable`, may be a bug and fails the run at once.
 """
 
 from __future__ import annotations
@@ -13,31 +10,21 @@ import socket
 
 import pytest
 
-LATE = (
-    r"\b(BackendUnavailable|OutcomeUnknown)\b[:(]",
-    r"^RuntimeError: not within \d+ s: ",  # of the servers of the tests: `servers.node.wait_for`
-    r"^AssertionError: it did not come about",  # `until.until`
-    r"^AssertionError: terminal \S+: no \[",  # `follow.Terminal.see`
-    r"^TimeoutExpired: ",  # of a process
-)
-"""What says that something was late."""
-MOST = 8
-"""As many in a whole run; more are no chance."""
+MAX_RERUNS = 3
+"""The limit for a whole run."""
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """A debugger wants the first failure."""
+    """Enable the reruns, unless a debugger is waiting for the first failure."""
     if not config.option.usepdb and config.option.reruns is None:
         config.option.reruns = 1
-        config.option.only_rerun = list(LATE)
-        config.option.max_suite_reruns = MOST
+        config.option.only_rerun = [r"^ServerNotReadyError: "]  # see servers.node.wait_for_server
+        config.option.max_suite_reruns = MAX_RERUNS
         config.option.rerun_show_tracebacks = True
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Let each process tell its count at once: two short messages in a row would else wait for the
-    system, 40 ms for each test.
-    """
-    if line := getattr(getattr(session.config, "failures_db", None), "sock", None):
-        line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    """Disable Nagle's algorithm on the rerun plugin's socket; it would add 40 ms to each test."""
+    if sock := getattr(getattr(session.config, "failures_db", None), "sock", None):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

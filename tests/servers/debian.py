@@ -1,116 +1,78 @@
-"""Debian's packages for tests of what is not installed here: a newer etcd, a library for clocks.
-
-The packages are unpacked into a folder of the user's cache, and nothing is installed. That needs
-Debian's apt and its keys, and the network once. Knows how to get them, not how to start them.
-"""
+"""Debian packages, unpacked into the user's cache so that their programs run without installation."""
 
 from __future__ import annotations
 
-import functools
 import os
 import platform
-import shutil
 import subprocess
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 
-from servers.plan import Plan, binary_plan, prepared
+DEPLOYMENTS = Path(__file__).parents[2] / "deploy"
 
-KEYS = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
-NEWER = (3, 5, 28)
-"""From this release on etcd asks for permissions that it did not ask for before."""
+
+class UnavailableError(Exception):
+    """A server or library cannot be obtained. The message says why."""
 
 
 def cache() -> Path:
-    """Where what was unpacked stays; removing it has it fetched anew."""
+    """Return the cache directory. Deleting it is safe."""
     root = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
     return Path(root).expanduser() / "distjob-tests"
 
 
-@functools.cache
-def newer_etcd() -> Plan:
-    """An etcd of `NEWER` or later: the tests' usual one if it is, else one of Debian testing."""
-    usual = prepared("etcd")
-    if tuple(int(part) for part in usual.version.split(".") if part.isdigit()) >= NEWER:
-        return usual
-    folder = cache() / "etcd"
-    if not folder.exists() and (why := _unpack(folder, "testing", "etcd-server", "etcd-client")):
-        return Plan("etcd", "", f"none of version 3.5.28 or later: {why}")
-    found = binary_plan("etcd", "debian", str(folder / "usr/bin/etcd"))
-    return found or Plan("etcd", "", f"the etcd in {folder} does not run here")
+def script(name: str, *arguments: str, **env: str) -> None:
+    """Run a script in ``deploy/``; raise `UnavailableError` with its last lines if it fails."""
+    try:
+        subprocess.run(
+            [DEPLOYMENTS / name, *arguments],
+            env=os.environ | env, check=True, capture_output=True, text=True, timeout=900,
+        )  # fmt: skip
+    except subprocess.CalledProcessError as error:
+        raise UnavailableError(" ".join(error.stderr.strip().splitlines()[-2:])) from error
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise UnavailableError(str(error)) from error
 
 
-@functools.cache
-def faketime() -> Path | str:
-    """The library that gives a process another clock; or why there is none."""
-    pattern = "usr/lib/*/faketime/libfaketimeMT.so.1"
-    folder = cache() / "faketime"
-    if here := next(Path("/").glob(pattern), None):
-        return here
-    suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "testing")  # its libc's
-    if not folder.exists():
-        why = _unpack(folder, "", "libfaketime") and _unpack(folder, suite, "libfaketime")
-        if why:
-            return f"no libfaketime: {why}"
-    return next(folder.glob(pattern), f"the package in {folder} holds no libfaketime")
+def unpacked(*packages: str, suite: str = "") -> Path:
+    """Return a directory with ``packages`` and their dependencies, downloading them on first use.
 
-
-def _unpack(folder: Path, suite: str, *packages: str) -> str:
-    """Have ``packages`` of a release of Debian in ``folder``; else why that can't be done.
-
-    ``suite`` "": of what this host's apt knows, which is quick.
+    ``suite`` names a Debian release. By default the packages come from the host's apt sources.
     """
-    if not shutil.which("apt-get") or not shutil.which("dpkg-deb"):
-        return "no apt-get to fetch Debian's packages with"
-    if not KEYS.exists():
-        return f"no {KEYS} to trust Debian's packages by"
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=folder.parent) as work:
-        try:
-            _fetch(Path(work), suite, packages)
-            for package in Path(work).glob("*.deb"):
-                _run(["dpkg-deb", "-x", str(package), f"{work}/unpacked"], Path(work))
-        except subprocess.CalledProcessError as error:
-            return f"{' '.join(error.cmd[:1])} failed: {error.stderr.strip()[-300:]}"
-        except subprocess.TimeoutExpired as error:
-            return f"{' '.join(error.cmd[:1])} took more than {error.timeout:.0f} s"
-        try:
-            Path(work, "unpacked").rename(folder)  # at once: several runs may share the cache
-        except OSError:
-            if not folder.exists():  # another was quicker
-                raise
-    return ""
+    release = suite or platform.freedesktop_os_release().get("VERSION_CODENAME", "host")
+    root = cache() / f"{packages[0]}-{release}-{platform.machine()}"
+    if root.exists():
+        return root
+    try:
+        root.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=root.parent) as work:
+            script("debian/unpack.sh", f"{work}/root", *packages, SUITE=suite)
+            Path(work, "root").rename(root)  # atomic, because several runs may share the cache
+    except OSError as error:
+        if not root.exists():
+            raise UnavailableError(f"{error}; set XDG_CACHE_HOME to a writable folder") from error
+    return root
 
 
-def _fetch(work: Path, suite: str, packages: Sequence[str]) -> None:
-    """Download ``packages`` into ``work``, by an apt that knows of that release alone."""
-    if not suite:
-        _run(["apt-get", "-q", "-oAPT::Sandbox::User=root", "download", *packages], work)
-        return
-    mirror = os.environ.get("MIRROR", "http://deb.debian.org/debian")
-    sources = work / "sources.list"
-    sources.write_text(f"deb [signed-by={KEYS}] {mirror} {suite} main\n")
-    (work / "lists").mkdir()
-    chosen = {
-        "Dir::Etc::SourceList": sources,
-        "Dir::Etc::SourceParts": "/dev/null",
-        "Dir::Etc::Preferences": "/dev/null",
-        "Dir::Etc::PreferencesParts": "/dev/null",
-        "Dir::State::Lists": work / "lists",
-        "Dir::State::Status": "/dev/null",
-        "Dir::Cache": work,
-        "Acquire::Languages": "none",
-        "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled": "false",
-        "Acquire::Retries": "2",
-        "Acquire::http::Timeout": "20",
-        "APT::Sandbox::User": "root",
-        "APT::Update::Error-Mode": "any",
-    }
-    apt = ["apt-get", "-q", *(f"-o{name}={value}" for name, value in chosen.items())]
-    _run([*apt, "update"], work)
-    _run([*apt, "download", *packages], work)
+def environment(root: Path) -> dict[str, str]:
+    """Return the environment variables with which the programs in ``root`` run."""
+    # The host's libraries come first: its dynamic loader works only with its own C library.
+    libraries = [
+        str(folder)
+        for top in (Path("/"), root)
+        for folder in (*top.glob("lib/*-linux-gnu*"), *top.glob("usr/lib/*-linux-gnu*"))
+    ]
+    env = {"LD_LIBRARY_PATH": ":".join(libraries)}
+    if (java := root / "usr/lib/jvm/default-java").exists():
+        # zookeeper.jar names its dependencies by absolute paths, so they are listed here again.
+        jars = ("zookeeper", "zookeeper-jute", "commons-*", "jackson-*", "jline", "metrics-core")
+        jars += ("netty-*", "slf4j-api", "slf4j-simple", "snappy-java")
+        found = {jar.resolve() for name in jars for jar in root.glob(f"usr/share/java/{name}.jar")}
+        env |= {"JAVA_HOME": str(java), "ZOO_CLASSPATH": ":".join(sorted(map(str, found)))}
+    return env
 
 
-def _run(command: Sequence[str], folder: Path) -> None:
-    subprocess.run(command, cwd=folder, check=True, capture_output=True, text=True, timeout=300)
+def faketime() -> Path:
+    """Return the library that gives a process another wall clock."""
+    pattern = "usr/lib/*/faketime/libfaketimeMT.so.1"
+    return next(Path("/").glob(pattern), None) or next(unpacked("libfaketime").glob(pattern))

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, cast
 
 from servers.machine import Machine
-from servers.node import Group, Node, wait_for
+from servers.node import Group, Node, wait_for_server
 
 
 class EtcdNode(Node):
@@ -105,7 +105,7 @@ class EtcdCluster(Group):
             found[:] = [node for node in self.nodes if node.leads()]
             return bool(found)
 
-        wait_for(look, "a leader of the etcd cluster")
+        wait_for_server(look, "a leader of the etcd cluster")
         return max(found, key=lambda node: int(node.status().get("raftTerm", 0)))
 
     def fail_over(self) -> EtcdNode:
@@ -113,7 +113,7 @@ class EtcdCluster(Group):
         old = self.leader()
         new = next(node for node in self.nodes if node is not old and node.answers())
         old.cli("move-leader", f"{int(new.status()['header']['member_id']):x}")
-        wait_for(new.leads, f"{new.address} leading")
+        wait_for_server(new.leads, f"{new.address} leading")
         new.touched = True
         return new
 
@@ -121,7 +121,7 @@ class EtcdCluster(Group):
         """Return when all three are up and agree who leads."""
         for node in self.nodes:
             node.wait_until_ready()
-        wait_for(self._agree, "all etcd nodes agreeing on a leader")
+        wait_for_server(self._agree, "all etcd nodes agreeing on a leader")
 
     def _agree(self) -> bool:
         seen = [node.status() for node in self.nodes]

@@ -13,20 +13,15 @@ from pathlib import Path
 import pytest
 
 from servers.containers import composed, contained
-from servers.debian import newer_etcd
 from servers.etcd import EtcdCluster, EtcdNode
 from servers.machine import Process, free_port
 from servers.node import running
-from servers.plan import Plan, lacking, prepared
+from servers.plan import Plan, prepared, prepared_newer_etcd, required
 
 
 def etcd_plan() -> Plan:
     """How to get an etcd; skips the test if there is none."""
-    return _usable(prepared("etcd"))
-
-
-def _usable(found: Plan) -> Plan:
-    return found if found.way else lacking(str(found))
+    return required(prepared("etcd"))
 
 
 def _flags(folder: str, client: str, advertised: str, *more: str) -> list[str]:
@@ -50,7 +45,7 @@ def _process(found: Plan, folder: Path, scheme: str, give: Sequence[Path], *flag
         f"--listen-metrics-urls=http://127.0.0.1:{health}",
         *(flag.replace("{dir}", str(folder)) for flag in flags),
     ]
-    machine = Process(found.way, argv, folder)
+    machine = Process(found, argv, folder)
     for file in give:
         machine.give(file)
     return EtcdNode(machine, "127.0.0.1", port, health, scheme)
@@ -90,8 +85,8 @@ def spawn_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spawn]:
 
 @pytest.fixture
 def spawn_newer_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spawn]:
-    """The same of a release that guards more (see `servers.debian`), if the usual one is older."""
-    with _spawning(_usable(newer_etcd()), tmp_path_factory) as spawn:
+    """The same of a release that guards more (`plan.NEWER_ETCD`), if the usual one is older."""
+    with _spawning(required(prepared_newer_etcd()), tmp_path_factory) as spawn:
         yield spawn
 
 
@@ -160,5 +155,5 @@ def _three_processes(found: Plan, folders: pytest.TempPathFactory) -> list[EtcdN
             f"--initial-advertise-peer-urls={peer}",
             f"--initial-cluster={members}",
         ]
-        nodes.append(EtcdNode(Process(found.way, argv, folder), "127.0.0.1", port))
+        nodes.append(EtcdNode(Process(found, argv, folder), "127.0.0.1", port))
     return nodes

@@ -5,6 +5,7 @@ It must not know what kind of server that is, nor when it is ready. Containers a
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import shutil
@@ -16,29 +17,43 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from servers.plan import lacking
+from servers.plan import Plan, lacking
 
 PATIENCE = 60.0
 """Seconds for a server to come up, and for a command to end."""
-_PORTS = range(15_000, 32_000)
-"""Below those that the kernel gives to whoever connects, or asks for any."""
+CLUSTER_BUS = 10_000
+"""A Redis Cluster node also listens on its port plus this offset."""
+_PORTS = range(12_000, 22_000)
+"""These ports and their bus ports lie below the kernel's ephemeral range, which starts at 32768."""
+_next_port = itertools.count(random.randrange(len(_PORTS)))
 
 
 def free_port() -> int:
-    """A port of loopback that nobody listens on; no two processes of a run are given the same."""
+    """Return a free loopback port whose Redis Cluster bus port is free as well.
+
+    Each xdist worker cycles through its own share of the ports. The port of a server that is
+    stopped, or not started yet, is therefore not handed out again.
+    """
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     own = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
-    while True:
-        port = random.choice(_PORTS[own::workers])
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+    ports = _PORTS[own::workers]
+    for _ in ports:
+        port = ports[next(_next_port) % len(ports)]
+        with (
+            suppress(OSError),
+            socket.create_server(("127.0.0.1", port)),
+            socket.create_server(("127.0.0.1", port + CLUSTER_BUS)),
+        ):
             return port
+    msg = f"no free port from {_PORTS[0]} to {_PORTS[-1]}"
+    raise RuntimeError(msg)
 
 
 class Machine(ABC):
     """Something that runs one server. After `stop` or `kill`, `start` finds its files again."""
 
     way: str
-    """docker, path or package."""
+    """docker, path or debian."""
 
     @abstractmethod
     def start(self) -> None:
@@ -85,12 +100,12 @@ class Process(Machine):
     """A process of ours, with its files in ``folder``."""
 
     def __init__(
-        self, way: str, argv: Sequence[str], folder: Path, env: Mapping[str, str] | None = None
+        self, plan: Plan, argv: Sequence[str], folder: Path, env: Mapping[str, str] | None = None
     ) -> None:
-        self.way = way
+        self.way = plan.way
         self.argv = list(argv)
         self._folder = folder
-        self._env = {**os.environ, **(env or {})}
+        self._env = {**os.environ, **plan.env, **(env or {})}
         self._env["PATH"] = f"{Path(argv[0]).parent}:{self._env['PATH']}"
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -110,6 +125,9 @@ class Process(Machine):
 
     def pause(self) -> None:
         self._signal(signal.SIGSTOP)
+        if self._process is not None and self._process.poll() is None:
+            # The signal is asynchronous: until all threads have stopped, the server still replies.
+            os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume(self) -> None:
         self._signal(signal.SIGCONT)
@@ -117,7 +135,8 @@ class Process(Machine):
     def exec(self, *command: str) -> str:
         tool = shutil.which(command[0], path=self._env["PATH"])
         if tool is None:
-            lacking(f"there is no {command[0]} on the PATH")
+            msg = f"{command[0]} is not on the PATH"
+            raise RuntimeError(msg)
         return output([tool, *command[1:]], env=self._env)
 
     def give(self, file: Path) -> str:

@@ -5,6 +5,7 @@ It must not know whether it is a process or a container: see `machine`.
 
 from __future__ import annotations
 
+import sys
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -16,17 +17,33 @@ from distjob import clock
 from servers.machine import PATIENCE, Machine
 
 
-def wait_for(condition: Callable[[], bool], what: str, patience: float = PATIENCE) -> None:
-    """Return when ``condition``, asked of the servers again and again, holds.
+class ServerNotReadyError(RuntimeError):
+    """A server was late to start or to elect a leader. Only this error causes a rerun."""
 
-    Raises RuntimeError with ``what`` after ``patience`` seconds.
-    """
-    until, pause = clock.monotonic() + patience, threading.Event()
+
+def wait_for(condition: Callable[[], bool], what: str, patience: float = PATIENCE) -> None:
+    """Poll until ``condition`` holds; raise RuntimeError after ``patience`` seconds."""
+    if not _poll(condition, patience):
+        msg = f"not within {patience:.0f} s: {what}"
+        raise RuntimeError(msg)
+
+
+def wait_for_server(condition: Callable[[], bool], what: str, patience: float = PATIENCE) -> None:
+    """Like `wait_for`, for a start or an election. ``condition`` must not depend on distjob."""
+    if not _poll(condition, patience):
+        # In the `finally` block of a test that is failing, a rerun would hide that failure.
+        error = RuntimeError if sys.exception() else ServerNotReadyError
+        msg = f"not within {patience:.0f} s: {what}"
+        raise error(msg)
+
+
+def _poll(condition: Callable[[], bool], patience: float) -> bool:
+    deadline, pause = clock.monotonic() + patience, threading.Event()
     while not condition():
-        if clock.monotonic() > until:
-            msg = f"not within {patience:.0f} s: {what}"
-            raise RuntimeError(msg)
+        if clock.monotonic() > deadline:
+            return False
         pause.wait(0.02)
+    return True
 
 
 class Node:
@@ -44,7 +61,7 @@ class Node:
 
     @property
     def kind(self) -> str:
-        """docker, path or package."""
+        """docker, path or debian."""
         return self.machine.way
 
     @property
@@ -111,10 +128,10 @@ class Node:
     def wait_until_ready(self) -> None:
         """Return when it answers."""
         try:
-            wait_for(self.answers, f"an answer of {type(self).__name__} at {self.address}")
+            wait_for_server(self.answers, f"an answer of {type(self).__name__} at {self.address}")
         except RuntimeError as error:
-            msg = f"{error}\n{self.machine.log()}"
-            raise RuntimeError(msg) from error
+            error.add_note(self.machine.log())
+            raise
 
     @abstractmethod
     def answers(self) -> bool:

@@ -13,8 +13,8 @@ import pytest
 
 from distjob import clock
 from servers.containers import composed
-from servers.node import Group, running, wait_for
-from servers.plan import Plan, lacking
+from servers.node import Group, running, wait_for_server
+from servers.plan import Plan
 from servers.redis_one import FSYNC, PERSISTENT, RedisServer, redis_plan, redis_process
 
 NODE_TIMEOUT = 2.0
@@ -63,7 +63,7 @@ class RedisCluster(Group):
             found[:] = [one.address for one in view if any(_holds(s, slot) for s in one.slots)]
             return bool(found)
 
-        wait_for(look, f"a primary of slot {slot}")
+        wait_for_server(look, f"a primary of slot {slot}")
         return self._at(found[0])
 
     def replica_of(self, primary: RedisServer) -> RedisServer:
@@ -89,7 +89,7 @@ class RedisCluster(Group):
                 due = clock.monotonic() + GIVEN_UP
             return all(self._sees(node, new, old) for node in self.nodes)
 
-        wait_for(changed, f"{new.address} in the place of {old.address}")
+        wait_for_server(changed, f"{new.address} in the place of {old.address}")
         new.touched = True
         return new
 
@@ -97,7 +97,7 @@ class RedisCluster(Group):
         """Return when all nodes are up, see each other, and each primary has a replica in step."""
         for node in self.nodes:
             node.wait_until_ready()
-        wait_for(lambda: all(map(self._content, self.nodes)), "a healthy Redis Cluster")
+        wait_for_server(lambda: all(map(self._content, self.nodes)), "a healthy Redis Cluster")
 
     def _content(self, node: RedisServer) -> bool:
         view = members(node)
@@ -185,7 +185,7 @@ def _processes(found: Plan, folders: pytest.TempPathFactory, stack: ExitStack) -
 
 
 def _join(nodes: list[RedisServer]) -> None:
-    """What redis-cli --cluster create does; the Python packages have no redis-cli."""
+    """Assign the slots to the first three nodes, and give each of them one replica."""
     size = 16384 // 3
     for i, node in enumerate(nodes[:3]):
         last = 16383 if i == 2 else (i + 1) * size - 1
@@ -193,9 +193,12 @@ def _join(nodes: list[RedisServer]) -> None:
         node.ask("CLUSTER", "SET-CONFIG-EPOCH", str(i + 1))
     for node in nodes[1:]:
         nodes[0].ask("CLUSTER", "MEET", node.host, str(node.port))
-    wait_for(lambda: all(len(members(node)) == 6 for node in nodes), "nodes that know each other")
+    wait_for_server(
+        lambda: all(len(members(node)) == 6 for node in nodes), "nodes that know each other"
+    )
     for primary, replica in zip(nodes[:3], nodes[3:], strict=True):
         known = next(one.id for one in members(replica) if one.address == primary.address)
         reply = replica.ask("CLUSTER", "REPLICATE", known)
         if not reply.startswith("+OK"):
-            lacking(f"no Redis Cluster: {reply}")
+            msg = f"CLUSTER REPLICATE failed: {reply}"
+            raise RuntimeError(msg)

@@ -13,10 +13,10 @@ import pytest
 
 from distjob import clock
 from servers.containers import composed
-from servers.debian import faketime
+from servers.debian import UnavailableError, faketime
 from servers.machine import Machine, Process, free_port
 from servers.node import Node, running, wait_for
-from servers.plan import Plan, lacking, package_plan, prepared, process_plan
+from servers.plan import Plan, lacking, prepared, process_plan, required
 
 PERSISTENT = ("--appendonly", "yes", "--save", "")
 FSYNC = {"DISTJOB_REDIS_FSYNC": "everysec"}
@@ -76,7 +76,7 @@ def redis_process(
     port = _cluster_node_port() if "--cluster-enabled" in flags else free_port()
     where = ("--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder))
     argv = (found.what, *([str(config)] if config else []), *where, *flags)
-    server = RedisServer(Process(found.way, argv, folder, env), port)
+    server = RedisServer(Process(found, argv, folder, env), port)
     server.tls = b"SSL_CTX_" in Path(found.what).read_bytes()
     server.tls_port = server.inner_tls_port = free_port()
     server.machine.start()
@@ -117,8 +117,7 @@ class RedisSocket(RedisServer):
 
 def redis_plan() -> Plan:
     """How to get a Redis; skips the test if there is none."""
-    found = prepared("redis")
-    return found if found.way else lacking(str(found))
+    return required(prepared("redis"))
 
 
 @pytest.fixture(scope="session")
@@ -158,7 +157,7 @@ def redis_socket() -> Iterator[RedisSocket]:
         folder = Path(name)
         path = folder / "redis.sock"
         where = ("--port", "0", "--unixsocket", str(path), "--dir", str(folder))
-        server = RedisSocket(Process(found.way, (found.what, *where, *PERSISTENT), folder), path)
+        server = RedisSocket(Process(found, (found.what, *where, *PERSISTENT), folder), path)
         server.machine.start()
         try:
             server.wait_until_ready()
@@ -187,14 +186,17 @@ class RedisClock(RedisServer):
 @pytest.fixture
 def redis_clock(tmp_path: Path) -> Iterator[RedisClock]:
     """A server of the test's own. Always a process, which is given a library of Debian's."""
-    # Debian's Redis asks for the time, in its allocator, before that library is ready.
-    found, library = package_plan("redis") or process_plan("redis"), faketime()
-    if isinstance(library, str):
-        lacking(library)
+    found = process_plan("redis")
+    try:
+        library = faketime()
+    except UnavailableError as error:
+        lacking(f"no libfaketime: {error}")
     file = tmp_path / "clock"
     file.write_text("+0\n")
     env = {
-        "LD_PRELOAD": str(library),
+        # libfaketime allocates while it initializes, and jemalloc reads the clock while it does.
+        # Preloading libc selects its allocator instead and avoids that deadlock.
+        "LD_PRELOAD": f"{library} libc.so.6",
         "FAKETIME_TIMESTAMP_FILE": str(file),
         "FAKETIME_NO_CACHE": "1",
         "FAKETIME_DONT_FAKE_MONOTONIC": "1",

@@ -15,7 +15,7 @@ import redis
 
 from servers.containers import composed
 from servers.machine import Process, free_port
-from servers.node import Group, running, wait_for
+from servers.node import Group, running, wait_for_server
 from servers.plan import Plan
 from servers.redis_one import FSYNC, PERSISTENT, RedisServer, redis_plan, redis_process
 
@@ -42,7 +42,7 @@ class RedisSentinel(Group):
 
     def primary(self) -> RedisServer:
         """The node that most of the Sentinels take for the primary."""
-        wait_for(lambda: self._voted() != NOBODY, "Sentinels that agree")
+        wait_for_server(lambda: self._voted() != NOBODY, "Sentinels that agree")
         return self._at(self._voted())
 
     def replica(self) -> RedisServer:
@@ -58,9 +58,11 @@ class RedisSentinel(Group):
             # Refused while the last one is not over, or the replica not in step.
             return self.watchers[0].ask("SENTINEL", "FAILOVER", self.name).startswith("+OK")
 
-        wait_for(ordered, "a Sentinel that begins a failover")
-        wait_for(lambda: self._voted(all_of_them=True) == (new.host, new.port), "the failover")
-        wait_for(lambda: _role(new) == "master", f"{new.address} as primary")
+        wait_for_server(ordered, "a Sentinel that begins a failover")
+        wait_for_server(
+            lambda: self._voted(all_of_them=True) == (new.host, new.port), "the failover"
+        )
+        wait_for_server(lambda: _role(new) == "master", f"{new.address} as primary")
         new.touched = True
         return new
 
@@ -68,14 +70,14 @@ class RedisSentinel(Group):
         """Return when all agree who is primary, and the replica follows it."""
         for node in self.nodes:
             node.wait_until_ready()
-        wait_for(lambda: self._voted(all_of_them=True) != NOBODY, "Sentinels that agree")
+        wait_for_server(lambda: self._voted(all_of_them=True) != NOBODY, "Sentinels that agree")
         primary, replica = self.primary(), self.replica()
         if _role(replica) == "master":
             # One that died as the primary comes back as one; Sentinel would let it be for 8 s.
             replica.ask("REPLICAOF", primary.host, str(primary.port))
-        wait_for(lambda: _role(primary) == "master", f"{primary.address} as primary")
-        wait_for(lambda: _follows(replica, primary), f"{replica.address} as replica")
-        wait_for(self._complete, "Sentinels that know each other and the replica")
+        wait_for_server(lambda: _role(primary) == "master", f"{primary.address} as primary")
+        wait_for_server(lambda: _follows(replica, primary), f"{replica.address} as replica")
+        wait_for_server(self._complete, "Sentinels that know each other and the replica")
 
     def _voted(self, *, all_of_them: bool = False) -> tuple[str, int]:
         """What most, or all, Sentinels say; `NOBODY` if there is no such."""
@@ -185,7 +187,7 @@ def _processes(
             f"sentinel failover-timeout distjob {FAILOVER * 1000:.0f}\n"
         )
         argv = (found.what, str(config), "--sentinel")
-        watcher = RedisServer(Process(found.way, argv, folder), port)
+        watcher = RedisServer(Process(found, argv, folder), port)
         stack.callback(watcher.kill)
         watcher.machine.start()
         watchers.append(watcher)

@@ -7,7 +7,7 @@ import socket
 import ssl
 from collections.abc import Sequence
 
-from servers.node import Group, Node, wait_for
+from servers.node import Group, Node, wait_for_server
 
 
 class ZookeeperNode(Node):
@@ -103,7 +103,7 @@ class ZookeeperCluster(Group):
             found[:] = [node for node in self.nodes if node.mode() == "leader"]
             return len(found) == 1
 
-        wait_for(look, "a leader of the ZooKeeper ensemble")
+        wait_for_server(look, "a leader of the ZooKeeper ensemble")
         return found[0]
 
     def fail_over(self) -> ZookeeperNode:
@@ -119,7 +119,7 @@ class ZookeeperCluster(Group):
         """Return when all three serve, one of them as the leader."""
         for node in self.nodes:
             node.wait_until_ready()
-        wait_for(self._agree, "all ZooKeeper nodes in one ensemble")
+        wait_for_server(self._agree, "all ZooKeeper nodes in one ensemble")
 
     def _agree(self) -> bool:
         modes = sorted(node.mode() for node in self.nodes)

@@ -16,7 +16,7 @@ import pytest
 from servers.containers import composed, contained
 from servers.machine import Machine, Process, free_port
 from servers.node import running
-from servers.plan import Plan, lacking, prepared
+from servers.plan import Plan, prepared, required
 from servers.zookeeper import ZookeeperCluster, ZookeeperNode
 
 TICK = 0.1
@@ -56,8 +56,7 @@ _IN_COMPOSE = {"maxClientCnxns", "admin.enableServer", "maxSessionTimeout"}
 
 def zookeeper_plan() -> Plan:
     """How to get a ZooKeeper; skips the test if there is none."""
-    found = prepared("zookeeper")
-    return found if found.way else lacking(str(found))
+    return required(prepared("zookeeper"))
 
 
 def _settings(found: Plan) -> dict[str, str]:
@@ -82,7 +81,7 @@ def _process(
     (folder / "zoo.cfg").write_text(written.replace("{dir}", str(folder)))
     argv = [found.what, "start-foreground", str(folder / "zoo.cfg")]
     flags = f"{JVM} {jvm}".replace("{dir}", str(folder))
-    machine = Process(found.way, argv, folder, {"JVMFLAGS": flags, "ZOOCFGDIR": str(folder)})
+    machine = Process(found, argv, folder, {"JVMFLAGS": flags, "ZOOCFGDIR": str(folder)})
     for file in give:
         machine.give(file)
     return ZookeeperNode(machine, "127.0.0.1", port)

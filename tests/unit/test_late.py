@@ -1,4 +1,4 @@
-"""What is run once more is what was late, and nothing else."""
+"""Only a server that is not ready in time causes a rerun."""
 
 from __future__ import annotations
 
@@ -9,56 +9,66 @@ from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
 SUITE = """
+import pytest
+
 from distjob.errors import BackendUnavailable
+from servers.node import wait_for, wait_for_server
+from until import until
 
-tries = []
+seen = set()
 
-def once(error):
-    tries.append(error)
-    if tries.count(error) == 1:
-        raise error
+@pytest.fixture
+def first_run(request):
+    first = request.node.name not in seen
+    seen.add(request.node.name)
+    return first
 
-LATE, WRONG = BackendUnavailable("no leader"), AssertionError("two hold the VM")
-VAIN = AssertionError("it did not come about")
-TOLD = AssertionError(f"differs: {LATE!r}")
+@pytest.fixture
+def late_at_teardown(first_run):
+    yield
+    wait_for_server(lambda: not first_run, "a leader", 0)
 
-def test_late():
-    once(LATE)
+def test_late_server(first_run):
+    wait_for_server(lambda: not first_run, "a leader", 0)
 
-def test_told():
-    once(TOLD)
+def test_dead_server():
+    wait_for_server(lambda: False, "a leader", 0)
 
-def test_in_vain():
-    once(VAIN)
+def test_unavailable(first_run):
+    if first_run:
+        raise BackendUnavailable("no leader")
 
-def test_wrong():
-    once(WRONG)
+def test_until(first_run):
+    until(lambda: not first_run, 0)
 
-def test_always():
-    raise BackendUnavailable("it is down")
+def test_wait_for(first_run):
+    wait_for(lambda: not first_run, "a notification", 0)
+
+def test_failure_before_late_restart(first_run):
+    try:
+        assert not first_run
+    finally:
+        wait_for_server(lambda: not first_run, "a leader", 0)
+
+def test_failure_before_late_teardown(first_run, late_at_teardown):
+    assert not first_run
 """
 
 
-def test_what_is_run_once_more(tmp_path: Path) -> None:
+def test_only_a_late_server_causes_a_rerun(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(SUITE)
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-p",
-        "late",
-        "-rA",
-        "-c",
-        "/dev/null",
-        str(tmp_path),
-    ]
+    command = [sys.executable, "-m", "pytest", "-p", "late", "-v", "-c", "/dev/null", str(tmp_path)]
     ran = subprocess.run(command, capture_output=True, text=True, check=False, cwd=TESTS)
-    assert "2 failed, 3 passed, 4 rerun" in ran.stdout, ran.stdout
-    for test, outcome in (
-        ("late", "PASSED"),
-        ("told", "PASSED"),
-        ("in_vain", "PASSED"),
-        ("wrong", "FAILED"),
-        ("always", "FAILED"),
-    ):
-        assert re.search(f"^{outcome} .*::test_{test}\\b", ran.stdout, re.MULTILINE), ran.stdout
+    outcomes = re.findall(r"::test_(\w+) ([A-Z]+) ", ran.stdout)
+    assert outcomes == [
+        ("late_server", "RERUN"),
+        ("late_server", "PASSED"),
+        ("dead_server", "RERUN"),
+        ("dead_server", "FAILED"),
+        ("unavailable", "FAILED"),
+        ("until", "FAILED"),
+        ("wait_for", "FAILED"),
+        ("failure_before_late_restart", "FAILED"),
+        ("failure_before_late_teardown", "FAILED"),
+        ("failure_before_late_teardown", "ERROR"),
+    ], ran.stdout

@@ -28,7 +28,7 @@ from distjob_etcd.client.members import ALARM, MEMBERS, STATUS, Member, Metadata
 from distjob_etcd.faults import Failure
 from on_etcd import opened
 from servers import EtcdCluster, EtcdNode
-from servers.debian import NEWER
+from servers.plan import NEWER_ETCD
 from until import until
 
 SECRET, ROOT = "s3cret", "r00t"
@@ -39,7 +39,7 @@ DOCS = Path(__file__).parent.parent.parent.parent / "docs"
 def guarded(spawn_newer_etcd: Callable[..., EtcdNode]) -> EtcdNode:
     """With the role and the user that docs/howto/operations.md makes, and passwords asked for."""
     node = spawn_newer_etcd()
-    assert tuple(map(int, node.version.split("."))) >= NEWER
+    assert tuple(map(int, node.version.split("."))) >= NEWER_ETCD
     text = (DOCS / "howto" / "operations.md").read_text()
     commands = re.findall(r"etcdctl ((?:role|user) [^&\n]+)", text)
     assert len(commands) == 4
