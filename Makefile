@@ -9,10 +9,10 @@ FOLDER ?= build/campaigns
 BIN := .venv/bin
 
 help:  ## this list
-	@sed -n 's/^\([a-z]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 10
+	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 10
 
 venv:  ## .venv with all that the others need
-	$(PYTHON) -m venv .venv && $(BIN)/pip install -q -e '.[test]'
+	$(PYTHON) -m venv .venv && $(BIN)/pip install -q -e '.[dev]'
 
 lint:  ## ruff, and the layers by import-linter
 	$(BIN)/ruff check .
@@ -22,11 +22,14 @@ lint:  ## ruff, and the layers by import-linter
 types:  ## mypy --strict
 	$(BIN)/mypy
 
-fast:  ## tests/unit: rules, protocol, texts, house rules; within a minute, no server is started
+fast:  ## tests/unit: rules, protocol and docs, in about a minute and without a server
 	$(BIN)/python -m pytest tests/unit -m "not long"
 
-test:  ## all tests, on real servers
+test:  ## the first tier: unit tests, simulation, and one real server of each store
 	$(BIN)/python -m pytest
+
+test-all:  ## both tiers: adds clusters, campaigns, browser, libvirt, linters and the slow cases
+	$(BIN)/python -m pytest --tier all
 
 docs:  ## the docs site, in build/site: warnings are errors, links within it are followed
 	$(BIN)/python -m sphinx -W --keep-going -n -q -b html docs build/site
@@ -50,10 +53,10 @@ campaign:  ## processes and servers killed, stopped, cut off for SECONDS on STOR
 matrix:  ## oldest and newest client libraries, on each Python from 3.11 that is here
 	$(PYTHON) .ci/matrix.py
 
-newest:  ## contracts and faults on the servers of Debian testing, in images that it builds (as root)
+newest:  ## contracts and faults on the servers of Debian testing, in images that it builds
 	SUITE=testing TAG=testing deploy/build-images.sh
 	DISTJOB_REDIS_IMAGE=distjob-redis:testing DISTJOB_ETCD_IMAGE=distjob-etcd:testing \
-	DISTJOB_ZOOKEEPER_IMAGE=distjob-zookeeper:testing $(BIN)/python -m pytest tests/contract tests/fault
+	DISTJOB_ZOOKEEPER_IMAGE=distjob-zookeeper:testing $(BIN)/python -m pytest --tier all tests/contract tests/fault
 
 package:  ## sdist and wheel, in dist, and the demo from that wheel; TAG=v1.2.3 must be their version
 	test -z "$(TAG)" || test "$(TAG)" = "v$$($(BIN)/python -m hatchling version)"
@@ -62,4 +65,4 @@ package:  ## sdist and wheel, in dist, and the demo from that wheel; TAG=v1.2.3 
 	$(PYTHON) -m venv build/user && build/user/bin/pip -q install "$$(ls dist/*.whl)[cli]"
 	cd build && user/bin/distjob demo
 
-.PHONY: help venv lint types fast test docs links bench worlds explore campaign matrix newest package
+.PHONY: help venv lint types fast test test-all docs links bench worlds explore campaign matrix newest package

@@ -22,11 +22,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
-LINTERS = tuple(f"--ignore=tests/unit/test_{name}.py" for name in ("house", "site", "docs"))
-TESTS = ("tests/unit", "tests/sim", "tests/contract", *LINTERS)
-"""All but linters, the docs and their builder, which are of one version, and servers' bad days."""
-NEWER = ("celery", "etcd-sdk-python", "fastapi", "import-linter")
-"""Want newer ones than the oldest of ours. Tests of a store's or a recipe's are skipped then."""
+TESTS = ("tests/unit", "tests/sim", "tests/contract", "--ignore=tests/unit/test_docs.py")
+"""The first tier without the fault tests, and without the docs, which do not depend on versions."""
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
@@ -54,7 +51,10 @@ def lower_bounds() -> list[str]:
     """The oldest versions of what distjob and its extras need, as constraints: ``redis==5.3``."""
     extras = PROJECT["optional-dependencies"]
     needs = PROJECT["dependencies"] + [
-        need for name in extras if name not in ("all", "docs", "test") for need in extras[name]
+        need
+        for name in extras
+        if name not in ("all", "dev", "docs", "test")
+        for need in extras[name]
     ]
     found = []
     for need in needs:
@@ -65,13 +65,6 @@ def lower_bounds() -> list[str]:
     return found
 
 
-def test_tools(libraries: str) -> list[str]:
-    """The extra ``test``, but for what can't stand beside the oldest."""
-    own = f"{PROJECT['name']}["
-    tools = [n for n in PROJECT["optional-dependencies"]["test"] if not n.startswith(own)]
-    return [need for need in tools if libraries == "newest" or not need.startswith(NEWER)]
-
-
 def prepare(python: str, version: str, libraries: str) -> Path | None:
     """A venv with them; None if some of the oldest can't be had for this Python."""
     folder = ROOT / ".matrix" / f"{version}-{libraries}"
@@ -79,8 +72,7 @@ def prepare(python: str, version: str, libraries: str) -> Path | None:
     own = folder / "bin" / "python"
     constraints = folder / "constraints.txt"
     constraints.write_text("\n".join(lower_bounds()) + "\n" if libraries == "oldest" else "")
-    wanted = ["-e", f"{ROOT}[all]", *test_tools(libraries)]
-    words = ["-q", "--only-binary=:all:", "-c", constraints, *wanted]
+    words = ["-q", "--only-binary=:all:", "-c", constraints, "-e", f"{ROOT}[test]"]
     done = subprocess.run([own, "-m", "pip", "install", *words], check=False)
     return own if done.returncode == 0 else None
 

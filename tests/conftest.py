@@ -1,4 +1,4 @@
-"""Makes known to every test what these have; each says what that is."""
+"""Load the plugins and fixtures that all tests share."""
 
 pytest_plugins = (
     "book",
@@ -11,5 +11,6 @@ pytest_plugins = (
     "serving",
     "spread",
     "stores",
+    "tiers",
     "two_worlds",
 )

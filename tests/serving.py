@@ -12,15 +12,16 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
-from selenium import webdriver
-from selenium.webdriver.chrome.service import Service
 
 from ends import end
 from servers.plan import lacking
 from until import until
+
+if TYPE_CHECKING:
+    from selenium import webdriver
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
@@ -112,6 +113,9 @@ def served(config: object, folder: Path, *options: str, tokens: bool = True) -> 
 @pytest.fixture(scope="session")
 def browser() -> Iterator[webdriver.Chrome]:
     """A Chromium without a screen."""
+    from selenium import webdriver  # not in the `test` extra
+    from selenium.webdriver.chrome.service import Service
+
     binary = next(filter(None, map(shutil.which, BROWSERS)), None)
     driver = shutil.which("chromedriver")
     if not binary or not driver:

@@ -35,15 +35,19 @@ FOLDERS = ("fault", "sim", "unit", "contract")
 """What uses no server is dealt in the end, test by test, the long ones of these first."""
 
 
+def names_used_by(item: pytest.Item) -> set[str]:
+    """Return a test's fixtures, and the fixture names that its string parameters may stand for."""
+    given = getattr(item, "callspec", None)
+    words = {word for word in given.params.values() if isinstance(word, str)} if given else set()
+    names = {word.partition("+")[0].replace("-", "_") for word in words}
+    return names | {f"{name}_server" for name in names} | set(getattr(item, "fixturenames", ()))
+
+
 def group_of(item: pytest.Item) -> str:
     """The server that it names by a fixture or a parameter; "" if it may run anywhere."""
     if found := item.get_closest_marker("xdist_group"):
         return str(found.args[0])
-    given = getattr(item, "callspec", None)
-    words = {word for word in given.params.values() if isinstance(word, str)} if given else set()
-    names = {word.partition("+")[0].replace("-", "_") for word in words}
-    names |= {f"{name}_server" for name in names}
-    used = sorted(FIXTURES & (names | set(getattr(item, "fixturenames", ()))))
+    used = sorted(FIXTURES & names_used_by(item))
     if not used:
         return FORKS if item.get_closest_marker("forks") else ""
     if on_asyncio(item):
@@ -56,10 +60,14 @@ def on_asyncio(item: pytest.Item) -> bool:
     return "aio" in item.nodeid.lower().replace("asyncio", "aio")
 
 
+def is_narrowed(config: pytest.Config) -> bool:
+    """Return whether the command line selects files or keywords rather than whole folders."""
+    return bool(config.option.keyword) or any(not Path(word).is_dir() for word in config.args)
+
+
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """How many processes; 0 is this one, which shows output at once and can be debugged."""
-    narrowed = config.option.keyword or config.option.capture == "no"
-    if narrowed or any(not Path(word).is_dir() for word in config.args):
+    if is_narrowed(config) or config.option.capture == "no":
         return 0
     return 2 * len(os.sched_getaffinity(0))
 

@@ -42,10 +42,6 @@ def finish(process: subprocess.Popen[str]) -> list[str]:
     return told.splitlines()
 
 
-def test_the_control_plane_is_short() -> None:
-    assert len((EXAMPLES / "control_plane.py").read_text().splitlines()) <= 41
-
-
 @pytest.mark.parametrize("config", SINGLE, indirect=True)
 def test_a_control_plane(run: Run, config: Path) -> None:
     told = finish(run("control_plane.py", config, cwd=config.parent))

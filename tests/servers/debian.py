@@ -1,4 +1,4 @@
-"""Debian packages, unpacked into the user's cache so that their programs run without installation."""
+"""Unpack Debian packages into the user's cache, where their programs run uninstalled."""
 
 from __future__ import annotations
 

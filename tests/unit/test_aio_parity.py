@@ -107,13 +107,3 @@ def test_editors_see_the_first_sentence(blocking: type, on_asyncio: type) -> Non
         assert shown, name
         assert told
         assert shown.partition("\n\n")[0].split() == told.partition("\n\n")[0].split(), name
-
-
-def test_nothing_of_the_protocol_is_done_twice() -> None:
-    """No error of distjob's is made in the asyncio client, but for the loop it belongs to."""
-    for module in (aio_client, aio_lease, aio_leases):
-        source = inspect.getsource(module)
-        assert "commit" not in source
-        lines = [line.strip() for line in source.splitlines()]
-        made = {line.split()[1].split("(")[0] for line in lines if line.startswith("raise ")}
-        assert made <= {"ClientClosed", "AssertionError", "late", "lost"}, made

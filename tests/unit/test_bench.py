@@ -109,6 +109,7 @@ def report(tmp_path):
     return file
 
 
+@pytest.mark.second_tier
 def test_a_report_becomes_a_page(report):
     done = CliRunner().invoke(bench, ["--markdown", str(report)])
     assert done.exit_code == 0
@@ -148,8 +149,9 @@ def test_what_is_no_report_is_refused(text, said, report, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.second_tier
 def test_a_report_becomes_a_picture(report, tmp_path):
-    pytest.importorskip("matplotlib")  # of the extra bench, which is not in the matrix
+    pytest.importorskip("matplotlib")
     lines = msgspec.json.decode(report.read_bytes(), type=Report).lines
     (picture,) = plot(lines, {"play": "processes play"}, tmp_path / "new")
     drawn = picture.read_text()

@@ -127,7 +127,7 @@ def test_user_and_folders_are_systemds(tmp_path: Path) -> None:
 
 
 def test_the_alerts_are_prometheus_and_say_what_they_should() -> None:
-    promtool = shutil.which("promtool") or pytest.skip("no promtool")
+    promtool = shutil.which("promtool") or lacking("no promtool")
     for words in (("check", "rules", "alerts.yaml"), ("test", "rules", "alerts.test.yaml")):
         done = subprocess.run(
             [promtool, *words], cwd=DEPLOY / "prometheus",

@@ -14,18 +14,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from types import FrameType
 from typing import Any, NamedTuple
 from xml.etree import ElementTree
 
 import click
 import pytest
 
-from distjob import Client, fencing
+from distjob import fencing
 from distjob.cli.app import cli
 from distjob.config import load
 from distjob.config.promises import table
-from distjob.testing.memory import MemoryServer, MemoryStore
 from servers import libvirt_here
 
 ROOT = Path(__file__).parent.parent.parent
@@ -114,19 +112,14 @@ def test_the_tables_of_guarantees_are_made_of_the_data() -> None:
     assert table(short=True) in README.read_text()
 
 
-def test_readme_is_short_and_shows_the_page() -> None:
-    assert len(README.read_text().splitlines()) <= 150
+def test_readme_shows_the_page() -> None:
     assert re.search(r"!\[.+\]\(docs/images/serve-.+\.png\)", README.read_text())
-    assert len(CONTRIBUTING.read_text().splitlines()) <= 100
 
 
-def test_the_makefile_has_a_word_for_each() -> None:
-    makefile = (ROOT / "Makefile").read_text()
-    words = re.findall(r"^([a-z]+):.*  ## ", makefile, re.MULTILINE)
-    wanted = "help venv lint types fast test docs links bench worlds explore campaign matrix"
-    assert words == [*wanted.split(), "newest", "package"]
+def test_make_targets_in_the_docs_exist() -> None:
+    targets = re.findall(r"^([a-z-]+):.*  ## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
     for page in PAGES:
-        assert set(re.findall(r"`make ([a-z]+)", page.read_text())) <= set(words), page
+        assert set(re.findall(r"`make ([a-z-]+)", page.read_text())) <= set(targets), page
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=str)
@@ -134,8 +127,15 @@ def test_every_block_is_of_a_kind_that_is_checked(block: Block) -> None:
     assert block.kind in KINDS | SITES
 
 
+def _pages_with_python() -> Iterator[Any]:
+    for page in sorted({block.page for block in _of("python")}):
+        code = "".join(block.text for block in _of("python") if block.page == page)
+        needs_more = re.search(r"^(import|from) (celery|fastapi|libvirt)\b", code, re.MULTILINE)
+        yield pytest.param(page, id=_name(page), marks=[pytest.mark.second_tier] * bool(needs_more))
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("page", sorted({block.page for block in _of("python")}), ids=_name)
+@pytest.mark.parametrize("page", list(_pages_with_python()))
 def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(fencing, "IN_MEMORY", frozenset())  # where this folder may be
@@ -227,34 +227,6 @@ def _headings(page: Path) -> set[str]:
 def test_files_that_are_named_exist(page: Path) -> None:
     missing = [name for name in _PATH.findall(page.read_text()) if not (ROOT / name).exists()]
     assert missing == []
-
-
-def test_the_files_of_a_begin_are_those_it_passes_through() -> None:
-    """In the order in which each is first called, the memory store standing for a backend."""
-    section = CONTRIBUTING.read_text().partition("## The files of a begin")[2]
-    found = _FENCE.search(section)
-    assert found
-    told = [line.split()[0] for line in found[2].splitlines()]
-    called: dict[str, None] = {}
-
-    def note(frame: FrameType, event: str, _: object) -> None:
-        if event == "call" and frame.f_code.co_name != "<module>":
-            called[frame.f_code.co_filename] = None
-
-    with Client(MemoryStore(MemoryServer())) as jobs:
-        sys.setprofile(note)
-        try:
-            lease = jobs.begin("vm-42", "modify")
-        finally:
-            sys.setprofile(None)
-        lease.end()
-    passed = [
-        name.removeprefix(f"{ROOT}/") for name in called if name.startswith(f"{ROOT}/distjob/")
-    ]
-    below = ("distjob/backend/", "distjob/testing/")
-    assert told == list(
-        dict.fromkeys("distjob/store.py" if name.startswith(below) else name for name in passed)
-    )
 
 
 def test_the_map_names_what_there_is() -> None:

@@ -76,6 +76,7 @@ def test_the_code_is_of_this_proto() -> None:
     assert made() == written()
 
 
+@pytest.mark.second_tier
 def test_etcds_own_messages_have_the_same_fields() -> None:
     """As the fork of python-etcd3 has them, if it is here: in a process of its own, as in use."""
     script = (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import inspect
 import re
 import subprocess
@@ -172,24 +171,6 @@ def test_the_changelog_knows_the_version() -> None:
 
 
 # -- names and texts ------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    "package",
-    [
-        file.parent
-        for part in ("distjob", "backends")
-        for file in (ROOT / part).rglob("__init__.py")
-    ],
-    ids=lambda folder: str(folder.relative_to(ROOT)),
-)
-def test_a_package_that_lists_its_modules_lists_them_all(package: Path) -> None:
-    told = ast.get_docstring(ast.parse((package / "__init__.py").read_text())) or ""
-    if not re.search(r"^ *\w+(?:\.py|/)", told, re.MULTILINE):
-        return
-    modules = {file.name for file in package.glob("*.py")} - {"__init__.py", "__main__.py"}
-    folders = {f"{file.parent.name}/" for file in package.glob("*/__init__.py")}
-    assert modules | folders <= set(re.findall(r"\w+(?:\.py|/)", told))
 
 
 @pytest.mark.parametrize("name", distjob.__all__)

@@ -12,7 +12,7 @@ import yaml
 ROOT = Path(__file__).parent.parent.parent
 WORKFLOWS = sorted((ROOT / ".github" / "workflows").glob("*.yml"))
 FORMS = sorted((ROOT / ".github" / "ISSUE_TEMPLATE").glob("*.yml"))
-WORDS = re.findall(r"^([a-z]+):.*  ## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
+WORDS = re.findall(r"^([a-z-]+):.*  ## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
 
 
 def _read(file: Path) -> dict[Any, Any]:
@@ -31,7 +31,7 @@ def test_each_step_is_a_word_of_ours(file: Path) -> None:
     workflow = _read(file)
     assert {"name", True, "permissions", "jobs"} <= workflow.keys()  # YAML 1.1 reads "on" as true
     for command in _commands(workflow):
-        word = re.fullmatch(r"make ([a-z]+)( [A-Z]+=\S.*)?|\.ci/run", command)
+        word = re.fullmatch(r"make ([a-z-]+)( [A-Z]+=\S.*)?|\.ci/run", command)
         assert word, command
         assert word[1] is None or word[1] in WORDS, command
     for job in workflow["jobs"].values():

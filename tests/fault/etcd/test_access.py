@@ -212,6 +212,7 @@ assert client.metadata
 """
 
 
+@pytest.mark.second_tier
 def test_the_token_of_the_users_client(guarded: EtcdNode) -> None:
     if subprocess.run(
         [sys.executable, "-c", "import pyetcd"], capture_output=True, check=False

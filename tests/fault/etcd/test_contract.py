@@ -49,6 +49,14 @@ class EtcdHarness(Harness):
 
 
 class TestEtcdFaults(FaultContract):
+    @pytest.mark.xfail(
+        reason="known fault: gRPC's asyncio can abort a process that forks while a store is open",
+        raises=AssertionError,
+        strict=False,  # the abort depends on what gRPC's threads do at the moment of the fork
+    )
+    def test_a_forked_child_is_told_on_asyncio(self, harness: Harness, namespace: str) -> None:
+        super().test_a_forked_child_is_told_on_asyncio(harness, namespace)
+
     @pytest.fixture
     def harness(
         self, etcd_server: EtcdNode, request: pytest.FixtureRequest, certificates: Path

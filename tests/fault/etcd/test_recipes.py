@@ -261,6 +261,7 @@ client.delete("distjob-test")
 """
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize("library", ["pyetcd", "etcd3"])
 @pytest.mark.parametrize("ours_first", [True, False])
 def test_beside_another_client_in_one_process(

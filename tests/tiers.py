@@ -1,0 +1,81 @@
+"""Divide the tests into two tiers, and select one with ``--tier``.
+
+The first tier is what plain ``pytest`` runs. It needs only the ``test`` extra and one server of
+each store. The second tier has the tests that need more, and the slow ones. A run that names files
+or uses ``-k`` selects from both.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from spread import is_narrowed, names_used_by
+
+TESTS = Path(__file__).parent
+SECOND_TIER_FIXTURES = frozenset(
+    {
+        *("redis_cluster", "redis_sentinel", "etcd_cluster", "zookeeper_cluster"),
+        *("spawn_newer_etcd", "browser", "libvirtd", "libvirt_pair"),
+    }
+)
+SECOND_TIER_PATHS = (
+    "fault/libvirt",
+    "fault/test_bench.py",
+    "fault/test_campaign.py",
+    "fault/test_control_plane.py",
+    "fault/test_greenlets.py",
+    "fault/test_recipes.py",
+    "fault/test_serve_page.py",
+    "fault/test_tooz.py",
+    "fault/test_trouble_is_seen.py",
+    "fault/test_tutorial.py",
+    "fault/test_upgrade.py",
+    "unit/libvirt",
+    "unit/test_deploy.py",
+    "unit/test_house.py",
+    "unit/test_site.py",
+)
+"""The first tier does not import these, so they may use the packages of the ``dev`` extra."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--tier",
+        choices=("1", "2", "all"),
+        help="the tier of tests to run (default: 1, or all if files or -k are given)",
+    )
+
+
+def selected_tier(config: pytest.Config) -> str:
+    return config.getoption("tier") or ("all" if is_narrowed(config) else "1")
+
+
+def in_second_tier_path(path: Path) -> bool:
+    return any(path.is_relative_to(TESTS / name) for name in SECOND_TIER_PATHS)
+
+
+def tier_of(item: pytest.Item) -> str:
+    second = (
+        in_second_tier_path(item.path)
+        or item.get_closest_marker("second_tier")
+        or SECOND_TIER_FIXTURES & names_used_by(item)
+    )
+    return "2" if second else "1"
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    return (selected_tier(config) == "1" and in_second_tier_path(collection_path)) or None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    tier = selected_tier(config)
+    if tier != "all":
+        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
+        items[:] = [item for item in items if tier_of(item) == tier]
+
+
+def pytest_report_header(config: pytest.Config) -> str:
+    tier = selected_tier(config)
+    return f"tier: {tier}" + ("; `make test-all` runs both tiers" if tier != "all" else "")
