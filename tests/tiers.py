@@ -8,10 +8,12 @@ or uses ``-k`` selects from both.
 from __future__ import annotations
 
 from pathlib import Path
-
-import pytest
+from typing import TYPE_CHECKING
 
 from spread import is_narrowed, names_used_by
+
+if TYPE_CHECKING:
+    import pytest
 
 TESTS = Path(__file__).parent
 SECOND_TIER_FIXTURES = frozenset(
