@@ -87,6 +87,10 @@ _FLAWS = (
         danger=True,
     ),
     _Flaw(
+        (((), (3, 4, 20)), ((3, 5), (3, 5, 7))),
+        ": when its space is used up, jobs cannot end (etcd pull request 13435)",
+    ),
+    _Flaw(
         (((), (3, 4, 31)), ((3, 5), (3, 5, 13))),
         ": an old leader may end sessions that live (etcd issue 15247), and watches may lose "
         "events to compaction (etcd pull request 17612)",

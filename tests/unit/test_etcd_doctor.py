@@ -31,3 +31,12 @@ def test_releases_that_let_anybody_in(member: Member, version: str, open_to_all:
     named = [what for what in found if "CVE-2026-33413" in what]
     assert bool(named) == open_to_all
     assert all(f"etcd at here:1 is version {version}" in what for what in named)
+
+
+@pytest.mark.parametrize(
+    ("version", "affected"),
+    [("3.4.19", True), ("3.4.20", False), ("3.5.0", True), ("3.5.6", True), ("3.5.7", False)],
+)
+def test_releases_on_which_jobs_cannot_end_when_full_are_named(member, version, affected):
+    findings = _version(member, rpc.StatusResponse(version=version))
+    assert any("jobs cannot end" in finding.what for finding in findings) == affected

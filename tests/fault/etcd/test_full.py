@@ -86,10 +86,11 @@ def test_a_full_server_still_lets_jobs_end(small: EtcdNode) -> None:
         assert failed(lambda: store.open_session(TTL, "you")).unanswered
         assert store.keep_alive(me)
         assert store.read("vm").version == held.version
-        assert store.remaining([me])[me] > 0
         if refuses_even_deletions(small):
+            failed(lambda: store.remaining([me]))
             failed(lambda: store.commit("vm", held.version, None, me, ()))
         else:
+            assert store.remaining([me])[me] > 0
             assert isinstance(store.commit("vm", held.version, None, me, ()), Committed)
         found = [finding for finding in backend.examine(store) if finding.level == "danger"]
         assert any("NOSPACE" in finding.what for finding in found)
