@@ -119,6 +119,7 @@ def test_a_crowd_that_gives_up_leaves_nothing(clients, team, crowd):
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "etcd", "zookeeper"])
+@pytest.mark.second_tier
 def test_none_of_ten_processes_starves(kind, request, tmp_path, fresh_namespace):
     """When the first of them has had all its turns, each other has had half of its own."""
     settings = load(settings_of(kind, request, tmp_path, fresh_namespace))

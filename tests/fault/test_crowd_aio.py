@@ -50,6 +50,7 @@ def calls(admin: redis.Redis, command: str) -> int:
 
 
 @pytest.mark.parametrize("clients", [1, 4])
+@pytest.mark.second_tier
 def test_a_thousand_on_one_vm(clients: int, admin: redis.Redis, settings: dict[str, Any]) -> None:
     """Each is let in once, oldest first; an end wakes two sessions at most, nothing is left."""
     asked: list[int] = []
@@ -87,6 +88,7 @@ def test_a_thousand_on_one_vm(clients: int, admin: redis.Redis, settings: dict[s
     assert left(admin, settings) == []
 
 
+@pytest.mark.second_tier
 def test_a_thousand_vms_share_round_trips(admin: redis.Redis, settings: dict[str, Any]) -> None:
     """One connection for all commits, and one to be woken by; far fewer reads than commits."""
 
@@ -116,6 +118,7 @@ def test_a_thousand_vms_share_round_trips(admin: redis.Redis, settings: dict[str
 
 
 @pytest.mark.parametrize("how", ["cancelled", "timed out"])
+@pytest.mark.second_tier
 def test_a_crowd_that_gives_up_leaves_at_once_and_together(
     how: str, admin: redis.Redis, settings: dict[str, Any]
 ) -> None:

@@ -38,6 +38,7 @@ def left(config: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("config", SINGLE, indirect=True)
+@pytest.mark.second_tier
 def test_the_demo(config: Path) -> None:
     done = distjob("demo", "--config", config)
     assert (done.returncode, done.stderr) == (0, ""), done.stdout

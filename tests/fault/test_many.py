@@ -10,6 +10,7 @@ from crossing import cross
 
 
 @pytest.mark.parametrize("config", ["redis"], indirect=True)
+@pytest.mark.second_tier
 def test_processes_whose_requests_cross_are_all_served(config: Path) -> None:
     """``python tests/crossing.py --processes 100`` does the same with more of them."""
     processes, rounds = 5, 4

@@ -118,7 +118,12 @@ def waiting(world: World) -> int:
 @pytest.mark.parametrize("speed", SPEEDS)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 @pytest.mark.parametrize(
-    ("players", "rounds", "hold"), [(10, 20, 0.005), (40, 10, 0.002), (100, 4, 0.002)]
+    ("players", "rounds", "hold"),
+    [
+        (10, 20, 0.005),
+        pytest.param(40, 10, 0.002, marks=pytest.mark.second_tier),
+        pytest.param(100, 4, 0.002, marks=pytest.mark.second_tier),
+    ],
 )
 def test_none_of_a_crowd_starves(world: World, players: int, rounds: int, hold: float) -> None:
     """A fair turn is the time in which each has the job once."""
@@ -131,6 +136,7 @@ def test_none_of_a_crowd_starves(world: World, players: int, rounds: int, hold: 
 
 @pytest.mark.parametrize("speed", SPEEDS)
 @pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.second_tier
 def test_a_herd_is_in_line_and_out_of_it_by_three_requests_each(world: World) -> None:
     """A hundred get in line at one moment, and give up at another.
 

@@ -23,7 +23,13 @@ Patch = pytest.MonkeyPatch
 LEAST = {"handover": 250, "long": 330, "impatient": 280, "heir": 240}
 
 
-@pytest.mark.parametrize("name", BY_NAME)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.second_tier] * (name != "handover"))
+        for name in BY_NAME
+    ],
+)
 def test_every_schedule_with_one_deviation_keeps_what_must_hold(name: str) -> None:
     explorer = Explorer(BY_NAME[name], 1)
     explorer.explore()

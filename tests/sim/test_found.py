@@ -217,6 +217,7 @@ def worlds(folder: Path, profile: str, seed: int, count: int = 1) -> dict[int, s
 
 
 @pytest.mark.parametrize("found", FOUND, ids=lambda found: found.name.replace(" ", "-"))
+@pytest.mark.second_tier
 def test_what_was_found_comes_back_without_its_fix(found: Found, tmp_path: Path) -> None:
     mended = copied(tmp_path / "mended", FORGETS * found.forgets)
     assert worlds(mended, found.profile, found.seed) == {}

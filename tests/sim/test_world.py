@@ -101,8 +101,16 @@ together = pytest.mark.xdist_group("worlds")
 """What was seen is counted in one process."""
 
 
+@pytest.mark.parametrize("profile", PROFILES)
+def test_invariants_hold_in_a_sample_of_runs(profile: str) -> None:
+    """The second tier runs many more seeds, and checks that every fault occurs in them."""
+    for seed in range(1000, 1030):
+        run(seed, profile)
+
+
 @together
 @pytest.mark.parametrize(("profile", "part"), CHUNKS)
+@pytest.mark.second_tier
 def test_every_invariant_holds(profile: str, part: int) -> None:
     for seed in range(part * CHUNK, (part + 1) * CHUNK):
         try:
@@ -113,6 +121,7 @@ def test_every_invariant_holds(profile: str, part: int) -> None:
 
 
 @together
+@pytest.mark.second_tier
 def test_the_worlds_are_worth_it() -> None:
     """Every fault struck and every outcome was met, many times; judged over a whole run."""
     if len(RUN) < len(CHUNKS):
@@ -123,6 +132,7 @@ def test_the_worlds_are_worth_it() -> None:
 
 
 @pytest.mark.parametrize("profile", ["clocks", "storm", "swept"])
+@pytest.mark.second_tier
 def test_who_leaves_many_records_closes_as_well(
     monkeypatch: pytest.MonkeyPatch, profile: str
 ) -> None:

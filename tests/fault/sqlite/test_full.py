@@ -48,6 +48,7 @@ def test_jobs_can_be_ended_on_a_full_disk(disk: Path) -> None:
 
 
 @pytest.mark.parametrize("jobs_held", [20, 2500], ids=["a new file", "one that has grown"])
+@pytest.mark.second_tier
 def test_so_they_can_be_where_no_checkpoint_was_made(disk: Path, jobs_held: int) -> None:
     """What the WAL holds has its place in the file, which nobody else can take."""
     with connect({"session": {"ttl": 60}, "sqlite": {"path": str(disk / "jobs.db")}}) as jobs:

@@ -78,6 +78,7 @@ def test_a_connection_that_is_lost_at_the_wrong_moment_says_nothing_of_limits(
     assert store.keep_alive(store.open_session(TTL, "me"))
 
 
+@pytest.mark.second_tier
 def test_a_long_line_keeps_nobody_from_committing(hosts: str, opened: Open) -> None:
     """What a thousand have appended since the last commit is more than a server takes at once."""
     store, other = opened(hosts), opened(hosts)
@@ -96,6 +97,7 @@ def test_a_long_line_keeps_nobody_from_committing(hosts: str, opened: Open) -> N
     assert store.keep_alive(me)
 
 
+@pytest.mark.second_tier
 def test_quotas_and_a_host_with_too_many_connections(spawn_zookeeper: Spawn, opened: Open) -> None:
     node = spawn_zookeeper({"maxClientCnxns": "2"}, jvm="-Dzookeeper.enforceQuota=true")
     store = opened(node.hosts)
