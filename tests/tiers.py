@@ -36,6 +36,7 @@ SECOND_TIER_PATHS = (
     "fault/test_upgrade.py",
     "unit/libvirt",
     "unit/test_deploy.py",
+    "unit/test_foreign.py",
     "unit/test_house.py",
     "unit/test_site.py",
 )

@@ -151,6 +151,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str, str]] = [
 
 
 @pytest.mark.parametrize(("mistake", "script", "invariant"), MISTAKES)
+@pytest.mark.second_tier
 def test_a_planted_mistake_is_found(mistake, script, invariant, monkeypatch: Patch) -> None:
     mistake(monkeypatch)
     explorer = Explorer(BY_NAME[script], 1)

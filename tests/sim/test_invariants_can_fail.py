@@ -93,6 +93,7 @@ CASES: list[tuple[Callable[[Patch], None], str, str]] = [
     CASES,
     ids=[f"{case[0].__name__}-{case[1].replace(' ', '_')}-{case[2]}" for case in CASES],
 )
+@pytest.mark.second_tier
 def test_it_is_seen(
     monkeypatch: Patch, broken: Callable[[Patch], None], invariant: str, profile: str
 ) -> None:

@@ -54,12 +54,14 @@ def test_with_a_child_that_hears_nothing():
 
 
 @pytest.mark.long
+@pytest.mark.second_tier
 def test_ignored_signals_are_not_passed_on(tmp_path: Path) -> None:
     told = run(tmp_path, SIGNALS, "trap '' INT QUIT HUP;")
     assert "3 passed" in told.stdout, told.stdout
 
 
 @pytest.mark.long
+@pytest.mark.second_tier
 def test_whatever_hangs_comes_to_an_end(tmp_path: Path) -> None:
     told = run(tmp_path, HANGS)
     assert "3 failed, 1 error" in told.stdout, told.stdout

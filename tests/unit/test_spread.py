@@ -87,6 +87,7 @@ def test_announced():
 
 
 @pytest.mark.long
+@pytest.mark.second_tier
 def test_what_names_one_group_is_in_one_process(tmp_path: Path) -> None:
     """That pytest and xdist understand each other, which was not so at all times."""
     (tmp_path / "fault").mkdir()
