@@ -22,8 +22,8 @@ lint:  ## ruff, and the layers by import-linter
 types:  ## mypy --strict
 	$(BIN)/mypy
 
-fast:  ## tests/unit: rules, protocol and docs, in about a minute and without a server
-	$(BIN)/python -m pytest tests/unit -m "not long"
+fast:  ## tests/unit: rules, protocol, docs and packaging, in about a minute and without a server
+	$(BIN)/python -m pytest --tier all tests/unit -m "not long"
 
 test:  ## the first tier: unit tests, simulation, and one real server of each store
 	$(BIN)/python -m pytest

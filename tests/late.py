@@ -20,6 +20,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if not config.option.usepdb and config.option.reruns is None:
         config.option.reruns = 1
         config.option.only_rerun = [r"^ServerNotReadyError: "]  # see servers.node.wait_for_server
+        config.option.rerun_except = [r"^(?!ServerNotReadyError: )"]  # raised while it propagated
         config.option.max_suite_reruns = MAX_RERUNS
         config.option.rerun_show_tracebacks = True
 

@@ -40,6 +40,8 @@ def names_used_by(item: pytest.Item) -> set[str]:
     given = getattr(item, "callspec", None)
     words = {word for word in given.params.values() if isinstance(word, str)} if given else set()
     names = {word.partition("+")[0].replace("-", "_") for word in words}
+    if "fault/redis/" in item.nodeid:
+        names |= {f"redis_{name}" for name in names}
     return names | {f"{name}_server" for name in names} | set(getattr(item, "fixturenames", ()))
 
 

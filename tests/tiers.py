@@ -8,12 +8,10 @@ or uses ``-k`` selects from both.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+import pytest
 
 from spread import is_narrowed, names_used_by
-
-if TYPE_CHECKING:
-    import pytest
 
 TESTS = Path(__file__).parent
 SECOND_TIER_FIXTURES = frozenset(
@@ -77,6 +75,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if tier != "all":
         config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
         items[:] = [item for item in items if tier_of(item) == tier]
+
+
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef, request: pytest.FixtureRequest) -> None:
+    """Catch a fixture that a test requests at run time, where `tier_of` cannot see it."""
+    if fixturedef.argname in SECOND_TIER_FIXTURES and selected_tier(request.config) == "1":
+        raise pytest.UsageError(f"a test that uses {fixturedef.argname} needs the mark second_tier")
 
 
 def pytest_report_header(config: pytest.Config) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,10 +22,9 @@ def another_way(file: Path, way: Way) -> Iterator[Path]:
         other.hardlink_to(file)
         yield other
         return
-    if os.geteuid():
-        pytest.skip("only root can mount a file")
     other.touch()
-    subprocess.run(["mount", "--bind", str(file), str(other)], check=True)
+    if subprocess.run(["mount", "--bind", str(file), str(other)], check=False).returncode:
+        pytest.skip("mounting a file needs CAP_SYS_ADMIN")
     try:
         yield other
     finally:

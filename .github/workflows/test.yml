@@ -26,9 +26,9 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
-        with: {persist-credentials: false}
+        with: {persist-credentials: false, fetch-depth: 2}  # the upgrade test runs the previous commit
       - uses: actions/setup-python@v5
-        with: {python-version: "3.11"}
+        with: {python-version: "3.12"}  # the version of the host's packages, from which images are built
       - run: .ci/run
 
   matrix:  # oldest and newest client libraries, each Python

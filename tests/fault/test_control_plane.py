@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import secrets
 import subprocess
-import sys
 import sysconfig
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,8 +16,6 @@ from servers.reaper import name_of_this_run
 
 COMPOSE = Path(__file__).parent.parent.parent / "docs/examples/control-plane/compose.yaml"
 IMAGE = os.environ.get("DISTJOB_LIBVIRT_IMAGE", "distjob-libvirt:debian")
-PYTHON = (3, 11)
-"""The image's, to which this one's packages are lent."""
 Compose = Callable[..., "subprocess.CompletedProcess[str]"]
 
 
@@ -30,8 +27,10 @@ def compose() -> Iterator[Compose]:
         lacking(f"the example runs in Docker, and here it would be {redis}")
     if run("docker", "image", "inspect", IMAGE) is None:
         lacking_libvirt(f"no image {IMAGE}: deploy/build-images.sh libvirt")
-    if sys.version_info[:2] != PYTHON:
-        pytest.skip("the packages of this Python can't be used by the image's, 3.11")
+    # The containers use this interpreter's packages, some of which are compiled.
+    version = run("docker", "run", "--rm", "--network=none", IMAGE, "python3", "-V") or ""
+    if not version.startswith(f"Python {sysconfig.get_python_version()}."):
+        lacking_libvirt(f"run the tests with the image's Python, {version}")
     project = f"{name_of_this_run()}-{secrets.token_hex(4)}"
     environment = os.environ | {
         "DISTJOB_REDIS_IMAGE": redis.what,

@@ -39,6 +39,7 @@ ZOOKEEPER_JAR = Path("/usr/share/java/zookeeper.jar")
 ZOOKEEPER_SCRIPT = DEPLOYMENTS / "debian" / "zkServer.sh"
 NEWER_ETCD = (3, 5, 28)
 """From this release on, etcd checks more permissions."""
+_TOO_OLD = "some tests need 3.5.28 or later"
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,8 @@ class Plan:
     @property
     def remedy(self) -> str:
         """The command that makes a missing server available."""
+        if self.failures.startswith(_TOO_OLD):
+            return f"docker pull {official('etcd')}"
         install = f"sudo apt-get install {' '.join(PACKAGES[self.server])}"
         if names := [name for name in _overrides(self.server) if os.environ.get(name)]:
             return f"unset {' '.join(names)}"
@@ -130,7 +133,7 @@ def prepared_newer_etcd() -> Plan:
         try:
             return _debian("etcd", suite="testing")
         except UnavailableError as error:
-            return Plan("etcd", "", failures=f"3.5.28 or later is needed: {error}")
+            return Plan("etcd", "", failures=f"{_TOO_OLD}: {error}")
 
     return _once("newer_etcd", download)
 

@@ -6,7 +6,6 @@ import re
 import socket
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -73,7 +72,7 @@ def redis_process(
     env: Mapping[str, str] | None = None,
 ) -> RedisServer:
     """A process on loopback, started, but perhaps not ready yet."""
-    port = _cluster_node_port() if "--cluster-enabled" in flags else free_port()
+    port = free_port()
     where = ("--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder))
     argv = (found.what, *([str(config)] if config else []), *where, *flags)
     server = RedisServer(Process(found, argv, folder, env), port)
@@ -81,15 +80,6 @@ def redis_process(
     server.tls_port = server.inner_tls_port = free_port()
     server.machine.start()
     return server
-
-
-def _cluster_node_port() -> int:
-    """Return a free port whose cluster bus port, 10000 higher, is free and not ephemeral."""
-    while True:
-        bus = (port := free_port()) + 10_000
-        with suppress(OSError), socket.create_server(("127.0.0.1", bus)):
-            if bus < 32_768:
-                return port
 
 
 class RedisSocket(RedisServer):
@@ -190,7 +180,7 @@ def redis_clock(tmp_path: Path) -> Iterator[RedisClock]:
     try:
         library = faketime()
     except UnavailableError as error:
-        lacking(f"no libfaketime: {error}")
+        lacking(f"no libfaketime ({error}); run: sudo apt-get install libfaketime")
     file = tmp_path / "clock"
     file.write_text("+0\n")
     env = {

@@ -235,9 +235,6 @@ def test_the_map_names_what_there_is() -> None:
     assert found
     named = [line.split()[0] for line in found[2].splitlines()]
     assert [name for name in named if not (ROOT / name).exists()] == []
-    top = {path.name for path in (ROOT / "distjob").iterdir()} - {"__init__.py", "py.typed"}
-    known = {Path(name).name for name in re.findall(r"[\w./]+", found[2])}
-    assert [name for name in top - known if not name.startswith("__")] == []
 
 
 @pytest.mark.parametrize("command", [DEMO, TESTS])

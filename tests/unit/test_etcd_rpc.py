@@ -19,6 +19,7 @@ import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from distjob_etcd import rpc_pb2 as rpc
+from servers.plan import lacking
 
 PROTO = files("distjob_etcd").joinpath("rpc.proto").read_text(encoding="utf-8")
 TYPES = {
@@ -90,7 +91,7 @@ def test_etcds_own_messages_have_the_same_fields() -> None:
         [sys.executable, "-c", script], capture_output=True, text=True, check=False
     )
     if done.returncode:
-        pytest.skip("there is no pyetcd (etcd-sdk-python)")
+        lacking("there is no pyetcd (etcd-sdk-python)")
     theirs = {tuple(line.split()[:2]): tuple(line.split()[2:]) for line in done.stdout.split("\n")}
     ours = {
         (name, field.name): (str(field.number), str(field.type))

@@ -50,6 +50,12 @@ def test_failure_before_late_restart(first_run):
     finally:
         wait_for_server(lambda: not first_run, "a leader", 0)
 
+def test_failure_after_late_server(first_run):
+    try:
+        wait_for_server(lambda: not first_run, "a leader", 0)
+    finally:
+        assert not first_run
+
 def test_failure_before_late_teardown(first_run, late_at_teardown):
     assert not first_run
 """
@@ -69,6 +75,7 @@ def test_only_a_late_server_causes_a_rerun(tmp_path: Path) -> None:
         ("until", "FAILED"),
         ("wait_for", "FAILED"),
         ("failure_before_late_restart", "FAILED"),
+        ("failure_after_late_server", "FAILED"),
         ("failure_before_late_teardown", "FAILED"),
         ("failure_before_late_teardown", "ERROR"),
     ], ran.stdout

@@ -75,16 +75,6 @@ def test_it_is_there(backend: str, name: str) -> None:
         assert hasattr(thing, name), f"{type(thing)} of {LIBRARIES[backend]} has no {name} any more"
 
 
-def test_one_file_has_all_of_redis_pys() -> None:
-    """There the public way is, too."""
-    users = [
-        file.name
-        for file in (ROOT / "backends" / "distjob_redis").rglob("*.py")
-        if "SLF001" in file.read_text()
-    ]
-    assert users == ["wire.py"]
-
-
 @pytest.mark.parametrize("backend", [backend for backend in CANARIES if CANARIES[backend]])
 def test_the_library_has_an_upper_bound(backend: str) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

@@ -23,6 +23,7 @@ from distjob_etcd import EtcdRecipe, EtcdSettings, backend
 from distjob_etcd.client import cluster
 from on_etcd import commit_waking, opened, opened_async, received, source_of
 from servers import EtcdNode
+from servers.plan import lacking
 
 TTL = 10.0
 SECRET = "s3cret-p@ss"
@@ -217,7 +218,7 @@ def test_the_token_of_the_users_client(guarded: EtcdNode) -> None:
     if subprocess.run(
         [sys.executable, "-c", "import pyetcd"], capture_output=True, check=False
     ).returncode:
-        pytest.skip("there is no pyetcd (etcd-sdk-python)")
+        lacking("there is no pyetcd (etcd-sdk-python)")
     command = [sys.executable, "-c", _TOKEN_OF_THE_USERS, guarded.address, SECRET]
     subprocess.run(command, timeout=30, check=True)
 
