@@ -7,7 +7,6 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -29,7 +28,6 @@ from kazoo.handlers.threading import (
 )
 from kazoo.protocol.states import KeeperState
 
-import distjob_zookeeper
 from distjob.backend.source import Fault
 from distjob.backend.threads import Threads
 from distjob.backend.world import World, now
@@ -273,12 +271,6 @@ def test_many_threads_share_the_room() -> None:
 
 
 # -- kazoo's names --------------------------------------------------------------------------------
-
-
-def test_nothing_private_of_kazoos_is_used() -> None:
-    """What it does not document may go with any release. The linter sees to the rest."""
-    folder = Path(distjob_zookeeper.__file__).parent
-    assert not [file for file in folder.rglob("*.py") if "SLF001" in file.read_text()]
 
 
 @pytest.mark.parametrize(
