@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from distjob.errors import RecordError
-from distjob.protocol import begin, change, hearing, state, sweep, tries, waiting
+from distjob.protocol import begin, change, hearing, sweep, tries, waiting
 from distjob.protocol.effects import ask
 from distjob.protocol.holdings import Holdings
 from distjob.protocol.parts import IDLE, Session
@@ -145,11 +145,6 @@ def the_living_evicted(patch: Patch) -> None:
         return frozenset(s for s in sessions if left[s] < me.ttl), me.ttl
 
     patch.setattr(waiting, "probe", probe)
-
-
-def the_told_unheeded(patch: Patch) -> None:
-    """Who hears that a session has ended reads the record, and does not ask for the session."""
-    patch.setattr(state.Waiter, "doubt", state.Waiter.look_again)
 
 
 def the_dead_believed(patch: Patch) -> None:

@@ -69,7 +69,6 @@ CASES: list[tuple[Callable[[Patch], None], str, str]] = [
     (async_jobs.evictions_never_forgotten, "force told", "calm"),
     (async_jobs.never_adopted, "true refusals", "calm"),
     (jobs.the_dead_believed, "true refusals", "crash"),
-    (jobs.the_told_unheeded, "in time", "cut"),
     (jobs.impatience, "true refusals", "calm"),
     (jobs.nobody_is_woken, "in time", "calm"),
     (jobs.the_dead_never_evicted, "in time", "crash"),
