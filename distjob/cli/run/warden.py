@@ -11,6 +11,7 @@ children" means "nothing is left". Linux only.
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import os
 import select
 import signal
@@ -74,8 +75,8 @@ def become_subreaper() -> None:
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
-def signal_descendants(number: int) -> int:
-    """Send a signal to all processes that descend from this one; returns to how many."""
+def descendants() -> list[int]:
+    """Return the ids of all processes that descend from this one."""
     children: dict[int, list[int]] = {}
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit():
@@ -86,10 +87,16 @@ def signal_descendants(number: int) -> int:
     found = [os.getpid()]
     for pid in found:
         found += children.get(pid, [])
-    for pid in found[1:]:
+    return found[1:]
+
+
+def signal_descendants(number: int) -> int:
+    """Send a signal to all processes that descend from this one; returns to how many."""
+    found = descendants()
+    for pid in found:
         with suppress(OSError):  # ended meanwhile, or not ours to signal
             os.kill(pid, number)
-    return len(found) - 1
+    return len(found)
 
 
 def kill_descendants() -> None:
@@ -129,6 +136,8 @@ class Warden:
         """The command's wait status, when it has ended."""
         self.report_at = _NEVER
         """When to report that the warden waits for background processes."""
+        self.marker = -1
+        """A pipe that ends when all of the command's processes have closed their copy of it."""
         self.run_lives = True
         self.has_terminal = False
         self.terminal = -1
@@ -163,6 +172,9 @@ class Warden:
 
     def start(self, command: list[str]) -> bool:
         failure, report = os.pipe()
+        self.marker, writer = os.pipe()
+        inherited = fcntl.fcntl(writer, fcntl.F_DUPFD, 10)  # scripts use the numbers up to 9
+        os.close(writer)
         everything = signal.valid_signals()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, everything)  # none is lost around the fork
         # In a pipeline the others may need the terminal: there only when it asks, see `paused`.
@@ -176,6 +188,7 @@ class Warden:
             os.setpgid(self.child, self.child)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         os.close(report)
+        os.close(inherited)
         ready([failure], max(0.0, self.stop_at - now()))
         os.set_blocking(failure, False)
         try:
@@ -237,12 +250,24 @@ class Warden:
         """
         if self.interrupted or (os.WIFSIGNALED(status) and not self.reasons):
             self.stop("left", self.grace)
-        elif self.policy.leave_running and not self.reasons:
+        elif not self.reasons and (self.policy.leave_running or self.only_daemons_remain()):
             return False
         elif now() >= self.report_at:
             self.report_at = _NEVER
             self.tell("waiting", signal_descendants(0))
         return True
+
+    def only_daemons_remain(self) -> bool:
+        """Return whether all remaining processes have closed inherited files and left the session.
+
+        Helpers such as ssh's ControlPersist master do both. They do not keep flock's lock either.
+        """
+        if not ready([self.marker], 0):
+            return False
+        try:
+            return all(os.getsid(pid) != os.getsid(0) for pid in descendants())
+        except OSError:  # a process has ended, and may have left a new child; check again later
+            return False
 
     def stop(self, why: str, grace: float) -> None:
         """Send SIGTERM once, and SIGKILL within ``grace`` seconds. A renewal does not undo this."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import sqlite3
 import subprocess
+import sys
 from contextlib import closing
 
 import pytest
@@ -102,6 +104,20 @@ def test_job_is_held_until_background_work_is_done(bench: Bench, detach: str) ->
     with bench.client() as other:
         assert other.try_begin("vm", "modify") is None
     assert ended(run) == (0, "written\n", "")
+
+
+@pytest.mark.parametrize("own_session", [True, False])
+def test_process_without_inherited_files_is_awaited_unless_it_left_the_session(bench, own_session):
+    child = f"['sh', '-c', 'cat; echo done'], close_fds=True, start_new_session={own_session}"
+    program = f"import subprocess; subprocess.Popen({child}); print('ready')"
+    run = ready(bench, shlex.join([sys.executable, "-c", program]), "--job", "modify")
+    if own_session:
+        assert run.wait(PATIENCE) == 0
+    else:
+        assert "--leave-running" in run.stderr.readline()
+    with bench.client() as other:
+        assert other.status("vm").idle == own_session
+    assert ended(run) == (0, "done\n", "")
 
 
 def test_signal_that_stops_background_work_is_no_success(bench: Bench) -> None:
