@@ -31,8 +31,8 @@ elseif expected ~= '0' then
   return held
 end
 
+local epoch = ARGV[4] ~= '' and load_epoch(KEYS[4], 1000 * string.match(rest, '^:%w*:(%d+):'), false)
 if string.find(ARGV[4], 'x') then
-  local epoch = load_epoch(KEYS[4], 1000 * string.match(rest, '^:%w*:(%d+):'), false)
   local left = pause_left(epoch)
   if left > 0 then
     redis.call('SET', KEYS[4], epoch_text(epoch))
@@ -94,6 +94,7 @@ if #KEYS > 4 then
   end
 end
 if string.find(ARGV[4], 'r') then
-  return {'made', version, replication()}
+  redis.pcall('SET', KEYS[4], epoch_text(epoch))
+  return {'made', version, epoch.id, epoch.replicas}
 end
 return version

@@ -91,6 +91,7 @@ async def connected(
         source = VerifiedSource(place, layout, promised, world, ttl)
         source.agreement = agreement
         await _rehearse(place, layout, source.name)
+        await source.register()
     except BaseException as error:
         await place.close()
         if isinstance(error, Fault) and not (settings.tls or taken_apart(settings.url).tls):

@@ -3,24 +3,39 @@
 -- A server gets a new replication id when it restarts or is promoted. The first script that sees a
 -- new id starts a new epoch, which begins with a pause of the longest TTL in use.
 --
--- The key holds "id since pause", and then " ttl:expires:replicated" for each TTL in use. Times are
--- microseconds on the server's clock. `pause` is counted from `since`, and is 0 once it is over.
+-- The key holds "id since pause replicas dropped", and then " ttl:expires:replicated" for each TTL
+-- in use. Times are microseconds on the server's clock. `pause` is counted from `since`, and is 0
+-- once it is over. `replicas` is the number that must confirm a replicated write. `dropped` is when
+-- fewer were first seen, or 0.
 
+-- Returns the replication id and the number of replicas. A consumer of the replication stream that
+-- announces no port, such as `redis-cli --replica`, never confirms a write and is not counted.
 local function replication()
   local info = redis.call('INFO', 'replication')
-  return string.match(info, 'master_replid:(%x+)'), tonumber(string.match(info, 'slaves:(%d+)'))
+  return string.match(info, 'master_replid:(%x+)'), select(2, string.gsub(info, 'port=[1-9]%d*,state=online', ''))
 end
 
 local function epoch_text(epoch)
-  return string.format('%s %.0f %.0f', epoch.id, epoch.since, epoch.pause) .. epoch.ttls
+  local numbers = string.format(' %.0f %.0f %d %.0f', epoch.since, epoch.pause, epoch.replicas, epoch.dropped)
+  return epoch.id .. numbers .. epoch.ttls
 end
 
 -- Returns the current epoch, which the caller stores. `ttl` is the caller's own. A missing key
 -- counts as lost data unless `first` is set.
 local function load_epoch(key, ttl, first)
   local epoch = {now = microseconds(), stored = redis.call('GET', key)}
-  local id, since, pause, ttls = string.match(epoch.stored or '', '^(%x+) (%d+) (%d+)(.*)$')
+  local id, since, pause, replicas, dropped, ttls =
+    string.match(epoch.stored or '', '^(%x+) (%d+) (%d+) (%d+) (%d+)(.*)$')
   epoch.id, epoch.replicas = replication()
+  epoch.dropped = 0
+  if id == epoch.id and epoch.replicas < tonumber(replicas) then
+    -- The missing replica may have been promoted. It still counts for one TTL, by which time the
+    -- clients have either moved to the new primary or lost their sessions here.
+    dropped = dropped == '0' and epoch.now or math.min(epoch.now, tonumber(dropped))
+    if epoch.now < dropped + ttl then
+      epoch.replicas, epoch.dropped = tonumber(replicas), dropped
+    end
+  end
   epoch.since, epoch.pause, epoch.ttls = tonumber(since), tonumber(pause) or 0, ttls or ''
   if id ~= epoch.id then
     epoch.since = epoch.now

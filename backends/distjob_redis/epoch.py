@@ -25,7 +25,7 @@ WAIT_MS = 20
 """The timeout of one WAIT. It is short because on asyncio other commands share the connection."""
 POLL = 0.05
 """Seconds between two checks of the replicas."""
-_REPLICA = re.compile(rb"^slave\d+:(ip=.*?,port=\d+),state=online,offset=(\d+)", re.MULTILINE)
+_REPLICA = re.compile(rb"^slave\d+:(ip=.*?,port=[1-9]\d*),state=online,offset=(\d+)", re.MULTILINE)
 
 
 class Epoch:
@@ -41,7 +41,6 @@ class Epoch:
         self._enforced = enforced
         self._seen = 0, 0
         """The start of the epoch and the longest TTL in use, in microseconds, as last seen."""
-        self._replicas_expected_until = -math.inf
 
     def register(self, ttl: float, *, replicated: bool = False) -> Command:
         """Return the command that registers ``ttl`` seconds. Pass its reply to `registered`."""
@@ -61,42 +60,36 @@ class Epoch:
             if reply.why is not Why.NO_SCRIPT:
                 raise reply
             reply = await self._place.run(REGISTER, *self.register(ttl)[2:])
-        since, longest, pause, history, replicated = reply
+        since, longest, pause, history, replicas, replicated = reply
         if self._enforced and pause and since != self._seen[0]:
             name = self._place.name
             log.warning("%s: grants are paused for %.1f s: %s", name, pause / 1e6, MAY_HAVE_LOST)
         self._seen = since, longest
         if self._enforced and opening and not replicated:
-            await self.replicate(history, ttl)
+            await self.replicate(history, replicas)
             await self._place.run(REGISTER, *self.register(ttl, replicated=True)[2:])
         return int(since)
 
-    async def replicate(self, history: bytes, ttl: float, *, replicas: bool = True) -> None:
-        """Wait until all connected replicas have the writes made so far.
+    async def replicate(self, history: bytes, replicas: int) -> None:
+        """Wait until the replicas have the writes made so far.
 
         Args:
             history: The replication id of the server that made the write.
-            ttl: Seconds for which a replica that failed to confirm is still required after it has
-                disconnected. It may have been promoted.
-            replicas: False if the server had no replica when it made the write.
+            replicas: How many must confirm it; see epoch.lua. All connected ones must as well.
 
         Raises:
             Fault: The write was made, but a fail-over may lose it.
         """
-        expected = self._world.monotonic() < self._replicas_expected_until
-        if not (replicas or expected):
+        if not replicas:
             return
         try:
-            if not await self._confirmed(history) and expected:
-                raise Fault(f"Redis at {self._place.name} has lost its replicas")
+            await self._confirmed(history, replicas)
         except Fault as fault:
-            if replicas:
-                self._replicas_expected_until = self._world.monotonic() + ttl
             text = f"a write that must survive a fail-over was not confirmed: {fault.text}"
             raise Fault(text, "check INFO replication", made="unknown") from fault.__cause__
 
-    async def _confirmed(self, history: bytes) -> int:
-        """Return the number of replicas once all have caught up. Raises `Fault` on a timeout.
+    async def _confirmed(self, history: bytes, replicas: int) -> None:
+        """Return once the replicas have caught up. Raises `Fault` if one is missing or too slow.
 
         The offsets in INFO decide. WAIT only makes the replicas report at once instead of once per
         second, so an ACL user without WAIT is slower but just as safe.
@@ -105,6 +98,9 @@ class Epoch:
         until = self._world.monotonic() + left(server.timeout) - 2 * POLL
         target, offsets = self._offsets(await self._place.ask("INFO", "replication"), history)
         required = list(offsets)
+        if len(required) < replicas:
+            missing = f"{replicas - len(required)} of {replicas} replicas"
+            raise Fault(f"{server.name} has recently lost {missing}; one may have been promoted")
         first = True
         while behind := sum(offsets.get(replica, -1) < target for replica in required):
             if not first:
@@ -116,7 +112,6 @@ class Epoch:
             wait = ("APPEND", self._key, b""), ("WAIT", len(required), WAIT_MS)
             *_, info = await self._place.exchange([*wait, ("INFO", "replication")])
             _, offsets = self._offsets(info, history)
-        return len(required)
 
     def _offsets(self, info: bytes | Fault, history: bytes) -> tuple[int, dict[bytes, int]]:
         """Return the primary's offset and those of its replicas from INFO. Raises `Fault`."""

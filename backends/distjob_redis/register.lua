@@ -4,8 +4,8 @@
 --   ARGV  the TTL; `since` and the longest TTL as the client last saw them ("0": never);
 --         "1" if the replicas have confirmed an earlier call with this TTL
 --
--- Returns `since`, the longest TTL in use, the remaining pause, the replication id, and 1 if the
--- replicas are known to have this TTL or a longer one.
+-- Returns `since`, the longest TTL in use, the remaining pause, the replication id, the number of
+-- replicas, and 1 if they are known to have this TTL or a longer one.
 
 local ttl, seen_since, seen_longest = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
 local epoch = load_epoch(KEYS[1], ttl, seen_since == 0)
@@ -41,4 +41,4 @@ if text ~= epoch.stored then
   -- pcall: a server that is out of memory refuses grants, but must still renew sessions.
   redis.pcall('SET', KEYS[1], text)
 end
-return {epoch.since, longest, left, epoch.id, replicated and 1 or 0}
+return {epoch.since, longest, left, epoch.id, epoch.replicas, replicated and 1 or 0}

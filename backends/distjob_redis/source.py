@@ -91,6 +91,11 @@ class RedisSource:
         self._feed: Channel | None = None
         self._others = place.feeds()
 
+    async def register(self) -> None:
+        """Write the epoch, so that no snapshot holds the namespace's identity without it."""
+        (reply,) = await self.place.exchange([self._epoch.register(self.ttl)], change=True)
+        await self._epoch.registered(self.ttl, reply)
+
     async def open(self, ttl: float, owner: str) -> str:
         session = f"{self.name}.{next(self._sessions)}"
         key, lasts = self._layout.session(session), milliseconds(ttl)
@@ -168,7 +173,7 @@ class RedisSource:
         given = self._layout.commit(vm, expected, value, sessions, self._numbers.of(author))
         answer = await self._change(vm, author, COMMIT, given)
         if isinstance(answer, list) and answer[0] == MADE:
-            await self._epoch.replicate(answer[2], self.ttl, replicas=answer[3] > 0)
+            await self._epoch.replicate(answer[2], answer[3])
         reply = replied(answer, vm, sessions)
         if isinstance(reply, Paused):
             left = reply.seconds

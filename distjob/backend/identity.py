@@ -114,6 +114,6 @@ class Identity:
             return WrongStore(f"{text}, but store_id is {self._pinned}", advice, unfit=True)
         advice = (
             "the store has lost its data, or its address leads to several servers; "
-            f"no job begins for {self._ttl:g} s"
+            f"no job begins for at least {self._ttl:g} s"
         )
         return WrongStore(f"{text}, but had {self.value or self._latest[0] or 'one'}", advice)

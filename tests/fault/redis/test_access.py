@@ -88,7 +88,7 @@ def test_a_rehearsal_leaves_nothing(
     connect()
     prefix = f"distjob:{{{fresh_namespace}}}:"
     left = {key.decode() for key in admin.scan_iter(f"{prefix}*", count=1000)}
-    assert left == {f"{prefix}format", f"{prefix}identity", f"{prefix}version"}
+    assert left == {prefix + key for key in ("epoch", "format", "identity", "version")}
 
 
 def test_connecting_takes_few_round_trips(connect: Connect, proxy: Proxy) -> None:

@@ -148,6 +148,15 @@ def test_a_restart_from_an_older_snapshot_pauses_grants(client, server):
     assert client(server.url).try_begin("vm", Job.MODIFY) is None
 
 
+def test_a_restart_from_a_snapshot_older_than_all_sessions_pauses_grants(client, store, server):
+    store(RedisSettings(url=server.url))  # as `distjob init` does
+    server.ask("SAVE")
+    keep(client(server.url).begin("vm", Job.MODIFY))
+    server.kill()
+    server.start()
+    assert client(server.url).try_begin("vm", Job.MODIFY) is None
+
+
 def test_an_earlier_client_starts_the_pause_after_a_wipe(store, server):
     """Even if a new client, which cannot know of the wipe, was there first."""
     section = RedisSettings(url=server.url)
@@ -255,6 +264,39 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
 
 
 @pytest.mark.long
+def test_the_remaining_replica_does_not_confirm_for_a_promoted_one(client, start, server, replica):
+    """After a planned fail-over, the old primary accepts writes until the sentinels notice."""
+    start("second replica").ask("REPLICAOF", "127.0.0.1", str(server.port))
+    wait_for(lambda: server.ask("INFO", "replication").count("state=online") == 2, "two replicas")
+    try_until(lambda: client(server.url))
+    replica.promote()
+    wait_for(lambda: "slaves:1" in server.ask("INFO", "replication"), "a replica that has left")
+    with pytest.raises(OutcomeUnknown, match="lost 1 of 2 replicas"):
+        client(server.url).begin_async("vm", "backup", on_owner_loss="orphan", wait=0.1)
+
+
+@pytest.mark.long
+def test_a_lost_replica_is_no_longer_required_after_one_ttl(client, server, replica):
+    jobs = try_until(lambda: client(server.url, ttl=SHORT))
+    replica.node.kill()
+
+    def confirmed():
+        with contextlib.suppress(OutcomeUnknown):
+            jobs.begin_async("vm", "backup", on_owner_loss="orphan", wait=PATIENCE).end()
+            return True
+        return False
+
+    wait_for(confirmed, "a write that needs no replica")
+
+
+def test_a_consumer_of_the_replication_stream_need_not_confirm(client, server):
+    with server.link() as consumer:
+        consumer.sendall(b"SYNC\r\n")
+        wait_for(lambda: "state=online" in server.ask("INFO", "replication"), "a consumer")
+        client(server.url).begin_async("vm", "backup", on_owner_loss="orphan").end()
+
+
+@pytest.mark.long
 def test_a_new_longest_ttl_needs_the_replicas(store, server, replica):
     opened = store(RedisSettings(url=server.url, timeout=1.0))
     try_until(lambda: opened.open_session(LONG / 10, "me"))
@@ -268,7 +310,7 @@ def test_a_new_longest_ttl_needs_the_replicas(store, server, replica):
     value = Marked(b"x")
     value.replicated = True
     me = opened.open_session(LONG / 10, "me")
-    with pytest.raises(BackendUnavailable, match="lost its replicas"):
+    with pytest.raises(BackendUnavailable, match="lost 1 of 1 replicas"):
         opened.commit("vm", ABSENT, value, me, ())
 
 
