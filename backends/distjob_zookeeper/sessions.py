@@ -205,8 +205,9 @@ class Sessions:
 
     async def renew(self, session: str) -> bool | Void:
         """One quorum write. Only what was opened here can be renewed."""
-        await self.meet(urgent=True)
         own = self.own.get(session)
+        if own is not None and not own.over(self.world.monotonic()):  # else no server is needed
+            await self.meet(urgent=True)
         sent, era = self.world.monotonic(), self.beats.era
         if own is not None and self._fallen:
             await self.end(session)

@@ -90,10 +90,10 @@ def test_an_end_wakes_only_those_it_concerns(clients, team, crowd, calls, monkey
     assert len(order) == CROWD
     # Each end wakes the one it lets in, and at most the next, if that watches others now.
     assert CROWD / 2 < asked["publish"] <= 2 * CROWD + TEAM
-    # One commit to end each job, in which the script gets three keys, and those of whom it wakes;
+    # One commit to end each job, in which the script gets four keys, and those of whom it wakes;
     # a few looks besides.
     assert asked["evalsha"] <= CROWD * 1.5
-    assert asked["get"] - 3 * asked["evalsha"] - asked["publish"] <= CROWD / 4
+    assert asked["get"] - 4 * asked["evalsha"] - asked["publish"] <= CROWD / 4
     assert lead.list() == []
 
 
@@ -144,7 +144,10 @@ def test_a_thousand_held_jobs_cost_what_one_costs(clients, calls):
     calls()
     threading.Event().wait(1.5)
     asked = calls()
-    assert sum(count for name, count in asked.items() if name not in ("info", "ping", "time")) <= 5
+    # A renewal is one PEXPIRE, and one script that reads the epoch and writes it once per TTL.
+    renewal = ("pexpire", "evalsha", "get", "set")
+    assert all(asked.get(name, 0) <= 5 for name in renewal)
+    assert not any(asked[name] for name in asked.keys() - {*renewal, "info", "ping", "time"})
     assert threading.active_count() == threads
     assert not any(lease.lost for lease in leases)
     client.close()

@@ -39,14 +39,22 @@ def settings(redis_server: RedisServer) -> dict[str, Any]:
 
 
 def left(admin: redis.Redis, settings: dict[str, Any]) -> list[bytes]:
-    """What the namespace holds, but for its format and its last version."""
+    """What the namespace holds, except for its permanent keys."""
     keys = admin.scan_iter(f"distjob:{{{settings['namespace']}}}:*", count=1000)
-    return [key for key in keys if not key.endswith((b":format", b":version"))]
+    return [
+        key for key in keys if not key.endswith((b":epoch", b":format", b":identity", b":version"))
+    ]
 
 
 def calls(admin: redis.Redis, command: str) -> int:
     stats: Any = admin.info("commandstats")
     return int(stats.get(f"cmdstat_{command}", {"calls": 0})["calls"])
+
+
+def commit_scripts(admin: redis.Redis) -> int:
+    """Return the number of scripts run so far, without the one that each renewal runs."""
+    stats: Any = admin.info("commandstats")
+    return stats["cmdstat_evalsha"]["calls"] - stats.get("cmdstat_pexpire", {"calls": 0})["calls"]
 
 
 @pytest.mark.parametrize("clients", [1, 4])
@@ -101,11 +109,12 @@ def test_a_thousand_vms_share_round_trips(admin: redis.Redis, settings: dict[str
                     async with jobs.begin(f"vm-{number}", Job.MODIFY):
                         pass
 
-            commits = calls(admin, "evalsha")
+            await work(0)  # opens the session
+            commits = commit_scripts(admin)
             await asyncio.gather(*(work(number) for number in range(TASKS)))
             after: Any = admin.info()
             return (
-                calls(admin, "evalsha") - commits,
+                commit_scripts(admin) - commits,
                 after["total_reads_processed"] - before["total_reads_processed"],
                 after["connected_clients"] - before["connected_clients"],
             )
