@@ -21,10 +21,12 @@ SECOND_TIER_FIXTURES = frozenset(
     }
 )
 SECOND_TIER_PATHS = (
+    "fault/cli/test_demo.py",
     "fault/libvirt",
     "fault/test_bench.py",
     "fault/test_campaign.py",
     "fault/test_control_plane.py",
+    "fault/test_examples.py",
     "fault/test_greenlets.py",
     "fault/test_recipes.py",
     "fault/test_serve_page.py",

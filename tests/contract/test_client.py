@@ -39,6 +39,7 @@ def waiting(client, vm):
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.second_tier
 def test_libvirt_did_the_same(open_store, request):
     """Every trace on each kind of store: half of them on asyncio; of the clusters, every fifth."""
     traces = json.loads((VECTORS / "libvirt-9.0.0-traces.json").read_text())

@@ -102,6 +102,7 @@ class TestEtcd(OnEtcd):
         return lose
 
 
+@pytest.mark.second_tier
 class TestEtcdWithAChannelOfTheUsers(TestEtcd):
     """GRPC's own defaults: its retries, and messages of 4 MiB; one channel for all stores."""
 
@@ -140,6 +141,7 @@ class TestEtcdOnAsyncio(OnAsyncio, TestEtcd):
     pass
 
 
+@pytest.mark.second_tier
 class TestEtcdOnAsyncioByARecipe(OnAsyncio, TestEtcd):
     """The user makes the channels, with gRPC's own defaults."""
 

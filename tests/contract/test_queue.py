@@ -133,6 +133,7 @@ def test_a_full_record_refuses_new_waiters_but_not_destroy(store, clients, pool)
 
 @pytest.mark.long
 @on_stores("etcd", "zookeeper")
+@pytest.mark.second_tier
 def test_expired_sessions_do_not_keep_a_record_full(store, clients, pool):
     holder, other = clients("holder", ttl=15.0), clients("other", ttl=15.0)
     with holder.begin("vm", "modify"):

@@ -87,6 +87,7 @@ class TestRedisOnAsyncio(TestRedis):
             yield connect
 
 
+@pytest.mark.second_tier
 class TestRedisByARecipe(TestRedis):
     """The driver's own defaults: RESP3 where it has it, and commands that it would send again."""
 

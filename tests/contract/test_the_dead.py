@@ -38,6 +38,7 @@ def test_a_timeout_names_the_living(clients: Clients, open_store: Opener) -> Non
     assert jobs.list() == []
 
 
+@pytest.mark.second_tier
 def test_a_sweep_takes_out_all_of_the_dead_and_nobody_else(
     clients: Clients, open_store: Opener
 ) -> None:
@@ -95,6 +96,7 @@ def test_what_is_lost_here_is_ended_in_the_store(clients: Clients) -> None:
     assert lease.lost
 
 
+@pytest.mark.second_tier
 def test_many_jobs_are_all_free_when_their_client_has_closed(
     clients: Clients, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -153,6 +153,7 @@ def test_a_command_that_was_stopped_for_too_long(
     assert (tmp_path / "disk").read_text().splitlines() == ["in time", "by the next", "and again"]
 
 
+@pytest.mark.second_tier
 def test_a_step_of_a_job_that_was_adopted(
     begin: Callable[..., Writer], tmp_path: Path, config: Path
 ) -> None:

@@ -99,6 +99,7 @@ def wakes(settings: Settings, asked: Asked) -> int:
 
 
 @pytest.mark.parametrize("crowd", [2, 200])
+@pytest.mark.second_tier
 def test_a_hand_over_wakes_two_at_most(settings: Settings, asked: Asked, crowd: int) -> None:
     """One is let in, one is first in line from now on; the others sleep."""
     store = open_backend(settings)

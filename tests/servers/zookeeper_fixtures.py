@@ -42,6 +42,8 @@ CONFIG: Mapping[str, str] = {
     # A node that was taken from the network must not hold up the election of the others.
     "cnxTimeout": "1000",
     "preAllocSize": "1024",
+    # An fsync on a shared disk can outlast a client's timeout. Killing a server loses no write.
+    "forceSync": "no",
     "DigestAuthenticationProvider.superDigest": _digest(*SUPERUSER),
 }
 # In the compose files these have variables of their own; the others are added as they are.

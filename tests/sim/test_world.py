@@ -104,7 +104,7 @@ together = pytest.mark.xdist_group("worlds")
 @pytest.mark.parametrize("profile", PROFILES)
 def test_invariants_hold_in_a_sample_of_runs(profile: str) -> None:
     """The second tier runs many more seeds, and checks that every fault occurs in them."""
-    for seed in range(1000, 1030):
+    for seed in range(1000, 1015):
         run(seed, profile)
 
 

@@ -201,6 +201,7 @@ def test_ls_watches(config: Path, holder: Any) -> None:
 
 
 @on("zookeeper")
+@pytest.mark.second_tier
 def test_abort_reaches_the_owner_at_once(config: Path, holder: Any, jobs: Client) -> None:
     owner = holder("release")
     code, out, _ = distjob(config, "abort", "vm", "--reason", "disk full")

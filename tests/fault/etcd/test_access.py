@@ -134,6 +134,7 @@ def test_users_that_are_let_in_and_refused(guarded: EtcdNode, connected: Connect
         assert_secret(caught.value, EtcdSettings(**user))
 
 
+@pytest.mark.second_tier
 def test_a_password_that_can_be_read_is_warned_of(
     guarded: EtcdNode,
     connected: Connected,
@@ -149,6 +150,7 @@ def test_a_password_that_can_be_read_is_warned_of(
     assert SECRET not in caplog.text
 
 
+@pytest.mark.second_tier
 def test_tokens_that_have_ended_are_renewed(guarded: EtcdNode, connected: Connected) -> None:
     """By time, and with the server that gave them; for requests, and for the watch."""
     with connected(guarded, **USER) as store:
@@ -169,6 +171,7 @@ def test_tokens_that_have_ended_are_renewed(guarded: EtcdNode, connected: Connec
         assert received(store, you, Woken("vm", last, b"woken"))
 
 
+@pytest.mark.second_tier
 def test_a_right_that_is_taken_away(guarded: EtcdNode, connected: Connected) -> None:
     with connected(guarded, **USER) as store:
         me = store.open_session(60.0, "me")

@@ -219,6 +219,7 @@ def test_what_examine_finds_of_one_server(redis_server: RedisServer, fresh_names
 @pytest.mark.parametrize(
     "words", ["status", "ls", "sweep", "doctor", "abort vm", "discard vm", "evict vm --all --yes"]
 )
+@pytest.mark.second_tier
 def test_who_holds_no_job_is_not_warned(redis_server: RedisServer, words: str) -> None:
     """Controllers are warned when they connect, and doctor says it in its own words."""
     with redis.Redis.from_url(redis_server.url) as admin:

@@ -43,6 +43,7 @@ def _possible(way: tuple[str, ...], folder: Path) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("way", [OWN_CLOCK, OWN_BOOT_ID], ids=["clock", "boot id"])
+@pytest.mark.second_tier
 def test_one_with_its_own_is_not_taken_for_dead(way: tuple[str, ...], tmp_path: Path) -> None:
     config = tmp_path / "distjob.json"  # JSON is YAML
     settings = {"session": {"ttl": TTL}, "sqlite": {"path": str(tmp_path / "jobs.db")}}

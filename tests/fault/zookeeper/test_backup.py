@@ -21,6 +21,7 @@ LONG = 60.0
 
 
 @pytest.mark.parametrize("first", ["who held a session", "who had none", "both"])
+@pytest.mark.second_tier
 def test_tokens_rise_after_a_restored_backup(
     spawn_zookeeper: Callable[..., ZookeeperNode],
     opened: Open,
@@ -88,6 +89,7 @@ def test_sessions_of_before_a_restored_backup_are_lost(
 
 @pytest.mark.long
 @pytest.mark.parametrize("running", [False, True], ids=["idle backup", "backup with a session"])
+@pytest.mark.second_tier
 def test_tokens_rise_after_a_restore_while_all_controllers_were_stopped(
     spawn_zookeeper, opened, running
 ):

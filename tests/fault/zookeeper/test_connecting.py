@@ -112,6 +112,7 @@ def test_sasl(spawn_zookeeper: Spawn, opened: Open, tmp_path: Path) -> None:
 # -- TLS -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.second_tier
 def test_names_answers_and_recipes_with_tls(
     spawn_zookeeper: Spawn, opened: Open, certificates: Path
 ) -> None:
