@@ -7,6 +7,7 @@ or uses ``-k`` selects from both.
 
 from __future__ import annotations
 
+import functools
 from pathlib import Path
 
 import pytest
@@ -20,20 +21,19 @@ SECOND_TIER_FIXTURES = frozenset(
         *("spawn_newer_etcd", "browser", "libvirtd", "libvirt_pair"),
     }
 )
+FIRST_TIER_FAULT_TESTS = (
+    "**/test_contract.py",
+    "cli/test_run.py",
+    "cli/test_warden.py",
+    "redis/test_lost_writes.py",
+    "sqlite/test_kill.py",
+    "test_bad_days.py",
+    "test_fences.py",
+    "test_identity.py",
+    "test_servers.py",
+)
+"""The other files in tests/fault belong to the second tier."""
 SECOND_TIER_PATHS = (
-    "fault/cli/test_demo.py",
-    "fault/libvirt",
-    "fault/test_bench.py",
-    "fault/test_campaign.py",
-    "fault/test_control_plane.py",
-    "fault/test_examples.py",
-    "fault/test_greenlets.py",
-    "fault/test_recipes.py",
-    "fault/test_serve_page.py",
-    "fault/test_tooz.py",
-    "fault/test_trouble_is_seen.py",
-    "fault/test_tutorial.py",
-    "fault/test_upgrade.py",
     "unit/libvirt",
     "unit/test_deploy.py",
     "unit/test_foreign.py",
@@ -55,7 +55,11 @@ def selected_tier(config: pytest.Config) -> str:
     return config.getoption("tier") or ("all" if is_narrowed(config) else "1")
 
 
+@functools.cache
 def in_second_tier_path(path: Path) -> bool:
+    faults = TESTS / "fault"
+    if path.is_relative_to(faults) and path.suffix == ".py":
+        return all(path not in faults.glob(pattern) for pattern in FIRST_TIER_FAULT_TESTS)
     return any(path.is_relative_to(TESTS / name) for name in SECOND_TIER_PATHS)
 
 
