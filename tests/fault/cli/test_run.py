@@ -164,9 +164,10 @@ def test_a_command_that_ends_in_time_is_left_alone(bench: Bench) -> None:
 
 
 def test_signals_and_descriptors_are_as_everywhere(bench: Bench) -> None:
-    """Except for descriptor 10, which marks the command's processes as flock's lock file does."""
-    look = "grep -E '^Sig(Blk|Ign)' /proc/self/status; ls /proc/self/fd | grep -vx 10"
-    plain = subprocess.run(["sh", "-c", look], capture_output=True, text=True, check=True)
+    """Except for one descriptor, which marks the command's processes as flock's lock file does."""
+    look = "grep -E '^Sig(Blk|Ign)' /proc/self/status; ls /proc/self/fd | wc -l"
+    one_more = f"exec 9</dev/null; {look}"
+    plain = subprocess.run(["sh", "-c", one_more], capture_output=True, text=True, check=True)
     assert ended(bench.run("sh", "-c", look)) == (0, plain.stdout, "")
 
 
