@@ -75,6 +75,10 @@ def test_servers_that_restart_while_jobs_are_held_and_waited_for(
     call = pool.submit(b.begin, "vm", Job.MODIFY, wait=PATIENCE)
     until(lambda: len(a.status("vm").waiters) == 1)
     restart(kind, request)
+    # Before the client has reconnected, `end` could run out of time and raise OutcomeUnknown.
+    restarted = clock.monotonic()
+    renewed_since = 0.9 * TTL  # a lease lasts this long from the request that renewed it
+    until(lambda: lease.lost or clock.monotonic() + lease.remaining > restarted + renewed_since)
     try:
         lease.end()
         kept = True
