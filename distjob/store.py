@@ -100,7 +100,7 @@ class Paused(msgspec.Struct, frozen=True):
     seconds: float
     """The time until the pause ends."""
     why: str
-    """What happened to the store, for error messages."""
+    """The reason for the pause, for error messages."""
 
 
 Reply = Committed | Stale | Gone | Settled | Paused

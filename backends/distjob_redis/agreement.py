@@ -1,4 +1,4 @@
-"""What all controllers of a namespace must agree on: its identity and its format.
+"""Write and check the identity and format that all controllers of a namespace share.
 
 In a cluster the format includes the number of shards and the command that wakes a session.
 Controllers with different numbers of shards would look for the same VM in different slots.

@@ -101,7 +101,7 @@ async def connected(
 
 
 async def _facts(place: Place, down: dict[Server, Fault]) -> list[Mapping[str, Any]]:
-    """What every server says of itself, checked. Of a cluster, a part may be ``down``."""
+    """Read and check each server's INFO. Cluster nodes that fail are added to ``down``."""
     found: list[Mapping[str, Any]] = []
     failure: Fault | None = None
     servers = await place.servers()

@@ -258,7 +258,7 @@ class _Attempt(Telling):
     def verify(self) -> Op[View]:
         """Read the record again: the store may have lost the grant while this begin was under way.
 
-        The heart verifies only the jobs that are held already; see recovery.py.
+        The keep-alive verifies only jobs that are held already; see recovery.py.
         """
         self.confirming = True
         until = max(self.until, self.me.clock.monotonic() + GRACE)

@@ -39,7 +39,7 @@ def settings(redis_server: RedisServer) -> dict[str, Any]:
 
 
 def left(admin: redis.Redis, settings: dict[str, Any]) -> list[bytes]:
-    """What the namespace holds, except for its permanent keys."""
+    """Return the namespace's keys, except for the permanent ones."""
     keys = admin.scan_iter(f"distjob:{{{settings['namespace']}}}:*", count=1000)
     return [
         key for key in keys if not key.endswith((b":epoch", b":format", b":identity", b":version"))

@@ -85,7 +85,7 @@ def spawn_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spawn]:
 
 @pytest.fixture
 def spawn_newer_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spawn]:
-    """The same of a release that guards more (`plan.NEWER_ETCD`), if the usual one is older."""
+    """Like `spawn_etcd`, with a release of at least `plan.NEWER_ETCD`."""
     with _spawning(required(prepared_newer_etcd()), tmp_path_factory) as spawn:
         yield spawn
 

@@ -54,7 +54,7 @@ class Outcome(NamedTuple):
     timed_out: bool = False
     """It was stopped because it ran for as long as it was allowed to."""
     aborted: bool = False
-    """It was stopped because of a request to abort the job."""
+    """The command was stopped because of a request to abort the job."""
     cut_short: bool = False
     """Its background processes were stopped after a signal."""
     overdue: bool = False

@@ -337,7 +337,7 @@ def test_a_new_primary_is_used_only_when_most_sentinels_name_it(store, redis_sen
 
 @pytest.mark.long
 def test_a_replaced_cluster_primary_renews_no_session(store, redis_cluster, fresh_namespace):
-    """It is not even asked: one that is cut off from the others would still accept the renewal."""
+    """The client must not ask the old primary, which would accept a renewal if partitioned."""
     hosts = tuple(node.address for node in redis_cluster.nodes)
     opened = store(RedisSettings(cluster=ClusterSettings(hosts=hosts, shards=1)))
     me = opened.open_session(LONG, "me")
