@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from distjob.client import Client
     from distjob.lease import AsyncJobLease, Lease
     from distjob.leases import Leases
-    from distjob.protocol.look import JobStatus, VMStatus
+    from distjob.protocol.status import JobStatus, VMStatus
     from distjob.rules.fence import Fence
     from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
     from distjob.rules.ticket import AbortRequest, Holder, Left, Owner, Progress, Ticket
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 
 _HOMES = (
     *("rules.jobs", "rules.ticket", "rules.fence"),
-    *("protocol.look", "lease", "leases", "client", "sharded"),
+    *("protocol.status", "lease", "leases", "client", "sharded"),
 )
 """Where the names below come from that are imported when they are first asked for."""
 

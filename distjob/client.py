@@ -11,22 +11,22 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Self, TypeVar
 
-from distjob.drive import arguments
-from distjob.drive.background import Background
-from distjob.drive.blocking import Bell, Runner
-from distjob.drive.cancelling import cancel_of
-from distjob.drive.names import Seconds, check_vm
+from distjob._base import ClientFacts
+from distjob.drivers import arguments
+from distjob.drivers.background import Background
+from distjob.drivers.blocking import Bell, Runner
+from distjob.drivers.cancelling import cancel_of
 from distjob.errors import DistjobError
-from distjob.facts import ClientFacts
 from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease
 from distjob.leases import BeginsMany
-from distjob.protocol.heart import open_first
-from distjob.protocol.look import JobStatus, VMStatus, orphans, status, statuses
+from distjob.protocol.keepalive import open_first
 from distjob.protocol.parts import Wish
+from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
 from distjob.protocol.sweep import sweep
 from distjob.rules.jobs import AgentJobLike, AsyncJobLike, JobLike, OnOwnerLoss, OnOwnerLossLike
 from distjob.store import Guarantees, Store
+from distjob.validation import Seconds, check_vm
 
 L = TypeVar("L", bound=Lease)
 

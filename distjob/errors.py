@@ -26,13 +26,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from distjob import foreign
+from distjob import _install_check
 
 if TYPE_CHECKING:
     from distjob.rules.ticket import Holder, Owner
 
 # Here, since every program imports this file, even if another project has replaced __init__.py.
-foreign.look()
+_install_check.look()
 
 
 class DistjobError(Exception):

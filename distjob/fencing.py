@@ -19,8 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from distjob.drive.choices import chosen
-from distjob.drive.names import check_vm, check_wait
+from distjob.drivers.choices import chosen
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
@@ -29,11 +28,12 @@ from distjob.errors import (
     RecordError,
     StaleToken,
 )
-from distjob.files.faults import FileFault
-from distjob.files.filesystems import IN_MEMORY, NETWORK, another_way, filesystems
-from distjob.files.sqlite import SqliteFile
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
+from distjob.sqlitefile.faults import FileFault
+from distjob.sqlitefile.file import SqliteFile
+from distjob.sqlitefile.filesystems import IN_MEMORY, NETWORK, another_way, filesystems
+from distjob.validation import check_vm, check_wait
 
 if TYPE_CHECKING:
     from sqlite3 import Connection

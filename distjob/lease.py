@@ -9,18 +9,18 @@ import threading
 from types import TracebackType
 from typing import Any, Self
 
-from distjob.drive import arguments
-from distjob.drive.blocking import Runner
-from distjob.drive.cancelling import Cancel, cancel_of
-from distjob.drive.names import Seconds, check_wait
+from distjob._base import LeaseFacts, LongFacts
+from distjob.drivers import arguments
+from distjob.drivers.blocking import Runner
+from distjob.drivers.cancelling import Cancel, cancel_of
 from distjob.errors import DistjobError
-from distjob.facts import LeaseFacts, LongFacts
-from distjob.protocol import held as holding
-from distjob.protocol import owner as owning
-from distjob.protocol.change import GRACE
+from distjob.protocol import async_job as owning
+from distjob.protocol import lease as holding
 from distjob.protocol.effects import Op
+from distjob.protocol.update import GRACE
 from distjob.rules.jobs import JobLike
 from distjob.rules.ticket import AbortRequest
+from distjob.validation import Seconds, check_wait
 
 
 class Lease(LeaseFacts):

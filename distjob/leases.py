@@ -1,7 +1,7 @@
 """What begin_many returns, several jobs that are held; and begin_many itself, for `Client`.
 
 `LeasesFacts` is what blocking and asyncio have in common. In which order the jobs are begun and
-ended, and what is given back, is protocol/many.py's.
+ended, and what is given back, is protocol/begin_many.py's.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self, TypeVar
 
 from distjob import clock
-from distjob.drive import arguments
-from distjob.drive.blocking import Runner
-from distjob.drive.cancelling import Cancel, cancel_all
-from distjob.drive.names import Seconds, check_hold, check_wait
+from distjob._base import LeaseFacts
+from distjob.drivers import arguments
+from distjob.drivers.blocking import Runner
+from distjob.drivers.cancelling import Cancel, cancel_all
 from distjob.errors import DistjobError
-from distjob.facts import LeaseFacts
 from distjob.lease import AsyncJobLease, Lease
-from distjob.protocol.many import Plan, begin_many, end_many
+from distjob.protocol.begin_many import Plan, begin_many, end_many
 from distjob.rules.jobs import AnyJobLike
+from distjob.validation import Seconds, check_hold, check_wait
 
 if TYPE_CHECKING:
     from distjob.client import Client

@@ -18,18 +18,18 @@ from typing import Any, Never, Self
 from distjob import clock
 from distjob.client import Client
 from distjob.config import Settings, identities_of, load, open_backend
-from distjob.config.meant import refuse_keywords
-from distjob.drive.arguments import hooks_of
-from distjob.drive.blocking import check_fork
-from distjob.drive.names import Seconds, check_vm
+from distjob.config.hints import refuse_keywords
+from distjob.drivers.arguments import hooks_of
+from distjob.drivers.blocking import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease
-from distjob.protocol.look import JobStatus, VMStatus
 from distjob.protocol.state import CLOSED
+from distjob.protocol.status import JobStatus, VMStatus
 from distjob.rules.jobs import AgentJobLike, AsyncJobLike, JobLike, OnOwnerLoss, OnOwnerLossLike
 from distjob.rules.shards import shard_of
 from distjob.store import Guarantees, Store
+from distjob.validation import Seconds, check_vm
 
 
 class ShardedClient(Client):

@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping
 
 from kazoo.hosts import collect_hosts
 
+from distjob.bench.baselines.on_redis import client_of
 from distjob.config import Settings
-from distjob.testing.bench.yardsticks.on_redis import client_of
 
 _RPCS = re.compile(r'^grpc_server_started_total\{grpc_method="(\w+)".*\} (\d+)$', re.MULTILINE)
 _PACKETS = re.compile(r"^zk_(packets_received)\t(\d+)$", re.MULTILINE)

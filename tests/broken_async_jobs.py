@@ -5,10 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from distjob.protocol import begin, change, closing, hands, leaving, outside, owner, tries
-from distjob.protocol import held as holding
+from distjob.protocol import admin, begin, housekeeping, shutdown, tries, update, withdraw
+from distjob.protocol import async_job as owner
+from distjob.protocol import lease as holding
 from distjob.protocol.state import ClientState
-from distjob.rules import async_job, line
+from distjob.rules import async_job, wakeups
 from distjob.rules.async_job import adopt, amend
 from distjob.rules.fence import fence_of
 from distjob.rules.jobs import Job
@@ -122,14 +123,14 @@ def never_adopted(patch: Patch) -> None:
 
 
 def cancelled_adoptions_end_the_job(patch: Patch) -> None:
-    honest = change.dropping
+    honest = update.dropping
 
     def dropping(me, ticket_id, *, gives_back):
         return honest(me, ticket_id, gives_back=False)
 
-    patch.setattr(change, "dropping", dropping)
-    patch.setattr(leaving, "dropping", dropping)
-    patch.setattr(closing, "dropping", dropping)
+    patch.setattr(update, "dropping", dropping)
+    patch.setattr(withdraw, "dropping", dropping)
+    patch.setattr(shutdown, "dropping", dropping)
 
 
 def detached_and_kept(patch: Patch) -> None:
@@ -159,13 +160,13 @@ def progress_not_written(patch: Patch) -> None:
 
 def phases_set_by_others(patch: Patch) -> None:
     """A request to abort that changes what the owner has said."""
-    honest = outside.request_abort
+    honest = admin.request_abort
 
     def request(record, asked):
         verdict, new = honest(record, asked)
         return verdict, new if new is record else with_job(new, phase="aborting")
 
-    patch.setattr(outside, "request_abort", request)
+    patch.setattr(admin, "request_abort", request)
 
 
 def steps_of_anybody(patch: Patch) -> None:
@@ -201,37 +202,37 @@ def aborts_not_told(patch: Patch) -> None:
 
 
 def aborts_not_written(patch: Patch) -> None:
-    patch.setattr(outside, "request_abort", lambda record, asked: (Verdict.GRANTED, record))
+    patch.setattr(admin, "request_abort", lambda record, asked: (Verdict.GRANTED, record))
 
 
 def aborts_asked_twice(patch: Patch) -> None:
     """The second request replaces the first."""
     patch.setattr(
-        outside,
+        admin,
         "request_abort",
         lambda record, asked: (Verdict.GRANTED, with_job(record, abort=asked)),
     )
 
 
 def aborts_past_the_mask(patch: Patch) -> None:
-    honest = outside.request_abort
+    honest = admin.request_abort
 
     def request(record, asked):
         honest_mask = record.async_.mask
         verdict, new = honest(with_job(record, mask=tuple(Job)), asked)
         return verdict, with_job(new, mask=honest_mask)
 
-    patch.setattr(outside, "request_abort", request)
+    patch.setattr(admin, "request_abort", request)
 
 
 def tickets_not_heeded(patch: Patch) -> None:
     """Whichever async job runs is taken for the one that is named."""
-    patch.setattr(outside, "named", lambda record, ticket: record.async_)
+    patch.setattr(admin, "named", lambda record, ticket: record.async_)
     patch.setattr(async_job, "named", lambda record, ticket: record.async_)
 
 
 def force_not_told(patch: Patch) -> None:
-    patch.setattr(line, "bereft", lambda old, new, author: set())
+    patch.setattr(wakeups, "bereft", lambda old, new, author: set())
 
 
 def evictions_not_written(patch: Patch) -> None:
@@ -240,7 +241,7 @@ def evictions_not_written(patch: Patch) -> None:
     def expel(record, tickets, by, reason, *, wall):
         return record.remove(tickets, wall=wall)
 
-    patch.setattr(outside, "expel", expel)
+    patch.setattr(admin, "expel", expel)
 
 
 def evictions_not_heeded(patch: Patch) -> None:
@@ -249,12 +250,12 @@ def evictions_not_heeded(patch: Patch) -> None:
 
 def evictions_never_forgotten(patch: Patch) -> None:
     patch.setattr(async_job, "heard", lambda record, ticket_id: record)
-    patch.setattr(leaving, "heard", lambda record, ticket_id: record)
+    patch.setattr(withdraw, "heard", lambda record, ticket_id: record)
 
 
 def held_for_ever(patch: Patch) -> None:
     """Who may hold a job for a short time only is told that it is lost, and keeps it."""
-    patch.setattr(hands, "expire", lambda me: 1e9)
+    patch.setattr(housekeeping, "expire", lambda me: 1e9)
 
 
 def late_ends_succeed(patch: Patch) -> None:
@@ -263,7 +264,7 @@ def late_ends_succeed(patch: Patch) -> None:
 
 
 def discarded_from_the_living(patch: Patch) -> None:
-    honest = outside.discard
+    honest = admin.discard
 
     def discard(me, vm, ticket=""):
         def edit(record):
@@ -271,7 +272,7 @@ def discarded_from_the_living(patch: Patch) -> None:
             new = record.remove([running.ticket.id], wall=0.0) if running else record
             return new, None
 
-        yield from outside.by_hand(me, vm, edit, change.NOBODY)
+        yield from admin.by_hand(me, vm, edit, update.NOBODY)
         return (yield from honest(me, vm, ticket))
 
-    patch.setattr(outside, "discard", discard)
+    patch.setattr(admin, "discard", discard)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from distjob.errors import RecordError
-from distjob.protocol import begin, change, hearing, sweep, tries, waiting
+from distjob.protocol import begin, hearing, sweep, tries, update, wait
 from distjob.protocol.effects import ask
 from distjob.protocol.holdings import Holdings
 from distjob.protocol.parts import IDLE, Session
@@ -18,8 +18,8 @@ from distjob.rules.fence import Fence, fence_of
 from distjob.rules.jobs import Slot
 from distjob.rules.record import JobRecord
 from distjob.testing.memory import MemoryServer
-from distjob.testing.sim import machine, users
-from distjob.testing.sim.faults import SimServer
+from distjob.testing.sim import machine, workload
+from distjob.testing.sim.network import SimServer
 from distjob.testing.sim.resource import Resource
 
 Patch = pytest.MonkeyPatch
@@ -141,10 +141,10 @@ def one_too_many(patch: Patch) -> None:
 
 def the_living_evicted(patch: Patch) -> None:
     def probe(me: ClientState, sessions: frozenset[str]) -> Iterator[object]:
-        left = yield from ask(waiting.Remaining(sessions))
+        left = yield from ask(wait.Remaining(sessions))
         return frozenset(s for s in sessions if left[s] < me.ttl), me.ttl
 
-    patch.setattr(waiting, "probe", probe)
+    patch.setattr(wait, "probe", probe)
 
 
 def the_dead_believed(patch: Patch) -> None:
@@ -176,7 +176,7 @@ def nobody_is_woken(patch: Patch) -> None:
         return me.views.get(vm, IDLE)
 
     patch.setattr(tries, "woken", nobody)
-    patch.setattr(waiting, "look", look)
+    patch.setattr(wait, "look", look)
 
 
 def the_living_swept(patch: Patch) -> None:
@@ -188,7 +188,7 @@ def the_dead_never_evicted(patch: Patch) -> None:
         yield from ()
         return frozenset(), 1e6
 
-    patch.setattr(waiting, "probe", probe)
+    patch.setattr(wait, "probe", probe)
 
 
 def cancelled_begins_forgotten(patch: Patch) -> None:
@@ -203,12 +203,12 @@ def sessions_left_open(patch: Patch) -> None:
     def close(me: ClientState) -> Iterator[object]:
         yield from ()
 
-    patch.setattr(users, "close", close)
+    patch.setattr(workload, "close", close)
 
 
 def idle_records_kept(patch: Patch) -> None:
     patch.setattr(tries, "encode", lambda record: encode(record) or b"distjob/2 a3e3e2f1 {}")
-    patch.setattr(change, "decode", _lenient)
+    patch.setattr(update, "decode", _lenient)
     patch.setattr(hearing, "decode", _lenient)
 
 
@@ -252,7 +252,7 @@ def records_unreadable(patch: Patch) -> None:
             raise RecordError("unreadable")
         return decode(vm, version, value)
 
-    patch.setattr(change, "decode", refuse)
+    patch.setattr(update, "decode", refuse)
 
 
 def flags_never_cleared(patch: Patch) -> None:

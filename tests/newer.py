@@ -38,7 +38,7 @@ def main() -> None:
     """Argument: the `Task`."""
     codec.decode = decode  # before it is imported by the protocol
     from distjob.protocol.state import ClientState
-    from distjob.testing.campaign import player
+    from distjob.testing.campaign import worker
 
     plain = ClientState.ticket
 
@@ -47,7 +47,7 @@ def main() -> None:
         return msgspec.structs.replace(made, more=msgspec.Raw(said_of(made)))
 
     ClientState.ticket = ticket  # type: ignore[method-assign]
-    player.main()
+    worker.main()
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ import redis
 from distjob.backend.opened import Blocking
 from distjob.config import backends
 from distjob.store import AsyncStore, Committed, Store
-from distjob.testing.onloop import OnLoop
+from distjob.testing.sync_adapter import OnLoop
 from distjob_redis import RedisSettings
 from distjob_redis.source import RedisSource
 from servers import RedisServer, wait_for

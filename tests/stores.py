@@ -21,7 +21,7 @@ from distjob import Client
 from distjob.config import load, open_backend, open_backend_async
 from distjob.store import AsyncStore, Store
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
-from distjob.testing.onloop import OnLoop, ProxyClient
+from distjob.testing.sync_adapter import OnLoop, ProxyClient
 
 REAL = (
     *("sqlite", "redis", "redis-sentinel", "redis-cluster"),

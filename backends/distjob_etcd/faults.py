@@ -94,7 +94,7 @@ class Failure(NamedTuple):
         """Whether the request certainly changed nothing.
 
         A Put, Txn or LeaseGrant that finds etcd full is applied first and refused then; those that
-        come after it are refused unapplied, in the same words (see `distjob_etcd.full`).
+        come after it are refused unapplied, in the same words (see `distjob_etcd.quota`).
         """
         return self.unsent or (self.answered and not self.full)
 

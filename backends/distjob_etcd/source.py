@@ -25,7 +25,7 @@ from distjob.backend.source import Fault, Feed
 from distjob.clock import wall
 from distjob.errors import RecordError
 from distjob.store import Ended, Entry, Gone, Guarantees, Reply, Settled, Versioned, Void
-from distjob_etcd import full
+from distjob_etcd import quota
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import GRANT, KEEP_ALIVE, RANGE, REVOKE, TXN
@@ -163,7 +163,7 @@ class EtcdSource:
             answer = await self.cluster.ask(TXN, commit.request(), change=True, until=until)
         except EtcdFault as fault:
             if fault.failure.full:
-                return await full.seen(self.cluster, commit, fault, until)
+                return await quota.seen(self.cluster, commit, fault, until)
             if not fault.failure.request_too_large:
                 raise
             size = 0 if value is None else len(value)

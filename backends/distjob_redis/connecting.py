@@ -21,16 +21,16 @@ from distjob.errors import ConfigError
 from distjob.store import ABSENT
 from distjob_redis.agreement import SHARDED_WAKES, Agreement
 from distjob_redis.client.cluster import Slot
-from distjob_redis.client.making import Maker
+from distjob_redis.client.factory import Maker
 from distjob_redis.client.sentinel import Primary
 from distjob_redis.client.server import Command, Place, Server
 from distjob_redis.faults import suspect_tls
 from distjob_redis.guarantees import PROMISES
 from distjob_redis.layout import APPEND, COMMIT, OVERDUE, SETTLE, Layout, session_value
+from distjob_redis.safety import NO_EVICTION, evicting, exposed, secret_of
 from distjob_redis.settings import RedisSettings
 from distjob_redis.source import RedisSource
 from distjob_redis.url import taken_apart
-from distjob_redis.watch import NO_EVICTION, evicting, exposed, secret_of
 
 log = logging.getLogger("distjob.redis")
 

@@ -17,7 +17,7 @@ from distjob_redis.client.cluster import Slot
 from distjob_redis.client.sentinel import Primary
 from distjob_redis.client.server import Place, Server
 from distjob_redis.connecting import numbers
-from distjob_redis.watch import exposed, is_near, secret_of
+from distjob_redis.safety import exposed, is_near, secret_of
 
 RECENT = (7, 0)
 """Versions before it get no more fixes from their makers."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from distjob.backend.source import Fault
 from distjob.backend.world import World
-from distjob.patience import left
+from distjob.deadline import left
 from distjob_redis.client.server import Command, Place, facts_of
 from distjob_redis.faults import Why
 from distjob_redis.layout import MAY_HAVE_LOST, REGISTER

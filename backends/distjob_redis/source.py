@@ -53,7 +53,7 @@ from distjob_redis.layout import (
     ttl_of,
     versioned,
 )
-from distjob_redis.watch import NO_EVICTION, STEP, Overdue, Watch, evicting, most
+from distjob_redis.safety import NO_EVICTION, STEP, Overdue, Watch, evicting, most
 
 log = logging.getLogger("distjob.redis")
 _NO_KEY, _NO_TTL = -2, -1

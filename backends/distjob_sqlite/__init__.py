@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from distjob.backend.sections import Mistake, later, url_parts
 from distjob.store import Backend
 from distjob_sqlite.guarantees import FILE
-from distjob_sqlite.place import located, reasons
+from distjob_sqlite.paths import located, reasons
 from distjob_sqlite.settings import SqliteSettings
 
 __all__ = ["SqliteSettings", "backend"]

@@ -8,11 +8,11 @@ from functools import partial
 from distjob.backend.identity import Identity
 from distjob.backend.world import World
 from distjob.errors import ConfigError
+from distjob_sqlite.clocks import clock_name
 from distjob_sqlite.database import Database
-from distjob_sqlite.elsewhere import clock_name
 from distjob_sqlite.feed import SqliteFeed
 from distjob_sqlite.identity import identify
-from distjob_sqlite.place import located, make_folder
+from distjob_sqlite.paths import located, make_folder
 from distjob_sqlite.settings import SqliteSettings
 from distjob_sqlite.source import VALUES, SqliteSource
 

@@ -1,7 +1,7 @@
 """The database: its layout, and what is refused at connect.
 
 Decides which files are refused: other programs', other layouts, on network file systems, and those
-that others may open by another way. How the file is shared is `distjob.files.sqlite`'s, what its
+that others may open by another way. How the file is shared is `distjob.sqlitefile.file`'s, what its
 faults mean is in `faults`; what the rows are for only `source` and `feed` know.
 
 A file that was deleted or replaced while it was open would split the controllers into two worlds
@@ -19,10 +19,10 @@ from pathlib import Path
 
 from distjob.backend.source import Fault
 from distjob.errors import ConfigError
-from distjob.files.faults import FileFault
-from distjob.files.filesystems import NETWORK, another_way, filesystems
-from distjob.files.sqlite import SqliteFile
-from distjob_sqlite.elsewhere import Elsewhere
+from distjob.sqlitefile.faults import FileFault
+from distjob.sqlitefile.file import SqliteFile
+from distjob.sqlitefile.filesystems import NETWORK, another_way, filesystems
+from distjob_sqlite.clocks import Elsewhere
 from distjob_sqlite.faults import broken, meaning
 
 SCHEMA = 1

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from distjob.backend.source import Fault
 from distjob.errors import RecordError
-from distjob.files.faults import FileFault
+from distjob.sqlitefile.faults import FileFault
 
 _REMEDIES = {
     FileFault.BUSY: "look for a backup tool or a shell with an open transaction",

@@ -16,9 +16,9 @@ from collections.abc import Sequence
 from distjob.backend.source import Feed
 from distjob.backend.world import World
 from distjob.store import ABSENT, Ended, Event, Woken
-from distjob_sqlite.bell import Bell
 from distjob_sqlite.database import Database
 from distjob_sqlite.faults import broken
+from distjob_sqlite.notify import Bell
 
 _FASTEST, _SLOWEST = 0.001, 0.025
 """Seconds between two looks without a bell."""

@@ -7,9 +7,9 @@ from typing import Annotated
 import msgspec
 
 from distjob.backend.sections import Mistake, check_stray_characters
-from distjob.drive.names import check_path
 from distjob.errors import BadRequest
-from distjob_sqlite.place import standard
+from distjob.validation import check_path
+from distjob_sqlite.paths import standard
 
 
 class SqliteSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

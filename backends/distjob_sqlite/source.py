@@ -41,9 +41,9 @@ from distjob.store import (
     Unreadable,
     Versioned,
 )
-from distjob_sqlite import bell
+from distjob_sqlite import notify
+from distjob_sqlite.clocks import Elsewhere
 from distjob_sqlite.database import Database
-from distjob_sqlite.elsewhere import Elsewhere
 from distjob_sqlite.faults import broken
 from distjob_sqlite.feed import SqliteFeed, text
 from distjob_sqlite.guarantees import FILE
@@ -162,7 +162,7 @@ class SqliteSource:
                 told = {session: ask(session) for session in sessions}
             found = {session: left for session, (_, left) in told.items()}
             # Who lives, and whose row somebody has deleted, hears of it now, not when he renews.
-            bell.ring(self.database.real, [one for one, left in found.items() if not left])
+            notify.ring(self.database.real, [one for one, left in found.items() if not left])
             return found
 
         return await self._world.aside(ask_all, lane=_SESSIONS)
@@ -179,7 +179,7 @@ class SqliteSource:
             if len(dead) < len(due):
                 dead += self._elsewhere.purge(sql)
             yield sql, now
-        bell.clear(self.database.real, dead)
+        notify.clear(self.database.real, dead)
 
     def _forget(self, session: str) -> None:
         self._feed.deafen(session)
@@ -220,7 +220,7 @@ class SqliteSource:
                 elif found.current != ABSENT:
                     sql.execute(_REMOVE, (self._namespace, name))
                 sql.execute("UPDATE meta SET version = ?", (found.version,))
-            bell.ring(self.database.real, wake)  # not before the mail can be read
+            notify.ring(self.database.real, wake)  # not before the mail can be read
             return Committed(version=found.version)
 
         return await self._world.aside(commit, lane=VALUES)

@@ -26,7 +26,7 @@ from kazoo.exceptions import NoNodeError, NotEmptyError
 from distjob.backend.source import Fault
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Versioned
-from distjob_zookeeper.client.asking import Refused
+from distjob_zookeeper.client.requests import Refused
 from distjob_zookeeper.layout import (
     LARGEST,
     PACKET,

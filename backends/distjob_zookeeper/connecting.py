@@ -16,8 +16,8 @@ from kazoo.protocol.states import ZnodeStat
 from distjob.backend.identity import Identity
 from distjob.backend.source import Fault
 from distjob.clock import wall
-from distjob_zookeeper.client.asking import Refused, children, data, exists, multi, sync
 from distjob_zookeeper.client.connection import Connection
+from distjob_zookeeper.client.requests import Refused, children, data, exists, multi, sync
 from distjob_zookeeper.layout import FORMAT, PACKET, Layout, agreement
 
 _MEMBERS = "/zookeeper/config"

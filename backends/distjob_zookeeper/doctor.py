@@ -14,7 +14,7 @@ from kazoo.exceptions import NoNodeError
 
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.world import now
-from distjob_zookeeper.client.asking import acls
+from distjob_zookeeper.client.requests import acls
 from distjob_zookeeper.faults import SHUT_OUT
 
 if TYPE_CHECKING:

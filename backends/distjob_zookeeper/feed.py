@@ -23,9 +23,9 @@ from distjob.backend.source import EVERYBODY, Fault, Feed
 from distjob.clock import monotonic
 from distjob.store import Ended, Event, Missed
 from distjob_zookeeper import faults
-from distjob_zookeeper.beats import Beats
-from distjob_zookeeper.client.asking import Answer, Ask, children, data, exists
 from distjob_zookeeper.client.connection import Connection
+from distjob_zookeeper.client.requests import Answer, Ask, children, data, exists
+from distjob_zookeeper.heartbeats import Beats
 from distjob_zookeeper.layout import Layout, decoded
 
 

@@ -18,14 +18,14 @@ from kazoo.exceptions import NoNodeError
 
 from distjob.backend.source import Fault
 from distjob.clock import wall
-from distjob_zookeeper.client.asking import Refused, children, data, exists, multi
 from distjob_zookeeper.client.connection import Connection
+from distjob_zookeeper.client.requests import Refused, children, data, exists, multi
 from distjob_zookeeper.connecting import agree
 from distjob_zookeeper.guarantees import needed
 from distjob_zookeeper.layout import Layout, agreement, decoded, ttl_of
 
 if TYPE_CHECKING:
-    from distjob_zookeeper.witness import Witness
+    from distjob_zookeeper.expiry import Witness
 
 log = logging.getLogger("distjob.zookeeper")
 

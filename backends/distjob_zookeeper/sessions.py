@@ -32,11 +32,11 @@ from kazoo.exceptions import NoNodeError
 from distjob.backend.identity import Identity
 from distjob.backend.source import Fault
 from distjob.store import Void
-from distjob_zookeeper.beats import Beats
-from distjob_zookeeper.client.asking import Ask, Refused, data, multi, sync
 from distjob_zookeeper.client.connection import Connection
+from distjob_zookeeper.client.requests import Ask, Refused, data, multi, sync
 from distjob_zookeeper.connecting import agree, check_identity, identify, prepare, rise
 from distjob_zookeeper.feed import Own, Watches
+from distjob_zookeeper.heartbeats import Beats
 from distjob_zookeeper.layout import Layout, session_id
 from distjob_zookeeper.restore import catch_up
 

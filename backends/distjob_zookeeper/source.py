@@ -22,16 +22,16 @@ from distjob.backend.world import World
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Entry, Gone, Reply, Settled, Stale, Unreadable, Versioned
 from distjob_zookeeper import guarantees
-from distjob_zookeeper.client.asking import Refused, below, children, data, exists, multi, sync
 from distjob_zookeeper.client.connection import Connection
-from distjob_zookeeper.client.making import recipe
+from distjob_zookeeper.client.factory import recipe
+from distjob_zookeeper.client.requests import Refused, below, children, data, exists, multi, sync
 from distjob_zookeeper.commit import GATHERED, Commit, gathering, trimming
 from distjob_zookeeper.connecting import compare, try_size
+from distjob_zookeeper.expiry import AT_ONCE, Witness, chunks
 from distjob_zookeeper.layout import NEVER, NOTHING, Layout, Version, decoded
 from distjob_zookeeper.restore import end_restored_sessions
 from distjob_zookeeper.sessions import Sessions
 from distjob_zookeeper.settings import ZookeeperSettings
-from distjob_zookeeper.witness import AT_ONCE, Witness, chunks
 
 log = logging.getLogger("distjob.zookeeper")
 

@@ -1,6 +1,6 @@
 """What an asyncio client does in the background: its tasks, and how they come to their end.
 
-As `distjob.drive.background`, they do not know the client, which is closed by them if it is
+As `distjob.drivers.background`, they do not know the client, which is closed by them if it is
 garbage. The end of the loop cancels them: they end the session first.
 """
 
@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from distjob.drive import forgotten
-from distjob.drive.blocking import BACKGROUND, log
-from distjob.drive.tasks import AsyncRunner
+from distjob.drivers import common
+from distjob.drivers.aio import AsyncRunner
+from distjob.drivers.blocking import BACKGROUND, log
 from distjob.errors import DistjobError
-from distjob.protocol.closing import close
-from distjob.protocol.hands import make_calls
+from distjob.protocol.housekeeping import make_calls
+from distjob.protocol.shutdown import close
 from distjob.store import AsyncStore
 
 
@@ -27,7 +27,7 @@ class AsyncBackground:
         self._store = store
         self._closing: asyncio.Task[None] | None = None
         self._tasks = [asyncio.create_task(self._keep(name), name=name) for name in BACKGROUND]
-        forgotten.watch(runner.me, None)
+        common.watch(runner.me, None)
 
     async def close(self) -> None:
         """End the tasks, the session with all that it holds, and the store."""
@@ -56,7 +56,7 @@ class AsyncBackground:
 
     async def _end(self, why: str, *, gone: bool) -> None:
         me = self._runner.me
-        forgotten.forget(me)
+        common.forget(me)
         try:
             await self._runner.run(close(me, why, "session" if gone else "closed"))
         finally:

@@ -12,22 +12,22 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from distjob import client as blocking
+from distjob._base import ClientFacts
 from distjob.aio.background import AsyncBackground
 from distjob.aio.lease import AsyncJobLease, Lease
 from distjob.aio.leases import BeginsMany
 from distjob.aio.opening import like, opens
-from distjob.drive import arguments
-from distjob.drive.names import Seconds, check_vm
-from distjob.drive.tasks import AsyncRunner, Signal
+from distjob.drivers import arguments
+from distjob.drivers.aio import AsyncRunner, Signal
 from distjob.errors import ClientClosed, DistjobError
-from distjob.facts import ClientFacts
 from distjob.hooks import Hook
-from distjob.protocol.heart import open_first
-from distjob.protocol.look import JobStatus, VMStatus, orphans, status, statuses
+from distjob.protocol.keepalive import open_first
 from distjob.protocol.parts import Wish
+from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
 from distjob.protocol.sweep import sweep
 from distjob.rules.jobs import AgentJobLike, AsyncJobLike, JobLike, OnOwnerLoss, OnOwnerLossLike
 from distjob.store import AsyncStore, Guarantees
+from distjob.validation import Seconds, check_vm
 
 L = TypeVar("L", bound=Lease)
 

@@ -9,18 +9,18 @@ from types import TracebackType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, overload
 
 from distjob import lease as blocking
+from distjob._base import LeaseFacts, LongFacts
 from distjob.aio.opening import like, opens
-from distjob.drive import arguments
-from distjob.drive.names import Seconds, check_wait
-from distjob.drive.tasks import AsyncRunner
+from distjob.drivers import arguments
+from distjob.drivers.aio import AsyncRunner
 from distjob.errors import DistjobError, LeaseLost
-from distjob.facts import LeaseFacts, LongFacts
-from distjob.protocol import held as holding
-from distjob.protocol import owner as owning
-from distjob.protocol.change import GRACE
+from distjob.protocol import async_job as owning
+from distjob.protocol import lease as holding
 from distjob.protocol.effects import Op
+from distjob.protocol.update import GRACE
 from distjob.rules.jobs import JobLike
 from distjob.rules.ticket import AbortRequest
+from distjob.validation import Seconds, check_wait
 
 
 class Lease(LeaseFacts):

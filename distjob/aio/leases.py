@@ -12,13 +12,13 @@ from distjob import clock
 from distjob import leases as blocking
 from distjob.aio.lease import AsyncJobLease, CancelIfLost, Lease
 from distjob.aio.opening import like, opens
-from distjob.drive import arguments
-from distjob.drive.names import Seconds, check_hold, check_wait
-from distjob.drive.tasks import AsyncRunner
+from distjob.drivers import arguments
+from distjob.drivers.aio import AsyncRunner
 from distjob.errors import DistjobError
 from distjob.leases import LeasesFacts, forget
-from distjob.protocol.many import Plan, begin_many, end_many
+from distjob.protocol.begin_many import Plan, begin_many, end_many
 from distjob.rules.jobs import AnyJobLike
+from distjob.validation import Seconds, check_hold, check_wait
 
 if TYPE_CHECKING:
     from distjob.aio.client import AsyncClient

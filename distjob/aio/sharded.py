@@ -17,16 +17,16 @@ from distjob.aio.client import AsyncClient
 from distjob.aio.lease import AsyncJobLease, Lease
 from distjob.aio.opening import like, opens
 from distjob.config import Settings, identities_of, load, open_backend_async
-from distjob.config.meant import refuse_keywords
-from distjob.drive.blocking import check_fork
-from distjob.drive.names import Seconds, check_vm
+from distjob.config.hints import refuse_keywords
+from distjob.drivers.blocking import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed
 from distjob.hooks import Hook
-from distjob.protocol.look import JobStatus, VMStatus
 from distjob.protocol.state import CLOSED
+from distjob.protocol.status import JobStatus, VMStatus
 from distjob.rules.jobs import AgentJobLike, AsyncJobLike, JobLike, OnOwnerLoss, OnOwnerLossLike
 from distjob.rules.shards import shard_of
 from distjob.store import AsyncStore, Guarantees
+from distjob.validation import Seconds, check_vm
 
 
 class AsyncShardedClient(AsyncClient):

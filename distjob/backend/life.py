@@ -9,8 +9,8 @@ import os
 import threading
 
 from distjob.backend.world import World
+from distjob.deadline import left
 from distjob.errors import BackendUnavailable
-from distjob.patience import left
 
 CLOSED = "this store was closed; connect a new one"
 TOO_LATE = "the store has not answered in time, and was not asked again"

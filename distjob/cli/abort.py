@@ -6,8 +6,8 @@ import click
 
 from distjob.cli.options import Source, store_options, ticket_option, vm_argument
 from distjob.cli.output import mute_for_readers, printable, terminable
-from distjob.protocol.look import JobStatus
-from distjob.rules.words import owner_name
+from distjob.protocol.status import JobStatus
+from distjob.rules.messages import owner_name
 from distjob.sharded import connect
 
 

@@ -12,7 +12,6 @@ from contextlib import contextmanager
 
 import click
 
-from distjob.cli.hold import check_system, connected, hold, inherited_descriptors
 from distjob.cli.options import (
     Runs,
     Source,
@@ -23,8 +22,9 @@ from distjob.cli.options import (
     vm_argument,
 )
 from distjob.cli.output import mute_evictions, mute_for_readers, printable, say, terminable
-from distjob.cli.run.warden import Policy
-from distjob.cli.show import facts_of
+from distjob.cli.rows import facts_of
+from distjob.cli.run.execute import check_system, connected, hold, inherited_descriptors
+from distjob.cli.run.watchdog import Policy
 from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease

@@ -13,7 +13,7 @@ _COMMANDS = {
         ("run", "run.command", "Run a command while a job is held."),
         ("status", "status", "Show who holds a VM and who waits for it."),
         ("ls", "ls", "List the jobs of all busy VMs; filter, sort, watch."),
-        ("hold", "maintenance", "Keep jobs off a VM while you work on it."),
+        ("hold", "hold", "Keep jobs off a VM while you work on it."),
         ("abort", "abort", "Ask a long job to stop."),
         ("adopt", "adopt", "Take over a long job without an owner."),
         ("discard", "adopt", "End a long job without an owner, or a hold."),

@@ -14,14 +14,14 @@ import msgspec
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
+from distjob.bench.locks.registry import JOBS
+from distjob.bench.plot import plot
+from distjob.bench.results import FORMAT, Line, Report
+from distjob.bench.run import MEASURES, Watcher, run
+from distjob.bench.tables import markdown, table
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import EX_DATAERR, EX_USAGE, fail, mute_for_readers, printable, terminable
 from distjob.config import load
-from distjob.testing.bench.figures import FORMAT, Line, Report
-from distjob.testing.bench.locks.known import JOBS
-from distjob.testing.bench.plot import plot
-from distjob.testing.bench.run import MEASURES, Watcher, run
-from distjob.testing.bench.tables import markdown, table
 
 _File = click.Path(path_type=Path)
 _TITLES = {name: measure.about for name, measure in MEASURES.items()}

@@ -33,7 +33,7 @@ def check(file: Path | None, connect: bool, source: Source) -> None:
     Exit code 0; 78 if there is a mistake: the first one is named, with file, line, key and what
     would be right; 75 if --connect does not reach the store.
     """
-    from distjob.config.paste import as_yaml
+    from distjob.config.dump import as_yaml
 
     settings = load(source if file is None else file)
     click.echo(printable(f"# checked: {file or source or 'the defaults'}"))
@@ -90,7 +90,7 @@ def backends(short: bool, markdown: bool) -> None:
 
     On a terminal as tables that fit, otherwise as one Markdown table.
     """
-    from distjob.config.promises import cells, table
+    from distjob.config.guarantees_table import cells, table
 
     if markdown or not sys.stdout.isatty():
         click.echo(table(short=short))

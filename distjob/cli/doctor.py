@@ -17,14 +17,14 @@ import click
 
 from distjob import clock
 from distjob.backend.findings import Finding
-from distjob.cli.data import doctor_json
+from distjob.cli.json_output import doctor_json
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import EX_CONFIG, EX_TEMPFAIL, mute_for_readers, printable, terminable
 from distjob.client import Client
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find
 from distjob.errors import BackendUnavailable, ConfigError, RecordError
-from distjob.protocol.look import view_of
+from distjob.protocol.status import view_of
 from distjob.rules.jobs import Job
 from distjob.store import Guarantees, Store
 

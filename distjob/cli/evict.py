@@ -20,8 +20,8 @@ from distjob.cli.output import (
     say,
     terminable,
 )
-from distjob.cli.show import facts_of
-from distjob.protocol.look import JobStatus, VMStatus
+from distjob.cli.rows import facts_of
+from distjob.protocol.status import JobStatus, VMStatus
 from distjob.rules.jobs import Slot
 from distjob.sharded import connect
 

@@ -14,15 +14,15 @@ from typing import Any
 
 import click
 
-from distjob.cli.choose import chosen, column_options, filter_options, looked_at
-from distjob.cli.data import status_json
-from distjob.cli.hold import connected
+from distjob.cli.filters import chosen, column_options, filter_options, looked_at
+from distjob.cli.json_output import status_json
 from distjob.cli.options import Seconds, Source, complete_vms, store_options, where_of
 from distjob.cli.output import mute_for_readers, printable, remark, say, terminable
-from distjob.cli.show import leave_if_unreadable, rows_of, show
+from distjob.cli.rows import leave_if_unreadable, rows_of, show
+from distjob.cli.run.execute import connected
 from distjob.config import load
 from distjob.errors import BackendUnavailable, DistjobError
-from distjob.protocol.look import VMStatus
+from distjob.protocol.status import VMStatus
 
 _FASTEST, _SLOWEST = 0.1, 86_400.0
 Show = Callable[[Sequence[VMStatus] | DistjobError], None]

@@ -18,7 +18,7 @@ from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
 from distjob.cli.output import log_to_stderr
-from distjob.drive.choices import suggestion
+from distjob.drivers.choices import suggestion
 from distjob.errors import DistjobError
 
 Source: TypeAlias = str | Path | None

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TextIO
 import click
 from click.shell_completion import CompletionItem
 
-from distjob.drive.choices import suggestion
+from distjob.drivers.choices import suggestion
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,

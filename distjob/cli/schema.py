@@ -21,7 +21,7 @@ def schema(what: str) -> None:
 
         shape = json_schema()
     else:
-        from distjob.cli.data import schema_of
+        from distjob.cli.json_output import schema_of
 
         shape = schema_of(what)
     click.echo(json.dumps(shape, indent=2))

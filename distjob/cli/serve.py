@@ -87,8 +87,8 @@ def serve(
     """
     try:
         from distjob.serve import server
-        from distjob.serve.guarded import LOOPBACK
-        from distjob.serve.people import People
+        from distjob.serve.auth import People
+        from distjob.serve.middleware import LOOPBACK
     except ModuleNotFoundError as error:
         missing = (error.name or "").partition(".")[0]
         if missing not in _EXTRA:

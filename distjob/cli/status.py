@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import click
 
-from distjob.cli.choose import column_options, looked_at
+from distjob.cli.filters import column_options, looked_at
 from distjob.cli.options import Source, complete_vms, store_options, where_of
 from distjob.cli.output import mute_for_readers, remark
-from distjob.cli.show import leave_if_unreadable, show
+from distjob.cli.rows import leave_if_unreadable, show
 from distjob.config import load
 from distjob.sharded import connect
 
@@ -40,7 +40,7 @@ def status(
     with connect(settings) as client:
         found = looked_at(client, vms)
     if json_:
-        from distjob.cli.data import status_json
+        from distjob.cli.json_output import status_json
 
         click.echo(status_json(found))
     else:

@@ -19,7 +19,7 @@ from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
-from distjob.cli.show import Row
+from distjob.cli.rows import Row
 from distjob.rules.jobs import OnOwnerLoss, Slot
 
 _NOTES = (

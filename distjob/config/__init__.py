@@ -30,12 +30,12 @@ import msgspec
 from distjob.backend.identity import Identity, Write
 from distjob.config import backends
 from distjob.config.build import FILE, Builder
-from distjob.config.meant import for_path, for_store, home_of
-from distjob.config.source import Node, Source, read_python
-from distjob.drive.names import MAX_TTL, MAX_WAIT, MIN_TTL, check_ttl, check_wait
+from distjob.config.hints import for_path, for_store, home_of
+from distjob.config.tree import Node, Source, read_python
 from distjob.errors import ConfigError
 from distjob.redact import shown
 from distjob.store import AsyncStore, Store
+from distjob.validation import MAX_TTL, MAX_WAIT, MIN_TTL, check_ttl, check_wait
 
 __all__ = [
     "JobSettings",
@@ -333,7 +333,7 @@ def _read(source: object) -> tuple[Source, Node]:
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise where.fail("", line, "is not UTF-8; save it as UTF-8") from None
-    from distjob.config.yamltree import read_yaml  # a mapping needs no YAML
+    from distjob.config.yaml_reader import read_yaml  # a mapping needs no YAML
 
     root = read_yaml(text, where)
     if not root.value:

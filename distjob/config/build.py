@@ -17,7 +17,7 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 
 from distjob.backend.sections import Mistake
-from distjob.config.kinds import (
+from distjob.config.field_types import (
     also,
     describe,
     is_place,
@@ -29,8 +29,8 @@ from distjob.config.kinds import (
     takes_text,
     wrong,
 )
-from distjob.config.source import Node, Source, child
-from distjob.drive.choices import suggestion
+from distjob.config.tree import Node, Source, child
+from distjob.drivers.choices import suggestion
 from distjob.errors import ConfigError
 from distjob.redact import HIDDEN, is_secret, redacted
 

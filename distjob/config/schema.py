@@ -13,7 +13,7 @@ import msgspec
 
 from distjob.config import backends
 from distjob.config.build import FILE
-from distjob.config.kinds import joined_by, members, takes_text
+from distjob.config.field_types import joined_by, members, takes_text
 from distjob.errors import ConfigError
 
 Schema = dict[str, Any]

@@ -31,7 +31,7 @@ from distjob.hooks import (
     TimedOut,
     Waiting,
 )
-from distjob.rules.words import owner_name, shown
+from distjob.rules.messages import owner_name, shown
 
 log = logging.getLogger("distjob")
 

@@ -20,7 +20,6 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from None
 
-from distjob.drive.names import MAX_LABEL
 from distjob.hooks import (
     Begun,
     Blocker,
@@ -34,7 +33,8 @@ from distjob.hooks import (
     TimedOut,
     Waiting,
 )
-from distjob.rules.words import owner_name
+from distjob.rules.messages import owner_name
+from distjob.validation import MAX_LABEL
 
 _TRACE = re.compile(r" trace=([0-9a-f]{32})-([0-9a-f]{16})$")
 

@@ -15,13 +15,12 @@ from typing import Any, TypeVar
 
 from distjob.aio.client import AsyncClient
 from distjob.aio.opening import like
-from distjob.drive.names import Seconds
 from distjob.errors import DistjobError
-from distjob.libvirt import blocking, subject
-from distjob.libvirt.kill import Kill
+from distjob.libvirt import blocking, proxy
+from distjob.libvirt.destroy import Kill
+from distjob.libvirt.job_monitor import Watch
 from distjob.libvirt.plan import Held, requests
-from distjob.libvirt.subject import NOTHING, Admits, Asked, Settings, Subject
-from distjob.libvirt.watch import Watch
+from distjob.libvirt.proxy import NOTHING, Admits, Asked, Settings, Subject
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -29,6 +28,7 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
+from distjob.validation import Seconds
 
 T = TypeVar("T")
 
@@ -53,15 +53,15 @@ class AsyncDomains:
 
     @like(blocking.Domains.createXML)
     async def createXML(self, conn: Any, xml: str, flags: int = 0) -> AsyncDomain:  # noqa: N802
-        return await self._made(subject.created(conn, xml, flags))
+        return await self._made(proxy.created(conn, xml, flags))
 
     @like(blocking.Domains.restore)
     async def restore(
         self, conn: Any, file: str, dxml: str | None = None, flags: int = 0
     ) -> AsyncDomain:
-        return await self._made(await _threaded(partial(subject.restored, conn, file, dxml, flags)))
+        return await self._made(await _threaded(partial(proxy.restored, conn, file, dxml, flags)))
 
-    async def _made(self, birth: subject.Birth) -> AsyncDomain:
+    async def _made(self, birth: proxy.Birth) -> AsyncDomain:
         holder = _Holder(self._settings, birth.vm, None)
         async with holder.hold(birth.asked, NOTHING) as held:
             result = await holder.do(birth.asked, held)
@@ -74,18 +74,18 @@ class AsyncPart(Subject):
     async def _call(self, name: str, *args: Any, **options: Any) -> Any:
         asked = self._asked(name, args, options)
         holder = _Holder(self._settings, self.vm, self._domain)
-        if asked.takes == subject.NO_JOB:
+        if asked.takes == proxy.NO_JOB:
             self._held.check(ended_ok=True)
             result = await _threaded(asked.do)
-        elif subject.kills(asked):
+        elif proxy.kills(asked):
             result = await self._kill(asked)
         else:
             async with holder.hold(asked, self._held) as held:
                 result = await holder.do(asked, held)
-        return subject.wrapped(result, self._wrap)
+        return proxy.wrapped(result, self._wrap)
 
     def _wrap(self, raw: Any) -> AsyncPart:
-        kind = AsyncDomain if subject.kind_of(raw) == "virDomain" else AsyncPart
+        kind = AsyncDomain if proxy.kind_of(raw) == "virDomain" else AsyncPart
         return kind(self._settings, raw)
 
     async def _kill(self, asked: Asked) -> Any:
@@ -94,7 +94,7 @@ class AsyncPart(Subject):
         requests(self.vm, asked.what, asked.takes, block)  # refuses a job that is too weak
 
         async def step(do: Callable[[Callable[[], Any]], Any], held: Held) -> Any:
-            call = partial(do, subject.under(self._settings, self.vm, held, asked.do))
+            call = partial(do, proxy.under(self._settings, self.vm, held, asked.do))
             held.check()
             return await _uninterrupted(call)
 
@@ -125,7 +125,7 @@ class AsyncDomain(AsyncPart):
         api: str = "",
         wait: Seconds | None = None,
     ) -> AbstractAsyncContextManager[Held]:
-        asked = subject.block_of(self.vm, job, agent, mask, api)
+        asked = proxy.block_of(self.vm, job, agent, mask, api)
         return self._block(asked, on_owner_loss, wait)
 
     @asynccontextmanager
@@ -146,7 +146,7 @@ class AsyncDomain(AsyncPart):
             holder.attended(Held(lease=lease, long=lease, newest=lease)) as adopted,
         ):
             held = await holder.seen(adopted)
-            held.watch.going_on = subject.goes_on(held.long.kind)
+            held.watch.going_on = proxy.goes_on(held.long.kind)
             with self._within(held):
                 yield held
 
@@ -204,7 +204,7 @@ class _Holder:
     @asynccontextmanager
     async def attended(self, held: Held) -> AsyncIterator[Held]:
         """Have the async job of ``held`` stop libvirt's when it must; wait for what goes on."""
-        admit = partial(subject.admit, self._settings, self._vm, held)
+        admit = partial(proxy.admit, self._settings, self._vm, held)
         watch = Watch(self._domain, asyncio.Event(), held, admit)
         held.long.on_abort(watch.stop)
         held.long.on_lost(watch.bell.set)
@@ -223,9 +223,9 @@ class _Holder:
 
     async def do(self, asked: Asked, held: Held) -> Any:
         """Make the call, under what is held."""
-        do = subject.under(self._settings, self._vm, held, asked.do)
+        do = proxy.under(self._settings, self._vm, held, asked.do)
         watch: Watch[asyncio.Event] = held.watch
-        if subject.goes_on(asked.takes.kind):
+        if proxy.goes_on(asked.takes.kind):
             do = watch.outlived(do)
         if asked.takes.kind is None:
             return await _uninterrupted(do)
@@ -237,7 +237,7 @@ class _Holder:
 async def _uninterrupted(do: Callable[[], T]) -> T:
     """Run ``do`` in a thread. A cancellation is raised only after it has returned."""
     call = _threaded(do)
-    return await _result(call, partial(asyncio.wait, (call,)), subject.nothing)
+    return await _result(call, partial(asyncio.wait, (call,)), proxy.nothing)
 
 
 async def _result(

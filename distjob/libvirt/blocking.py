@@ -10,13 +10,12 @@ from functools import partial
 from typing import Any
 
 from distjob.client import Client
-from distjob.drive.names import Seconds
 from distjob.errors import DistjobError
-from distjob.libvirt import subject
-from distjob.libvirt.kill import Kill
+from distjob.libvirt import proxy
+from distjob.libvirt.destroy import Kill
+from distjob.libvirt.job_monitor import Watch
 from distjob.libvirt.plan import Held, requests
-from distjob.libvirt.subject import NOTHING, Admits, Asked, Settings, Subject
-from distjob.libvirt.watch import Watch
+from distjob.libvirt.proxy import NOTHING, Admits, Asked, Settings, Subject
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -24,6 +23,7 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
+from distjob.validation import Seconds
 
 
 class Domains:
@@ -59,15 +59,15 @@ class Domains:
 
         Raises as `Client.begin_async`, libvirt.libvirtError, BadRequest (no XML).
         """
-        return self._made(subject.created(conn, xml, flags))
+        return self._made(proxy.created(conn, xml, flags))
 
     def restore(self, conn: Any, file: str, dxml: str | None = None, flags: int = 0) -> Domain:
         """Start the domain that was saved in ``file`` on the host of ``conn``, as an async job
         ``start``; which VM that is stands in the file. Raises as `createXML`.
         """
-        return self._made(subject.restored(conn, file, dxml, flags))
+        return self._made(proxy.restored(conn, file, dxml, flags))
 
-    def _made(self, birth: subject.Birth) -> Domain:
+    def _made(self, birth: proxy.Birth) -> Domain:
         holder = _Holder(self._settings, birth.vm, None)
         with holder.hold(birth.asked, NOTHING) as held:
             return Domain(self._settings, birth.found(holder.do(birth.asked, held)))
@@ -79,18 +79,18 @@ class Part(Subject):
     def _call(self, name: str, *args: Any, **options: Any) -> Any:
         asked = self._asked(name, args, options)
         holder = _Holder(self._settings, self.vm, self._domain)
-        if asked.takes == subject.NO_JOB:
+        if asked.takes == proxy.NO_JOB:
             self._held.check(ended_ok=True)
             result = asked.do()
-        elif subject.kills(asked):
+        elif proxy.kills(asked):
             result = self._kill(asked)
         else:
             with holder.hold(asked, self._held) as held:
                 result = holder.do(asked, held)
-        return subject.wrapped(result, self._wrap)
+        return proxy.wrapped(result, self._wrap)
 
     def _wrap(self, raw: Any) -> Part:
-        return (Domain if subject.kind_of(raw) == "virDomain" else Part)(self._settings, raw)
+        return (Domain if proxy.kind_of(raw) == "virDomain" else Part)(self._settings, raw)
 
     def _kill(self, asked: Asked) -> Any:
         kill, block = Kill(self._domain), self._held
@@ -98,7 +98,7 @@ class Part(Subject):
         requests(self.vm, asked.what, asked.takes, block)  # refuses a job that is too weak
 
         def step(do: Callable[[Callable[[], Any]], Any], held: Held) -> Any:
-            call = partial(do, subject.under(self._settings, self.vm, held, asked.do))
+            call = partial(do, proxy.under(self._settings, self.vm, held, asked.do))
             held.check()
             return call()
 
@@ -141,7 +141,7 @@ class Domain(Part):
         Entering raises as `Client.begin`, and libvirt.libvirtError if the domain is gone; a call
         inside raises BadRequest if the block's job is too weak for it, LeaseLost if it is lost.
         """
-        asked = subject.block_of(self.vm, job, agent, mask, api)
+        asked = proxy.block_of(self.vm, job, agent, mask, api)
         return self._block(asked, on_owner_loss, wait)
 
     @contextmanager
@@ -164,7 +164,7 @@ class Domain(Part):
             holder.attended(holder.seen(Held(lease=lease, long=lease, newest=lease))) as held,
             self._within(held),
         ):
-            held.watch.going_on = subject.goes_on(held.long.kind)
+            held.watch.going_on = proxy.goes_on(held.long.kind)
             yield held
 
 
@@ -218,7 +218,7 @@ class _Holder:
     @contextmanager
     def attended(self, held: Held) -> Iterator[Held]:
         """Have the async job of ``held`` stop libvirt's when it must; wait for what goes on."""
-        admit = partial(subject.admit, self._settings, self._vm, held)
+        admit = partial(proxy.admit, self._settings, self._vm, held)
         watch = Watch(self._domain, threading.Event(), held, admit)
         held.long.on_abort(watch.stop)
         held.long.on_lost(watch.bell.set)
@@ -236,10 +236,10 @@ class _Holder:
 
     def do(self, asked: Asked, held: Held) -> Any:
         """Make the call, under what is held."""
-        do = subject.under(self._settings, self._vm, held, asked.do)
+        do = proxy.under(self._settings, self._vm, held, asked.do)
         if asked.takes.kind is None:
             return do()
-        if subject.goes_on(asked.takes.kind):
+        if proxy.goes_on(asked.takes.kind):
             do = held.watch.outlived(do)
         future: Future[Any] = Future()
         future.add_done_callback(lambda _: held.watch.bell.set())
@@ -260,7 +260,7 @@ def _run(future: Future[Any], do: Callable[[], Any]) -> None:
 def _attend(
     held: Held,
     over: Callable[[], bool],
-    start: Callable[[], None] = subject.nothing,
+    start: Callable[[], None] = proxy.nothing,
     cancel: Callable[[], bool] = bool,
 ) -> None:
     """Wait until ``over``, telling the progress and passing on an abort; ``start`` it before.

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from distjob.drive.arguments import mask as mask_of_jobs
-from distjob.drive.choices import chosen, suggestion
+from distjob.drivers.arguments import mask as mask_of_jobs
+from distjob.drivers.choices import chosen, suggestion
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import OF_KIND, Takes
 from distjob.rules.fence import Fence

@@ -16,17 +16,8 @@ from distjob.errors import (
     OutcomeUnknown,
     RecordError,
 )
-from distjob.protocol.change import (
-    GRACE,
-    NOBODY,
-    SessionEnded,
-    change,
-    forsake,
-    live_session,
-    lose,
-)
+from distjob.protocol.coalesce import TooLate
 from distjob.protocol.effects import Op, Within, ask
-from distjob.protocol.leaving import abandon, take_out
 from distjob.protocol.limits import limit
 from distjob.protocol.parts import IDLE, HeldJob, Session, View, Wish
 from distjob.protocol.refusing import (
@@ -35,11 +26,20 @@ from distjob.protocol.refusing import (
     refuse_heir,
     unknown,
 )
-from distjob.protocol.sharing import TooLate
 from distjob.protocol.state import ClientState
 from distjob.protocol.telling import Telling
 from distjob.protocol.turns import NoTurn
-from distjob.protocol.waiting import probe, wait_in_line
+from distjob.protocol.update import (
+    GRACE,
+    NOBODY,
+    SessionEnded,
+    change,
+    forsake,
+    live_session,
+    lose,
+)
+from distjob.protocol.wait import probe, wait_in_line
+from distjob.protocol.withdraw import abandon, take_out
 from distjob.rules import async_job
 from distjob.rules.eviction import eviction_of
 from distjob.rules.fence import fence_of

@@ -9,7 +9,7 @@ from distjob.errors import RecordError
 from distjob.protocol.parts import IDLE, View
 from distjob.protocol.state import ClientState
 from distjob.rules.codec import decode
-from distjob.rules.line import watched
+from distjob.rules.wakeups import watched
 from distjob.store import ABSENT, Ended, Event, Missed, Woken
 
 

@@ -14,9 +14,9 @@ from functools import partial
 from distjob.hooks import Ended, Event, Evicted, Fate, How, Lost
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.parts import SWEEPER, HeldJob
+from distjob.rules.messages import job_name
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Ticket
-from distjob.rules.words import job_name
 
 
 class Holdings:

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError
 from distjob.protocol.beside import all_of
-from distjob.protocol.change import look
 from distjob.protocol.effects import Op
 from distjob.protocol.parts import Session
 from distjob.protocol.state import ClientState
+from distjob.protocol.update import look
 
 
 def verify(me: ClientState, session: Session) -> Op[None]:

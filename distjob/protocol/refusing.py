@@ -15,9 +15,7 @@ from distjob.errors import (
 )
 from distjob.hooks import Refused
 from distjob.protocol.state import ClientState
-from distjob.rules.record import JobRecord
-from distjob.rules.ticket import Eviction, Ticket, Verdict
-from distjob.rules.words import (
+from distjob.rules.messages import (
     evicted_text,
     full_text,
     job_name,
@@ -25,6 +23,8 @@ from distjob.rules.words import (
     timeout_text,
     unadoptable_text,
 )
+from distjob.rules.record import JobRecord
+from distjob.rules.ticket import Eviction, Ticket, Verdict
 
 
 def refuse(

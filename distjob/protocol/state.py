@@ -18,10 +18,10 @@ from distjob.protocol.holdings import Holdings
 from distjob.protocol.lately import Lately
 from distjob.protocol.parts import IDLE, HeldJob, Leftover, Session, Sharing, View, Waiter, Wish
 from distjob.protocol.turns import Turns
-from distjob.rules.line import stirred
 from distjob.rules.pause import due
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket
+from distjob.rules.wakeups import stirred
 from distjob.store import ABSENT
 
 HANDS = object()

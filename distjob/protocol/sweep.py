@@ -17,14 +17,14 @@ from math import inf
 import msgspec
 
 from distjob.errors import DistjobError, RecordError
+from distjob.protocol.admin import by_hand
 from distjob.protocol.begin import begin_now
-from distjob.protocol.change import GRACE, look
 from distjob.protocol.effects import Op, Within, ask
-from distjob.protocol.look import JobStatus, VMStatus, recorded
-from distjob.protocol.outside import by_hand
 from distjob.protocol.parts import SWEEPER, Wish
 from distjob.protocol.state import ClientState
-from distjob.protocol.waiting import probe
+from distjob.protocol.status import JobStatus, VMStatus, recorded
+from distjob.protocol.update import GRACE, look
+from distjob.protocol.wait import probe
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 

@@ -7,9 +7,9 @@ from distjob.hooks import Begun, Blocker, GaveUp, TimedOut, Waiting
 from distjob.protocol.parts import HeldJob
 from distjob.protocol.refusing import timed_out
 from distjob.protocol.state import ClientState
+from distjob.rules.messages import job_name
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Ticket
-from distjob.rules.words import job_name
 
 
 class Telling:

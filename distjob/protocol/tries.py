@@ -18,11 +18,11 @@ from distjob.protocol.parts import Session, View
 from distjob.protocol.state import ClientState
 from distjob.rules.async_job import same_job
 from distjob.rules.codec import encode, sessions_to_notify
-from distjob.rules.line import woken
 from distjob.rules.pause import due, grants, needs_replicas
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import line_of
 from distjob.rules.ticket import AsyncHolder, Ticket
+from distjob.rules.wakeups import woken
 from distjob.store import Marked, Reply, Stale, Versioned
 
 R = TypeVar("R")

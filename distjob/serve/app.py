@@ -18,7 +18,6 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response, Strea
 from starlette.routing import Route
 
 from distjob import clock
-from distjob.drive.names import check_vm
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
@@ -30,14 +29,15 @@ from distjob.errors import (
     QueueFull,
     WrongJob,
 )
-from distjob.protocol.look import VMStatus
-from distjob.serve.exposition import CONTENT_TYPE, exposition
-from distjob.serve.guarded import Guarded
-from distjob.serve.people import People
-from distjob.serve.picture import as_data
-from distjob.serve.watcher import Watcher
-from distjob.serve.writes import Writes
+from distjob.protocol.status import VMStatus
+from distjob.serve.actions import Writes
+from distjob.serve.auth import People
+from distjob.serve.metrics import CONTENT_TYPE, exposition
+from distjob.serve.middleware import Guarded
+from distjob.serve.poller import Watcher
+from distjob.serve.snapshot import as_data
 from distjob.store import ABSENT
+from distjob.validation import check_vm
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -17,8 +17,8 @@ import uvicorn
 
 from distjob.config import Settings
 from distjob.serve.app import application
-from distjob.serve.people import People
-from distjob.serve.watcher import Watcher
+from distjob.serve.auth import People
+from distjob.serve.poller import Watcher
 
 _GRACE = 3
 """Seconds that answers under way have in the end."""

@@ -29,11 +29,11 @@ from distjob.config import Settings, load, open_backend, open_backend_async
 from distjob.errors import DistjobError, QueueFull
 from distjob.hooks import Event, Hook, Waiting
 from distjob.lease import AsyncJobLease, Lease
-from distjob.protocol.look import JobStatus
+from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
 from distjob.store import AsyncStore
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
-from distjob.testing.onloop import ProxyClient
+from distjob.testing.sync_adapter import ProxyClient
 
 PATIENCE = 20.0
 """Seconds that a call which must return may take, on a slow machine."""

@@ -14,7 +14,6 @@ import tooz
 from tooz import coordination, locking, utils
 
 from distjob.client import Client
-from distjob.drive.names import MAX_WAIT
 from distjob.errors import (
     BackendUnavailable,
     ConfigError,
@@ -28,6 +27,7 @@ from distjob.lease import Lease
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Job, Slot
 from distjob.tooz.naming import vm_of
+from distjob.validation import MAX_WAIT
 
 API = "tooz lock"
 """What a lock's job is known by."""

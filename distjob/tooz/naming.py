@@ -11,8 +11,8 @@ import msgspec
 
 from distjob.config import Settings, load, sets
 from distjob.config.backends import of_url
-from distjob.drive.names import MAX_LABEL, MAX_VM_BYTES
 from distjob.errors import ConfigError
+from distjob.validation import MAX_LABEL, MAX_VM_BYTES
 
 PREFIX = "distjob+"
 NAMESPACE = "tooz"

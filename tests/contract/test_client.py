@@ -24,9 +24,9 @@ from distjob import (
     Slot,
     clock,
 )
-from distjob.drive.blocking import BACKGROUND
-from distjob.testing.onloop import ProxyClient
+from distjob.drivers.blocking import BACKGROUND
 from distjob.testing.replay import PATIENCE, replay
+from distjob.testing.sync_adapter import ProxyClient
 from keeping import keep
 from until import until
 

@@ -13,7 +13,7 @@ import pytest
 
 from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
-from distjob.testing.onloop import LoopThread, OnLoop
+from distjob.testing.sync_adapter import LoopThread, OnLoop
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from on_etcd import opened, opened_async
 from servers import EtcdCluster, EtcdNode

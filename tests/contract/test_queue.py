@@ -9,7 +9,7 @@ import pytest
 
 from distjob import Client, Job, JobCancelled, QueueFull
 from distjob.protocol.tries import Tries
-from distjob.protocol.waiting import probe
+from distjob.protocol.wait import probe
 from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import line_of
@@ -73,7 +73,7 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
             probed.update(sessions)
         return probe(me, sessions)
 
-    monkeypatch.setattr("distjob.protocol.waiting.probe", recording_probe)
+    monkeypatch.setattr("distjob.protocol.wait.probe", recording_probe)
     cancel.set()
     with pytest.raises(JobCancelled):
         leaving.result(LONG)

@@ -17,7 +17,7 @@ from distjob import clock
 from distjob.config import backends
 from distjob.store import Settled, Store
 from distjob.testing.contract import PATIENCE, Connect, StoreContract, committed, receive_woken
-from distjob.testing.onloop import OnLoop
+from distjob.testing.sync_adapter import OnLoop
 from distjob_sqlite import SqliteSettings
 
 

@@ -16,7 +16,7 @@ import pytest
 from distjob import Client, Job
 from distjob.config import load, open_backend
 from distjob.store import ABSENT
-from distjob_sqlite import bell, feed
+from distjob_sqlite import feed, notify
 from until import until
 
 WAITER = """
@@ -96,7 +96,7 @@ def test_the_files_owner_may_ring_for_root(settings, tmp_path):
     with Client(open_backend(settings)):
         os.chown(tmp_path / "jobs.db", 65534, 65534)
         with Client(open_backend(settings)):
-            owners = {(bell.stat().st_uid, bell.stat().st_gid) for bell in bells(tmp_path)}
+            owners = {(notify.stat().st_uid, notify.stat().st_gid) for notify in bells(tmp_path)}
     assert owners == {(0, 0), (65534, 65534)}
 
 
@@ -109,7 +109,7 @@ def test_who_owns_the_folder_gets_no_other_file_of_roots(tmp_path, monkeypatch, 
         path.chmod(mode)
     before = roots.stat()
     monkeypatch.setattr(os, "mkfifo", lambda path, _: put(roots, path))
-    hung = bell.Bell(file, "session")
+    hung = notify.Bell(file, "session")
     assert hung.number is None
     hung.close()
     after = roots.stat()
@@ -137,8 +137,8 @@ def test_who_opens_the_file_by_a_symbolic_link_is_rung_and_rings(settings, tmp_p
 
 def test_rings_that_are_late_make_nobody_poll(settings, monkeypatch):
     """Who has sent mail may be held up before it rings, until the next mail has come."""
-    ring, late = bell.ring, []
-    monkeypatch.setattr(bell, "ring", lambda *given: late.append(given))
+    ring, late = notify.ring, []
+    monkeypatch.setattr(notify, "ring", lambda *given: late.append(given))
     with closing(open_backend(settings)) as store:
         me = store.open_session(60.0, "me")
         for number in range(4 * feed._RINGS_NOT):
@@ -191,7 +191,7 @@ def test_without_bells_mail_is_looked_for(settings, tmp_path, monkeypatch, broke
         raise PermissionError
 
     if broken == "nobody rings":
-        monkeypatch.setattr(bell, "ring", lambda *_: None)
+        monkeypatch.setattr(notify, "ring", lambda *_: None)
     else:
         monkeypatch.setattr(os, "mkfifo", refuse)
     with Client(open_backend(settings)) as one, Client(open_backend(settings)) as other:

@@ -13,7 +13,7 @@ from kazoo.client import KazooClient
 from distjob.config import backends
 from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
-from distjob.testing.onloop import OnLoop
+from distjob.testing.sync_adapter import OnLoop
 from distjob_zookeeper import ZookeeperSettings
 from distjob_zookeeper.layout import Layout
 from servers import ZookeeperCluster, ZookeeperNode

@@ -19,12 +19,12 @@ import pytest
 from kazoo.client import KazooClient
 
 from distjob import clock
+from distjob.bench.baselines.on_redis import client_of
+from distjob.bench.baselines.on_sqlite import SqliteYardstick
+from distjob.bench.locks.registry import JOBS, PEERS
+from distjob.bench.run import MEASURES
 from distjob.config import Settings, load, open_backend
 from distjob.store import ABSENT
-from distjob.testing.bench.locks.known import JOBS, PEERS
-from distjob.testing.bench.run import MEASURES
-from distjob.testing.bench.yardsticks.on_redis import client_of
-from distjob.testing.bench.yardsticks.on_sqlite import SqliteYardstick
 from distjob_etcd import rpc_pb2 as rpc
 from stores import settings_of
 from until import until

@@ -10,10 +10,10 @@ import pytest
 import redis
 
 from distjob import Job, JobTimeout, clock
+from distjob.bench.locks.registry import OURS
+from distjob.bench.measures.play import Game, play
 from distjob.config import load, open_backend
-from distjob.protocol import waiting
-from distjob.testing.bench.locks.known import OURS
-from distjob.testing.bench.measures.play import Game, play
+from distjob.protocol import wait as waiting
 from stores import settings_of
 from until import until
 

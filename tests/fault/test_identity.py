@@ -19,7 +19,7 @@ from distjob.config import load, open_backend, open_backend_async
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Void
 from distjob.testing.contract import committed, try_until
-from distjob.testing.onloop import OnLoop
+from distjob.testing.sync_adapter import OnLoop
 from on_redis import asking, source_of
 from proxy import Proxy
 from servers.plan import process_plan

@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from distjob import Client, clock, connect
 from distjob.config import load, open_backend
-from distjob.serve.guarded import HEADERS
+from distjob.serve.middleware import HEADERS
 from keeping import keep
 from serving import TOKEN, Served, served
 from until import until

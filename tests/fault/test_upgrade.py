@@ -23,8 +23,8 @@ import distjob
 import newer
 from distjob import Job, clock
 from distjob.testing.campaign.outcome import judged
-from distjob.testing.campaign.player import Task
 from distjob.testing.campaign.run import TROUBLE, Played
+from distjob.testing.campaign.worker import Task
 from stores import settings_of
 from until import until
 
@@ -34,8 +34,8 @@ PATIENCE = 120.0
 ROOT = Path(__file__).parents[2]
 BEFORE = os.environ.get("DISTJOB_BEFORE")
 ALL = ("sqlite", "redis", "etcd", "zookeeper")
-PLAYER = "distjob.testing.campaign.player"
-MODULES = {"this": PLAYER, "before": PLAYER, newer.NAME: "newer"}
+PLAYER = "distjob.testing.campaign.worker"
+MODULES = {"this": PLAYER, "before": "distjob.testing.campaign.player", newer.NAME: "newer"}
 GRANTED = re.compile('"token": [1-9]')
 
 

@@ -16,9 +16,9 @@ from distjob.protocol.effects import Append, Commit, Effect, Op, Read, Wait, ask
 from distjob.protocol.parts import Wish
 from distjob.rules.codec import decode
 from distjob.rules.jobs import Job
-from distjob.testing.sim import users
-from distjob.testing.sim.faults import Network
+from distjob.testing.sim import workload
 from distjob.testing.sim.machine import Machine, Task
+from distjob.testing.sim.network import Network
 from distjob.testing.sim.profiles import Profile
 from distjob.testing.sim.request import Request
 from distjob.testing.sim.workers import Worker
@@ -103,7 +103,7 @@ def enter(world: World, players: int, rounds: int, hold: float) -> list[Turn]:
     """Let so many controllers play; returns their turns, of which there are none yet."""
     turns: list[Turn] = []
     for number in range(players):
-        machine = users._machine(world)
+        machine = workload._machine(world)
         machine.name = f"player {number}"
         player = Player(machine, rounds, hold, turns)
         player.task = machine.run("play", player.work(iter(range(rounds))))
@@ -128,7 +128,7 @@ def waiting(world: World) -> int:
 def test_none_of_a_crowd_starves(world: World, players: int, rounds: int, hold: float) -> None:
     """A fair turn is the time in which each has the job once."""
     turns = enter(world, players, rounds, hold)
-    world._go_on(1000.0, lambda: users.all_done(world))
+    world._go_on(1000.0, lambda: workload.all_done(world))
     assert len(turns) == players * rounds
     fair = (turns[-1].held - turns[0].held) / (len(turns) - 1) * players
     assert max(turn.held - turn.asked for turn in turns) <= 1.5 * fair

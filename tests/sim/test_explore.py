@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from broken_jobs import deadline_too_late, mask_ignored, stale_commits_applied, tokens_stand_still
-from distjob.protocol import begin, hands, tries, waiting
+from distjob.protocol import begin, housekeeping, tries, wait
 from distjob.protocol.parts import Session
 from distjob.protocol.state import ClientState
 from distjob.protocol.turns import Turn, Turns
@@ -93,8 +93,8 @@ def deaths_are_not_watched(patch: Patch) -> None:
         yield from ()
         return frozenset()
 
-    patch.setattr(waiting, "watched", lambda record, ticket_id: frozenset())
-    patch.setattr(waiting, "the_dead", nobody)
+    patch.setattr(wait, "watched", lambda record, ticket_id: frozenset())
+    patch.setattr(wait, "the_dead", nobody)
 
 
 def doubt_is_not_settled(patch: Patch) -> None:
@@ -114,7 +114,7 @@ def leftovers_are_forgotten(patch: Patch) -> None:
         me.leftovers.clear()
         yield from ()
 
-    patch.setattr(hands, "_tidy", tidy)
+    patch.setattr(housekeeping, "_tidy", tidy)
 
 
 def a_turn_is_kept(patch: Patch) -> None:

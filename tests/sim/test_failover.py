@@ -6,9 +6,9 @@ from collections import Counter
 
 import pytest
 
-from distjob.protocol import heart, tries, waiting
-from distjob.testing.sim.calls import Violated
+from distjob.protocol import keepalive, tries, wait
 from distjob.testing.sim.failover import FailoverWorld
+from distjob.testing.sim.history import Violated
 
 CHUNK = 25
 pytestmark = pytest.mark.long
@@ -38,7 +38,7 @@ def test_leases_overlap_without_the_pause():
 
 
 def test_leases_overlap_if_a_surviving_session_does_not_verify_its_jobs(monkeypatch):
-    monkeypatch.setattr(heart, "verify", lambda *_: iter(()))
+    monkeypatch.setattr(keepalive, "verify", lambda *_: iter(()))
     assert violates("one holder")
 
 
@@ -48,5 +48,5 @@ def test_an_orphaning_job_is_lost_if_no_replica_confirms_it(monkeypatch):
 
 
 def test_a_waiter_is_late_if_it_does_not_claim_its_job_after_the_pause(monkeypatch):
-    monkeypatch.setattr(waiting, "_claim_at", lambda *_: float("inf"))
+    monkeypatch.setattr(wait, "_claim_at", lambda *_: float("inf"))
     assert violates("in time")

@@ -35,24 +35,24 @@ POLLS_LATE = (
     ("state.py", "self.pushed = pushed\n", "self.pushed, self.unread = pushed, False\n"),
     ("holdings.py", "self._stir.set()  # the client must", "held.long and self._stir.set()  #"),
     (
-        "heart.py",
+        "keepalive.py",
         'session.trouble, session.failures = "", 0\n',
         'session.trouble, session.failures = "", 0; me.unread = True; me.pushed or me.stir.set()\n',
     ),
     ("begin.py", "self.wish.take(held)\n", "self.wish.take(held); me.unread |= self.in_line\n"),
     (
-        "hands.py",
+        "housekeeping.py",
         "me.pushed or bool(me.holdings.by_vm)",
         "me.pushed or any(me.unread or held.long for held in me.holdings.jobs())",
     ),
-    ("hands.py", "me.receiver = HANDS\n", "me.receiver, me.unread = HANDS, False\n"),
+    ("housekeeping.py", "me.receiver = HANDS\n", "me.receiver, me.unread = HANDS, False\n"),
     (
-        "hands.py",
+        "housekeeping.py",
         "hear(me, event)\n",
         "hear(me, event)\n        me.unread = bool(me.holdings.by_vm)\n",
     ),
     (
-        "../testing/sim/judges/overdue.py",
+        "../testing/sim/checkers/liveness.py",
         'not told", late)',
         'not told", late + world.ttl * (not (machine.me.pushed or lease.held.long)))',
     ),
@@ -89,7 +89,7 @@ FOUND = (
         30,
         (
             (
-                "leaving.py",
+                "withdraw.py",
                 "forsake(me, vm, ticket_id, gives_back=gives_back, outlives=outlives)  # for a",
                 "pass  #",
             ),
@@ -111,7 +111,7 @@ FOUND = (
         "a renewal that is answered after the local deadline",
         "sleep",
         603,
-        (("heart.py", "    elif me.clock.monotonic() < session.deadline:", "    elif True:"),),
+        (("keepalive.py", "    elif me.clock.monotonic() < session.deadline:", "    elif True:"),),
     ),
     Found(
         "a begin that is refused on account of its own dead session",
@@ -124,7 +124,7 @@ FOUND = (
                 "            if mine in ended or not self",
                 "            if False and not self",
             ),
-            ("change.py", "is not None and session.holds(me.clock.monotonic()):", "is not None:"),
+            ("update.py", "is not None and session.holds(me.clock.monotonic()):", "is not None:"),
         ),
     ),
     Found(
@@ -137,26 +137,26 @@ FOUND = (
         "a request to abort whose reply was lost asks the next job, too",
         "lossy",
         150,
-        (("outside.py", "if not same_job(record.async_, found):", "if record.async_ is None:"),),
+        (("admin.py", "if not same_job(record.async_, found):", "if record.async_ is None:"),),
     ),
     Found(
         "an eviction whose reply was lost, and who was evicted asks again",
         "lossy",
         21,
-        (("outside.py", "in (*changed.unheard, changed.found):", "in (changed.found,):"),),
+        (("admin.py", "in (*changed.unheard, changed.found):", "in (changed.found,):"),),
     ),
     Found(
         "an end that was cancelled, and then the client closed",
         "storm",
         226,
-        (("closing.py", "if running and running.ticket.id in leftovers:", "if False:"),),
+        (("shutdown.py", "if running and running.ticket.id in leftovers:", "if False:"),),
     ),
     Found(
         "an adoption that was cancelled, taken for gone, and ended when it came",
         "deaf",
         208245,
         (
-            ("change.py", "if certain and vm not in session.doubts:", "if certain:"),
+            ("update.py", "if certain and vm not in session.doubts:", "if certain:"),
             ("state.py", "if gives_back and self.session is not None:", "if False:"),
         ),
         forgets=True,
@@ -174,7 +174,7 @@ FOUND = (
         5033,
         (
             (
-                "leaving.py",
+                "withdraw.py",
                 "at_once(record, free, gone, wall=me.clock.wall())",
                 "free(record.part(gone).promote(me.clock.wall()))",
             ),

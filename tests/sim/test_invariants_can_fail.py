@@ -12,8 +12,8 @@ import pytest
 
 import broken_async_jobs as async_jobs
 import broken_jobs as jobs
-from distjob.testing.sim.calls import Violated
-from distjob.testing.sim.judges import invariants
+from distjob.testing.sim.checkers import invariants
+from distjob.testing.sim.history import Violated
 from distjob.testing.sim.world import run
 
 WORLDS = 300

@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from distjob.errors import JobTimeout
-from distjob.protocol import held as holding
-from distjob.protocol import many
+from distjob.protocol import begin_many as many
+from distjob.protocol import lease as holding
+from distjob.protocol.begin_many import Part, begin_many, end_many
 from distjob.protocol.effects import Op, Wait, ask
-from distjob.protocol.many import Part, begin_many, end_many
 from distjob.protocol.parts import SWEEPER, HeldJob, Wish
 from distjob.protocol.state import ClientState
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
-from distjob.testing.sim import users
+from distjob.testing.sim import workload
 from distjob.testing.sim.machine import Machine
 from distjob.testing.sim.profiles import Profile
 from distjob.testing.sim.workers import Worker, begins
@@ -117,14 +117,14 @@ def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> World:
 def play(world: World, *, ordered: bool) -> Counter[str]:
     players = []
     for _ in range(PLAYERS):
-        machine = users._machine(world)
+        machine = workload._machine(world)
         machine.name = f"player {len(players)}"
         player = Player(machine, ordered=ordered)
         player.task = machine.run("play", player.work(iter(range(ROUNDS))))
         players.append(player)
     world.after(0.5, world._tick)
-    world._go_on(10_000.0, lambda: users.all_done(world))
-    assert users.all_done(world)
+    world._go_on(10_000.0, lambda: workload.all_done(world))
+    assert workload.all_done(world)
     world._go_on(world.now + world.ttl)  # what the hands have to do
     assert {vm for vm, _ in world.server.scan()} <= {SWEEPER}
     return sum((player.told for player in players), Counter())

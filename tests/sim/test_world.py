@@ -10,9 +10,9 @@ from collections import Counter
 
 import pytest
 
-from distjob.protocol import closing
-from distjob.testing.sim.calls import Violated
-from distjob.testing.sim.longjobs import PHASES
+from distjob.protocol import shutdown
+from distjob.testing.sim.async_jobs import PHASES
+from distjob.testing.sim.history import Violated
 from distjob.testing.sim.profiles import PROFILES
 from distjob.testing.sim.world import run
 
@@ -136,7 +136,7 @@ def test_the_worlds_are_worth_it() -> None:
 def test_who_leaves_many_records_closes_as_well(
     monkeypatch: pytest.MonkeyPatch, profile: str
 ) -> None:
-    monkeypatch.setattr(closing, "FEW", 0)
+    monkeypatch.setattr(shutdown, "FEW", 0)
     for seed in range(60):
         run(seed, profile)
 

@@ -13,7 +13,7 @@ from distjob.aio import AsyncClient, AsyncJobLease, Lease, Opening
 from distjob.errors import BackendUnavailable
 from distjob.hooks import Begun, Event
 from distjob.protocol import begin as beginning
-from distjob.protocol.look import VMStatus
+from distjob.protocol.status import VMStatus
 from distjob.store import Versioned
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
 from keeping import keep

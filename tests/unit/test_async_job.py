@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from distjob import clock
 from distjob.protocol.begin import begin
 from distjob.protocol.effects import Read
-from distjob.protocol.hands import work
 from distjob.protocol.hearing import hear
+from distjob.protocol.housekeeping import work
 from distjob.protocol.parts import Wish
 from distjob.rules.async_job import (
     adopt,
@@ -26,9 +26,9 @@ from distjob.rules.async_job import (
 )
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import DEFAULT_MASK, AsyncJob, Job, OnOwnerLoss, mask_of
-from distjob.rules.line import bereft, woken
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, Left, Owner, Progress, Ticket, Verdict
+from distjob.rules.wakeups import bereft, woken
 from distjob.store import Committed, Versioned, Woken
 from states import client_state
 

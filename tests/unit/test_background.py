@@ -21,7 +21,7 @@ import pytest
 from distjob import Client, Job, clock
 from distjob.aio import AsyncClient
 from distjob.config import load, open_backend, open_backend_async
-from distjob.protocol import look
+from distjob.protocol import status
 from distjob.protocol.holdings import Holdings
 from distjob.store import AsyncStore, Committed, Reply, Store
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
@@ -221,13 +221,13 @@ def test_on_asyncio_a_long_list_lets_others_have_their_turn(
     turns, at_once = 0, Counter[tuple[str, int]]()
 
     def counted(name: str) -> None:
-        before = getattr(look, name)
+        before = getattr(status, name)
 
         def call(*args: Any) -> Any:
             at_once[name, turns] += 1
             return before(*args)
 
-        monkeypatch.setattr(look, name, call)
+        monkeypatch.setattr(status, name, call)
 
     async def others() -> None:
         nonlocal turns
@@ -245,7 +245,7 @@ def test_on_asyncio_a_long_list_lets_others_have_their_turn(
             for lease in leases:
                 await lease.end()
 
-    monkeypatch.setattr(look, "PAGE", 10)
+    monkeypatch.setattr(status, "PAGE", 10)
     for name in ("decode", "_status"):  # as it is read, and as it is told
         counted(name)
     asyncio.run(lists())

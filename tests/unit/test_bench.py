@@ -8,12 +8,12 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from distjob.bench.comparison import BESIDE, Contest, Failed, hold
+from distjob.bench.fairness import Turn, judged
+from distjob.bench.locks import registry
+from distjob.bench.plot import plot
+from distjob.bench.results import Line, Report, Spread
 from distjob.cli.bench import bench
-from distjob.testing.bench.contest import BESIDE, Contest, Failed, hold
-from distjob.testing.bench.figures import Line, Report, Spread
-from distjob.testing.bench.locks import known
-from distjob.testing.bench.plot import plot
-from distjob.testing.bench.turns import Turn, judged
 
 
 def test_perfect_order_is_one_fair_turn():
@@ -163,9 +163,9 @@ def test_a_report_becomes_a_picture(report, tmp_path):
 
 def test_a_library_that_is_missing_is_named(tmp_path, monkeypatch):
     """It costs nobody else anything."""
-    there = known.find_spec
+    there = registry.find_spec
     monkeypatch.setattr(
-        known, "find_spec", lambda name: None if name == "filelock" else there(name)
+        registry, "find_spec", lambda name: None if name == "filelock" else there(name)
     )
     data = tmp_path / "bench.json"
     words = ["pair", "--quick", "--peers", "--json", str(data), "--store"]

@@ -18,11 +18,11 @@ from distjob.errors import StaleToken
 from distjob.fencing import Fence
 from distjob.rules.jobs import Slot
 from distjob.testing.campaign import register
-from distjob.testing.campaign.links import SLOW, Links, Way
-from distjob.testing.campaign.logs import calls, histories
+from distjob.testing.campaign.history import calls, histories
+from distjob.testing.campaign.linearizability import explained
 from distjob.testing.campaign.model import Op
+from distjob.testing.campaign.network import SLOW, Links, Way
 from distjob.testing.campaign.run import gaps_of
-from distjob.testing.campaign.search import explained
 from until import until
 
 # -- journals -------------------------------------------------------------------------------------

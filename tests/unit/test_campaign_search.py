@@ -8,9 +8,9 @@ from itertools import permutations
 
 import pytest
 
-from distjob.testing.campaign.judge import Gap, judge
+from distjob.testing.campaign.checker import Gap, judge
+from distjob.testing.campaign.linearizability import explained
 from distjob.testing.campaign.model import FIRST_MASK, Fate, Op, Rules, State
-from distjob.testing.campaign.search import explained
 
 SYNC, AGENT, ASYNC = ("sync",), ("agent",), ("async",)
 ENDS = Fate(gone=True, left=False)

@@ -10,11 +10,11 @@ import pytest
 from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, OutcomeUnknown, RecordError
 from distjob.protocol.begin import begin
-from distjob.protocol.change import Changed, change
 from distjob.protocol.effects import Append, Commit, Op, Read, Settle, Wait
 from distjob.protocol.parts import Session, View, Wish
 from distjob.protocol.state import ClientState
 from distjob.protocol.tries import MAX_DROPPED_WAKEUPS
+from distjob.protocol.update import Changed, change
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
 from distjob.rules.record import JobRecord

@@ -33,7 +33,7 @@ from distjob import (
 from distjob.hooks import Event, Lost
 from distjob.store import Reply, Versioned
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
-from distjob.testing.onloop import ProxyClient
+from distjob.testing.sync_adapter import ProxyClient
 from until import until
 
 PATIENCE = 20.0

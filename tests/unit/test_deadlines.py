@@ -6,13 +6,13 @@ import pytest
 
 from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, LeaseLost
-from distjob.protocol import held as holding
+from distjob.protocol import lease as holding
 from distjob.protocol.begin import begin
-from distjob.protocol.closing import end_lost
 from distjob.protocol.effects import CloseSession, Commit, Interrupt, KeepAlive, Wait, Within
-from distjob.protocol.heart import beat, open_session
+from distjob.protocol.keepalive import beat, open_session
 from distjob.protocol.parts import Session, Wish
-from distjob.protocol.waiting import probe
+from distjob.protocol.shutdown import end_lost
+from distjob.protocol.wait import probe
 from distjob.rules.async_job import confirm
 from distjob.rules.codec import encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss

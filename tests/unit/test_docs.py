@@ -23,7 +23,7 @@ import pytest
 from distjob import fencing
 from distjob.cli.app import cli
 from distjob.config import load
-from distjob.config.promises import table
+from distjob.config.guarantees_table import table
 from servers import libvirt_here
 
 ROOT = Path(__file__).parent.parent.parent

@@ -10,9 +10,8 @@ from msgspec.structs import replace
 
 from distjob import clock
 from distjob.errors import BackendUnavailable, OutcomeUnknown
+from distjob.protocol.admin import evict
 from distjob.protocol.begin import begin
-from distjob.protocol.change import Changed, SessionEnded, change
-from distjob.protocol.closing import FEW, close
 from distjob.protocol.effects import (
     CloseSession,
     Commit,
@@ -26,14 +25,15 @@ from distjob.protocol.effects import (
     Wait,
     Within,
 )
-from distjob.protocol.heart import open_first
-from distjob.protocol.held import end
-from distjob.protocol.leaving import take_out
-from distjob.protocol.look import status
-from distjob.protocol.outside import evict
+from distjob.protocol.keepalive import open_first
+from distjob.protocol.lease import end
 from distjob.protocol.parts import HeldJob, Session, View, Wish
+from distjob.protocol.shutdown import FEW, close
 from distjob.protocol.state import ClientState
+from distjob.protocol.status import status
 from distjob.protocol.tries import ELECTION
+from distjob.protocol.update import Changed, SessionEnded, change
+from distjob.protocol.withdraw import take_out
 from distjob.rules.codec import encode
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
 from distjob.rules.record import JobRecord

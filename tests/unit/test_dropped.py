@@ -16,7 +16,7 @@ import pytest
 
 from distjob import Client, Job, connect
 from distjob.aio import AsyncClient
-from distjob.drive.blocking import Runner
+from distjob.drivers.blocking import Runner
 from distjob.protocol.parts import HeldJob
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from until import until

@@ -19,10 +19,10 @@ from distjob.rules.async_job import clear
 from distjob.rules.codec import decode, encode
 from distjob.rules.eviction import eviction_of, expel, heard
 from distjob.rules.jobs import Job
-from distjob.rules.line import woken
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import line_of
 from distjob.rules.ticket import Eviction, Owner, Ticket
+from distjob.rules.wakeups import woken
 from distjob.store import Committed, Gone, Stale
 from distjob.testing.memory import MemoryServer, MemoryStore
 from states import client_state

@@ -38,7 +38,7 @@ pytestmark = pytest.mark.long
 OURS = Path(distjob.__file__).parent
 LET_BE = tuple(str(OURS / folder) for folder in ("testing", "backend"))
 """Of the store, which is any backend's."""
-TRIED = tuple(str(OURS / folder) for folder in ("rules", "drive"))
+TRIED = tuple(str(OURS / folder) for folder in ("rules", "drivers"))
 """Where one who waits passes the places that others pass."""
 
 
@@ -271,7 +271,7 @@ def test_wherever_a_store_is_interrupted_others_go_on(
 ) -> None:
     """Whoever is broken off in a store leaves its locks: another thread begins and ends."""
     places = Places()
-    protocol = tuple(str(OURS / folder) for folder in ("testing", "rules", "protocol", "drive"))
+    protocol = tuple(str(OURS / folder) for folder in ("testing", "rules", "protocol", "drivers"))
     shells = tuple(str(OURS / file) for file in ("client.py", "lease.py", "facts.py", "clock.py"))
     section = {"sqlite": {"path": str(tmp_path / "jobs.db")}}
     store = MemoryStore(server) if kind == "memory" else open_backend(load(section))

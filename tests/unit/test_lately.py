@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from distjob.protocol.change import change
 from distjob.protocol.effects import Commit, Receive, Remaining
 from distjob.protocol.hearing import hear
 from distjob.protocol.lately import MOMENT, MOST, Lately
 from distjob.protocol.parts import IDLE, Session, View, Wish
 from distjob.protocol.state import ClientState
 from distjob.protocol.tries import LONG
-from distjob.protocol.waiting import FRESH, wait_in_line
+from distjob.protocol.update import change
+from distjob.protocol.wait import FRESH, wait_in_line
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 from distjob.store import ABSENT, Ended, Event, Missed

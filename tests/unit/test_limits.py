@@ -22,8 +22,8 @@ from distjob import (
 from distjob.aio import AsyncClient
 from distjob.hooks import Lost
 from distjob.protocol.effects import Call, CloseSession, Commit, Interrupt, Op, Within
-from distjob.protocol.hands import call_users, work
-from distjob.protocol.held import ask_whether_held, leave
+from distjob.protocol.housekeeping import call_users, work
+from distjob.protocol.lease import ask_whether_held, leave
 from distjob.protocol.limits import expire, limit
 from distjob.protocol.parts import MARGIN, HeldJob, Wish
 from distjob.protocol.state import HANDS

@@ -11,12 +11,12 @@ import pytest
 from distjob import Client, Job, clock
 from distjob.errors import BackendUnavailable, JobTimeout, RecordError
 from distjob.protocol.begin import begin
-from distjob.protocol.change import GRACE
+from distjob.protocol.coalesce import TooLate, shared
 from distjob.protocol.effects import Commit, Op, Read, Receive, Remaining, Wait, Within, ask
 from distjob.protocol.parts import View, Wish
-from distjob.protocol.sharing import TooLate, shared
 from distjob.protocol.state import ClientState
-from distjob.protocol.waiting import wait_in_line
+from distjob.protocol.update import GRACE
+from distjob.protocol.wait import wait_in_line
 from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket

@@ -411,7 +411,7 @@ def test_a_call_releases_a_later_vm_before_it_waits_for_an_earlier_one(
 def test_a_call_that_released_a_sync_job_times_out_at_its_own_deadline(
     clients: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("distjob.protocol.many.MAX_STEP_DELAY", 0.0)
+    monkeypatch.setattr("distjob.protocol.begin_many.MAX_STEP_DELAY", 0.0)
     owner, me = clients("owner"), clients("me")
     with owner.begin_many({"a": "snapshot", "b": "snapshot"}):
         started = clock.monotonic()

@@ -33,7 +33,7 @@ from distjob.hooks import (
 )
 from distjob.rules.jobs import Slot
 from distjob.rules.ticket import Owner
-from distjob.serve.exposition import exposition
+from distjob.serve.metrics import exposition
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
 from servers.plan import DEPLOYMENTS
 

@@ -11,7 +11,9 @@ from hypothesis import strategies as st
 from commands import process
 from distjob import Client
 from distjob.aio import AsyncClient
-from distjob.drive.names import (
+from distjob.errors import BadRequest
+from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
+from distjob.validation import (
     MAX_SPELLING_WARNINGS,
     MAX_TTL,
     MAX_WAIT,
@@ -21,15 +23,13 @@ from distjob.drive.names import (
     check_vm,
     check_wait,
 )
-from distjob.errors import BadRequest
-from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 
 UUID = "6f1c2a9e-03bd-4e57-a1c8-5d2f7b90e4aa"
 
 
 @pytest.fixture(autouse=True)
 def _no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("distjob.drive.names._warned", {})
+    monkeypatch.setattr("distjob.validation._warned", {})
 
 
 @given(st.text() | st.text("a🦉\x00/\n", min_size=50, max_size=260))

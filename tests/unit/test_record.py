@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from distjob.rules import line
+from distjob.rules import wakeups
 from distjob.rules.async_job import amend, detach
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import DEFAULT_MASK, PLAIN_JOBS, AgentJob, AsyncJob, Job, Slot, mask_of
-from distjob.rules.line import SHORT, stirred, watched, woken
+from distjob.rules.messages import full_text
 from distjob.rules.record import LONGEST_LINE, JobRecord
 from distjob.rules.ticket import Owner, Ticket, Verdict
-from distjob.rules.words import full_text
-from distjob.testing.sim.judges.plain import Plain
+from distjob.rules.wakeups import SHORT, stirred, watched, woken
+from distjob.testing.sim.checkers.model import Plain
 
 OWNER = Owner("ctl", "host", 7)
 count = itertools.count(1)
@@ -65,7 +65,7 @@ def test_the_front_of_a_line_tells_as_much_as_all_of_it(askers, author):
         return [(woken(old, new, author), list(stirred(old, new))) for new in changes]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(line, "_fronts", lambda *both: both)
+        patch.setattr(wakeups, "_fronts", lambda *both: both)
         whole = told()
     assert told() == whole
 
@@ -223,8 +223,8 @@ def test_a_step_that_another_death_lets_in_goes_when_the_same_commit_ends_its_jo
 
 def test_a_line_is_at_most_so_long():
     record = granted(JobRecord(), ticket(Job.MODIFY))
-    line = tuple(ticket(Job.MODIFY) for _ in range(LONGEST_LINE - 1))
-    record = waiting(msgspec.structs.replace(record, queue=line), ticket(Job.MODIFY))
+    wakeups = tuple(ticket(Job.MODIFY) for _ in range(LONGEST_LINE - 1))
+    record = waiting(msgspec.structs.replace(record, queue=wakeups), ticket(Job.MODIFY))
     for one in (ticket(Job.DESTROY), ticket(Job.ASYNC, kind=AsyncJob.SAVE)):
         assert asking(record, one) == (Verdict.FULL, record)
         assert Plain(encode(record.at(3))).full(msgspec.to_builtins(one), 0)

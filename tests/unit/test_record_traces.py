@@ -7,9 +7,9 @@ import pytest
 
 from distjob.rules.async_job import amend
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, mask_of
+from distjob.rules.messages import libvirt_text
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket, Verdict
-from distjob.rules.words import libvirt_text
 
 VECTORS = Path(__file__).parent.parent / "vectors"
 TRACES = json.loads((VECTORS / "libvirt-9.0.0-traces.json").read_text())

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from distjob.backend.source import Fault
-from distjob_redis.client.pipeline import AsyncServer
+from distjob_redis.client.aio import AsyncServer
 
 PATIENCE = 20.0
 

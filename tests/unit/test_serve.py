@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from distjob.cli.data import status_json
+from distjob.cli.json_output import status_json
 from distjob.config import load
 from distjob.errors import ConfigError, RecordError
-from distjob.protocol.look import JobStatus, VMStatus, unreadable
+from distjob.protocol.status import JobStatus, VMStatus, unreadable
 from distjob.rules.jobs import Slot
-from distjob.serve import picture as pictures
-from distjob.serve.exposition import exposition
-from distjob.serve.people import People
-from distjob.serve.picture import MOST_MOODS, SPAN, Picture
-from distjob.serve.watcher import Watcher
+from distjob.serve import snapshot as pictures
+from distjob.serve.auth import People
+from distjob.serve.metrics import exposition
+from distjob.serve.poller import Watcher
+from distjob.serve.snapshot import MOST_MOODS, SPAN, Picture
 
 TODAY = 1_700_000_000.0
 

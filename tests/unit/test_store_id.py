@@ -6,10 +6,10 @@ import pytest
 
 import distjob
 from commands import invoke
+from distjob.bench import run as bench
 from distjob.config import Settings, load
-from distjob.config.paste import as_yaml
+from distjob.config.dump import as_yaml
 from distjob.errors import ConfigError
-from distjob.testing.bench import run as bench
 
 STORE_ID = "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10"
 

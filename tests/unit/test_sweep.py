@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from dead import left_by_the_dead
-from distjob import BackendUnavailable, Client, patience
+from distjob import BackendUnavailable, Client, deadline
 from distjob.protocol import lately
 from distjob.protocol.effects import Clock, Scan, Within
 from distjob.protocol.sweep import PERIOD, next_sweep, sweep_in_turn
@@ -32,7 +32,7 @@ class CountingStore(MemoryStore):
 def counting(verb: str) -> Callable[..., Any]:
     def call(self: CountingStore, *arguments: Any) -> Any:
         self.asked[verb] += 1
-        assert verb != "scan" or patience.left(inf) == inf, "it may take long"
+        assert verb != "scan" or deadline.left(inf) == inf, "it may take long"
         return getattr(MemoryStore, verb)(self, *arguments)
 
     return call
@@ -66,12 +66,12 @@ class SlowStore(MemoryStore):
     """Each change takes all the time that it was given."""
 
     def read(self, vm: str) -> Versioned:
-        assert patience.left(inf) > 0, "it is given none"
+        assert deadline.left(inf) > 0, "it is given none"
         return super().read(vm)
 
     def commit(self, *given: Any) -> Reply:
         reply = super().commit(*given)
-        patience.wait_until(0.0)
+        deadline.wait_until(0.0)
         return reply
 
 

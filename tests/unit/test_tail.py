@@ -10,10 +10,10 @@ from distjob.backend.appending import appended
 from distjob.errors import RecordError
 from distjob.rules.codec import decode, encode, sessions_to_notify
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
-from distjob.rules.line import watched
 from distjob.rules.record import LONGEST_LINE, JobRecord
 from distjob.rules.tail import line_of
 from distjob.rules.ticket import Owner, Ticket
+from distjob.rules.wakeups import watched
 
 ANN, BEN = Owner("ann", "h", 1), Owner("ben", "h", 2)
 

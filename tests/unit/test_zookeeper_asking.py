@@ -33,9 +33,9 @@ from distjob.backend.threads import Threads
 from distjob.backend.world import World, now
 from distjob.errors import ConfigError
 from distjob_zookeeper import ZookeeperRecipe, ZookeeperSettings
-from distjob_zookeeper.client import asking
-from distjob_zookeeper.client.asking import Answer, Asking, Refused, Room
-from distjob_zookeeper.client.making import recipe
+from distjob_zookeeper.client import requests
+from distjob_zookeeper.client.factory import recipe
+from distjob_zookeeper.client.requests import Answer, Asking, Refused, Room
 from distjob_zookeeper.client.sockets import Sockets
 from two_worlds import Play, in_tasks, in_threads
 
@@ -342,13 +342,13 @@ def test_a_recipe_must_pass_on_what_it_is_given() -> None:
 
 
 def test_the_limit_leaves_room_for_the_urgent() -> None:
-    assert asking.MOST + 50 < 270
+    assert requests.MOST + 50 < 270
 
 
 def test_an_answer_is_freed_without_the_collector() -> None:
     """With a hundred thousand leases each of its rounds holds all threads up for half a second."""
     answer, rung = Answer(SequentialThreadingHandler()), threading.Event()
-    asking._when_all([answer], rung.set)
+    requests._when_all([answer], rung.set)
     answer.set(b"x")
     kept = weakref.ref(answer)
     del answer

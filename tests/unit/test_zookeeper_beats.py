@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from distjob_zookeeper import beats as module
-from distjob_zookeeper.beats import Beats
+from distjob_zookeeper import heartbeats as module
+from distjob_zookeeper.heartbeats import Beats
 
 TTL = 9.0
 

@@ -11,7 +11,7 @@ import pytest
 from distjob.config import load
 from distjob.errors import ConfigError
 from distjob_zookeeper import backend
-from distjob_zookeeper.client.making import recipe
+from distjob_zookeeper.client.factory import recipe
 from distjob_zookeeper.guarantees import needed
 from distjob_zookeeper.settings import ZookeeperSettings
 

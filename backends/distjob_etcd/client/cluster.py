@@ -17,7 +17,7 @@ import grpc.aio
 
 from distjob.backend.transport import stays_here
 from distjob.backend.world import World
-from distjob.patience import left
+from distjob.deadline import left
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.calls import AioCalls, BlockingCalls, Calls
 from distjob_etcd.client.members import (

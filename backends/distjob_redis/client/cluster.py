@@ -13,8 +13,8 @@ from typing import Any
 from redis.crc import key_slot
 
 from distjob.backend.source import Fault
-from distjob_redis.client.making import Maker
-from distjob_redis.client.seeking import Sought
+from distjob_redis.client.discovery import Sought
+from distjob_redis.client.factory import Maker
 from distjob_redis.client.server import Command, Server
 from distjob_redis.faults import Address, Elsewhere, Why
 from distjob_redis.settings import ClusterSettings, address

@@ -15,8 +15,8 @@ from typing import Any
 
 from distjob.backend.source import Fault, Feed
 from distjob.store import Event
-from distjob_redis.client.making import Maker
-from distjob_redis.client.seeking import Sought
+from distjob_redis.client.discovery import Sought
+from distjob_redis.client.factory import Maker
 from distjob_redis.client.server import Ask, Server, all_of, pairs
 from distjob_redis.faults import Address, Why
 from distjob_redis.feed import Ear

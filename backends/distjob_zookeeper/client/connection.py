@@ -20,7 +20,7 @@ from kazoo.protocol.states import KazooState, KeeperState
 from distjob.backend.source import Fault
 from distjob.backend.transport import stays_here
 from distjob.backend.world import World
-from distjob_zookeeper.client.asking import Ask, Asking, Room
+from distjob_zookeeper.client.requests import Ask, Asking, Room
 from distjob_zookeeper.client.sockets import Sockets
 from distjob_zookeeper.faults import SHUT_OUT
 

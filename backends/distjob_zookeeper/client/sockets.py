@@ -27,7 +27,7 @@ from typing import Any
 from kazoo.handlers.threading import SequentialThreadingHandler
 
 from distjob.clock import monotonic
-from distjob_zookeeper.client.asking import Answer
+from distjob_zookeeper.client.requests import Answer
 
 log = logging.getLogger("distjob.zookeeper")
 

@@ -20,7 +20,7 @@ import click
 import msgspec
 
 from distjob import clock
-from distjob.cli.demo.stage import PATIENCE, Event, Missing, Remote, Stage, staged
+from distjob.cli.demo.processes import PATIENCE, Event, Missing, Remote, Stage, staged
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import say, terminable
 from distjob.client import Client

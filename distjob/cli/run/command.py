@@ -7,7 +7,6 @@ from math import inf
 
 import click
 
-from distjob.cli.hold import check_system, connected, hold, inherited_descriptors
 from distjob.cli.options import (
     Runs,
     Seconds,
@@ -18,7 +17,8 @@ from distjob.cli.options import (
     vms_argument,
 )
 from distjob.cli.output import terminable
-from distjob.cli.run.warden import Policy
+from distjob.cli.run.execute import check_system, connected, hold, inherited_descriptors
+from distjob.cli.run.watchdog import Policy
 from distjob.config import load
 from distjob.leases import Leases
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AnyJobLike, AsyncJob, Job

@@ -18,11 +18,11 @@ from types import FrameType
 from typing import NamedTuple
 
 from distjob import clock
-from distjob.cli.run import warden
+from distjob.cli.run import watchdog
 from distjob.errors import LeaseLost
 from distjob.lease import AsyncJobLease, Lease
 from distjob.leases import Leases
-from distjob.rules.words import owner_name
+from distjob.rules.messages import owner_name
 
 FORWARDED = (
     *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM),
@@ -71,7 +71,7 @@ def supervise(
     say: Callable[[str], None],
     *,
     name: str,
-    policy: warden.Policy,
+    policy: watchdog.Policy,
     descriptors: Sequence[int],
     abortable: Sequence[AsyncJobLease],
 ) -> Outcome:
@@ -85,7 +85,7 @@ def supervise(
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, _wakeups() as (wakeups, wakeup):
         ours.settimeout(0)
-        warden.become_subreaper()  # for what a killed warden would leave behind
+        watchdog.become_subreaper()  # for what a killed warden would leave behind
         supervision = _Supervision(lease, name, ours, wakeups, say)
         supervision.renew()  # before the start: a command without a deadline must not be
         lease.on_lost(lambda: _poke(wakeup))  # perhaps long after: a closed socket is no fd
@@ -95,7 +95,7 @@ def supervise(
         with theirs:
             process = subprocess.Popen(  # noqa: S603  the user's own command
                 [
-                    *(sys.executable, "-I", "-S", warden.__file__),
+                    *(sys.executable, "-I", "-S", watchdog.__file__),
                     *(str(theirs.fileno()), repr(ttl), str(os.getpgrp())),
                     *map(repr, policy),
                     *command,
@@ -108,7 +108,7 @@ def supervise(
             supervision.watch(_UPDATE * ttl, abortable)
         outcome = supervision.outcome
         if outcome.status is None and not outcome.failure and not outcome.late:
-            warden.kill_descendants()
+            watchdog.kill_descendants()
             return outcome._replace(orphaned=True)
         return outcome
 

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager
 from random import Random
 from typing import Any, NamedTuple, TypeAlias
 
-from distjob.testing.campaign.links import Links, Way
+from distjob.testing.campaign.network import Links, Way
 
 Strike: TypeAlias = Callable[[Random], AbstractContextManager[str]]
 

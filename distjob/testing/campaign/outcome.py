@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 
 from distjob.testing.campaign import register
-from distjob.testing.campaign.judge import Judged, judge
-from distjob.testing.campaign.logs import Fact, calls, histories, refusals
+from distjob.testing.campaign.checker import Judged, judge
+from distjob.testing.campaign.history import Fact, calls, histories, refusals
 from distjob.testing.campaign.overlap import overlaps
 from distjob.testing.campaign.run import Played
 

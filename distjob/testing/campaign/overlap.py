@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from distjob.testing.campaign.logs import Fact
+from distjob.testing.campaign.history import Fact
 
 _GRANTS = ("begin", "try", "step", "several", "adopt")
 

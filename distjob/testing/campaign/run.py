@@ -19,11 +19,11 @@ import msgspec
 import distjob
 from distjob import clock
 from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnknown, WrongJob
+from distjob.testing.campaign.checker import Gap
 from distjob.testing.campaign.ground import Blow, Ground, network
-from distjob.testing.campaign.judge import Gap
-from distjob.testing.campaign.links import Links, Way
-from distjob.testing.campaign.logs import served
-from distjob.testing.campaign.player import Task
+from distjob.testing.campaign.history import served
+from distjob.testing.campaign.network import Links, Way
+from distjob.testing.campaign.worker import Task
 
 PATIENCE = 240.0
 """Seconds for what takes one, on a busy machine: the end of a player, a job of an idle VM."""
@@ -162,7 +162,7 @@ class Campaign:
             linger=1.5 * self.ttl if self._failovers else 0.0,
             ways=ways,
         )
-        words = ["-W", "always::ResourceWarning", "-m", "distjob.testing.campaign.player"]
+        words = ["-W", "always::ResourceWarning", "-m", "distjob.testing.campaign.worker"]
         with (self.folder / f"{name}.err").open("wb") as errors:
             player = subprocess.Popen(
                 [sys.executable, *words, msgspec.json.encode(task).decode()],

@@ -14,7 +14,7 @@ import sys
 from distjob.testing.explore.deviations import Deviation, Plan
 from distjob.testing.explore.scripts import BY_NAME, SCRIPTS
 from distjob.testing.explore.search import explore, play
-from distjob.testing.sim.calls import Violated
+from distjob.testing.sim.history import Violated
 
 SHOWN = 3
 """So many violations of a script are told in full."""

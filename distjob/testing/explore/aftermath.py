@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from distjob.protocol import outside
+from distjob.protocol import admin
 from distjob.protocol.effects import Op, Wait, ask
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
-from distjob.testing.explore.judges import outlives
+from distjob.testing.explore.checkers import outlives
 from distjob.testing.explore.users import User, closing, connect
-from distjob.testing.sim.judges.plain import Plain
+from distjob.testing.sim.checkers.model import Plain
 
 if TYPE_CHECKING:
-    from distjob.testing.explore.judges import Judges
+    from distjob.testing.explore.checkers import Judges
     from distjob.testing.explore.schedule import Schedule
 
 CALM = 1.0
@@ -99,7 +99,7 @@ def _newcomer(schedule: Schedule, user: User, orphans: dict[str, str]) -> Op[Non
     for vm in [vm for vm, _ in schedule.net.server.scan()]:
         if vm in orphans:
             user.judges.ledger.hands.append((user.at, ""))
-            yield from outside.discard(user.me, vm)
+            yield from admin.discard(user.me, vm)
         all_ways = user.begin(vm, kind=AsyncJob.START, agent=AgentJob.QUERY, wait=1.0)
         lease = yield from all_ways
         if lease is None:

@@ -18,7 +18,7 @@ from distjob.protocol.effects import (
 )
 from distjob.store import Committed, Gone, Missed, Reply, Settled, Versioned
 from distjob.testing.explore.stage import Controller, Pending
-from distjob.testing.sim.faults import SimServer
+from distjob.testing.sim.network import SimServer
 from distjob.testing.sim.request import CHANGES
 
 if TYPE_CHECKING:

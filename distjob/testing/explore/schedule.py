@@ -35,7 +35,7 @@ from distjob.testing.explore.network import Network
 from distjob.testing.explore.stage import Controller, Flag, Pending, Task, frozen
 
 if TYPE_CHECKING:
-    from distjob.testing.explore.judges import Judges
+    from distjob.testing.explore.checkers import Judges
     from distjob.testing.explore.users import User
 
 PATIENCE = 0.5

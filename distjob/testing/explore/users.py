@@ -9,25 +9,25 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown
-from distjob.protocol import held as holding
-from distjob.protocol import outside, owner
+from distjob.protocol import admin, async_job
+from distjob.protocol import lease as holding
 from distjob.protocol.begin import adopt, begin, begin_now
-from distjob.protocol.change import GRACE
-from distjob.protocol.closing import close
 from distjob.protocol.effects import Op, Wait, ask
-from distjob.protocol.hands import call_users, make_calls, work
-from distjob.protocol.heart import beat, open_session
-from distjob.protocol.look import status
+from distjob.protocol.housekeeping import call_users, make_calls, work
+from distjob.protocol.keepalive import beat, open_session
 from distjob.protocol.parts import Wish
+from distjob.protocol.shutdown import close
 from distjob.protocol.state import ClientState
+from distjob.protocol.status import status
+from distjob.protocol.update import GRACE
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, mask_of
 from distjob.testing.explore.deviations import Cancelled, Surprise
-from distjob.testing.explore.ledger import Lease
+from distjob.testing.explore.history import Lease
 from distjob.testing.explore.schedule import Schedule
 from distjob.testing.explore.stage import Controller, Task
 
 if TYPE_CHECKING:
-    from distjob.testing.explore.judges import Judges
+    from distjob.testing.explore.checkers import Judges
 
 PATIENT = 45.0
 """Seconds: longer than a few who died one after another keep anybody out."""
@@ -118,7 +118,7 @@ class User:
         yield from self._part(lease, "end", holding.end)
 
     def detach(self, lease: Lease | None) -> Op[None]:
-        yield from self._part(lease, "detach", owner.give_up)
+        yield from self._part(lease, "detach", async_job.give_up)
 
     def _part(self, lease: Lease | None, how: str, op: Callable[..., Op[None]]) -> Op[None]:
         if lease is None or lease.over:
@@ -132,27 +132,25 @@ class User:
     def allow(self, lease: Lease | None, *jobs: Job) -> Op[None]:
         """Set the async job's mask."""
         if lease is not None and not lease.over:
-            op = owner.set_job(self.me, lease.held, mask=mask_of(jobs), patience=GRACE)
+            op = async_job.set_job(self.me, lease.held, mask=mask_of(jobs), patience=GRACE)
             yield from self._do(f"mask of {lease.call.name}", op)
 
     def say(self, lease: Lease | None, phase: str) -> Op[None]:
         """Set the async job's phase."""
         if lease is not None and not lease.over:
-            op = owner.set_job(self.me, lease.held, phase=phase, patience=GRACE)
+            op = async_job.set_job(self.me, lease.held, phase=phase, patience=GRACE)
             yield from self._do(f"phase of {lease.call.name}", op)
 
     def hears_abort(self, lease: Lease | None, seconds: float) -> Op[bool]:
         """Wait for a request to abort the async job."""
         if lease is None or lease.over:
             return False
-        op = owner.wait_abort(self.me, lease.held, seconds)
+        op = async_job.wait_abort(self.me, lease.held, seconds)
         return (yield from self._do(f"abort of {lease.call.name}", op)) is not None
 
     def discard(self, vm: str, *fails: str) -> Op[None]:
         self.judges.ledger.hands.append((self.at, ""))
-        yield from self._do(
-            "discard", outside.discard(self.me, vm), ("WrongJob", "NotOwner", *fails)
-        )
+        yield from self._do("discard", admin.discard(self.me, vm), ("WrongJob", "NotOwner", *fails))
 
     def evict(self, vm: str) -> Op[None]:
         """Take out by force whoever is in the VM's record."""
@@ -160,11 +158,11 @@ class User:
         if seen is not None and not seen.idle:
             tickets = [job.ticket for job in (*seen.holders, *seen.waiters)]
             self.judges.ledger.hands += [(self.at, ticket) for ticket in tickets]
-            yield from self._do("evict", outside.evict(self.me, vm, tickets))
+            yield from self._do("evict", admin.evict(self.me, vm, tickets))
 
     def abort(self, vm: str, *fails: str) -> Op[None]:
         """Ask the async job to stop."""
-        yield from self._do("abort", outside.abort(self.me, vm, "a user's"), fails)
+        yield from self._do("abort", admin.abort(self.me, vm, "a user's"), fails)
 
     def close(self) -> Op[None]:
         """Close the client, whoever uses it."""

@@ -25,20 +25,20 @@ from itertools import combinations
 from typing import Any
 
 from distjob.errors import BackendUnavailable, DistjobError
-from distjob.protocol import held as holding
+from distjob.protocol import lease as holding
+from distjob.protocol.async_job import give_up
 from distjob.protocol.begin import begin
 from distjob.protocol.effects import Append, Commit, Effect, KeepAlive, Op, OpenSession, Wait, ask
-from distjob.protocol.hands import call_users, work
-from distjob.protocol.heart import beat
-from distjob.protocol.owner import give_up
+from distjob.protocol.housekeeping import call_users, work
+from distjob.protocol.keepalive import beat
 from distjob.protocol.parts import HeldJob, Wish
 from distjob.rules.codec import decode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
 from distjob.rules.pause import due
 from distjob.store import Committed, Gone, Marked, Paused, Recovered, Reply, Settled, Versioned
 from distjob.testing.sim import mishaps
-from distjob.testing.sim.faults import Network, SimServer
 from distjob.testing.sim.machine import Machine
+from distjob.testing.sim.network import Network, SimServer
 from distjob.testing.sim.profiles import Profile
 from distjob.testing.sim.workers import begins
 from distjob.testing.sim.world import World

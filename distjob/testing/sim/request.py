@@ -20,8 +20,8 @@ from distjob.protocol.effects import (
 from distjob.store import Settled
 
 if TYPE_CHECKING:
-    from distjob.testing.sim.faults import Network
     from distjob.testing.sim.machine import Task
+    from distjob.testing.sim.network import Network
 
 CHANGES = (Commit, Append, OpenSession, KeepAlive, CloseSession, Settle)
 """Requests that may have been carried out though no answer came."""

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
-from distjob.testing.sim.calls import Lease
-from distjob.testing.sim.judges.plain import Plain
+from distjob.testing.sim.checkers.model import Plain
+from distjob.testing.sim.history import Lease
 
 if TYPE_CHECKING:
-    from distjob.testing.sim.judges.invariants import Watch
+    from distjob.testing.sim.checkers.invariants import Watch
 
 Grant = tuple[str, int]
 """A ticket, and the version at which it was granted: one that is applied twice grants twice."""

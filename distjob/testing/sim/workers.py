@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from distjob.errors import ClientClosed, DistjobError, LeaseLost, NotOwner, OutcomeUnknown
-from distjob.protocol import held as holding
+from distjob.protocol import lease as holding
 from distjob.protocol.begin import adopt, begin, begin_now
 from distjob.protocol.effects import Op, Wait, ask
 from distjob.protocol.parts import HeldJob, Wish
 from distjob.protocol.state import ClientState
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, OnOwnerLoss, mask_of
-from distjob.testing.sim.calls import Call
+from distjob.testing.sim.history import Call
 from distjob.testing.sim.machine import Machine, Task
 
 if TYPE_CHECKING:
-    from distjob.testing.sim.calls import Asking, Lease
+    from distjob.testing.sim.history import Asking, Lease
 
 _KINDS = [kind for kind in AsyncJob if kind is not AsyncJob.MAINTENANCE]  # a person's
 

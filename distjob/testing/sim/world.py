@@ -18,12 +18,12 @@ from collections.abc import Callable
 from typing import Any
 
 from distjob.protocol.effects import Call, Effect, Interrupt, Receive, Report, Spawn, Wait, Within
-from distjob.testing.sim import disasters, users
-from distjob.testing.sim.calls import Violated
-from distjob.testing.sim.faults import Network, SimServer
-from distjob.testing.sim.judges.invariants import Watch
-from distjob.testing.sim.judges.plain import Plain
+from distjob.testing.sim import faults, workload
+from distjob.testing.sim.checkers.invariants import Watch
+from distjob.testing.sim.checkers.model import Plain
+from distjob.testing.sim.history import Violated
 from distjob.testing.sim.machine import Machine, Task
+from distjob.testing.sim.network import Network, SimServer
 from distjob.testing.sim.profiles import PROFILES, SPAN, Profile
 
 MAX_STEPS = 60_000
@@ -138,20 +138,20 @@ class World:
         return self
 
     def _run(self) -> None:
-        disasters.strike(self, users.populate(self))
+        faults.strike(self, workload.populate(self))
         self.after(0.5, self._tick)
-        self._go_on(300.0, lambda: self.now > SPAN and users.all_done(self))
+        self._go_on(300.0, lambda: self.now > SPAN and workload.all_done(self))
         self.net.faulty = False
         self._go_on(max(self.now, self.disturbed) + 2.2 * self.ttl + 4.0)
         self.watch.end.at_rest()
         for machine in self.machines:
             if machine.up:
-                users.close_down(machine)
+                workload.close_down(machine)
         self._go_on(self.now + 2 * self.ttl + 5.0, lambda: not any(m.up for m in self.machines))
         self.watch.end.closed(self)
         self._go_on(self.now + 2 * self.ttl)
         if self.unclean or self.orphans:
-            janitor = users.janitor(self)
+            janitor = workload.janitor(self)
             self._go_on(self.now + 30.0, lambda: janitor.closed)
         self.watch.end.clean(self)
 

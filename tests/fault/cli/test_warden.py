@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from distjob import clock
-from distjob.cli.run import supervise, warden
+from distjob.cli.run import supervise, watchdog
 from distjob.protocol.parts import MARGIN
 
 TTL = 10_000.0
@@ -45,7 +45,7 @@ class Watched:
         self.control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.control.settimeout(PATIENCE)
         self.renew(remaining)
-        own = [warden.__file__, str(theirs.fileno()), str(ttl), "0", *map(repr, policy)]
+        own = [watchdog.__file__, str(theirs.fileno()), str(ttl), "0", *map(repr, policy)]
         with theirs:
             self.process = subprocess.Popen(
                 [sys.executable, "-IS", *through, *own, sys.executable, "-ISc", STUBBORN],
@@ -78,7 +78,7 @@ def watch():
     with ExitStack() as stack:
 
         def watch(remaining=0.9 * TTL, ttl=TTL, through=(), starts=True, **policy):
-            watched = Watched(stack, remaining, ttl, warden.Policy(**policy), through)
+            watched = Watched(stack, remaining, ttl, watchdog.Policy(**policy), through)
             assert watched.prints() == ("ready" if starts else "")
             return watched
 
@@ -178,4 +178,4 @@ def test_pause_while_run_computes_the_deadline_does_not_extend_it(monkeypatch):
 def test_timeline_has_room_for_an_outage_of_half_a_ttl():
     retry = 1 / 20
     renewed = supervise.RENEWAL + 0.5 + retry + supervise._UPDATE
-    assert renewed < 1 - MARGIN - warden.MARGIN - warden.NOTICE
+    assert renewed < 1 - MARGIN - watchdog.MARGIN - watchdog.NOTICE

@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 
 from distjob.store import Store
-from distjob.testing.onloop import LoopThread, OnLoop
+from distjob.testing.sync_adapter import LoopThread, OnLoop
 from distjob_etcd import EtcdSettings
 from on_etcd import TTL, opened, opened_async
 from proxy import Proxy

@@ -18,7 +18,7 @@ from distjob.backend.opened import Blocking
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Store, Woken
 from distjob.testing.contract import try_until
-from distjob.testing.onloop import OnLoop
+from distjob.testing.sync_adapter import OnLoop
 from distjob_etcd import EtcdRecipe, EtcdSettings, backend
 from distjob_etcd.client import cluster
 from on_etcd import commit_waking, opened, opened_async, received, source_of

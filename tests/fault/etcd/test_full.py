@@ -22,8 +22,8 @@ from distjob.backend.world import now
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Reply, Stale, Store, Versioned
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.onloop import ProxyClient
-from distjob_etcd import EtcdSettings, backend, full
+from distjob.testing.sync_adapter import ProxyClient
+from distjob_etcd import EtcdSettings, backend, quota
 from distjob_etcd.commit import Commit
 from distjob_etcd.connecting import version_of
 from distjob_etcd.faults import EtcdFault, Failure
@@ -172,7 +172,7 @@ def told(store: Store, expected: int) -> Reply:
     source = source_of(store)
     refusal = Failure(StatusCode.RESOURCE_EXHAUSTED, NO_SPACE).fault("here:1", change=True)
     commit = Commit(source._layout, "vm", expected, MINE, "me", ())
-    return now(full.seen(source.cluster, commit, refusal, source.cluster.until()))
+    return now(quota.seen(source.cluster, commit, refusal, source.cluster.until()))
 
 
 def untold(store: Store, expected: int) -> str:

@@ -21,7 +21,7 @@ from click.testing import CliRunner
 from distjob import Client, Job
 from distjob.cli.app import cli
 from distjob.config import load, open_backend, open_backend_async
-from distjob.testing.onloop import ProxyClient
+from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.client.calls import BlockingCalls
 from distjob_etcd.client.members import ALARM, MEMBERS, STATUS, Member, Metadata

@@ -14,7 +14,7 @@ from distjob import AsyncJob, Client, Job, OnOwnerLoss, clock
 from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
 from distjob.store import ABSENT, Committed, Marked, Paused, Recovered
 from distjob.testing.contract import try_until
-from distjob.testing.onloop import ProxyClient
+from distjob.testing.sync_adapter import ProxyClient
 from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings
 from distjob_redis.layout import Layout
 from keeping import keep

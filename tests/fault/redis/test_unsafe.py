@@ -14,7 +14,7 @@ from distjob import Client, Job, LeaseLost
 from distjob.backend.findings import Finding
 from distjob.store import Store, Void
 from distjob.testing.contract.faults.base import failed
-from distjob_redis import RedisRecipe, RedisSettings, doctor, watch
+from distjob_redis import RedisRecipe, RedisSettings, doctor, safety
 from on_redis import SECRET, TTL, Connect, connected, opened_in
 from proxy import Proxy
 from servers import RedisClock, RedisServer
@@ -77,7 +77,7 @@ def test_a_clock_that_was_set_back_keeps_no_dead_session(
 
 
 def test_only_a_session_that_is_not_renewed_for_its_ttl_is_overdue() -> None:
-    overdue = watch.Overdue()
+    overdue = safety.Overdue()
     seen = [(60.0, 0.0), (58.0, 2.0), (3.9, 3.9), (60.0, 4.0), (59.0, 5.0), (56.0, 8.0)]
     assert [overdue.left("its", said, 4.0, now) for said, now in seen] == [4, 2, 3.9, 4, 3, 0]
     assert overdue.left("another", 4.3, 4.0, 9.0) == 4.3, "a step that no renewal notices"
@@ -163,7 +163,7 @@ def test_a_password_that_can_be_read_is_warned_of(
     section = RedisSettings(url=f"redis://{user}{redis_server.address}/0")
     connected(section, fresh_namespace).close()
     assert "without TLS" not in caplog.text
-    monkeypatch.setattr(watch, "stays_here", lambda _: False)
+    monkeypatch.setattr(safety, "stays_here", lambda _: False)
     store = connected(section, fresh_namespace)
     assert "is reached without TLS: the password" in caplog.text
     assert SECRET not in caplog.text
@@ -190,7 +190,7 @@ def test_a_certificate_that_nobody_looks_at_is_warned_of(
         tls_auth_clients="no",
         tls_port=redis_server.inner_tls_port,
     )
-    monkeypatch.setattr(watch, "stays_here", lambda _: False)
+    monkeypatch.setattr(safety, "stays_here", lambda _: False)
 
     def make(module: Any, options: dict[str, Any]) -> Any:
         return module.Redis(**options | {"ssl_cert_reqs": "none", "ssl_check_hostname": False})

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from distjob import Client, Job
 from distjob.protocol.state import HANDS
 from distjob.store import Committed, Missed, Store, Woken
-from distjob_redis.client import threads
+from distjob_redis.client import blocking
 from on_redis import TTL, Connect, commit_waking
 from proxy import Proxy
 from until import until
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def test_where_redis_py_shows_no_socket_it_is_looked_at_now_and_then(
     through: Store, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(threads, "socket_of", lambda _: None)
+    monkeypatch.setattr(blocking, "socket_of", lambda _: None)
     me = through.open_session(TTL, "me")
     version = commit_waking(through, me)
     assert list(through.receive(me, 5.0)) == [Woken("vm", version, b"woken")]

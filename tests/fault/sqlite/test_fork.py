@@ -20,7 +20,7 @@ import pytest
 from distjob import Client, clock
 from distjob.config import backends
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
-from distjob.files.forks import FORKS
+from distjob.sqlitefile.forks import FORKS
 from distjob.store import ABSENT, Committed, Store, Woken
 from distjob_sqlite import SqliteSettings
 from distjob_sqlite.database import Database

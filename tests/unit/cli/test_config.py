@@ -12,7 +12,7 @@ from rich.console import Console
 
 from commands import invoke
 from distjob.config import load
-from distjob.config.paste import as_yaml
+from distjob.config.dump import as_yaml
 
 ROOT = Path(__file__).parents[3]
 
@@ -115,7 +115,7 @@ def test_config_check_without_a_file_checks_what_is_in_force(
 
 def test_the_table_of_promises_fits_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     from distjob.cli import table as drawing
-    from distjob.config.promises import cells
+    from distjob.config.guarantees_table import cells
 
     rows = cells()
     for width in (80, 140, 300):

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from commands import invoke
-from distjob.cli.choose import SORTS
-from distjob.cli.show import COLUMNS, show
+from distjob.cli.filters import SORTS
+from distjob.cli.rows import COLUMNS, show
 from distjob.client import Client
 from distjob.config import load, open_backend
 from distjob.sharded import connect

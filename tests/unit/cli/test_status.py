@@ -15,8 +15,8 @@ import pytest
 from rich.console import Console
 
 from commands import invoke
-from distjob.cli.data import DoctorData, StatusData, schema_of
-from distjob.cli.show import COLUMNS, rows_of
+from distjob.cli.json_output import DoctorData, StatusData, schema_of
+from distjob.cli.rows import COLUMNS, rows_of
 from distjob.cli.table import Jobs
 from distjob.client import Client
 from distjob.sharded import connect
@@ -44,7 +44,7 @@ def test_status_is_plain_and_stable_off_a_terminal(
     config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "distjob.drive.arguments.check_label", lambda _what, label: label
+        "distjob.drivers.arguments.check_label", lambda _what, label: label
     )  # as another might write it
     with (
         connect(config) as client,

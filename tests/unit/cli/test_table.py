@@ -10,11 +10,11 @@ import pytest
 from rich.console import Console
 from rich.text import Text
 
-from distjob.cli.demo.stage import beside
-from distjob.cli.show import COLUMNS, rows_of
+from distjob.cli.demo.processes import beside
+from distjob.cli.rows import COLUMNS, rows_of
 from distjob.cli.table import Jobs, Screenful
 from distjob.errors import RecordError
-from distjob.protocol.look import unreadable
+from distjob.protocol.status import unreadable
 
 
 def _row(vm: str, **facts: str) -> dict[str, str]:

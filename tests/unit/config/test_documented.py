@@ -13,7 +13,7 @@ import pytest
 
 from distjob import config
 from distjob.config import backends, load
-from distjob.config.kinds import describe, item_kind, members, struct_in
+from distjob.config.field_types import describe, item_kind, members, struct_in
 from distjob.config.schema import structs_of
 from sections import SECRET
 

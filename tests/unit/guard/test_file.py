@@ -12,9 +12,9 @@ import pytest
 
 from distjob import fencing
 from distjob.errors import BackendUnavailable, BadRequest, RecordError, StaleToken
-from distjob.files.filesystems import filesystems
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
+from distjob.sqlitefile.filesystems import filesystems
 from guards import Guard, fence, marks_of, sync
 from ways import Way, another_way
 

@@ -9,8 +9,8 @@ from math import inf
 import pytest
 
 from distjob import Client, JobTimeout
+from distjob.deadline import left
 from distjob.hooks import Begun, Ended, Event, Evicted, Lost, Renewed, TimedOut, Waiting
-from distjob.patience import left
 from keeping import keep
 from listeners import PATIENCE, House
 

@@ -21,7 +21,7 @@ import pytest
 
 from distjob import BadRequest, Fence, Job, JobTimeout, StaleToken
 from distjob.fencing import Guard
-from distjob.protocol.look import VMStatus
+from distjob.protocol.status import VMStatus
 from domains import DOMAIN, Scene
 from until import until
 
@@ -168,7 +168,7 @@ def test_calls_that_the_table_does_not_know_are_refused_and_one_switch_allows_th
     scene: Scene, calls: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rest = {key: row for key, row in calls.table().items() if key != ("virDomain", "suspend")}
-    monkeypatch.setattr(import_module("distjob.libvirt.subject"), "table", lambda: rest)
+    monkeypatch.setattr(import_module("distjob.libvirt.proxy"), "table", lambda: rest)
     with pytest.raises(
         BadRequest, match=r"virDomain\.suspend takes is not known.*unknown='modify'"
     ):
@@ -247,7 +247,7 @@ def test_ctrl_c_in_a_long_call_keeps_the_job_until_libvirt_has_done(scene: Scene
         held.extend(scene.jobs.status(scene.vm).holders)
 
     scene.have(guard=Admits(act))
-    watch = import_module("distjob.libvirt.watch").Watch
+    watch = import_module("distjob.libvirt.job_monitor").Watch
     before = watch.stop
 
     def stop(self: Any, *args: object) -> None:

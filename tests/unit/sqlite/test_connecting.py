@@ -18,7 +18,7 @@ import pytest
 from distjob import clock
 from distjob.config import backends, load
 from distjob.errors import ConfigError
-from distjob.files.filesystems import filesystems
+from distjob.sqlitefile.filesystems import filesystems
 from distjob.store import Store
 from distjob_sqlite import SqliteSettings, backend, database
 from ways import Way, another_way

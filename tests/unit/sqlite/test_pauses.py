@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from distjob.config import load, open_backend
-from distjob.files import pauses
-from distjob.files.pauses import EACH, SHORT, SHORTEST, pause
+from distjob.sqlitefile import backoff
+from distjob.sqlitefile.backoff import EACH, SHORT, SHORTEST, pause
 from distjob_sqlite.database import Database
 
 
@@ -34,7 +34,7 @@ def test_of_those_who_have_waited_one_tries_often(
         if len(slept) == 1:
             pause(file, 100, waited, most)  # another, meanwhile
 
-    monkeypatch.setattr(pauses, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(backoff, "time", SimpleNamespace(sleep=sleep))
     pause(file, 100, waited, most)
     pause(file, 100, waited, most)
     for seconds, longest in zip(slept, (first, second, first), strict=True):
@@ -43,7 +43,7 @@ def test_of_those_who_have_waited_one_tries_often(
 
 def test_the_threads_of_a_process_stand_in_line(tmp_path, monkeypatch):
     file, paused = tmp_path / "jobs.db", []
-    monkeypatch.setattr(pauses, "pause", lambda *given: paused.append(given))
+    monkeypatch.setattr(backoff, "pause", lambda *given: paused.append(given))
 
     def paused_before_try(steps):
         paused.clear()
@@ -51,8 +51,8 @@ def test_the_threads_of_a_process_stand_in_line(tmp_path, monkeypatch):
         return bool(paused)
 
     with ThreadPoolExecutor(1) as another:
-        behind, apart = (pauses.pauses(one, 2, 3600.0) for one in (file, tmp_path / "other.db"))
-        with closing(pauses.pauses(file, 2, 3600.0)) as first:
+        behind, apart = (backoff.pauses(one, 2, 3600.0) for one in (file, tmp_path / "other.db"))
+        with closing(backoff.pauses(file, 2, 3600.0)) as first:
             assert next(first)
             assert not paused_before_try(behind)  # it tries now and then, though the first is stuck
             assert not paused_before_try(behind)
@@ -68,12 +68,12 @@ def test_who_was_interrupted_keeps_no_place_in_line(tmp_path, monkeypatch):
         raise KeyboardInterrupt
 
     with closing(Database(file, 60.0)) as mine, closing(Database(file, 1.0)) as other:
-        monkeypatch.setattr(pauses, "pause", lambda *_: setattr(mine, "_take", interrupt))
+        monkeypatch.setattr(backoff, "pause", lambda *_: setattr(mine, "_take", interrupt))
         with other.transaction(), pytest.raises(KeyboardInterrupt) as kept, mine.transaction():
             pass
         del mine._take
         assert kept.traceback
-        assert (os.getpid(), file) not in pauses._LINES
+        assert (os.getpid(), file) not in backoff._LINES
 
 
 def test_the_sessions_are_counted_while_another_writes(tmp_path, monkeypatch):
@@ -89,7 +89,7 @@ def test_the_sessions_are_counted_while_another_writes(tmp_path, monkeypatch):
         ExitStack() as writing,
     ):
         *_, me = (store.open_session(600.0, "one") for _ in range(7))
-        monkeypatch.setattr(pauses, "pause", paused)
+        monkeypatch.setattr(backoff, "pause", paused)
         writing.enter_context(other.transaction())
         assert store.keep_alive(me)
     assert counted == [7]

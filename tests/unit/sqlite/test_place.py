@@ -24,7 +24,7 @@ from distjob.cli.app import cli
 from distjob.config import json_schema, load
 from distjob.errors import ConfigError
 from distjob.sharded import connect
-from distjob_sqlite import place
+from distjob_sqlite import paths
 
 pytestmark = pytest.mark.long
 NOBODY = 65534
@@ -70,7 +70,7 @@ def home() -> Iterator[Path]:
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """As root, whose folder is not this machine's own; it returns that folder."""
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(place, "ROOTS", tmp_path / "distjob")
+    monkeypatch.setattr(paths, "ROOTS", tmp_path / "distjob")
     monkeypatch.delenv("DISTJOB_CONFIG", raising=False)
     return tmp_path / "distjob"
 
@@ -233,7 +233,7 @@ def test_many_make_it_at_once(user: Path) -> None:
 
 
 def test_roots_folder_is_that_of_the_file_hierarchy() -> None:
-    assert Path("/var/lib/distjob") == place.ROOTS
+    assert Path("/var/lib/distjob") == paths.ROOTS
 
 
 def test_root(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -248,7 +248,7 @@ def test_root(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_root_makes_one_folder_only(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(place, "ROOTS", root / "below")
+    monkeypatch.setattr(paths, "ROOTS", root / "below")
     with pytest.raises(ConfigError, match=r"can't be made: .*No such file"):
         connect()
     assert not root.exists()
@@ -259,7 +259,7 @@ def test_root_makes_one_folder_only(root: Path, monkeypatch: pytest.MonkeyPatch)
 
 def test_the_folder_of_a_path_that_is_configured_is_not_made(root: Path, user: Path) -> None:
     for path in (str(root / "jobs.db"), load().section.path[:]):
-        assert not isinstance(load({"sqlite": {"path": path}}).section.path, place.Standard)
+        assert not isinstance(load({"sqlite": {"path": path}}).section.path, paths.Standard)
         with pytest.raises(ConfigError, match="make the directory"):
             connect({"sqlite": {"path": path}})
         assert not Path(path).parent.exists()

@@ -19,7 +19,7 @@ from distjob.store import AsyncStore, Committed, Event, Missed, Store, Woken
 from distjob.testing.contract.faults.harness import At, Harness
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import PATIENCE
-from distjob.testing.onloop import LoopThread, OnLoop
+from distjob.testing.sync_adapter import LoopThread, OnLoop
 
 TTL = 10.0
 """Seconds, of sessions that outlive their test."""

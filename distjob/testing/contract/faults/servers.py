@@ -10,7 +10,7 @@ from math import inf
 
 import pytest
 
-from distjob import clock, patience
+from distjob import clock, deadline
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob.store import ABSENT, Committed, Store, Versioned, Woken
 from distjob.testing.contract.faults.base import TTL, Connect, Faults, failed, made, received
@@ -73,7 +73,7 @@ class Servers(Faults):
         store.read("vm")
         harness.freeze()
         begun = clock.monotonic()
-        patience.wait_until(begun + 0.5)
+        deadline.wait_until(begun + 0.5)
         try:
             assert failed(lambda: store.commit("vm", ABSENT, b"x", me, ())).unanswered
             for verb in (
@@ -85,7 +85,7 @@ class Servers(Faults):
                 assert not failed(verb).unanswered, "there was no time left to ask"
             assert clock.monotonic() - begun < 4.0
         finally:
-            patience.wait_until(inf)
+            deadline.wait_until(inf)
             harness.thaw()
         assert try_until(lambda: store.keep_alive(me))
 
