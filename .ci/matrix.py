@@ -22,7 +22,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
-TESTS = ("tests/unit", "tests/sim", "tests/contract", "--ignore=tests/unit/test_docs.py")
+TESTS = ("tests/unit", "tests/sim", "tests/contract", "--ignore=tests/unit/project/test_docs.py")
 """The first tier without the fault tests, and without the docs, which do not depend on versions."""
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 

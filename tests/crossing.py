@@ -20,7 +20,7 @@ from typing import Any
 
 import distjob
 from distjob import Job, JobTimeout, clock
-from ends import started
+from support.plugins.processes import started
 
 VMS = [f"vm-{number}" for number in range(10)]
 SLACK = 2.0

@@ -20,8 +20,8 @@ from distjob import (
 )
 from distjob.rules.ticket import Left, Progress
 from distjob.testing.replay import PATIENCE
-from keeping import keep
-from until import until
+from support.leases import keep
+from support.wait import until
 
 OUT = AsyncJob.MIGRATION_OUT
 

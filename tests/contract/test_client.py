@@ -27,8 +27,8 @@ from distjob import (
 from distjob.drivers.blocking import BACKGROUND
 from distjob.testing.replay import PATIENCE, replay
 from distjob.testing.sync_adapter import ProxyClient
-from keeping import keep
-from until import until
+from support.leases import keep
+from support.wait import until
 
 VECTORS = Path(__file__).parent.parent / "vectors"
 ODD_NAMES = ["/", "a/b", "nul\0", "line\nbreak", "\U0001f512", " ", "x" * 255, "é" * 127, "*?[]{}"]

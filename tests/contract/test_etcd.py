@@ -15,8 +15,8 @@ from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob.testing.sync_adapter import LoopThread, OnLoop
 from distjob_etcd import EtcdRecipe, EtcdSettings
-from on_etcd import opened, opened_async
-from servers import EtcdCluster, EtcdNode
+from support.backends.etcd import opened, opened_async
+from support.servers import EtcdCluster, EtcdNode
 
 PATIENT = 10.0
 """Seconds; of a machine that is busy with other tests."""

@@ -27,7 +27,7 @@ from distjob import (
 )
 from distjob.fencing import Guard
 from distjob.testing.replay import PATIENCE
-from keeping import keep
+from support.leases import keep
 
 OUT = AsyncJob.MIGRATION_OUT
 

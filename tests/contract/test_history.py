@@ -13,8 +13,8 @@ from distjob import AgentJob, AsyncJob, Client, DistjobError, Job, clock
 from distjob.rules.codec import decode, encode
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import Committed, Store
-from keeping import keep
-from stores import WORLDS
+from support.fixtures.stores import WORLDS
+from support.leases import keep
 
 PATIENCE = 20.0
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from prometheus_client import generate_latest
 
-from book import Book
 from distjob import JobTimeout, LeaseLost, QueueFull
-from keeping import keep
-from until import until
+from support.fixtures.telemetry import Book
+from support.leases import keep
+from support.wait import until
 
 PATIENCE = 20.0
 STORES = ["memory", "memory+asyncio", "redis", "redis+asyncio"]

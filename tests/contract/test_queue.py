@@ -15,7 +15,7 @@ from distjob.rules.record import JobRecord
 from distjob.rules.tail import line_of
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import ABSENT
-from until import until
+from support.wait import until
 
 LONG = 60.0
 

@@ -12,8 +12,8 @@ import redis
 from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisRecipe, RedisSettings
-from on_redis import opened_in
-from servers import RedisServer
+from support.backends.redis import opened_in
+from support.servers import RedisServer
 
 
 class TestRedis(StoreContract):

@@ -14,8 +14,8 @@ from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisSettings
 from distjob_redis.client.cluster import Slot
 from distjob_redis.settings import ClusterSettings
-from on_redis import opened_in, source_of
-from servers import RedisCluster, wait_for
+from support.backends.redis import opened_in, source_of
+from support.servers import RedisCluster, wait_for
 
 KINDS = (
     "get",

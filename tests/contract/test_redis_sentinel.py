@@ -12,8 +12,8 @@ from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisSettings
 from distjob_redis.settings import SentinelSettings
-from on_redis import TTL, asking, opened_in
-from servers import RedisSentinel, wait_for
+from support.backends.redis import TTL, asking, opened_in
+from support.servers import RedisSentinel, wait_for
 
 if TYPE_CHECKING:
     import redis

@@ -17,7 +17,7 @@ from distjob import Client, Job
 from distjob.config import load, open_backend
 from distjob.store import ABSENT
 from distjob_sqlite import feed, notify
-from until import until
+from support.wait import until
 
 WAITER = """
 import sys, time

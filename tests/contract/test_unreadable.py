@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from dead import left_by_the_dead
 from distjob import Client, RecordError
 from distjob.store import ABSENT, Committed
-from keeping import keep
-from stores import Opener
+from support.expired import left_by_the_dead
+from support.fixtures.stores import Opener
+from support.leases import keep
 
 BROKEN = {
     "vm-2": (b"theirs", "does not begin with 'distjob/'"),

@@ -16,7 +16,7 @@ from distjob.testing.contract import Connect, StoreContract
 from distjob.testing.sync_adapter import OnLoop
 from distjob_zookeeper import ZookeeperSettings
 from distjob_zookeeper.layout import Layout
-from servers import ZookeeperCluster, ZookeeperNode
+from support.servers import ZookeeperCluster, ZookeeperNode
 
 TTL = 10.0
 

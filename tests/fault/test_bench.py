@@ -26,8 +26,8 @@ from distjob.bench.run import MEASURES
 from distjob.config import Settings, load, open_backend
 from distjob.store import ABSENT
 from distjob_etcd import rpc_pb2 as rpc
-from stores import settings_of
-from until import until
+from support.fixtures.stores import settings_of
+from support.wait import until
 
 COMMAND = (sys.executable, "-m", "distjob", "bench")
 ONE_OF_EACH = ("sqlite", "redis", "etcd", "zookeeper")

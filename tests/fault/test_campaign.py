@@ -20,8 +20,8 @@ from distjob.testing.campaign.ground import Blow, Ground
 from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.report import page, write
 from distjob.testing.campaign.run import Campaign
-from grounds import ground_of
-from stores import REAL
+from support.backends.campaigns import ground_of
+from support.fixtures.stores import REAL
 
 ASKED = dict(word.split("=", 1) for word in os.environ.get("DISTJOB_CAMPAIGN", "").split())
 SECONDS = float(ASKED.get("SECONDS", "6"))

@@ -22,7 +22,7 @@ class SqliteHarness(Harness):
         "restart": "a file has no server",
         "freeze": "a file has no server",
         "secured": "a file has no network",
-        "small": "a full disk is for the whole process: tests/unit/sqlite/test_file.py",
+        "small": "a full disk is for the whole process: tests/unit/backends/sqlite/test_file.py",
         "ends": "a file tells nobody of an end: its time is known",
     }
 

@@ -20,7 +20,7 @@ from distjob.testing.contract import FaultContract
 from distjob.testing.contract.faults import At, Harness, cancelled, forks
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.memory import AsyncMemoryStore, MemoryFeed, MemoryServer, MemoryStore
-from servers import EtcdNode
+from support.servers import EtcdNode
 
 CONTRACT = FaultContract()
 BROKEN = (AssertionError, pytest.fail.Exception)

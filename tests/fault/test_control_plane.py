@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from servers.plan import compose_command, lacking, lacking_libvirt, prepared, run
-from servers.reaper import name_of_this_run
+from support.servers.plan import compose_command, lacking, lacking_libvirt, prepared, run
+from support.servers.reaper import name_of_this_run
 
 COMPOSE = Path(__file__).parent.parent.parent / "docs/examples/control-plane/compose.yaml"
 IMAGE = os.environ.get("DISTJOB_LIBVIRT_IMAGE", "distjob-libvirt:debian")

@@ -11,8 +11,8 @@ import pytest
 
 from distjob import connect
 from distjob.config import load, open_backend
-from stores import settings_of
-from until import until
+from support.fixtures.stores import settings_of
+from support.wait import until
 
 SINGLE = ["sqlite", "redis", "etcd", "zookeeper"]
 OPERATIONS = Path(__file__).parents[2] / "docs" / "howto" / "operations.md"

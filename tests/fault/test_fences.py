@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 import distjob
-from until import until
+from support.wait import until
 
 pytestmark = [
     pytest.mark.timeout(180),

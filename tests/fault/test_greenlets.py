@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from stores import settings_of
+from support.fixtures.stores import settings_of
 
 PATCHED = {
     "eventlet": "import eventlet; eventlet.monkey_patch()",

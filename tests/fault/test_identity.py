@@ -10,7 +10,6 @@ import pytest
 from kazoo.client import KazooClient
 
 import distjob
-from commands import invoke
 from distjob import clock
 from distjob.backend.identity import Identity, WrongStore
 from distjob.backend.world import now
@@ -19,13 +18,14 @@ from distjob.config import load, open_backend, open_backend_async
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Void
 from distjob.testing.contract import committed, try_until
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import OnLoop
-from on_redis import asking, source_of
-from proxy import Proxy
-from servers.plan import process_plan
-from servers.redis_one import redis_process
-from stores import settings_of
-from until import until
+from support.backends.redis import asking, source_of
+from support.cli import invoke
+from support.fixtures.stores import settings_of
+from support.servers.plan import process_plan
+from support.servers.redis_one import redis_process
+from support.wait import until
 
 TTL = 10.0
 OTHER = "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10"

@@ -21,8 +21,8 @@ from celery import Celery
 
 import distjob
 from distjob import Fence, Job
-from servers import RedisServer
-from until import until
+from support.servers import RedisServer
+from support.wait import until
 
 PAGE = Path(__file__).parent.parent.parent / "docs" / "howto" / "services.md"
 

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 
-from asked import counter
 from distjob import Client, Job
 from distjob.config import Settings, load, open_backend
 from distjob.rules.codec import decode, encode
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import Committed
-from stores import REAL, settings_of
+from support.backends.request_counts import counter
+from support.fixtures.stores import REAL, settings_of
 
 Asked = Callable[[], Mapping[str, int]]
 NETWORK = [kind for kind in REAL if kind != "sqlite"]

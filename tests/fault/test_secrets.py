@@ -13,10 +13,10 @@ from distjob import BackendUnavailable, Client, DistjobError
 from distjob.config import load, open_backend, open_backend_async
 from distjob.hooks import Event, Lost
 from distjob.hooks.logs import LogHook
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
-from proxy import Proxy
-from servers import free_port
-from until import until
+from support.servers import free_port
+from support.wait import until
 
 SECRET = "hunter2hunter2"
 

@@ -17,9 +17,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from distjob import Client, clock, connect
 from distjob.config import load, open_backend
 from distjob.serve.middleware import HEADERS
-from keeping import keep
-from serving import TOKEN, Served, served
-from until import until
+from support.fixtures.serve import TOKEN, Served, served
+from support.leases import keep
+from support.wait import until
 
 pytestmark = pytest.mark.xdist_group("browser")
 DISTJOB = (sys.executable, "-c", "from distjob.cli import main; main()")

@@ -18,9 +18,9 @@ from selenium.webdriver.common.by import By
 from distjob import AsyncJob, Client, Job, aio, clock, connect
 from distjob.config import load, open_backend
 from distjob.store import ABSENT, Committed
-from keeping import keep
-from serving import TOKEN, Served, look, picture, served
-from until import until
+from support.fixtures.serve import TOKEN, Served, look, picture, served
+from support.leases import keep
+from support.wait import until
 
 BUSY = 2_000
 KINDS = list(AsyncJob)[:7]

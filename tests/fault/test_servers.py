@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from servers import (
+from support.servers import (
     EtcdCluster,
     EtcdNode,
     Node,

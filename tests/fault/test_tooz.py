@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from stores import section_of
+from support.fixtures.stores import section_of
 
-SCRIPT = Path(__file__).parent.parent / "tooz_tests.py"
+SCRIPT = Path(__file__).parent.parent / "scripts" / "run_tooz_suite.py"
 SHARED = {
     "test_get_lock_locking_exclusive_and_shared",
     "test_get_lock_locking_shared_and_exclusive",

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from follow import fences, follow
-from servers import RedisServer
+from scripts.run_tutorial import fences, follow
+from support.servers import RedisServer
 
 PAGE = Path(__file__).parent.parent.parent / "docs" / "tutorial" / "two-controllers.md"
 INSTALLS = re.compile(r"^(?:python3 -m venv|pip install|docker compose) .*\n", re.MULTILINE)

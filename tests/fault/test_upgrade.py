@@ -20,13 +20,13 @@ import msgspec
 import pytest
 
 import distjob
-import newer
 from distjob import Job, clock
 from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.run import TROUBLE, Played
 from distjob.testing.campaign.worker import Task
-from stores import settings_of
-from until import until
+from scripts import next_version_worker as newer
+from support.fixtures.stores import settings_of
+from support.wait import until
 
 TTL = 20.0
 """Seconds; nobody dies, so no session may end."""
@@ -35,7 +35,11 @@ ROOT = Path(__file__).parents[2]
 BEFORE = os.environ.get("DISTJOB_BEFORE")
 ALL = ("sqlite", "redis", "etcd", "zookeeper")
 PLAYER = "distjob.testing.campaign.worker"
-MODULES = {"this": PLAYER, "before": "distjob.testing.campaign.player", newer.NAME: "newer"}
+MODULES = {
+    "this": PLAYER,
+    "before": "distjob.testing.campaign.player",
+    newer.NAME: "scripts.next_version_worker",
+}
 GRANTED = re.compile('"token": [1-9]')
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from distjob import Job, connect
-from until import until
+from support.wait import until
 
 TTL = 2.0
 WAITER = """

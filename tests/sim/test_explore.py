@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 import pytest
 
-from broken_jobs import deadline_too_late, mask_ignored, stale_commits_applied, tokens_stand_still
 from distjob.protocol import begin, housekeeping, tries, wait
 from distjob.protocol.parts import Session
 from distjob.protocol.state import ClientState
@@ -18,6 +17,12 @@ from distjob.testing.explore.deviations import Cancelled
 from distjob.testing.explore.schedule import Schedule
 from distjob.testing.explore.scripts import BY_NAME, SCRIPTS
 from distjob.testing.explore.search import Explorer, play
+from support.mutants.jobs import (
+    deadline_too_late,
+    mask_ignored,
+    stale_commits_applied,
+    tokens_stand_still,
+)
 
 Patch = pytest.MonkeyPatch
 LEAST = {"handover": 250, "long": 330, "impatient": 280, "heir": 240}

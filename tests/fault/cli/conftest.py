@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from runs import Bench
+from support.run_command import Bench
 
 
 @pytest.fixture

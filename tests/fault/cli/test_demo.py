@@ -13,7 +13,7 @@ import pytest
 
 from distjob import clock
 from distjob.sharded import connect
-from ends import started
+from support.plugins.processes import started
 
 DEMO = (sys.executable, "-c", "from distjob.cli import main; main()", "demo")
 

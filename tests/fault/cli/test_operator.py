@@ -24,8 +24,8 @@ import pytest
 
 from distjob import Client, Fence, Slot, clock, connect
 from distjob.config import load
-from ends import end, started
-from keeping import keep
+from support.leases import keep
+from support.plugins.processes import end, started
 
 PATIENCE = 30.0
 TTL = 20.0

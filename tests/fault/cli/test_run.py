@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from distjob import Fence, Slot, clock
-from runs import TTL, Bench, ended
+from support.run_command import TTL, Bench, ended
 
 
 def child_of(pid: int) -> int:

@@ -14,7 +14,7 @@ from contextlib import closing
 import pytest
 
 from distjob import clock
-from runs import DISTJOB, PATIENCE, Bench, ended
+from support.run_command import DISTJOB, PATIENCE, Bench, ended
 
 TRAPS = "trap 'echo cleaned; exit 0' TERM; echo ready; while :; do sleep 0.01; done 2> /dev/null"
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from distjob import clock
-from runs import DISTJOB, PATIENCE, Bench
+from support.run_command import DISTJOB, PATIENCE, Bench
 
 TERMINAL = """
 import fcntl, os, sys, termios

@@ -12,11 +12,11 @@ from functools import partial
 import pytest
 
 from distjob.store import Store
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import LoopThread, OnLoop
 from distjob_etcd import EtcdSettings
-from on_etcd import TTL, opened, opened_async
-from proxy import Proxy
-from servers import EtcdNode
+from support.backends.etcd import TTL, opened, opened_async
+from support.servers import EtcdNode
 
 Open = Callable[[EtcdSettings, str, float], Store]
 Connect = Callable[..., Store]

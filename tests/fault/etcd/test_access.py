@@ -21,9 +21,9 @@ from distjob.testing.contract import try_until
 from distjob.testing.sync_adapter import OnLoop
 from distjob_etcd import EtcdRecipe, EtcdSettings, backend
 from distjob_etcd.client import cluster
-from on_etcd import commit_waking, opened, opened_async, received, source_of
-from servers import EtcdNode
-from servers.plan import lacking
+from support.backends.etcd import commit_waking, opened, opened_async, received, source_of
+from support.servers import EtcdNode
+from support.servers.plan import lacking
 
 TTL = 10.0
 SECRET = "s3cret-p@ss"

@@ -17,10 +17,10 @@ import pytest
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, AsyncStore, Committed, Event, Woken
 from distjob.testing.contract.faults.base import async_failed as failed
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdSettings
-from on_etcd import TTL, opened_async
-from proxy import Proxy
-from servers import EtcdNode
+from support.backends.etcd import TTL, opened_async
+from support.servers import EtcdNode
 
 
 def play(steps: Coroutine[Any, Any, None]) -> None:

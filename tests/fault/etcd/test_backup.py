@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from data_loss import open_after_data_loss
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Ended, Gone, Store, Void
 from distjob.testing.contract import committed, try_until
 from distjob_etcd import EtcdSettings
-from on_etcd import opened, received
-from servers import EtcdNode
+from support.backends.data_loss import open_after_data_loss
+from support.backends.etcd import opened, received
+from support.servers import EtcdNode
 
 Connect = Callable[[EtcdNode], Store]
 TTL = 60.0

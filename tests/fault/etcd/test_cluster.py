@@ -18,8 +18,8 @@ from distjob.testing.contract.faults.base import failed
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.client.members import KEEP_ALIVE
 from distjob_etcd.layout import lease_of
-from on_etcd import opened, received, source_of
-from servers import EtcdCluster, EtcdNode, wait_for
+from support.backends.etcd import opened, received, source_of
+from support.servers import EtcdCluster, EtcdNode, wait_for
 
 TTL = 30.0
 TIMEOUT = 1.0

@@ -11,8 +11,8 @@ import pytest
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Store, Versioned, Woken
 from distjob_etcd import EtcdSettings
-from on_etcd import TTL, commit_waking, opened, received, source_of
-from servers import EtcdNode, wait_for
+from support.backends.etcd import TTL, commit_waking, opened, received, source_of
+from support.servers import EtcdNode, wait_for
 
 Connect = Callable[..., Store]
 

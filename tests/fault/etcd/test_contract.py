@@ -11,7 +11,7 @@ import pytest
 
 from distjob.testing.contract import FaultContract
 from distjob.testing.contract.faults import At, Harness, Secured
-from servers import EtcdNode
+from support.servers import EtcdNode
 
 CERTIFICATES = ("server.crt", "server.key", "ca.crt")
 

@@ -22,15 +22,15 @@ from distjob.backend.world import now
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Reply, Stale, Store, Versioned
 from distjob.testing.contract.faults.base import failed
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend, quota
 from distjob_etcd.commit import Commit
 from distjob_etcd.connecting import version_of
 from distjob_etcd.faults import EtcdFault, Failure
-from on_etcd import opened, opened_async, source_of
-from proxy import Proxy
-from servers import EtcdNode
-from until import until
+from support.backends.etcd import opened, opened_async, source_of
+from support.servers import EtcdNode
+from support.wait import until
 
 TTL = 10.0
 BEGINNERS = 12

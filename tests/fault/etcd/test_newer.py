@@ -26,10 +26,10 @@ from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.client.calls import BlockingCalls
 from distjob_etcd.client.members import ALARM, MEMBERS, STATUS, Member, Metadata
 from distjob_etcd.faults import Failure
-from on_etcd import opened
-from servers import EtcdCluster, EtcdNode
-from servers.plan import NEWER_ETCD
-from until import until
+from support.backends.etcd import opened
+from support.servers import EtcdCluster, EtcdNode
+from support.servers.plan import NEWER_ETCD
+from support.wait import until
 
 SECRET, ROOT = "s3cret", "r00t"
 DOCS = Path(__file__).parent.parent.parent.parent / "docs"

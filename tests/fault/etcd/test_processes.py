@@ -13,9 +13,9 @@ import grpc
 
 from distjob.store import ABSENT
 from distjob_etcd import EtcdSettings, backend
-from on_etcd import TTL, commit_waking, opened, opened_async
-from servers import EtcdNode
-from until import until
+from support.backends.etcd import TTL, commit_waking, opened, opened_async
+from support.servers import EtcdNode
+from support.wait import until
 
 
 def test_nothing_of_the_watch_is_left_to_the_end_of_the_interpreter(

@@ -21,11 +21,11 @@ from distjob.errors import ConfigError
 from distjob.store import ABSENT, Committed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from distjob_etcd.client.members import REVOKE
-from on_etcd import TTL, commit_waking, opened, received
-from proxy import Proxy
-from servers import EtcdNode
+from support.backends.etcd import TTL, commit_waking, opened, received
+from support.servers import EtcdNode
 
 Open = Callable[[EtcdSettings, str, float], Store]
 

@@ -10,8 +10,8 @@ import pytest
 
 from distjob.store import Store
 from distjob.testing.contract.faults.base import failed
-from proxy import Proxy
-from servers import EtcdNode, wait_for
+from distjob.testing.contract.faults.proxy import Proxy
+from support.servers import EtcdNode, wait_for
 
 
 @pytest.mark.parametrize("holding", [b"/owner/", b"\x08\x02\x10"])

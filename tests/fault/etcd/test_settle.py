@@ -18,13 +18,13 @@ from distjob.backend.world import now
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Gone, Settled, Store, Versioned
 from distjob.testing.contract.faults.base import failed
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdSettings
 from distjob_etcd.client.members import TXN
 from distjob_etcd.commit import Commit
-from on_etcd import TTL, opened, opened_async, source_of
-from proxy import Proxy
-from servers import EtcdCluster, EtcdNode, wait_for
-from settlings import commit_among_settlings
+from support.backends.etcd import TTL, opened, opened_async, source_of
+from support.servers import EtcdCluster, EtcdNode, wait_for
+from support.settling import commit_among_settlings
 
 Connect = Callable[..., Store]
 TIMEOUT = 0.5

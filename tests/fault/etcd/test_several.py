@@ -8,8 +8,8 @@ import pytest
 
 from distjob.errors import ConfigError
 from distjob_etcd import EtcdSettings
-from on_etcd import opened
-from servers import EtcdNode
+from support.backends.etcd import opened
+from support.servers import EtcdNode
 
 Spawn = Callable[..., EtcdNode]
 

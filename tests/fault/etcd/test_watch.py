@@ -11,16 +11,16 @@ from collections.abc import Callable
 
 import pytest
 
-from data_loss import open_after_data_loss
 from distjob.backend.tasks import Tasks
 from distjob.backend.world import now
 from distjob.store import Ended, Missed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd.layout import lease_of
-from on_etcd import TTL, commit_waking, feed_of, received, source_of
-from proxy import Proxy
-from servers import EtcdNode, wait_for
+from support.backends.data_loss import open_after_data_loss
+from support.backends.etcd import TTL, commit_waking, feed_of, received, source_of
+from support.servers import EtcdNode, wait_for
 
 Connect = Callable[..., Store]
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from servers import Libvirtd, libvirt_here
+from support.servers import Libvirtd, libvirt_here
 
 pytestmark = pytest.mark.xdist_group("libvirt")
 ROUNDS = 200

@@ -15,8 +15,8 @@ import pytest
 import distjob
 from distjob.aio import AsyncClient
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
-from servers import Libvirtd, libvirt_here
-from until import until
+from support.servers import Libvirtd, libvirt_here
+from support.wait import until
 
 pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(180)]
 Pair = tuple[Libvirtd, Libvirtd]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import distjob
-from servers import Libvirtd, libvirt_here
+from support.servers import Libvirtd, libvirt_here
 
 pytestmark = pytest.mark.xdist_group("libvirt")
 HOOK = Path(__file__).parent.parent.parent.parent / "deploy" / "libvirt" / "distjob-hook"

@@ -7,7 +7,7 @@ from importlib import import_module
 
 import pytest
 
-from servers import Libvirtd, libvirt_here
+from support.servers import Libvirtd, libvirt_here
 
 pytestmark = pytest.mark.xdist_group("libvirt")
 

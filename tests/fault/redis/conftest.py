@@ -13,10 +13,10 @@ import pytest
 import redis
 
 from distjob.store import Store
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisSettings
-from on_redis import SECRET, TTL, URL_SECRET, WORLDS, Connect, opened_in
-from proxy import Proxy
-from servers import DEPLOY, RedisServer
+from support.backends.redis import SECRET, TTL, URL_SECRET, WORLDS, Connect, opened_in
+from support.servers import DEPLOY, RedisServer
 
 
 @pytest.fixture(params=WORLDS)

@@ -13,9 +13,9 @@ import pytest
 from distjob import Client, Job
 from distjob.errors import ConfigError, DistjobError, LeaseLost
 from distjob.store import Store, Versioned, Woken
-from on_redis import TTL, Connect, assert_secret, commit_waking
-from proxy import Proxy
-from servers import RedisServer
+from distjob.testing.contract.faults.proxy import Proxy
+from support.backends.redis import TTL, Connect, assert_secret, commit_waking
+from support.servers import RedisServer
 
 if TYPE_CHECKING:
     import redis

@@ -26,10 +26,10 @@ from distjob import (
 from distjob.fencing import Guard
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
-from ends import started
-from keeping import keep
-from on_redis import connected
-from proxy import Proxy
+from distjob.testing.contract.faults.proxy import Proxy
+from support.backends.redis import connected
+from support.leases import keep
+from support.plugins.processes import started
 
 TTL = 1.5
 HELD = 4.0

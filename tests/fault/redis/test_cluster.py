@@ -15,9 +15,9 @@ from distjob.errors import BackendUnavailable, LeaseLost, OutcomeUnknown
 from distjob.rules.jobs import Job
 from distjob.store import ABSENT, Committed, Missed, Store, Woken
 from distjob.testing.contract import committed, try_until
-from on_cluster import PATIENCE, VMS, connecting, on_different_nodes, slot_of
-from on_redis import TTL, Connect, asking, in_step, source_of
-from servers import RedisCluster, RedisServer, wait_for
+from support.backends.redis import TTL, Connect, asking, in_step, source_of
+from support.backends.redis_cluster import PATIENCE, VMS, connecting, on_different_nodes, slot_of
+from support.servers import RedisCluster, RedisServer, wait_for
 
 
 @pytest.fixture

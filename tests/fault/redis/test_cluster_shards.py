@@ -20,11 +20,11 @@ from distjob.testing.contract import committed, try_until
 from distjob_redis import ClusterSettings, RedisSettings
 from distjob_redis.layout import Layout
 from distjob_redis.settings import SHARDS
-from on_cluster import PATIENCE, VMS, connecting, on_different_nodes, slot_of
-from on_redis import TTL, Connect, asking, opened_shard
-from servers import RedisCluster, RedisServer
-from servers.plan import process_plan
-from servers.redis_one import redis_process
+from support.backends.redis import TTL, Connect, asking, opened_shard
+from support.backends.redis_cluster import PATIENCE, VMS, connecting, on_different_nodes, slot_of
+from support.servers import RedisCluster, RedisServer
+from support.servers.plan import process_plan
+from support.servers.redis_one import redis_process
 
 
 @pytest.fixture

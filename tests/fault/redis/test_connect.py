@@ -16,9 +16,9 @@ import redis
 from distjob import clock
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings, backend
-from on_redis import SECRET, assert_secret, connected, opened_in
-from servers import DEPLOY, RedisCluster, RedisSentinel, RedisServer, free_port
-from servers.redis_sentinel import DOWN_AFTER
+from support.backends.redis import SECRET, assert_secret, connected, opened_in
+from support.servers import DEPLOY, RedisCluster, RedisSentinel, RedisServer, free_port
+from support.servers.redis_sentinel import DOWN_AFTER
 
 TIMEOUT = 1.0
 Refused = Callable[..., str]

@@ -12,7 +12,7 @@ import redis
 
 from distjob.testing.contract import FaultContract
 from distjob.testing.contract.faults import At, Harness, Secured
-from servers import RedisServer
+from support.servers import RedisServer
 
 ROOM = 5_000_000
 

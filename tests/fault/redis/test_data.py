@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from data_loss import open_after_data_loss
 from distjob.errors import ConfigError, RecordError
 from distjob.store import ABSENT, Committed, Gone, Unreadable, Versioned
 from distjob_redis.connecting import check
-from on_redis import TTL, Connect, commit_waking
+from support.backends.data_loss import open_after_data_loss
+from support.backends.redis import TTL, Connect, commit_waking
 
 if TYPE_CHECKING:
     import redis

@@ -14,15 +14,15 @@ from distjob import AsyncJob, Client, Job, OnOwnerLoss, clock
 from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
 from distjob.store import ABSENT, Committed, Marked, Paused, Recovered
 from distjob.testing.contract import try_until
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
 from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings
 from distjob_redis.layout import Layout
-from keeping import keep
-from on_redis import asking, connected, connected_async, in_step, opened_in, source_of
-from proxy import Proxy
-from servers import wait_for
-from servers.plan import process_plan
-from servers.redis_one import redis_process
+from support.backends.redis import asking, connected, connected_async, in_step, opened_in, source_of
+from support.leases import keep
+from support.servers import wait_for
+from support.servers.plan import process_plan
+from support.servers.redis_one import redis_process
 
 PATIENCE = 60.0
 LONG = 600.0

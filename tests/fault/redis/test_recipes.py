@@ -15,10 +15,10 @@ from distjob.config import Settings
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import ABSENT, Committed, Missed, Store, Woken
 from distjob.testing.contract.faults.base import failed
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, SentinelSettings
-from on_redis import SECRET, TTL, Connect, assert_secret, commit_waking, opened_in
-from proxy import Proxy
-from servers import RedisCluster, RedisSentinel, RedisServer
+from support.backends.redis import SECRET, TTL, Connect, assert_secret, commit_waking, opened_in
+from support.servers import RedisCluster, RedisSentinel, RedisServer
 
 if TYPE_CHECKING:
     import redis

@@ -11,13 +11,13 @@ import pytest
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Versioned, Woken
 from distjob.testing.contract import committed
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisSettings, doctor
 from distjob_redis.layout import Layout
-from on_redis import TTL, Connect, connected, opened_in
-from proxy import Proxy
-from servers import RedisServer
-from servers.plan import process_plan
-from servers.redis_one import redis_process
+from support.backends.redis import TTL, Connect, connected, opened_in
+from support.servers import RedisServer
+from support.servers.plan import process_plan
+from support.servers.redis_one import redis_process
 
 
 @pytest.fixture

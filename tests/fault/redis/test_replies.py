@@ -11,10 +11,10 @@ from redis.retry import Retry
 
 from distjob.store import ABSENT, Committed, Store
 from distjob.testing.contract.faults.base import failed
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisRecipe
 from distjob_redis.faults import Why, meaning
-from on_redis import TTL, Connect
-from proxy import Proxy
+from support.backends.redis import TTL, Connect
 
 
 def test_a_connection_cut_while_idle_costs_nothing(through: Store, proxy: Proxy) -> None:

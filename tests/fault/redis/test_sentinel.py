@@ -18,10 +18,19 @@ from distjob.rules.jobs import Job
 from distjob.store import Missed, Store, Woken
 from distjob.testing.contract import committed, try_until
 from distjob_redis import RedisSettings, SentinelSettings
-from on_redis import SECRET, TTL, Connect, asking, connected, in_step, opened_in, source_of
-from servers import DEPLOY, RedisSentinel, RedisServer, wait_for
-from servers.plan import process_plan
-from servers.redis_one import redis_process
+from support.backends.redis import (
+    SECRET,
+    TTL,
+    Connect,
+    asking,
+    connected,
+    in_step,
+    opened_in,
+    source_of,
+)
+from support.servers import DEPLOY, RedisSentinel, RedisServer, wait_for
+from support.servers.plan import process_plan
+from support.servers.redis_one import redis_process
 
 PATIENCE = 30.0
 

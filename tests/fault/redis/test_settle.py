@@ -14,12 +14,12 @@ import pytest
 from distjob.backend.world import now
 from distjob.store import ABSENT, Committed, Gone, Settled, Store, Versioned
 from distjob.testing.contract.faults.base import failed
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisSettings
 from distjob_redis.layout import COMMIT, SETTLE
-from on_redis import TTL, Connect, connected, connected_async, source_of
-from proxy import Proxy
-from servers import RedisServer, wait_for
-from settlings import commit_among_settlings
+from support.backends.redis import TTL, Connect, connected, connected_async, source_of
+from support.servers import RedisServer, wait_for
+from support.settling import commit_among_settlings
 
 if TYPE_CHECKING:
     import redis

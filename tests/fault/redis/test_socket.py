@@ -17,7 +17,7 @@ from distjob import aio, connect
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.hooks import Event, Waiting
 from distjob.testing.contract.helpers import try_until
-from servers import RedisSocket
+from support.servers import RedisSocket
 
 SECRET = "s3cret-p@ss/w?rd"
 ENCODED = "s3cret-p%40ss%2Fw%3Frd"

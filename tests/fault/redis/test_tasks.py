@@ -15,12 +15,12 @@ from redis._parsers import _AsyncRESP2Parser, _AsyncRESP3Parser
 from distjob import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings, SentinelSettings
 from distjob_redis.client import wire
-from on_redis import TTL, connected_async
-from proxy import Proxy
-from redis_tasks import MANY, asking, at_once, committed, on_loop, opened, result
-from servers import RedisCluster, RedisSentinel, RedisServer
+from support.backends.redis import TTL, connected_async
+from support.backends.redis_aio import MANY, asking, at_once, committed, on_loop, opened, result
+from support.servers import RedisCluster, RedisSentinel, RedisServer
 
 
 def test_a_cancellation_is_not_lost_while_it_connects(

@@ -12,12 +12,12 @@ from redis.credentials import CredentialProvider
 from distjob import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings
 from distjob_redis.client import lines
-from on_redis import TTL, connected_async, source_of
-from proxy import Proxy
-from redis_tasks import MANY, asking, at_once, committed, on_loop, opened, result
-from servers import RedisCluster, RedisServer
+from support.backends.redis import TTL, connected_async, source_of
+from support.backends.redis_aio import MANY, asking, at_once, committed, on_loop, opened, result
+from support.servers import RedisCluster, RedisServer
 
 
 def test_a_lost_connection_leaves_all_unanswered_and_the_next_one_serves(

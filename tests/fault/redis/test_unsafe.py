@@ -14,11 +14,11 @@ from distjob import Client, Job, LeaseLost
 from distjob.backend.findings import Finding
 from distjob.store import Store, Void
 from distjob.testing.contract.faults.base import failed
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisRecipe, RedisSettings, doctor, safety
-from on_redis import SECRET, TTL, Connect, connected, opened_in
-from proxy import Proxy
-from servers import RedisClock, RedisServer
-from until import until
+from support.backends.redis import SECRET, TTL, Connect, connected, opened_in
+from support.servers import RedisClock, RedisServer
+from support.wait import until
 
 # -- the server's clock ----------------------------------------------------------------------------
 

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 from distjob import Client, Job
 from distjob.protocol.state import HANDS
 from distjob.store import Committed, Missed, Store, Woken
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis.client import blocking
-from on_redis import TTL, Connect, commit_waking
-from proxy import Proxy
-from until import until
+from support.backends.redis import TTL, Connect, commit_waking
+from support.wait import until
 
 if TYPE_CHECKING:
     import pytest

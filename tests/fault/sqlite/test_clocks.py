@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from distjob import JobTimeout, connect
-from ends import end
+from support.plugins.processes import end
 
 TTL = 3.0
 HOLDER = """

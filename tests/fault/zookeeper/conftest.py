@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from zookeeper_stores import admin, hosts, layout, no_thread_left, opened, proxy, through
+from support.backends.zookeeper import admin, hosts, layout, no_thread_left, opened, proxy, through
 
 __all__ = ["admin", "hosts", "layout", "no_thread_left", "opened", "proxy", "through"]

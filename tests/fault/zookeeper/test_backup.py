@@ -12,9 +12,9 @@ from distjob.store import Gone, Store, Versioned, Void
 from distjob.testing.contract import committed, try_until
 from distjob_zookeeper import restore
 from distjob_zookeeper.guarantees import needed
-from servers import ZookeeperCluster, ZookeeperNode
-from until import until
-from zookeeper_stores import Open
+from support.backends.zookeeper import Open
+from support.servers import ZookeeperCluster, ZookeeperNode
+from support.wait import until
 
 LONG = 60.0
 """Seconds; a session that outlives a restart of all servers."""

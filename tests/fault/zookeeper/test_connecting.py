@@ -16,8 +16,8 @@ from distjob.errors import ConfigError, DistjobError
 from distjob.store import ABSENT, Committed
 from distjob.testing.contract import committed, receive_woken, try_until
 from distjob_zookeeper.layout import Layout
-from servers import SUPERUSER, ZookeeperNode, wait_for
-from zookeeper_stores import TTL, Open, nodes
+from support.backends.zookeeper import TTL, Open, nodes
+from support.servers import SUPERUSER, ZookeeperNode, wait_for
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient

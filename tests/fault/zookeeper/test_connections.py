@@ -13,11 +13,11 @@ from distjob import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Ended, Event, Gone, Missed, Woken
 from distjob.testing.contract import committed, receive_woken, try_until
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import PATIENCE, Receiving, wait_until_ended
 from distjob_zookeeper.layout import Layout
-from proxy import Proxy
-from servers import wait_for
-from zookeeper_stores import TTL, Open, counted, kazoo_of, nodes, renewed_for, source_of
+from support.backends.zookeeper import TTL, Open, counted, kazoo_of, nodes, renewed_for, source_of
+from support.servers import wait_for
 
 
 def take_over(hosts: str, client_id: Any) -> bool:

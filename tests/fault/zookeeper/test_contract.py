@@ -12,7 +12,7 @@ from kazoo.client import KazooClient
 from distjob.testing.contract import FaultContract
 from distjob.testing.contract.faults import At, Harness, Secured
 from distjob_zookeeper.layout import Layout
-from servers import ZookeeperNode
+from support.servers import ZookeeperNode
 
 
 class ZookeeperHarness(Harness):

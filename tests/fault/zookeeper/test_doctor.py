@@ -8,8 +8,8 @@ from distjob.backend.opened import Blocking
 from distjob.testing.contract import try_until
 from distjob_zookeeper import backend
 from distjob_zookeeper.client import connection
-from servers import ZookeeperCluster
-from zookeeper_stores import Open
+from support.backends.zookeeper import Open
+from support.servers import ZookeeperCluster
 
 if TYPE_CHECKING:
     import pytest

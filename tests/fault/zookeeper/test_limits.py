@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from data_loss import open_after_data_loss
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import ABSENT, Committed, Store, Versioned
 from distjob.testing.contract import committed, try_until
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_zookeeper import backend
 from distjob_zookeeper.layout import Layout
-from proxy import Proxy
-from servers import ZookeeperNode
-from until import until
-from zookeeper_stores import TTL, Open, kazoo_of, source_of
+from support.backends.data_loss import open_after_data_loss
+from support.backends.zookeeper import TTL, Open, kazoo_of, source_of
+from support.servers import ZookeeperNode
+from support.wait import until
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient

@@ -18,7 +18,7 @@ from distjob.store import Store
 from distjob.testing.contract import committed, receive_woken, try_until
 from distjob_zookeeper import ZookeeperRecipe
 from distjob_zookeeper.layout import Layout
-from zookeeper_stores import TTL, kazoo_of, source_of
+from support.backends.zookeeper import TTL, kazoo_of, source_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -18,10 +18,10 @@ from distjob import Client, Job, clock
 from distjob.errors import BackendUnavailable
 from distjob.store import Committed, Versioned
 from distjob.testing.contract import committed, receive_woken, try_until
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import PATIENCE
-from proxy import Proxy
-from servers import ZookeeperCluster, ZookeeperNode, wait_for
-from zookeeper_stores import TTL, Open, kazoo_of, source_of
+from support.backends.zookeeper import TTL, Open, kazoo_of, source_of
+from support.servers import ZookeeperCluster, ZookeeperNode, wait_for
 
 _HOLD = """
 import json, sys

@@ -13,8 +13,8 @@ from distjob.store import ABSENT, Ended, Gone
 from distjob.testing.contract import committed
 from distjob.testing.contract.helpers import PATIENCE, Receiving, wait_until_ended
 from distjob_zookeeper.layout import Layout
-from servers import wait_for
-from zookeeper_stores import TTL, Open, nodes, renewed_for, source_of
+from support.backends.zookeeper import TTL, Open, nodes, renewed_for, source_of
+from support.servers import wait_for
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient

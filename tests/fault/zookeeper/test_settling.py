@@ -18,10 +18,10 @@ from distjob.backend.world import now
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Settled
 from distjob.testing.contract import committed, try_until
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import PATIENCE
-from proxy import Proxy
-from servers import ZookeeperCluster, wait_for
-from zookeeper_stores import TTL, Open, kazoo_of, source_of
+from support.backends.zookeeper import TTL, Open, kazoo_of, source_of
+from support.servers import ZookeeperCluster, wait_for
 
 if TYPE_CHECKING:
     from distjob.backend.opened import Blocking

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from distjob import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_zookeeper.layout import Layout
-from proxy import Proxy
-from zookeeper_stores import TTL, kazoo_of, source_of
-from zookeeper_tasks import (
+from support.backends.zookeeper import TTL, kazoo_of, source_of
+from support.backends.zookeeper_aio import (
     PATIENCE,
     committed,
     connected,

@@ -11,11 +11,10 @@ import pytest
 
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Ended
+from distjob.testing.contract.faults.proxy import Proxy
 from distjob_zookeeper.layout import Layout
-from proxy import Proxy
-from servers import ZookeeperCluster, wait_for
-from zookeeper_stores import TTL, kazoo_of
-from zookeeper_tasks import (
+from support.backends.zookeeper import TTL, kazoo_of
+from support.backends.zookeeper_aio import (
     PATIENCE,
     committed,
     connect,
@@ -24,6 +23,7 @@ from zookeeper_tasks import (
     try_until,
     under_way,
 )
+from support.servers import ZookeeperCluster, wait_for
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient

@@ -10,19 +10,18 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
-from data_loss import open_after_data_loss
 from distjob.errors import BackendUnavailable, RecordError
 from distjob.store import ABSENT, Committed, Gone, Missed, Stale, Versioned, Woken
 from distjob.testing.contract import committed, receive_woken
 from distjob.testing.contract.helpers import PATIENCE
 from distjob_zookeeper.layout import LARGEST, Layout, Version
-from zookeeper_stores import TTL, Open, counted, kazoo_of, nodes, source_of
+from support.backends.data_loss import open_after_data_loss
+from support.backends.zookeeper import TTL, Open, counted, kazoo_of, nodes, source_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from kazoo.client import KazooClient
-
     from proxy import Proxy
 
 # -- what it costs --------------------------------------------------------------------------------

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from commands import invoke
 from distjob.config import load
 from distjob.config.dump import as_yaml
+from support.cli import invoke
 
 ROOT = Path(__file__).parents[3]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from commands import invoke
+from support.cli import invoke
 
 
 def test_a_guard_in_a_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from commands import invoke, process, python
 from distjob import errors
 from distjob.cli.app import cli
 from distjob.cli.output import exit_code, printable
 from distjob.client import Client
-from keeping import keep
+from support.cli import invoke, process, python
+from support.leases import keep
 
 
 @pytest.mark.parametrize(

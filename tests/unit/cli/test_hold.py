@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from commands import invoke
 from distjob import errors
 from distjob.cli.app import cli
 from distjob.client import Client
 from distjob.rules.jobs import AsyncJob
+from support.cli import invoke
 
 
 def test_how_to_end_a_hold_can_be_pasted(config: Path) -> None:

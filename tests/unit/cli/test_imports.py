@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import distjob
-from commands import process
+from support.cli import process
 
 
 @pytest.mark.parametrize(

@@ -14,15 +14,15 @@ from typing import Any
 
 import pytest
 
-from commands import invoke
 from distjob.cli.filters import SORTS
 from distjob.cli.rows import COLUMNS, show
 from distjob.client import Client
 from distjob.config import load, open_backend
 from distjob.sharded import connect
 from distjob.store import ABSENT
-from ends import started
-from keeping import keep
+from support.cli import invoke
+from support.leases import keep
+from support.plugins.processes import started
 
 
 def test_ls_of_nothing(config: Path) -> None:

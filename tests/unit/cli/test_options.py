@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from commands import invoke, process, python
 from distjob.cli.app import cli
 from distjob.client import Client
+from support.cli import invoke, process, python
 
 
 @pytest.mark.parametrize(

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from commands import invoke, process
 from distjob import errors
 from distjob.client import Client
 from distjob.sharded import connect
-from keeping import keep
-from until import until
+from support.cli import invoke, process
+from support.leases import keep
+from support.wait import until
 
 
 @pytest.mark.parametrize(

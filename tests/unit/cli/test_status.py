@@ -14,12 +14,12 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from commands import invoke
 from distjob.cli.json_output import DoctorData, StatusData, schema_of
 from distjob.cli.rows import COLUMNS, rows_of
 from distjob.cli.table import Jobs
 from distjob.client import Client
 from distjob.sharded import connect
+from support.cli import invoke
 
 if TYPE_CHECKING:
     from click.testing import Result

@@ -9,7 +9,7 @@ import pytest
 
 from distjob.config import backends
 from distjob.store import Backend
-from sections import SECRET, Point, Section, Strict, a_source, a_source_without_library
+from support.config import SECRET, Point, Section, Strict, a_source, a_source_without_library
 
 
 @pytest.fixture(autouse=True)

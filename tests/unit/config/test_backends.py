@@ -22,7 +22,7 @@ from distjob.config import (
 )
 from distjob.errors import ConfigError
 from distjob.store import Backend
-from sections import LATE, Point, Section, error_of
+from support.config import LATE, Point, Section, error_of
 
 
 def test_open_backend() -> None:

@@ -15,7 +15,7 @@ from distjob import config
 from distjob.config import backends, load
 from distjob.config.field_types import describe, item_kind, members, struct_in
 from distjob.config.schema import structs_of
-from sections import SECRET
+from support.config import SECRET
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from distjob import config
 from distjob.config import JobSettings, SessionSettings, Settings, load
 from distjob.errors import BadRequest, ConfigError
-from sections import LATE, SECRET, Node, Section, Write, error_of
+from support.config import LATE, SECRET, Node, Section, Write, error_of
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "---\n", "{}", "\ufeff", "sqlite:\njob:\n"])

@@ -13,7 +13,7 @@ from distjob.backend.sections import Mistake
 from distjob.config import backends, load
 from distjob.redact import redacted
 from distjob.store import Backend
-from sections import SECRET, Point, Section, Write, a_source, error_of
+from support.config import SECRET, Point, Section, Write, a_source, error_of
 
 
 @pytest.mark.parametrize(

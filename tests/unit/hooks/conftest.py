@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from listeners import House
+from support.listeners import House
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ import pytest
 from distjob import Client, JobTimeout
 from distjob.deadline import left
 from distjob.hooks import Begun, Ended, Event, Evicted, Lost, Renewed, TimedOut, Waiting
-from keeping import keep
-from listeners import PATIENCE, House
+from support.leases import keep
+from support.listeners import PATIENCE, House
 
 
 @pytest.mark.parametrize("kind", [Waiting, Begun])

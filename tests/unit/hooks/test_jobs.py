@@ -10,8 +10,8 @@ import pytest
 from distjob import BackendUnavailable, JobTimeout, LeaseLost, NotOwner, QueueFull, WrongJob
 from distjob.hooks import Begun, Ended, Evicted, GaveUp, Lost, Refused, TimedOut, Waiting
 from distjob.store import Gone, Reply
-from keeping import keep
-from listeners import PATIENCE, House
+from support.leases import keep
+from support.listeners import PATIENCE, House
 
 # -- in good order ------------------------------------------------------------------------------
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from distjob import BackendUnavailable, clock
 from distjob.hooks import Lost, RenewalFailed, Renewed, SessionLost, SessionOpened, StoreFailed
 from distjob.store import Reply
-from keeping import keep
-from listeners import House
+from support.leases import keep
+from support.listeners import House
 
 if TYPE_CHECKING:
     import pytest

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from domains import Scene
-from servers import libvirt_here
+from support.libvirt import Scene
+from support.servers import libvirt_here
 
 
 @pytest.fixture

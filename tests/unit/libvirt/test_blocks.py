@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from distjob import AgentJob, AsyncJob, BadRequest, Job, LeaseLost
-from domains import DOMAIN, Scene
-from until import until
+from support.libvirt import DOMAIN, Scene
+from support.wait import until
 
 
 def test_a_block_is_one_job_for_its_own_thread_alone(scene: Scene) -> None:

@@ -22,8 +22,8 @@ import pytest
 from distjob import BadRequest, Fence, Job, JobTimeout, StaleToken
 from distjob.fencing import Guard
 from distjob.protocol.status import VMStatus
-from domains import DOMAIN, Scene
-from until import until
+from support.libvirt import DOMAIN, Scene
+from support.wait import until
 
 UUID = "0d8f0c2e-5f3b-4d0c-9b7e-5a4f1a3c9d10"
 

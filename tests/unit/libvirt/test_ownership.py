@@ -12,7 +12,7 @@ import pytest
 
 from distjob import BadRequest, LeaseLost, StaleToken
 from distjob.fencing import Fence, Guard
-from until import until
+from support.wait import until
 
 
 @pytest.fixture(params=["blocking", "asyncio"])

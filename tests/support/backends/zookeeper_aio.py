@@ -1,0 +1,71 @@
+"""What tests of the ZooKeeper store on asyncio share: a loop that is watched, a store in it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, TypeVar
+
+from distjob.backend.opened import OpenStore
+from distjob.config import backends
+from distjob.errors import BackendUnavailable
+from distjob.store import ABSENT, Committed
+from distjob_zookeeper import ZookeeperSettings
+from support.aio import run
+from support.backends.zookeeper import TTL, kazoo_of
+
+T = TypeVar("T")
+PATIENCE = 20.0
+
+
+def play(steps: Coroutine[Any, Any, None]) -> None:
+    """Run ``steps`` in a loop that is watched."""
+    run(steps, 60.0)
+
+
+async def connect(hosts: str, namespace: str, ttl: float = TTL, **settings: Any) -> OpenStore:
+    section = ZookeeperSettings(hosts=hosts, **settings)
+    store = await backends.connect_async("zookeeper", section, namespace, ttl)
+    assert isinstance(store, OpenStore)
+    return store
+
+
+@contextlib.asynccontextmanager
+async def connected(
+    hosts: str, namespace: str, ttl: float = TTL, **settings: Any
+) -> AsyncIterator[OpenStore]:
+    store = await connect(hosts, namespace, ttl, **settings)
+    try:
+        yield store
+    finally:
+        await store.close()
+
+
+async def committed(store: OpenStore, vm: str, author: str, *wake: str) -> int:
+    reply = await store.commit(vm, (await store.read(vm)).version, b"x", author, wake)
+    assert isinstance(reply, Committed)
+    return reply.version
+
+
+async def try_until(call: Callable[[], Awaitable[T]]) -> T:
+    """What ``call`` returns, once the store can be reached again."""
+    async with asyncio.timeout(PATIENCE):
+        while True:
+            try:
+                return await call()
+            except BackendUnavailable:
+                await asyncio.sleep(0.05)
+
+
+async def under_way(store: OpenStore, me: str, vms: int) -> list[asyncio.Task[Any]]:
+    """Commits that are sent and not answered, if the proxy is stalled."""
+    tasks = [
+        asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", me, ()))
+        for number in range(vms)
+    ]
+    client = kazoo_of(store)
+    async with asyncio.timeout(PATIENCE):
+        while len(client._pending) < vms:
+            await asyncio.sleep(0.01)
+    return tasks

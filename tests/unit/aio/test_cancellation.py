@@ -1,0 +1,299 @@
+"""Tasks on asyncio that are cancelled: by a lost lease, by a time-out, at every step."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+import pytest
+
+from distjob import AsyncJob, Job, JobTimeout, LeaseLost, NotOwner
+from distjob.aio import AsyncClient, Lease
+from distjob.testing.memory import AsyncMemoryStore, MemoryServer
+from support.aio import PATIENCE, client_of, end_sessions, in_line, run, settle
+from support.cancellation import Cancelling, cancel_at_each_step
+from support.leases import keep
+
+
+def test_a_task_group_that_fails_withdraws_what_waits() -> None:
+    async def steps() -> None:
+        async with client_of(MemoryServer()) as jobs:
+            held = await jobs.begin("vm", Job.MODIFY)
+
+            async def fail() -> None:
+                await in_line(jobs, "vm", 3)
+                raise ValueError
+
+            with pytest.raises(ExceptionGroup):
+                await together(*(jobs.begin("vm", Job.QUERY) for _ in range(3)), fail())
+            assert (await jobs.status("vm")).waiters == ()
+            await held.end()
+            assert await jobs.list() == []
+
+    run(steps())
+
+
+async def together(*calls: Coroutine[Any, Any, Any]) -> None:
+    async with asyncio.TaskGroup() as tasks:
+        for call in calls:
+            tasks.create_task(call)
+
+
+def test_a_timeout_around_begin_and_around_the_body() -> None:
+    async def steps() -> None:
+        async with client_of(MemoryServer()) as jobs:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0.05), jobs.begin("vm", Job.MODIFY):
+                    await asyncio.sleep(PATIENCE)
+            assert await jobs.list() == []
+            async with jobs.begin("vm", Job.MODIFY):
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(0.05):
+                        await jobs.begin("vm", Job.MODIFY)
+                with pytest.raises(JobTimeout):
+                    await jobs.begin("vm", Job.MODIFY, wait=0.02)
+                assert len((await jobs.status("vm")).holders) == 1
+            assert await jobs.list() == []
+
+    run(steps())
+
+
+def test_a_lost_lease_cancels_its_body() -> None:
+    async def steps() -> None:
+        server = MemoryServer()
+        async with client_of(server, ttl=0.3) as jobs:
+            began = asyncio.Event()
+
+            async def body() -> None:
+                async with jobs.begin("vm", Job.MODIFY) as lease, lease.cancel_if_lost():
+                    began.set()
+                    await asyncio.sleep(PATIENCE)
+
+            task = asyncio.create_task(body())
+            await began.wait()
+            await asyncio.to_thread(end_sessions, server)
+            with pytest.raises(LeaseLost, match="modify"):
+                await task
+            assert not task.cancelled()
+            async with jobs.begin("vm", Job.MODIFY) as lease, lease.cancel_if_lost():
+                await asyncio.sleep(0)  # not lost, not cancelled
+            other = await jobs.begin("vm", Job.MODIFY)
+            task = asyncio.create_task(_sleep_in(other.cancel_if_lost()))
+            await settle()
+            task.cancel()  # by somebody else: it stays a cancellation
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            await other.end()
+            with pytest.raises(NotOwner):
+                async with other.cancel_if_lost():
+                    pass
+
+    run(steps())
+
+
+async def _sleep_in(block: Any) -> None:
+    async with block:
+        await asyncio.sleep(PATIENCE)
+
+
+def test_a_loss_that_the_body_never_sees_is_told_at_its_end() -> None:
+    async def steps() -> None:
+        server = MemoryServer()
+        async with client_of(server, ttl=0.3) as jobs:
+            lease = await jobs.begin("vm", Job.MODIFY)
+            with pytest.raises(LeaseLost):
+                await _swallow(lease, server)
+            await asyncio.sleep(0)  # no cancellation is pending
+            assert asyncio.current_task().cancelling() == 0
+
+    run(steps())
+
+
+async def _swallow(lease: Lease, server: MemoryServer) -> None:
+    async with lease.cancel_if_lost():
+        await asyncio.to_thread(end_sessions, server)
+        while not lease.lost:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("failing", [False, True])
+def test_another_cancellation_that_comes_with_the_loss_stays_one(failing: bool) -> None:
+    async def steps() -> None:
+        server = MemoryServer()
+        async with client_of(server, ttl=0.3) as jobs:
+            lease = await jobs.begin("vm", Job.MODIFY)
+            task = asyncio.create_task(_cancelled_late(lease, failing=failing))
+            await asyncio.to_thread(end_sessions, server)
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            assert task.cancelled()
+
+    run(steps())
+
+
+async def _cancelled_late(lease: Lease, *, failing: bool) -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    async with lease.cancel_if_lost():
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(PATIENCE)
+        asyncio.get_running_loop().call_soon(task.cancel)  # a shutdown's, while the block ends
+        if failing:
+            raise KeyError
+    await asyncio.sleep(PATIENCE)
+
+
+def test_a_callback_that_was_cancelled_ends_nothing_but_itself() -> None:
+    async def steps() -> None:
+        server = MemoryServer()
+        worker = asyncio.create_task(asyncio.sleep(PATIENCE))
+        worker.cancel()
+        async with client_of(server) as jobs, client_of(server) as other:
+            told = asyncio.Event()
+            job = await jobs.begin_async("vm", AsyncJob.BACKUP)
+            job.on_abort(lambda _: worker.result())
+            job.on_abort(lambda _: told.set())
+            await other.abort("vm")
+            await told.wait()
+            job.check()
+            await (await jobs.begin("other", Job.QUERY)).end()
+            await job.end()
+
+    run(steps())
+
+
+async def begin_and_end(jobs: AsyncClient) -> None:
+    lease = await jobs.begin("vm", Job.MODIFY)
+    await lease.end()
+
+
+async def enter(jobs: AsyncClient) -> None:
+    async with jobs.begin("vm", Job.MODIFY, agent="query"):
+        await asyncio.sleep(0)
+
+
+async def long_job(jobs: AsyncClient) -> None:
+    async with jobs.begin_async("vm", AsyncJob.SAVE) as job:
+        await job.set_phase("one")
+        async with job.nested():
+            pass
+        await job.allow(Job.MODIFY)
+
+
+async def aborting(jobs: AsyncClient) -> None:
+    async with jobs.begin_async("vm", AsyncJob.SAVE):
+        await jobs.abort("vm")
+
+
+async def several(jobs: AsyncClient) -> None:
+    async with jobs.begin_many({"z": Job.MODIFY, "vm": Job.MODIFY, "a": AsyncJob.SAVE}):
+        pass
+
+
+@pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
+@pytest.mark.parametrize("blocked", [False, True], ids=["free", "waiting"])
+@pytest.mark.parametrize("work", [begin_and_end, enter, long_job, aborting, several])
+def test_cancelled_at_the_kth_step(
+    work: Callable[[AsyncClient], Coroutine[Any, Any, None]], blocked: bool, after: bool
+) -> None:
+    """For all k: no ticket, job, session or task is left, and the client goes on working."""
+
+    async def steps() -> None:
+        server = MemoryServer()
+        async with client_of(server, ttl=1.0) as other:
+
+            async def in_the_way() -> Callable[[], Awaitable[None]]:
+                return (await other.begin("vm", Job.MODIFY)).end
+
+            count = await cancel_at_each_step(
+                work,
+                other,
+                lambda: AsyncMemoryStore.connect(server),
+                after=after,
+                in_the_way=in_the_way if blocked else None,
+            )
+            assert count >= 2, "hardly a step was cancelled"
+            with server.changed:
+                assert len(server._sessions) == 1, "a session was left"
+        with server.changed:
+            assert list(server.scan()) == []
+
+    run(steps())
+
+
+@pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
+def test_a_cancelled_adoption_leaves_the_job_as_it_was(after: bool) -> None:
+    async def steps() -> None:
+        server, k, cancelled = MemoryServer(), 0, 0
+        async with client_of(server, ttl=1.0) as other:
+            job = await other.begin_async("vm", AsyncJob.MIGRATION_OUT)
+            await job.set_phase("perform")
+            await job.detach()
+            while k == 0 or cancelled == k:
+                k += 1
+                store = Cancelling(await AsyncMemoryStore.connect(server))
+                async with AsyncClient(store, ttl=1.0) as jobs:
+                    store.victim = asyncio.create_task(_adopt_and_detach(jobs))
+                    store.k, store.after = k, after
+                    try:
+                        await store.victim
+                    except asyncio.CancelledError:
+                        cancelled += 1
+                    while not (long := (await other.status("vm")).long).left:
+                        await asyncio.sleep(0.001)
+                    assert long.phase == "perform"
+            assert cancelled >= 2
+            await other.discard("vm")
+            assert await other.list() == []
+
+    run(steps())
+
+
+async def _adopt_and_detach(jobs: AsyncClient) -> None:
+    job = await jobs.adopt("vm", AsyncJob.MIGRATION_OUT)
+    await job.detach()
+
+
+def test_a_close_that_is_cancelled_goes_on() -> None:
+    async def steps() -> None:
+        server = MemoryServer()
+        jobs = await AsyncClient(await AsyncMemoryStore.connect(server))
+        keep(await jobs.begin("vm", Job.MODIFY))
+        closing = asyncio.create_task(jobs.close())
+        await asyncio.sleep(0)
+        closing.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await closing
+        await jobs.close()
+        with server.changed:
+            assert list(server.scan()) == []
+            assert not server._sessions
+
+    run(steps())
+
+
+def test_a_wait_for_an_abort_that_is_cancelled_leaves_nothing() -> None:
+    async def steps() -> None:
+        server = MemoryServer()
+        async with client_of(server) as jobs, client_of(server) as other:
+            job = await jobs.begin_async("vm", AsyncJob.SAVE)
+            waiting = asyncio.create_task(job.wait_abort())
+            await settle()
+            assert len(job._held.watchers) == 1
+            waiting.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await waiting
+            assert job._held.watchers == ()
+            heard: list[str] = []
+            job.on_abort(lambda request: heard.append(request.reason))
+            waiting = asyncio.create_task(job.wait_abort(PATIENCE))
+            await other.abort("vm", reason="now")
+            assert (await waiting).reason == "now"
+            await settle()
+            assert heard == ["now"]
+            await job.end()
+
+    run(steps())

@@ -1,0 +1,252 @@
+"""What a guard admits and what it refuses, alone and among threads."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import sqlite3
+import threading
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from distjob import fencing
+from distjob.errors import BackendUnavailable, BadRequest, ClientClosed, StaleToken
+from distjob.rules.fence import MAX_TOKEN, Fence
+from distjob.rules.jobs import Slot
+from support.guards import Guard, fence, marks_of, sync
+
+
+def test_marks_rise_and_never_fall(guard: fencing.Guard) -> None:
+    assert guard.highest("vm", Slot.SYNC) == 0
+    guard.admit("vm", sync(5))
+    guard.admit("vm", sync(5))
+    guard.admit("vm", sync(MAX_TOKEN - 1))
+    guard.admit("vm", sync(MAX_TOKEN))
+    with pytest.raises(StaleToken):
+        guard.admit("vm", sync(5))
+    assert guard.highest("vm", Slot.SYNC) == MAX_TOKEN
+
+
+def test_stale_token_says_who_won(guard: fencing.Guard) -> None:
+    guard.admit("vm\x00ü", fence(12, Slot.ASYNC))
+    with pytest.raises(StaleToken) as caught:
+        guard.admit("vm\x00ü", fence(10, Slot.ASYNC))
+    again = pickle.loads(pickle.dumps(caught.value))
+    assert (again.vm, again.slot, again.token, again.highest) == ("vm\x00ü", "async", 10, 12)
+    for part in ("10", "12", repr("vm\x00ü"), "async slot", "passed on"):
+        assert part in str(again)
+
+
+def test_slots_and_vms_are_apart(guard: fencing.Guard) -> None:
+    guard.admit("vm", sync(12))
+    guard.admit("vm", fence(10, Slot.ASYNC))
+    guard.admit("vm", fence(1, Slot.AGENT))
+    guard.admit("vm\x00", sync(1))
+    guard.admit("VM", sync(1))
+    assert marks_of(guard) == [12, 1, 10]
+
+
+@pytest.mark.parametrize("what", [7, "sync", None, ("sync", 1, 1, 1)])
+def test_what_is_no_fence(guard: fencing.Guard, what: object) -> None:
+    with pytest.raises(BadRequest, match=r"lease\.fence"):
+        guard.admit("vm", what)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("vm", ["", "x" * 256, "\ud800", None, b"vm"])
+def test_what_is_no_vm(guard: fencing.Guard, vm: object) -> None:
+    with pytest.raises(BadRequest):
+        guard.admit(vm, sync(1))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("slot", ["SYNC", "", None, 3, []])
+def test_what_is_no_slot(guard: fencing.Guard, slot: object) -> None:
+    with pytest.raises(BadRequest, match="sync, agent, async"):
+        guard.highest("vm", slot)  # type: ignore[arg-type]
+
+
+def test_marks_outlive_the_guard(path: Path) -> None:
+    with Guard(path) as guard:
+        guard.admit("vm", sync(7))
+    with Guard(path) as guard, pytest.raises(StaleToken):
+        guard.admit("vm", sync(6))
+
+
+def test_the_mark_is_committed_before_the_body(guard: fencing.Guard, path: Path) -> None:
+    with guard.exclusively("vm", sync(7)), closing(sqlite3.connect(path)) as other:
+        assert other.execute("SELECT slot, token FROM marks").fetchall() == [
+            *(("agent", 1), ("async", 1), ("sync", 7))
+        ]
+
+
+def test_nobody_is_admitted_during_the_body(guard: fencing.Guard, path: Path) -> None:
+    with Guard(path, wait=0.1) as other, guard.exclusively("vm", sync(7)):
+        assert other.highest("vm", Slot.SYNC) == 7
+        with pytest.raises(BackendUnavailable, match=r"0\.1 s"):
+            other.admit("another", sync(8))
+        thread_said: list[BaseException] = []
+
+        def admit() -> None:
+            try:
+                with Guard(path, wait=0.1) as third:
+                    third.admit("vm", sync(8))
+            except BackendUnavailable as error:
+                thread_said.append(error)
+
+        thread = threading.Thread(target=admit)
+        thread.start()
+        thread.join()
+        assert len(thread_said) == 1
+    guard.admit("vm", sync(8))
+
+
+def test_a_stale_body_does_not_run(guard: fencing.Guard) -> None:
+    guard.admit("vm", sync(8))
+    with pytest.raises(StaleToken), guard.exclusively("vm", sync(7)):
+        pytest.fail("ran")
+    guard.admit("vm", sync(9))
+
+
+def test_a_body_that_raises_lets_go(guard: fencing.Guard, path: Path) -> None:
+    with pytest.raises(ZeroDivisionError), guard.exclusively("vm", sync(7)):
+        raise ZeroDivisionError
+    with Guard(path, wait=1) as other:
+        other.admit("vm", sync(8))
+
+
+def test_calls_in_ones_own_body_are_refused(guard: fencing.Guard) -> None:
+    with guard.exclusively("vm", sync(7)):
+        for call in (
+            lambda: guard.admit("vm", sync(7)),
+            lambda: guard.highest("vm", Slot.SYNC),
+            guard.close,
+        ):
+            with pytest.raises(BadRequest, match="exclusively"):
+                call()
+    guard.admit("vm", sync(8))
+
+
+def test_closed(guard: fencing.Guard) -> None:
+    guard.close()
+    guard.close()
+    with pytest.raises(ClientClosed, match="closed"):
+        guard.admit("vm", sync(1))
+
+
+def test_threads_share_a_guard(guard: fencing.Guard) -> None:
+    def admit(start: int) -> None:
+        for token in range(start, 200, 4):
+            with suppress(StaleToken):
+                guard.admit("vm", sync(token))
+            assert guard.highest("vm", Slot.SYNC) >= token
+
+    threads = [threading.Thread(target=admit, args=(start,)) for start in range(1, 5)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert guard.highest("vm", Slot.SYNC) == 199
+
+
+slots = st.sampled_from([(Slot.SYNC,), (Slot.AGENT,), (Slot.ASYNC,), (Slot.SYNC, Slot.AGENT)])
+tokens = st.integers(1, 6) | st.just(MAX_TOKEN)
+
+
+@settings(
+    max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+)
+@given(
+    steps=st.lists(
+        st.tuples(
+            *(st.sampled_from(["a", "b", "a\x00", "🦉"]), slots, st.tuples(tokens, tokens, tokens)),
+            st.booleans(),
+        ),
+        max_size=20,
+    )
+)
+def test_it_is_a_maximum_per_slot_raised_at_once_or_not_at_all(
+    tmp_path_factory: pytest.TempPathFactory,
+    steps: list[tuple[str, tuple[Slot, ...], tuple[int, int, int], bool]],
+) -> None:
+    model: dict[str, list[int]] = {}
+    path = tmp_path_factory.mktemp("guard") / "guard.db"
+    with Guard(path) as one, Guard(path) as two:
+        for vm, own, floors, which in steps:
+            guard = one if which else two
+            given = dict(zip(Slot, floors, strict=True)) | dict.fromkeys(own, floors[0])
+            marks = model.setdefault(vm, [0, 0, 0])
+            if any(
+                given[slot] < mark for slot, mark in zip(Slot, marks, strict=True) if slot in own
+            ):
+                with pytest.raises(StaleToken):
+                    guard.admit(vm, Fence(own, *given.values()))
+            else:
+                guard.admit(vm, Fence(own, *given.values()))
+                model[vm] = list(map(max, marks, given.values()))
+        for vm, marks in model.items():
+            assert marks_of(one, vm) == marks_of(two, vm) == marks
+
+
+# -- fences ---------------------------------------------------------------------------------------
+
+
+def test_all_floors_of_a_fence_are_raised(guard: fencing.Guard) -> None:
+    guard.admit("vm", Fence((Slot.SYNC, Slot.AGENT), 12, 12, 10))
+    assert marks_of(guard) == [12, 12, 10]
+    guard.admit("vm", fence(10, Slot.ASYNC))
+    with pytest.raises(StaleToken) as caught:
+        guard.admit("vm", Fence((Slot.ASYNC,), 99, 99, 9))
+    assert (caught.value.slot, caught.value.highest) == ("async", 10)
+    assert marks_of(guard) == [12, 12, 10], "one that is refused raises nothing"
+
+
+def test_both_slots_of_a_job_must_be_good(guard: fencing.Guard) -> None:
+    guard.admit("vm", fence(12, Slot.AGENT))
+    with pytest.raises(StaleToken, match="agent slot"):
+        guard.admit("vm", Fence((Slot.SYNC, Slot.AGENT), 11, 11, 1))
+    assert marks_of(guard) == [1, 12, 1]
+
+
+def test_a_body_whose_fence_raises_no_mark_is_alone_too(guard: fencing.Guard, path: Path) -> None:
+    guard.admit("vm", sync(7))
+    with Guard(path, wait=0.1) as other:
+        with guard.exclusively("vm", sync(7)), pytest.raises(BackendUnavailable):
+            other.admit("vm", sync(8))
+        other.admit("vm", sync(8))
+
+
+def test_forget(guard: fencing.Guard, path: Path) -> None:
+    guard.admit("vm", sync(MAX_TOKEN))
+    guard.admit("other", sync(7))
+    with Guard(path) as another:
+        another.forget("vm")
+        another.forget("never seen")
+    assert marks_of(guard) == [0, 0, 0]
+    guard.admit("vm", sync(1))
+    with pytest.raises(StaleToken):
+        guard.admit("other", sync(6))
+    with guard.exclusively("vm", sync(1)), pytest.raises(BadRequest):
+        guard.forget("vm")
+    with pytest.raises(BadRequest):
+        guard.forget("")
+
+
+def test_another_task_in_a_body_that_awaits_is_told_what_to_do(guard: fencing.Guard) -> None:
+    async def both() -> None:
+        entered = asyncio.Event()
+
+        async def awaits() -> None:
+            with guard.exclusively("vm", sync(1)):
+                entered.set()
+                await asyncio.sleep(0)
+
+        task = asyncio.create_task(awaits())
+        await entered.wait()
+        with pytest.raises(BadRequest, match=r"no await in that body.*asyncio\.to_thread"):
+            guard.admit("other", sync(1))
+        await task
+
+    asyncio.run(both())

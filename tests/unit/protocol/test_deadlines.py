@@ -1,0 +1,196 @@
+"""Deadlines, renewals and evictions, driven step by step on a clock that the test sets."""
+
+from __future__ import annotations
+
+import pytest
+
+from distjob.backend.appending import appended
+from distjob.errors import BackendUnavailable, LeaseLost
+from distjob.protocol import lease as holding
+from distjob.protocol.begin import begin
+from distjob.protocol.effects import CloseSession, Commit, Interrupt, KeepAlive, Wait, Within
+from distjob.protocol.keepalive import beat, open_session
+from distjob.protocol.parts import Session, Wish
+from distjob.protocol.shutdown import end_lost
+from distjob.protocol.wait import probe
+from distjob.rules.async_job import confirm
+from distjob.rules.codec import encode
+from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
+from distjob.rules.record import JobRecord
+from distjob.rules.tail import line_of
+from distjob.store import Committed, Stale, Void
+from support.state import client_state
+
+TTL = 10.0
+ALIVE = True
+MODIFY = Wish("x", job=Job.MODIFY)
+
+
+class Clock:
+    now = 100.0
+
+    def monotonic(self):
+        return self.now
+
+    def wall(self):
+        return 0.0
+
+
+@pytest.fixture
+def clock():
+    return Clock()
+
+
+@pytest.fixture
+def state(clock):
+    return client_state(clock=clock, ttl=TTL)
+
+
+@pytest.fixture
+def session(state, clock):
+    return state.opened("mine", clock.now)
+
+
+@pytest.fixture
+def renewing(state, session, clock):
+    """The keep-alive loop, which has just sent its first renewal."""
+    clock.now = session.next_beat
+    loop = beat(state)
+    assert next(loop) == KeepAlive("mine")
+    return loop
+
+
+def result(op, reply):
+    """Send the last reply to an operation and return its result."""
+    with pytest.raises(StopIteration) as stop:
+        op.send(reply)
+    return stop.value.value
+
+
+def up_to_commit(op):
+    assert isinstance(next(op), Within)
+    assert isinstance(next(op), Commit)
+    return op
+
+
+@pytest.fixture
+def held(state, session):
+    return result(up_to_commit(begin(state, "vm", MODIFY, 30.0)), Committed(5))
+
+
+def test_the_deadline_counts_from_the_request_of_a_renewal(renewing, session, clock):
+    sent = clock.now
+    clock.now += 4.0
+    renewing.send(ALIVE)
+    assert session.deadline == pytest.approx(sent + 0.9 * TTL)
+
+
+def test_the_first_deadline_counts_from_the_request_that_opens_the_session(state, clock):
+    opening, sent = open_session(state), clock.now
+    next(opening)
+    clock.now += 4.0
+    assert result(opening, "mine").deadline == pytest.approx(sent + 0.9 * TTL)
+
+
+def test_a_renewal_that_is_answered_after_the_deadline_loses_the_session(renewing, session, clock):
+    clock.now = session.deadline
+    renewing.send(ALIVE)
+    assert not session.alive
+
+
+@pytest.mark.parametrize("reply", [False, Void("the backup was restored")])
+def test_a_refused_renewal_loses_the_session(renewing, session, reply):
+    renewing.send(reply)
+    assert not session.alive
+
+
+def test_a_renewal_is_not_retried_if_it_could_hang_past_the_deadline(renewing, session, clock):
+    clock.now += 4.0
+    clock.now += renewing.throw(BackendUnavailable("timed out")).seconds
+    wait = next(renewing)
+    assert isinstance(wait, Wait)
+    assert wait.seconds == pytest.approx(session.deadline - clock.now)
+    clock.now = session.deadline
+    assert isinstance(next(renewing), Interrupt)
+    assert not session.alive
+
+
+def test_a_session_is_renewed_after_a_third_of_its_ttl(state, session):
+    assert next(beat(state)).seconds == pytest.approx(TTL / 3)
+
+
+def test_a_lease_is_lost_at_its_deadline_even_if_no_background_task_runs(state, held, clock):
+    clock.now += 0.89 * TTL
+    holding.check(state, held)
+    clock.now += 0.02 * TTL
+    with pytest.raises(LeaseLost):
+        holding.check(state, held)
+
+
+def test_a_lease_is_lost_at_its_hold_limit_even_if_no_background_task_runs(state, session, clock):
+    limited = Wish("x", job=Job.MODIFY, hold=1.0)
+    held = result(up_to_commit(begin(state, "vm", limited, 30.0)), Committed(5))
+    assert held.deadline == clock.now + 1.0
+    clock.now += 1.0
+    with pytest.raises(LeaseLost):
+        holding.check(state, held)
+
+
+def test_a_lost_session_is_closed_only_after_the_safety_margin(state, session, clock):
+    clock.now = session.deadline
+    state.lose(session, "it could not be renewed")
+    assert list(end_lost(state, clock.now + 0.09 * TTL)) == []
+    assert list(end_lost(state, clock.now + 0.11 * TTL)) == [CloseSession("mine")]
+
+
+def test_a_grant_that_arrives_after_the_deadline_is_not_returned(state, session, clock):
+    beginning = up_to_commit(begin(state, "vm", MODIFY, 30.0))
+    clock.now = session.deadline
+    assert isinstance(beginning.send(Committed(5)), Interrupt)
+    assert not session.alive
+    assert state.holdings.jobs() == []
+    beginning.close()
+
+
+def test_a_session_with_any_time_left_is_not_evicted(state):
+    probing = probe(state, frozenset({"alive", "expired"}))
+    next(probing)
+    assert result(probing, {"alive": 0.001, "expired": 0.0}) == ({"expired"}, 0.001)
+
+
+def test_a_record_older_than_the_grant_does_not_evict_the_holder(state, held):
+    state.holdings.judge("vm", JobRecord(), held.token - 1)
+    holding.check(state, held)
+    state.holdings.judge("vm", JobRecord(), held.token + 1)
+    with pytest.raises(LeaseLost):
+        holding.check(state, held)
+
+
+def test_only_a_confirmed_job_outlives_its_expired_owner(state, session):
+    wish = Wish("x", job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
+    ticket = state.ticket(session, wish)
+    granted = JobRecord().request(ticket, wall=0.0)[1].at(1)
+    assert granted.evict({"mine"}, wall=0.0).idle
+    assert confirm(granted, ticket.id).evict({"mine"}, wall=0.0).async_.owner_gone
+
+
+def test_evicting_an_async_job_removes_its_running_and_waiting_steps(state, session):
+    backup = state.ticket(session, Wish("x", job=Job.ASYNC, kind=AsyncJob.BACKUP))
+    step = Wish("x", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=backup.id)
+    record = JobRecord()
+    for ticket in (backup, state.ticket(session, step), state.ticket(session, step)):
+        record = record.request(ticket, wall=0.0)[1]
+    assert record.count() == 3
+    assert record.at(1).remove([backup.id], wall=0.0).idle
+
+
+def test_end_of_an_evicted_job_raises_even_if_its_commit_grants_another_job(state, held, clock):
+    other = Session("other", TTL, clock.now)
+    agent = state.ticket(other, Wish("x", agent=AgentJob.QUERY))
+    record = JobRecord().request(agent, wall=0.0)[1]
+    joins = line_of(JobRecord(), JobRecord(queue=(state.ticket(other, MODIFY),)), "other")
+    ending = up_to_commit(holding.end(state, held))
+    assert isinstance(ending.send(Stale(8, appended(encode(record), 7, joins))), Commit)
+    assert ending.send(Committed(9)) == KeepAlive("mine")
+    with pytest.raises(LeaseLost):
+        ending.send(ALIVE)
