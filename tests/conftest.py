@@ -1,16 +1,17 @@
 """Load the plugins and fixtures that all tests share."""
 
+# A plugin comes before those that import it, or pytest cannot rewrite its assertions.
 pytest_plugins = (
-    "support.fixtures.concurrency",
-    "support.fixtures.pool",
-    "support.fixtures.serve",
-    "support.fixtures.stores",
-    "support.fixtures.telemetry",
-    "support.fixtures.tls",
     "support.plugins.bytecode_cache",
     "support.plugins.processes",
     "support.plugins.reruns",
-    "support.plugins.tiers",
-    "support.plugins.xdist_groups",
+    "support.fixtures.concurrency",
+    "support.fixtures.pool",
+    "support.fixtures.telemetry",
+    "support.fixtures.tls",
     "support.servers",
+    "support.fixtures.serve",
+    "support.fixtures.stores",
+    "support.plugins.xdist_groups",
+    "support.plugins.tiers",
 )

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import broken_async_jobs as async_jobs
-import broken_jobs as jobs
 import pytest
 
 from distjob.testing.sim.checkers import invariants
 from distjob.testing.sim.history import Violated
 from distjob.testing.sim.world import run
+from support.mutants import async_jobs, jobs
 
 WORLDS = 300
 Patch = pytest.MonkeyPatch

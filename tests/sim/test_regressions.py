@@ -1,7 +1,8 @@
 """What the simulation found: with its fix taken back each world breaks again, with it none does.
 
 `docs/explanation/simulation.md` tells of each. A seed means one world for one version of the
-protocol: after a change in what it sends, `python tests/sim/test_regressions.py` looks for new ones.
+protocol: after a change in what it sends, `python tests/sim/test_regressions.py` looks for
+new ones.
 """
 
 from __future__ import annotations

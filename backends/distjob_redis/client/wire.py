@@ -4,7 +4,8 @@ A pipeline on asyncio by public names gave 0.73, 0.61 and 0.71 of the pairs a se
 and 1,000 tasks: redis-py waits for each write, and its parser is asked for one reply at a time. So
 `Wire` writes to the connection's stream, and reads it by a hiredis parser of its own. And a thread
 that waits for a subscription reads its socket itself. Each name has a canary in
-tests/unit/backends/test_private_names.py; where one is missing, `PlainWire` serves by public names, and
+tests/unit/backends/test_private_names.py; where one is missing, `PlainWire` serves by public
+names, and
 `socket_of` knows no socket.
 
 redis-py makes the connection, with the user's settings, TLS and credentials, logs in, and gets it

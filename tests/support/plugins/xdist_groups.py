@@ -113,7 +113,7 @@ class _Forks:
 
     def check(self) -> None:
         if not self.allowed:
-            msg = "a test that forks needs the mark `forks`: see tests/support/plugins/xdist_groups.py"
+            msg = "a test that forks needs the mark `forks`: see xdist_groups.py"
             raise RuntimeError(msg)  # told as an exception that nobody can catch
 
 
