@@ -31,7 +31,7 @@ ORDER = (  # the longest first
     *("redis_server+asyncio", "zookeeper_cluster", "redis_cluster", "redis_sentinel"),
     *("etcd_cluster", "worlds", "house", "browser", "libvirt", FORKS),
 )
-FOLDERS = ("fault", "sim", "unit", "contract")
+FOLDERS = ("fault", "sim", "compat", "unit", "contract")
 """What uses no server is dealt in the end, test by test, the long ones of these first."""
 
 
