@@ -29,7 +29,7 @@ sys.path.insert(0, str(ROOT))
 project = "distjob"
 author = copyright = "The distjob authors"  # noqa: A001  # Sphinx reads it under this name
 release = version = distjob.__version__
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 suppress_warnings = ["misc.highlighting_failure"]  # examples in JSON and YAML leave things out
 linkcheck_timeout = 20
 
@@ -37,6 +37,8 @@ myst_heading_anchors = 4
 myst_enable_extensions = ["deflist", "colon_fence"]
 
 default_role = "py:obj"  # `name` in a docstring is the name of something
+napoleon_numpy_docstring = False  # docstrings have Google-style sections
+napoleon_use_ivar = True  # an Attributes section must not describe a field a second time
 autodoc_class_signature = "separated"
 autodoc_default_options = {
     "members": True,
