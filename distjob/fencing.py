@@ -19,7 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from distjob.drivers.choices import chosen
+from distjob.enum_arguments import parse_enum
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
@@ -109,7 +109,7 @@ class Guard:
         Raises as `admit` does, but never StaleToken. Waits for bodies of `exclusively` of this
         Guard, not for those of other processes.
         """
-        name, where = check_vm(vm).encode(), chosen(Slot, slot, vm)
+        name, where = check_vm(vm).encode(), parse_enum(Slot, slot, vm)
         return self._file.marks(self._file.query(_MARKS, (name,))).get(where, 0)
 
     def forget(self, vm: str) -> None:

@@ -7,9 +7,11 @@ of stores, jobs or files.
 
 from __future__ import annotations
 
+import difflib
 import logging
 import re
 import unicodedata
+from collections.abc import Collection
 from datetime import timedelta
 from typing import TypeAlias
 
@@ -142,6 +144,17 @@ def check_path(path: str) -> str:
     if re.match(r"file:|[A-Za-z][A-Za-z0-9+.-]*://", path):
         raise BadRequest("a path is wanted, such as /var/lib/distjob/jobs.db, not a URL")
     return path
+
+
+def suggestion(name: str, known: Collection[str]) -> str:
+    """``; did you mean 'x'?``, or nothing. Takes no notice of case, nor of `-`, `_` and blank."""
+    like = {normalize_name(one): one for one in known}
+    near = difflib.get_close_matches(normalize_name(name), like, 1)
+    return f"; did you mean {like[near[0]]!r}?" if near else ""
+
+
+def normalize_name(name: str) -> str:
+    return name.lower().replace("-", "_").replace(" ", "_")
 
 
 def _seconds(what: str, seconds: object, low: float, high: float) -> float:

@@ -15,9 +15,9 @@ import click
 from distjob.cli.options import Seconds
 from distjob.cli.rows import COLUMNS, is_hold
 from distjob.client import Client
-from distjob.drivers.choices import suggestion
 from distjob.errors import RecordError
 from distjob.protocol.status import JobStatus, VMStatus, unreadable
+from distjob.validation import suggestion
 
 F = TypeVar("F", bound=Callable[..., Any])
 SORTS = ("vm", "age", "waiting", "controller")

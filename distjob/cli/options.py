@@ -18,8 +18,8 @@ from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
 from distjob.cli.output import log_to_stderr
-from distjob.drivers.choices import suggestion
 from distjob.errors import DistjobError
+from distjob.validation import suggestion
 
 Source: TypeAlias = str | Path | None
 """Where settings come from: a URL, a file, or nowhere."""

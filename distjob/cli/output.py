@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, TextIO
 import click
 from click.shell_completion import CompletionItem
 
-from distjob.drivers.choices import suggestion
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
@@ -32,6 +31,7 @@ from distjob.errors import (
     QueueFull,
     RecordError,
 )
+from distjob.validation import suggestion
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

@@ -18,9 +18,9 @@ from distjob.backend.opened import Blocking, opened
 from distjob.backend.sections import Mistake
 from distjob.backend.threads import Threads
 from distjob.backend.world import now
-from distjob.drivers.choices import suggestion
 from distjob.errors import ConfigError
 from distjob.store import AsyncStore, Backend, Store
+from distjob.validation import suggestion
 
 GROUP = "distjob.backends"
 

@@ -30,9 +30,9 @@ from distjob.config.field_types import (
     wrong,
 )
 from distjob.config.tree import Node, Source, child
-from distjob.drivers.choices import suggestion
 from distjob.errors import ConfigError
 from distjob.redact import HIDDEN, is_secret, redacted
+from distjob.validation import suggestion
 
 log = logging.getLogger("distjob")
 FILE = "_file"

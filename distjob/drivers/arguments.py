@@ -15,7 +15,7 @@ from inspect import iscoroutinefunction
 from msgspec.structs import replace
 
 from distjob import clock
-from distjob.drivers.choices import chosen
+from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.hooks import Hook
 from distjob.protocol import admin
@@ -136,27 +136,27 @@ def _patience(me: ClientState, wait: Seconds | None) -> float:
 
 
 def sync(vm: str, job: object, agent: object, api: str) -> Wish:
-    kind = chosen(Job, job, vm)
-    both = None if agent is None else chosen(AgentJob, agent, vm)
+    kind = parse_enum(Job, job, vm)
+    both = None if agent is None else parse_enum(AgentJob, agent, vm)
     return Wish(_label(api or kind), job=kind, agent=both)
 
 
 def agent(vm: str, job: object, api: str) -> Wish:
-    kind = chosen(AgentJob, job, vm)
+    kind = parse_enum(AgentJob, job, vm)
     return Wish(_label(api or kind), agent=kind)
 
 
 def long(
     vm: str, kind: object, lets_in: Iterable[object] | None, on_owner_loss: object, api: str
 ) -> Wish:
-    kind = chosen(AsyncJob, kind, vm)
-    policy = chosen(OnOwnerLoss, on_owner_loss, vm)
+    kind = parse_enum(AsyncJob, kind, vm)
+    policy = parse_enum(OnOwnerLoss, on_owner_loss, vm)
     jobs = None if lets_in is None else mask(vm, lets_in)
     return Wish(_label(api or kind), job=Job.ASYNC, kind=kind, mask=jobs, on_owner_loss=policy)
 
 
 def heir(vm: str, kind: object, ticket: str | None, api: str) -> Wish:
-    kind, last = chosen(AsyncJob, kind, vm), _meant(vm, ticket)
+    kind, last = parse_enum(AsyncJob, kind, vm), _meant(vm, ticket)
     return Wish(_label(api or kind), job=Job.ASYNC, kind=kind, adopts=True, last=last)
 
 
@@ -192,7 +192,7 @@ def step(held: HeldJob, api: str) -> Wish:
 def mask(vm: str, jobs: Iterable[object]) -> Mask:
     if isinstance(jobs, str):
         raise BadRequest(f"VM {vm!r}: a mask is several jobs, as in mask=[{jobs!r}]")
-    return mask_of(chosen(Job, job, vm) for job in jobs)
+    return mask_of(parse_enum(Job, job, vm) for job in jobs)
 
 
 def phase(name: str) -> str:

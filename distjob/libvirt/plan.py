@@ -12,11 +12,12 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from distjob.drivers.arguments import mask as mask_of_jobs
-from distjob.drivers.choices import chosen, suggestion
+from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import OF_KIND, Takes
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, Mask, Slot
+from distjob.validation import suggestion
 
 COVERS: Mapping[Job, frozenset[Job]] = MappingProxyType(
     {
@@ -100,13 +101,13 @@ class Held(NamedTuple):
 
 def block(vm: str, job: object, agent: object, mask: Iterable[object] | None) -> Takes:
     """What a block of ``job`` takes: a sync job, an async one, or the agent's alone. BadRequest."""
-    both = None if agent is None else chosen(AgentJob, agent, vm)
+    both = None if agent is None else parse_enum(AgentJob, agent, vm)
     if job is None:
         if both is None:
             raise BadRequest(f"VM {vm!r}: a block is of a job: dom.job('modify'), or of agent=...")
         return Takes(agent=both)
     if isinstance(job, AsyncJob) or str(job) in list(AsyncJob):
-        kind = chosen(AsyncJob, job, vm)
+        kind = parse_enum(AsyncJob, job, vm)
         return Takes(
             kind=kind, agent=both, mask=OF_KIND[kind] if mask is None else mask_of_jobs(vm, mask)
         )
@@ -116,7 +117,7 @@ def block(vm: str, job: object, agent: object, mask: Iterable[object] | None) ->
         known = [str(one) for one in (*PLAIN_JOBS, *AsyncJob)]
         meant = suggestion(job, known)
         raise BadRequest(f"VM {vm!r}: {job!r} is no job{meant} (known: {', '.join(known)})")
-    return Takes(job=chosen(Job, job, vm), agent=both)
+    return Takes(job=parse_enum(Job, job, vm), agent=both)
 
 
 def requests(vm: str, what: str, takes: Takes, held: Held) -> list[Begin]:

@@ -19,7 +19,7 @@ from xml.etree import ElementTree
 import libvirt
 import libvirt_qemu
 
-from distjob.drivers.choices import chosen
+from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import Takes, table
 from distjob.libvirt.plan import Held, block
@@ -71,7 +71,7 @@ class Settings:
         self.jobs = jobs
         self.wait = None if wait is None else check_wait(wait)
         self.guard = guard
-        self.unknown = None if unknown is None else chosen(Job, unknown, "any")
+        self.unknown = None if unknown is None else parse_enum(Job, unknown, "any")
 
 
 class Subject:

@@ -7,14 +7,13 @@ where each type belongs, but not what is begun with it.
 
 from __future__ import annotations
 
-import difflib
-from collections.abc import Collection
 from contextlib import suppress
 from enum import Enum, StrEnum
 from typing import TypeVar
 
 from distjob.errors import BadRequest
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
+from distjob.validation import normalize_name, suggestion
 
 E = TypeVar("E", bound=StrEnum)
 
@@ -28,7 +27,7 @@ _HOMES: dict[type[StrEnum], tuple[str, str]] = {
 }
 
 
-def chosen(kinds: type[E], value: object, vm: str) -> E:
+def parse_enum(kinds: type[E], value: object, vm: str) -> E:
     """The member of ``kinds`` that ``value`` is, or is the text of. Raises BadRequest."""
     found = value
     if isinstance(value, str) and not isinstance(value, Enum):
@@ -59,7 +58,12 @@ def _found_elsewhere(asked: type[StrEnum], text: object) -> StrEnum | None:
     """The member that is meant, if it is none that could be asked for here."""
     if not isinstance(text, str):
         return None
-    meant = [one for kinds in _HOMES for one in kinds if _plain(one.value) == _plain(text)]
+    meant = [
+        one
+        for kinds in _HOMES
+        for one in kinds
+        if normalize_name(one.value) == normalize_name(text)
+    ]
     here = any(isinstance(one, asked) and not _is_request(one) for one in meant)
     return None if here or not meant else meant[0]
 
@@ -78,14 +82,3 @@ def _shown(value: object) -> str:
         return f"{type(value).__name__}.{value.name}"
     text = repr(value)
     return text if len(text) <= 60 else f"{text[:60]}..."
-
-
-def suggestion(name: str, known: Collection[str]) -> str:
-    """``; did you mean 'x'?``, or nothing. Takes no notice of case, nor of `-`, `_` and blank."""
-    like = {_plain(one): one for one in known}
-    near = difflib.get_close_matches(_plain(name), like, 1)
-    return f"; did you mean {like[near[0]]!r}?" if near else ""
-
-
-def _plain(name: str) -> str:
-    return name.lower().replace("-", "_").replace(" ", "_")
