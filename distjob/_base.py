@@ -6,6 +6,7 @@ its facts and its client; renewal is the session's, whatever the number of lease
 
 from __future__ import annotations
 
+import logging
 import warnings
 from collections.abc import Callable
 from typing import NoReturn, Protocol, TypeVar
@@ -22,6 +23,7 @@ from distjob.rules.messages import job_name
 from distjob.rules.ticket import AbortRequest, Progress
 
 T = TypeVar("T")
+log = logging.getLogger("distjob")
 
 
 class Steps(Protocol):
@@ -74,11 +76,25 @@ class LeaseFacts:
         self._runner.step(holding.renew_every(self._runner.me, self._held, seconds))
 
     def __del__(self) -> None:
-        """A job whose lease is garbage is nobody's: it is ended, and where it began is told."""
+        """End the job of a garbage-collected lease in the background, and warn.
+
+        A job that outlives its owner is detached instead, unless `end` was already called.
+        """
+        held = getattr(self, "_held", None)
+        if held is None or held.ended:
+            return
+        if held.outlives and held not in self._runner.me.holdings.dropped:
+            held.gives_back = True
         if self._drop():
-            what = f"{type(self).__name__} {self.job} of VM {self.vm!r}, token {self.token},"
-            text = f"{what} is garbage, and was never ended: its job is ended in the background"
-            warnings.warn(text, ResourceWarning, stacklevel=2, source=self)
+            lease = f"{type(self).__name__} {self.job} of VM {self.vm!r}, token {self.token},"
+            outcome = "detached" if held.gives_back else "ended"
+            message = (
+                f"{lease} was garbage-collected and was never ended: its job is {outcome} in the"
+                " background. Keep the lease for as long as you need the job"
+            )
+            # Python hides ResourceWarning by default, and the program has lost its protection.
+            log.warning("%s", message)
+            warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
 
     @property
     def vm(self) -> str:

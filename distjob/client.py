@@ -57,6 +57,10 @@ class Client(ClientFacts, BeginsMany):
 
         Raises BackendUnavailable, BadRequest. The store is closed then.
         """
+        if hasattr(store, "commit") and not hasattr(store, "settle"):
+            from distjob._compat.store import adapt
+
+            store = adapt(store)
         self._store = store
         self._closed = False
         try:
@@ -200,12 +204,21 @@ class Client(ClientFacts, BeginsMany):
         wish = arguments.heir(vm, kind, ticket, api).taken_by(lease._take)
         return lease._begun(arguments.adopt(self._me, vm, wish))
 
-    def abort(self, vm: str, *, ticket: str | None = None, reason: str = "") -> JobStatus:
+    def abort(
+        self,
+        vm: str,
+        *,
+        ticket: str | None = None,
+        reason: str = "",
+        api: str = "",
+        wait: Seconds | None = None,
+    ) -> JobStatus:
         """Ask the VM's async job to stop. Its owner is told at once, and decides.
 
         This needs no slot and does not wait, even if a step is under way. ``ticket``: as for
         `adopt`. ``reason``: for people, at most 255 printable characters. A job without an owner
-        keeps the request for whoever adopts it.
+        keeps the request for whoever adopts it. ``api`` and ``wait`` are deprecated: with either,
+        the call waits like ``begin(vm, "abort")`` if the mask does not allow an abort.
 
         Returns the job as it was before: its ``abort`` is None, or the request of somebody who has
         asked earlier. Then that one stands, and not yours.
@@ -214,6 +227,11 @@ class Client(ClientFacts, BeginsMany):
         abort now; ``begin(vm, "abort")`` waits until it does), BackendUnavailable (it was not
         asked), OutcomeUnknown (call it again). Source: ``virDomainAbortJob``.
         """
+        if api or wait is not None:
+            from distjob._compat.abort import abort_waiting, warn_abort_arguments
+
+            warn_abort_arguments()
+            return abort_waiting(self, vm, ticket=ticket, reason=reason, api=api, wait=wait)
         return self._runner.run(arguments.abort(self._me, vm, reason, ticket))
 
     def discard(self, vm: str, *, ticket: str | None = None) -> JobStatus:

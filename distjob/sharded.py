@@ -170,8 +170,16 @@ class ShardedClient(Client):
     ) -> AsyncJobLease:
         return self._of(vm).adopt(vm, kind, ticket=ticket, api=api)
 
-    def abort(self, vm: str, *, ticket: str | None = None, reason: str = "") -> JobStatus:
-        return self._of(vm).abort(vm, ticket=ticket, reason=reason)
+    def abort(
+        self,
+        vm: str,
+        *,
+        ticket: str | None = None,
+        reason: str = "",
+        api: str = "",
+        wait: Seconds | None = None,
+    ) -> JobStatus:
+        return self._of(vm).abort(vm, ticket=ticket, reason=reason, api=api, wait=wait)
 
     def discard(self, vm: str, *, ticket: str | None = None) -> JobStatus:
         return self._of(vm).discard(vm, ticket=ticket)

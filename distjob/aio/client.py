@@ -56,6 +56,10 @@ class AsyncClient(ClientFacts, BeginsMany):
         This sends nothing. The session is opened when you enter or await the client. Raises
         BadRequest; the store is not closed then.
         """
+        if hasattr(store, "commit") and not hasattr(store, "settle"):
+            from distjob._compat.store import adapt_async
+
+            store = adapt_async(store)
         self._store = store
         self._me = arguments.controller(
             store.guarantees,
@@ -160,8 +164,23 @@ class AsyncClient(ClientFacts, BeginsMany):
         return await lease._begun(arguments.adopt(self._me, vm, wish))
 
     @like(blocking.Client.abort)
-    async def abort(self, vm: str, *, ticket: str | None = None, reason: str = "") -> JobStatus:
+    async def abort(
+        self,
+        vm: str,
+        *,
+        ticket: str | None = None,
+        reason: str = "",
+        api: str = "",
+        wait: Seconds | None = None,
+    ) -> JobStatus:
         """Ask the VM's async job to stop. Its owner is told at once, and decides."""
+        if api or wait is not None:
+            from distjob._compat.abort import abort_waiting_async, warn_abort_arguments
+
+            warn_abort_arguments()
+            return await abort_waiting_async(
+                self, vm, ticket=ticket, reason=reason, api=api, wait=wait
+            )
         return await self._runner.run(arguments.abort(self._me, vm, reason, ticket))
 
     @like(blocking.Client.discard)

@@ -165,8 +165,18 @@ class AsyncShardedClient(AsyncClient):
         return await (await self._of(vm)).adopt(vm, kind, ticket=ticket, api=api)
 
     @like(blocking.Client.abort)
-    async def abort(self, vm: str, *, ticket: str | None = None, reason: str = "") -> JobStatus:
-        return await (await self._of(vm)).abort(vm, ticket=ticket, reason=reason)
+    async def abort(
+        self,
+        vm: str,
+        *,
+        ticket: str | None = None,
+        reason: str = "",
+        api: str = "",
+        wait: Seconds | None = None,
+    ) -> JobStatus:
+        return await (await self._of(vm)).abort(
+            vm, ticket=ticket, reason=reason, api=api, wait=wait
+        )
 
     @like(blocking.Client.discard)
     async def discard(self, vm: str, *, ticket: str | None = None) -> JobStatus:
