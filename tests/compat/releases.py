@@ -1,0 +1,141 @@
+"""Read releases.toml, check out a release, and record what it documents.
+
+To write the files in recorded/ again, run this in a clone that has the released commits:
+
+    python tests/compat/releases.py
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+DOTTED_NAME = r"\bdistjob(?:_[a-z]+)?(?:\.[A-Za-z_]\w*)"
+PRIVATE_PACKAGES = ("distjob.protocol", "distjob.rules", "distjob.drive", "distjob.files")
+"""The docs declare these private."""
+
+
+@dataclass(frozen=True)
+class Release:
+    """An entry of releases.toml."""
+
+    version: str
+    commit: str
+    record_format: int
+    layout: dict[str, int]
+
+    @property
+    def recorded(self) -> Path:
+        """The folder with the recordings of this release."""
+        return HERE / "recorded" / self.version
+
+    def is_in_clone(self) -> bool:
+        """Return whether git has the commit. A shallow clone and the sdist do not."""
+        command = ["git", "-C", ROOT, "cat-file", "-e", self.commit]
+        return (ROOT / ".git").exists() and subprocess.run(command, check=False).returncode == 0
+
+    def check_out(self, folder: Path) -> None:
+        """Extract the release into ``folder``, with metadata that overrides the installed one."""
+        archive = subprocess.check_output(["git", "-C", ROOT, "archive", self.commit])
+        subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+        project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+        metadata = folder / f"distjob_vm-{self.version}.dist-info"
+        metadata.mkdir()
+        (metadata / "METADATA").write_text(f"Name: distjob-vm\nVersion: {self.version}\n")
+        with (metadata / "entry_points.txt").open("w") as file:
+            for group, entries in project["entry-points"].items():
+                file.write(f"[{group}]\n")
+                file.writelines(f"{name} = {target}\n" for name, target in entries.items())
+
+
+RELEASES = [
+    Release(**entry) for entry in tomllib.loads((HERE / "releases.toml").read_text())["release"]
+]
+
+
+def environment_for(root: Path) -> dict[str, str]:
+    """Return an environment in which Python imports distjob from the source tree ``root``."""
+    inherited = {key: value for key, value in os.environ.items() if not key.startswith("DISTJOB_")}
+    return {**inherited, "PYTHONPATH": f"{root}{os.pathsep}{root / 'backends'}"}
+
+
+def read_surface(
+    root: Path, names: Iterable[str], runnable: Iterable[str], *, expand: bool = False
+) -> set[str]:
+    """Run surface.py on the source tree ``root`` and return the lines that it prints."""
+    request = {"root": str(root), "names": [*names], "runnable": [*runnable], "expand": expand}
+    output = subprocess.check_output(
+        [sys.executable, "-P", HERE / "surface.py"],
+        input=json.dumps(request),
+        env=environment_for(root),
+        text=True,
+    )
+    return set(output.splitlines())
+
+
+def documentation(root: Path) -> dict[str, str]:
+    """Return the text of the README and of each page and example in docs/, by relative path."""
+    files = [root / "README.md", *sorted((root / "docs").rglob("*"))]
+    return {
+        str(file.relative_to(root)): file.read_text()
+        for file in files
+        if file.suffix in {".md", ".rst", ".py"}
+    }
+
+
+def module_names(root: Path, pattern: str, containing: str = "") -> set[str]:
+    """Return the dotted names of the modules that match a glob and contain a text."""
+    paths = [path for path in root.glob(pattern) if containing in path.read_text()]
+    names = {".".join(path.relative_to(root).with_suffix("").parts) for path in paths}
+    return {name.removesuffix(".__init__") for name in names}
+
+
+def documented_names(root: Path, text: str) -> set[str]:
+    """Return the dotted names that the docs mention or import, and the modules with ``__all__``."""
+    names = module_names(root, "distjob/**/*.py", "\n__all__")
+    names |= module_names(root / "backends", "**/*.py", "\n__all__")
+    names |= module_names(root, "distjob/backend/*.py")  # the docs declare the whole package public
+    prose = re.sub(r"(from|-m|currentmodule::) distjob\S*", "", text)
+    names |= set(re.findall(f"{DOTTED_NAME}+", prose))
+    for module, imported in re.findall(rf"from ({DOTTED_NAME}*) import ([\w, ]+)", text):
+        names |= {f"{module}.{name.split()[0]}" for name in imported.split(",")}
+        if not module.startswith("distjob.testing.campaign"):  # only the imported names are public
+            names.add(module)
+    module = ""
+    for directive, name in re.findall(r"^\.\. (\w+):: (\S+)$", text, re.MULTILINE):
+        if directive == "currentmodule":
+            module = name
+        elif directive.startswith("auto"):
+            names.add(name if name.startswith("distjob") else f"{module}.{name}")
+    return {name for name in names if not name.startswith(PRIVATE_PACKAGES)}
+
+
+def record(release: Release) -> None:
+    """Write the recordings of one release."""
+    release.recorded.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory() as folder:
+        root = Path(folder)
+        release.check_out(root)
+        pages = documentation(root)
+        text = "\n".join(pages.values())
+        names = documented_names(root, text)
+        packages = {name.removesuffix(".__main__") for name in module_names(root, "**/__main__.py")}
+        runnable = {*re.findall(rf"-m ({DOTTED_NAME}*)", text), *(names & packages)}
+        facts = read_surface(root, names, runnable, expand=True)
+    facts -= {f for f in facts if f.startswith("environment ") and f.split()[1] not in text}
+    (release.recorded / "surface.txt").write_text("".join(f"{fact}\n" for fact in sorted(facts)))
+
+
+if __name__ == "__main__":
+    for entry in RELEASES:
+        record(entry)
