@@ -48,7 +48,7 @@ explore:  ## all schedules of short scripts with DEPTH deviations (of the main f
 
 campaign:  ## processes and servers killed, stopped, cut off for SECONDS on STORE (redis, etcd-cluster, ...)
 	DISTJOB_CAMPAIGN="SECONDS=$(SECONDS) SEED=$(SEED) TTL=$(TTL) FOLDER=$(FOLDER)" \
-	$(BIN)/python -m pytest -n 0 -q -s "tests/fault/test_campaign.py::test_a_campaign[$(or $(STORE),$(error say which store: make campaign STORE=redis))]"
+	$(BIN)/python -m pytest -n 0 -q -s "tests/fault/test_campaign.py::test_guarantees_hold_under_faults[$(or $(STORE),$(error say which store: make campaign STORE=redis))]"
 
 matrix:  ## oldest and newest client libraries, on each Python from 3.11 that is here
 	$(PYTHON) .ci/matrix.py

@@ -1,7 +1,7 @@
-"""Processes and servers are killed, stopped, cut off; the rules hold, and nothing is left behind.
+"""Run a short fault-injection campaign on each kind of store.
 
-A few seconds on each kind of store. `make campaign STORE=etcd-cluster SECONDS=600` is the same for
-longer: what it takes is in the environment.
+`make campaign STORE=etcd-cluster SECONDS=600` runs the same test for longer. It passes its options
+in the environment variable DISTJOB_CAMPAIGN.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ import pytest
 
 from distjob.testing.campaign.ground import Blow, Ground
 from distjob.testing.campaign.outcome import judged
-from distjob.testing.campaign.report import page, write
+from distjob.testing.campaign.report import render_report, write_report
 from distjob.testing.campaign.run import Campaign
-from support.backends.campaigns import ground_of
+from support.backends.campaigns import open_ground
 from support.fixtures.stores import REAL
 
-ASKED = dict(word.split("=", 1) for word in os.environ.get("DISTJOB_CAMPAIGN", "").split())
-SECONDS = float(ASKED.get("SECONDS", "6"))
-SEED = int(ASKED.get("SEED", "1"))
-TTL = float(ASKED.get("TTL", "3"))
-FOLDER = ASKED.get("FOLDER", "")
-CROWD = 6
-"""Threads of each player, by an even seed."""
+OPTIONS = dict(option.split("=", 1) for option in os.environ.get("DISTJOB_CAMPAIGN", "").split())
+SECONDS = float(OPTIONS.get("SECONDS", "6"))
+SEED = int(OPTIONS.get("SEED", "1"))
+TTL = float(OPTIONS.get("TTL", "3"))
+FOLDER = OPTIONS.get("FOLDER", "")
+MANY_THREADS = 6
+"""Threads in each worker when the seed is even."""
 
 
 @pytest.fixture
@@ -38,85 +38,84 @@ def ground(
 ) -> Iterator[Ground]:
     folder = tmp_path / "store"
     folder.mkdir()
-    with ground_of(kind, request, folder, fresh_namespace) as found:
-        yield found
+    with open_ground(kind, request, folder, fresh_namespace) as opened:
+        yield opened
 
 
 @pytest.mark.timeout(SECONDS * 4 + 900)
 @pytest.mark.parametrize("kind", REAL)
-def test_a_campaign(kind: str, ground: Ground, tmp_path: Path) -> None:
+def test_guarantees_hold_under_faults(kind: str, ground: Ground, tmp_path: Path) -> None:
     folder = Path(FOLDER).resolve() / f"{kind}-{SEED}" if FOLDER else tmp_path / "campaign"
     folder.mkdir(parents=True)
-    campaign = Campaign(ground, folder, seed=SEED, ttl=TTL, hands=2 if SEED % 2 else CROWD)
+    campaign = Campaign(ground, folder, seed=SEED, ttl=TTL, hands=2 if SEED % 2 else MANY_THREADS)
     outcome = judged(folder, campaign.run(SECONDS))
-    again = f"make campaign STORE={kind} SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}"
-    text = page(f"{kind}, {SECONDS:.0f} s, seed {SEED}", outcome, again, folder)
-    file = write(folder, text, outcome.played)
+    command = f"make campaign STORE={kind} SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}"
+    text = render_report(f"{kind}, {SECONDS:.0f} s, seed {SEED}", outcome, command, folder)
+    file = write_report(folder, text, outcome.played)
     print(f"\n{text}\n{file}")
     assert outcome.played.faults
     assert outcome.operations["begin", ""] > 0
-    assert outcome.verdict == "held", f"{file} says why; again: {again}"
+    assert outcome.verdict == "held", f"see {file}; repeat with: {command}"
 
 
 @pytest.mark.long
 @pytest.mark.timeout(SECONDS * 4 + 900)
 @pytest.mark.parametrize("kind", ["redis-sentinel", "redis-cluster"])
 def test_no_leases_overlap_at_forced_failovers(kind: str, ground: Ground, tmp_path: Path) -> None:
-    """With ``PAUSE=false`` in DISTJOB_CAMPAIGN, a longer run shows that it can fail."""
-    ground.settings["redis"]["failover_pause"] = ASKED.get("PAUSE") != "false"
+    """With ``PAUSE=false`` in DISTJOB_CAMPAIGN, a longer run shows that this test can fail."""
+    ground.settings["redis"]["failover_pause"] = OPTIONS.get("PAUSE") != "false"
     name = f"{kind}-failovers-{SEED}"
     folder = Path(FOLDER).resolve() / name if FOLDER else tmp_path / "campaign"
     folder.mkdir(parents=True)
     campaign = Campaign(ground, folder, seed=SEED, ttl=TTL, vms=6, failovers=True)
     outcome = judged(folder, campaign.run(SECONDS))
-    again = (
+    command = (
         f'DISTJOB_CAMPAIGN="SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}" python -m pytest -n 0 -s'
         f" tests/fault/test_campaign.py -k 'forced_failovers and {kind}'"
     )
-    text = page(f"{name}, {SECONDS:.0f} s", outcome, again, folder)
-    file = write(folder, text, outcome.played)
+    text = render_report(f"{name}, {SECONDS:.0f} s", outcome, command, folder)
+    file = write_report(folder, text, outcome.played)
     print(f"\n{text}\n{file}")
     assert outcome.played.pauses
-    assert outcome.verdict == "held", f"{file} says why; again: {again}"
+    assert outcome.verdict == "held", f"see {file}; repeat with: {command}"
 
 
-class Sabotage(Ground):
-    """A store whose records vanish again and again, which no store may do."""
+class RecordLosingStore(Ground):
+    """A deliberately broken store whose records are deleted repeatedly."""
 
     def __init__(self, database: Path) -> None:
         self.settings = {"sqlite": {"path": str(database)}}
         self._database = database
 
     def faults(self) -> Sequence[Blow]:
-        return [Blow("records vanish", self._vanish, 3.0, 3.0)]
+        return [Blow("records vanish", self._delete_records, 3.0, 3.0)]
 
     @contextmanager
-    def _vanish(self, _: Random) -> Iterator[str]:
-        over = threading.Event()
+    def _delete_records(self, _: Random) -> Iterator[str]:
+        stop = threading.Event()
 
-        def work() -> None:
+        def delete_repeatedly() -> None:
             with closing(sqlite3.connect(self._database, timeout=60, isolation_level=None)) as sql:
-                while not over.wait(0.1):
+                while not stop.wait(0.1):
                     sql.execute("DELETE FROM record")
 
-        thread = threading.Thread(target=work)
+        thread = threading.Thread(target=delete_repeatedly)
         thread.start()
         try:
             yield "all"
         finally:
-            over.set()
+            stop.set()
             thread.join()
 
 
-def test_a_campaign_can_fail(tmp_path: Path) -> None:
-    """Two hold what one may; the guard, which needs no store, still lets no update be lost."""
+def test_campaign_reports_violation_when_store_loses_records(tmp_path: Path) -> None:
+    """A job is granted twice. The guard does not use the store, so no update is lost."""
     (tmp_path / "campaign").mkdir()
-    campaign = Campaign(Sabotage(tmp_path / "jobs.db"), tmp_path / "campaign", vms=1)
+    campaign = Campaign(RecordLosingStore(tmp_path / "jobs.db"), tmp_path / "campaign", vms=1)
     outcome = judged(tmp_path / "campaign", campaign.run(SECONDS))
     assert outcome.verdict == "violated"
-    found = [one for judged in outcome.judged.values() for one in judged.violations]
-    assert found
-    text = page("sabotage", outcome, "", tmp_path)
-    assert "## Violation 1, of vm-0" in text
+    assert any(result.violations for result in outcome.judged.values())
+    text = render_report("record loss", outcome, "", tmp_path)
+    assert "## Violation 1 on vm-0" in text
     assert "records vanish" in text
     assert outcome.lost == []

@@ -23,7 +23,7 @@ import distjob
 from distjob import Job, clock
 from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.run import TROUBLE, Played
-from distjob.testing.campaign.worker import Task
+from distjob.testing.campaign.worker import WorkerConfig
 from scripts import next_version_worker as newer
 from support.fixtures.stores import settings_of
 from support.wait import until
@@ -75,15 +75,15 @@ class Controllers:
         """One more, which has been granted some jobs when this returns."""
         self._started += 1
         name = f"{version}-{self._started}"
-        task = Task(
+        task = WorkerConfig(
             name=name,
             seed=name,
             settings={**self.settings, "controller": name},
             folder=str(self.folder),
             vms=self.vms,
-            hands=2,
+            threads=2,
             asyncio=self._started % 3 == 0,
-            ways={},
+            proxies={},
         )
         words = ["-P", "-W", "always::ResourceWarning", "-m", MODULES[version]]
         with (self.folder / f"{name}.err").open("wb") as errors:

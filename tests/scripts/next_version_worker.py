@@ -1,6 +1,7 @@
-"""A player of a campaign, of the next version of distjob: that one says more of its tickets.
+"""A campaign worker that simulates a future version of distjob with an extra ticket field.
 
-It reads no record in which anything of that is missing, whichever version has written it.
+The worker checks every record that it reads. It fails if the extra field is missing from one of its
+version's tickets, whichever version wrote the record last.
 """
 
 from __future__ import annotations
@@ -17,34 +18,35 @@ if TYPE_CHECKING:
     from distjob.rules.ticket import Ticket
 
 NAME = "newer"
-"""What the names of its controllers begin with."""
+"""The prefix of the controller names of this simulated version."""
 _decode = codec.decode
 
 
-def said_of(ticket: Ticket) -> bytes:
-    """All that its version says of it beyond what is known today."""
+def extra_fields(ticket: Ticket) -> bytes:
+    """Return the extra JSON that ``ticket`` must have: a trace id if this version created it."""
     by_newer = ticket.owner.controller.startswith(NAME)
     return b'{"trace": "%b"}' % ticket.id.encode() if by_newer else b""
 
 
 def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
+    """Decode a record, and assert that the extra fields of all its tickets are intact."""
     record = _decode(vm, version, value)
     for ticket in (*(holder.ticket for _, holder in record.holders()), *record.queue):
-        assert bytes(ticket.more) == said_of(ticket), (vm, ticket, value)
+        assert bytes(ticket.more) == extra_fields(ticket), (vm, ticket, value)
     return record
 
 
 def main() -> None:
-    """Argument: the `Task`."""
-    codec.decode = decode  # before it is imported by the protocol
+    """Patch distjob and run a worker. The only argument is a `WorkerConfig` as JSON."""
+    codec.decode = decode  # Patch it before the protocol modules import it.
     from distjob.protocol.state import ClientState
     from distjob.testing.campaign import worker
 
-    plain = ClientState.ticket
+    original_ticket = ClientState.ticket
 
     def ticket(self: ClientState, session: Session, wish: Wish) -> Ticket:
-        made = plain(self, session, wish)
-        return msgspec.structs.replace(made, more=msgspec.Raw(said_of(made)))
+        created = original_ticket(self, session, wish)
+        return msgspec.structs.replace(created, more=msgspec.Raw(extra_fields(created)))
 
     ClientState.ticket = ticket  # type: ignore[method-assign]
     worker.main()

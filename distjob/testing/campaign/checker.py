@@ -1,8 +1,9 @@
-"""One VM's history, judged: all of it, in parts if need be, and what no order explains, made small.
+"""Check the history of one VM for linearizability, and shrink each violation to a small example.
 
-Where a fail-over may have lost writes that were acknowledged, a store promises nothing: `Gap`. The
-history is judged before it, and again after it, from whatever state the VM may then be in. The same
-is done after a violation, so that the next one is found, too.
+A store guarantees nothing during a fail-over that may lose acknowledged writes (a `Gap`). The
+history is therefore checked in segments: up to the gap, and again after it, starting from every
+state that the VM could be in. The check restarts in the same way after a violation, so that it also
+finds later ones.
 """
 
 from __future__ import annotations
@@ -12,114 +13,139 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
 from typing import NamedTuple
 
-from distjob.testing.campaign.linearizability import LIMIT, Found, explained
-from distjob.testing.campaign.model import GRANTS, READS, SOMEBODY, Fate, Op, State
+from distjob.testing.campaign.linearizability import STEP_LIMIT, SearchResult, linearize
+from distjob.testing.campaign.model import GRANTS, READS, UNKNOWN_TOKEN, Expiry, Op, State
 
-MOST = 5
-"""So many violations of one VM are looked for."""
+MAX_FINDINGS = 5
+"""The check of a VM stops after this many violations and unfinished searches."""
 
 
 class Gap(NamedTuple):
-    """A time in which acknowledged writes may have been lost."""
+    """An interval, in monotonic seconds, in which acknowledged writes may have been lost."""
 
     began: float
     ended: float
 
 
 class Violation(NamedTuple):
-    """What no order explains."""
+    """An operation that fits into no valid order of the history."""
 
     op: Op
     states: tuple[State, ...]
-    """In which the VM may have been before it."""
+    """The possible states of the VM before ``op``."""
     part: tuple[Op, ...]
-    """Few operations, ``op`` among them, that no order explains, whatever was before them."""
+    """A small subset of the history, including ``op``, that is invalid from any initial state."""
 
 
-class Judged(NamedTuple):
-    """What became of one VM's history."""
+class CheckResult(NamedTuple):
+    """The result of checking the history of one VM."""
 
     checked: int
-    """Operations that were explained."""
+    """The number of operations that were placed in a valid order."""
     outside: int
-    """Those of gaps, of which nothing is promised."""
+    """The number of operations that overlap a gap and were therefore not checked."""
     violations: tuple[Violation, ...]
     unfinished: tuple[Op, ...]
-    """At which the search was given up: what followed was judged anew."""
+    """Operations at which the search reached its step limit. The check restarted after each."""
 
 
-def judge(ops: Sequence[Op], gaps: Sequence[Gap] = (), limit: int = LIMIT) -> Judged:
-    """Judge the history of one VM."""
+def check_history(
+    ops: Sequence[Op], gaps: Sequence[Gap] = (), limit: int = STEP_LIMIT
+) -> CheckResult:
+    """Check the operations of one VM, skipping ``gaps``.
+
+    ``limit`` is the maximum number of search steps for each operation.
+    """
     checked = outside = 0
     violations: list[Violation] = []
     unfinished: list[Op] = []
     since = -math.inf
     for gap in (*sorted(gaps), Gap(math.inf, math.inf)):
         while since < gap.began:
-            part, states = _between(ops, since, gap.began)
-            found = explained(part, states, limit)
-            checked += found.checked
-            if found.op is None:
+            segment, states = _segment(ops, since, gap.began)
+            result = linearize(segment, states, limit)
+            checked += result.checked
+            if result.op is None:
                 break
-            since = found.op.returned
-            if found.verdict == "unfinished":
-                unfinished.append(found.op)
+            since = result.op.returned
+            if result.verdict == "unfinished":
+                unfinished.append(result.op)
             else:
-                violations.append(Violation(found.op, found.states, _smallest(ops, found)))
-            if len(violations) + len(unfinished) >= MOST:
-                return Judged(checked, outside, tuple(violations), tuple(unfinished))
+                violations.append(Violation(result.op, result.states, _shrink(ops, result)))
+            if len(violations) + len(unfinished) >= MAX_FINDINGS:
+                return CheckResult(checked, outside, tuple(violations), tuple(unfinished))
         since = max(since, gap.ended)
         outside += sum(op.sure and _overlaps(op, gap) for op in ops if op.what != "void")
-    return Judged(checked, outside, tuple(violations), tuple(unfinished))
+    return CheckResult(checked, outside, tuple(violations), tuple(unfinished))
 
 
 def _overlaps(op: Op, gap: Gap) -> bool:
     return op.began < gap.ended and op.returned > gap.began and gap.began < math.inf
 
 
-# -- a part of a history --------------------------------------------------------------------------
+# -- segments of a history ------------------------------------------------------------------------
 
 
-def _between(ops: Sequence[Op], since: float, until: float) -> tuple[list[Op], list[State]]:
-    """What was done in that time, and the states in which the VM may have been before."""
+def _segment(ops: Sequence[Op], since: float, until: float) -> tuple[list[Op], list[State]]:
+    """Return the operations between two instants, and the possible states of the VM at ``since``.
+
+    Unless the segment starts at the beginning of the history, each slot may initially be free, held
+    by an unknown job, or held by any job that the segment mentions but does not grant. Those
+    earlier jobs may end at any time.
+    """
     if since == -math.inf:
-        return list(_cut(ops, since, until)), [State()]
-    part = list(_cut(ops, since, until))
-    before = [op for op in ops if op.what in GRANTS and op.token and op.returned <= since]
-    granted = {  # a grant that was cut may have been made before
+        return list(_clip(ops, since, until)), [State()]
+    segment = list(_clip(ops, since, until))
+    earlier_grants = [op for op in ops if op.what in GRANTS and op.token and op.returned <= since]
+    granted_in_segment = {  # Excludes clipped grants, which may have happened before the segment.
         (slot, op.token)
-        for op in part
+        for op in segment
         if op.what in GRANTS and op.began > since
         for slot in op.slots
     }
-    old = {slot: {0, SOMEBODY} for slot in ("sync", "agent", "async")}
-    for slot, token in _named(part):
-        if token and (slot, token) not in granted:
-            old[slot].add(token)
-    both = {op.token for op in before if len(op.slots) == 2}
-    last = max((op.token for op in before), default=0)
+    initial_tokens = {slot: {0, UNKNOWN_TOKEN} for slot in ("sync", "agent", "async")}
+    for slot, token in _mentioned_jobs(segment):
+        if token and (slot, token) not in granted_in_segment:
+            initial_tokens[slot].add(token)
+    two_slot_tokens = {op.token for op in earlier_grants if len(op.slots) == 2}
+    last = max((op.token for op in earlier_grants), default=0)
     states = [
-        State(sync, agent, long, sync == agent and sync in both, left=left, mask=None, last=last)
-        for sync, agent, long in product(*old.values())
-        for left in ((False, True) if long else (False,))
+        State(
+            sync,
+            agent,
+            async_token,
+            both=sync == agent and sync in two_slot_tokens,
+            left=orphaned,
+            mask=None,
+            last=last,
+        )
+        for sync, agent, async_token in product(*initial_tokens.values())
+        for orphaned in ((False, True) if async_token else (False,))
     ]
-    fate = Fate(gone=True, left=True)
-    void = [
-        Op("void", since, slots=(slot,), token=token, more=fate)
-        for slot, tokens in old.items()
-        for token in tokens - {0, SOMEBODY}
+    expiry = Expiry(gone=True, left=True)
+    expiries = [
+        Op("void", since, slots=(slot,), token=token, more=expiry)
+        for slot, tokens in initial_tokens.items()
+        for token in tokens - {0, UNKNOWN_TOKEN}
     ]
-    sure = {(op.slots[0], op.token) for op in before}
-    return [*void, *(op for op in part if not _belief(op, sure))], states
+    earlier_jobs = {(op.slots[0], op.token) for op in earlier_grants}
+    return [*expiries, *(op for op in segment if not _checks_earlier_job(op, earlier_jobs))], states
 
 
-def _belief(op: Op, old: set[tuple[str, int]]) -> bool:
-    """Whether it is that of a holder from before, who may not have heard of its loss."""
-    return op.what == "holds" and (op.slots[0], op.token) in old
+def _checks_earlier_job(op: Op, earlier_jobs: set[tuple[str, int]]) -> bool:
+    """Return whether ``op`` is a lease check of a job that was granted before the segment.
+
+    Such a check proves nothing, because the holder may not know yet that it lost the job.
+    """
+    return op.what == "holds" and (op.slots[0], op.token) in earlier_jobs
 
 
-def _cut(ops: Iterable[Op], since: float, until: float) -> Iterator[Op]:
-    """What reaches beyond may have taken effect there."""
+def _clip(ops: Iterable[Op], since: float, until: float) -> Iterator[Op]:
+    """Yield the operations between two instants.
+
+    A write that crosses a boundary is shortened and marked as uncertain, because it may have taken
+    effect outside the interval. A read that crosses a boundary is dropped.
+    """
     for op in ops:
         if op.what == "void":
             if op.began < until:
@@ -131,8 +157,8 @@ def _cut(ops: Iterable[Op], since: float, until: float) -> Iterator[Op]:
             yield op._replace(began=began, returned=returned, sure=False)
 
 
-def _named(ops: Iterable[Op]) -> Iterator[tuple[str, int]]:
-    """Jobs, by slot and token, that ``ops`` speak of."""
+def _mentioned_jobs(ops: Iterable[Op]) -> Iterator[tuple[str, int]]:
+    """Yield the slot and token of each job that ``ops`` refer to."""
     for op in ops:
         if op.what == "status":
             yield from zip(("sync", "agent", "async"), op.more[:3], strict=True)
@@ -144,50 +170,50 @@ def _named(ops: Iterable[Op]) -> Iterator[tuple[str, int]]:
             yield from ((slot, op.token) for slot in op.slots)
 
 
-# -- the smallest part ----------------------------------------------------------------------------
+# -- shrinking a violation ------------------------------------------------------------------------
 
 
-def _smallest(ops: Sequence[Op], found: Found) -> tuple[Op, ...]:
-    """A few operations up to the one that was ``found`` which are not explained either.
+def _shrink(ops: Sequence[Op], result: SearchResult) -> tuple[Op, ...]:
+    """Return a small subset of ``ops`` that still shows the violation in ``result``.
 
-    First the shortest time, whatever was before it; then without each job, and each read, that is
-    not needed for it.
+    First find a short interval that shows the violation from any initial state. Then remove each
+    job and each read that is not needed to show it.
     """
-    culprit = found.op
+    culprit = result.op
     assert culprit is not None
     until = culprit.returned
     first = min(op.began for op in ops)
     since, seconds = culprit.began, max(until - culprit.began, 0.001)
     while True:
-        part, states = _between(ops, since if since > first else -math.inf, until)
-        if since <= first or _shown(part, states, culprit):
+        segment, states = _segment(ops, since if since > first else -math.inf, until)
+        if since <= first or _shows_violation(segment, states, culprit):
             break
         since, seconds = since - seconds, seconds * 1.5
     size = 0
-    while size != len(part):  # what was needed for something that has gone goes next
-        size = len(part)
-        for name in dict.fromkeys(_name(op) for op in reversed(part) if op != culprit):
-            rest = [op for op in part if _name(op) != name or op == culprit]
-            if _shown(rest, states, culprit):
-                part = rest
-    shown = {_fact(op) for op in part}
-    return tuple(op for op in ops if op.began <= until and _fact(op) in shown)
+    while size != len(segment):  # One removal can make another possible, so repeat.
+        size = len(segment)
+        for group in dict.fromkeys(_removal_group(op) for op in reversed(segment) if op != culprit):
+            rest = [op for op in segment if _removal_group(op) != group or op == culprit]
+            if _shows_violation(rest, states, culprit):
+                segment = rest
+    kept = {_identity(op) for op in segment}
+    return tuple(op for op in ops if op.began <= until and _identity(op) in kept)
 
 
-def _fact(op: Op) -> Op:
-    """``op``, whether it was cut or not."""
+def _identity(op: Op) -> Op:
+    """Return a value that is equal for an operation and for its clipped copy."""
     return op if op.what in READS else op._replace(began=0.0, returned=0.0, sure=True)
 
 
-def _shown(part: Sequence[Op], states: Sequence[State], culprit: Op) -> bool:
-    """Whether it is ``culprit`` for which ``part`` can't be explained."""
-    rest = [op for op in part if op != culprit]
-    wrong = explained(part, states).verdict == "unexplained"
-    return wrong and explained(rest, states).verdict == "explained"
+def _shows_violation(segment: Sequence[Op], states: Sequence[State], culprit: Op) -> bool:
+    """Return whether ``segment`` is invalid with ``culprit`` and valid without it."""
+    rest = [op for op in segment if op != culprit]
+    invalid = linearize(segment, states).verdict == "invalid"
+    return invalid and linearize(rest, states).verdict == "valid"
 
 
-def _name(op: Op) -> object:
-    """What has to be left out together."""
+def _removal_group(op: Op) -> object:
+    """Return a key shared by the operations that must be removed together: the writes of a job."""
     if op.what in READS or not op.token:
         return op
     return op.token

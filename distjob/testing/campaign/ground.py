@@ -1,7 +1,7 @@
-"""What a campaign is fought on: a store of one's own, how it can be hurt, and what hurts any store.
+"""The system under test in a campaign (`Ground`), and the faults that can be injected (`Blow`).
 
-A fault is a context manager: it strikes when it is entered, yields what it has struck, and is over
-when it is left. What its random numbers say comes from the campaign's seed.
+A fault is a context manager. Entering it injects the fault and yields a description of the target.
+Leaving it ends the fault. Its random number generator is derived from the campaign's seed.
 """
 
 from __future__ import annotations
@@ -11,82 +11,109 @@ from contextlib import AbstractContextManager, contextmanager
 from random import Random
 from typing import Any, NamedTuple, TypeAlias
 
-from distjob.testing.campaign.network import Links, Way
+from distjob.testing.campaign.network import Link, Links
 
 Strike: TypeAlias = Callable[[Random], AbstractContextManager[str]]
+"""A fault injector: a function that returns a context manager in which the fault is active."""
 
 
 class Blow(NamedTuple):
-    """Something that goes wrong for a while."""
+    """A fault that a campaign can inject for a limited time."""
 
     name: str
+    """The description of the fault in the report."""
     strike: Strike
+    """The function that injects the fault."""
     shortest: float = 0.1
-    """In TTLs, as `longest`: how long it lasts."""
+    """The minimum duration, as a multiple of the session TTL."""
     longest: float = 0.5
+    """The maximum duration, as a multiple of the session TTL."""
 
 
 class Ground:
-    """A store that is the campaign's alone. Override what there is."""
+    """The system under test: a store that only the campaign uses.
+
+    Set `settings`, and override the other members that apply to the store.
+    """
 
     settings: Mapping[str, Any] = {}
-    """As a settings file has them, without ``session``."""
+    """Client settings, in the structure of a settings file, without the ``session`` section."""
     servers: Sequence[str] = ()
-    """"host:port" of each that a client may connect to: players come there by ways of their own."""
+    """The "host:port" of every server that a client may connect to. Each worker reaches these
+    addresses through its own fault proxies.
+    """
     lossy = False
-    """Whether a fail-over may lose acknowledged writes: then `reign` tells of them."""
+    """Whether a fail-over may lose acknowledged writes. If true, also override `reign`."""
 
     def faults(self) -> Sequence[Blow]:
-        """What can be done to the servers."""
+        """Return the faults that can be injected into the servers. The default is none."""
         return ()
 
     def stalled(self, rng: Random) -> AbstractContextManager[Callable[[], str]]:
-        """Stall the replication of one primary. Only a `lossy` ground needs this.
+        """Stall the replication of one primary. Only a `lossy` store needs this method.
 
-        The context manager yields a function that promotes the replica, and describes the result.
+        Args:
+            rng: The random number generator for choosing the primary.
+
+        Returns:
+            A context manager that yields a function. That function promotes the replica and returns
+            a description of the fail-over.
+
+        Raises:
+            NotImplementedError: The subclass does not override this method.
         """
         raise NotImplementedError
 
     def heal(self) -> None:
-        """Have all servers up, and one again; returns when they are."""
+        """Restart and reconnect all servers, and wait until they are ready."""
 
     def reign(self) -> Hashable:
-        """Names who leads, and is followed in step by the others; None if that can't be said."""
+        """Identify the current leadership term. The campaign polls this to detect fail-overs.
+
+        Returns:
+            A value that changes whenever the leader changes, or None if the leader is unknown or
+            its replicas have not caught up.
+        """
         return None
 
 
 def network(links: Links, servers: Sequence[str]) -> list[Blow]:
-    """What can go wrong between players and servers."""
+    """Return the faults that can be injected into the network between workers and servers.
+
+    Args:
+        links: The fault proxies of the workers.
+        servers: The "host:port" of each server. Without servers, there are no network faults.
+    """
     if not servers:
         return []
 
-    def fault(begin: Callable[[Way], object], end: Callable[[Way], object]) -> Strike:
+    def fault(begin: Callable[[Link], object], end: Callable[[Link], object]) -> Strike:
         @contextmanager
         def strike(rng: Random) -> Iterator[str]:
-            who, ways = _some(rng, links, servers)
-            links.do(ways, begin)
+            description, targets = _choose_links(rng, links, servers)
+            links.apply(targets, begin)
             try:
-                yield who
+                yield description
             finally:
-                links.do(ways, end)
+                links.apply(targets, end)
 
         return strike
 
     return [
-        Blow("links hang for less than a TTL", fault(Way.hang, Way.flow), 0.1, 0.7),
-        Blow("links hang for more than a TTL", fault(Way.hang, Way.flow), 1.1, 2.0),
-        Blow("links are reset", fault(Way.cut, Way.accept), 0.0, 0.1),
-        Blow("links are refused", fault(Way.refuse, Way.accept), 0.2, 1.5),
-        Blow("links are slow", fault(Way.slow, Way.fast), 0.5, 2.0),
+        Blow("links stall for less than a TTL", fault(Link.stall, Link.resume), 0.1, 0.7),
+        Blow("links stall for more than a TTL", fault(Link.stall, Link.resume), 1.1, 2.0),
+        Blow("links are reset", fault(Link.reset, Link.accept), 0.0, 0.1),
+        Blow("links are refused", fault(Link.refuse, Link.accept), 0.2, 1.5),
+        Blow("links are slow", fault(Link.add_delay, Link.remove_delay), 0.5, 2.0),
     ]
 
 
-def _some(rng: Random, links: Links, servers: Sequence[str]) -> tuple[str, list[Way]]:
-    """Those of one player, or of all to one server, or of all."""
-    dice, player, server = rng.random(), rng.random(), rng.choice(servers)
-    if dice < 0.6 and (players := links.players()):
-        chosen = players[int(player * len(players))]
-        return chosen, links.of(chosen)
-    if dice < 0.9:
-        return f"all to {server}", links.of(server=server)
-    return "all", links.of()
+def _choose_links(rng: Random, links: Links, servers: Sequence[str]) -> tuple[str, list[Link]]:
+    """Choose the links of one worker, to one server, or all. Return a description and the links."""
+    roll, worker_roll, server = rng.random(), rng.random(), rng.choice(servers)
+    if roll < 0.6 and (workers := links.workers()):
+        worker = workers[int(worker_roll * len(workers))]
+        return worker, links.select(worker)
+    if roll < 0.9:
+        return f"all to {server}", links.select(server=server)
+    return "all", links.select()

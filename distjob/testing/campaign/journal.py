@@ -1,4 +1,17 @@
-"""What a player writes down: a line when an operation begins, and one when it returns."""
+"""A worker's journal: a file with one JSON object on each line.
+
+Workers of earlier releases write the same format, so the keys must not change. Every line has
+``at``, the time on the host's monotonic clock. There are five kinds of line:
+
+- A call starts: ``n`` (its number), ``what`` (the operation), ``vm``, ``who`` (the worker thread)
+  and its arguments. ``of`` is the token of the job that the call acts on, and ``stays`` says that
+  an async job survives its owner.
+- A call returns: ``n``, ``vm``, and either ``error`` and ``text`` or the result: ``token``,
+  ``held`` (the jobs in a status) or ``took`` (the evicted jobs).
+- The session was lost: ``lost`` (the reason).
+- Grants are paused: ``paused`` (seconds).
+- The fencing guard refused a write: ``refused`` (the message).
+"""
 
 from __future__ import annotations
 
@@ -16,51 +29,71 @@ from distjob.hooks import Event, SessionLost
 
 
 class Journal:
-    """One file; what was written is there, though its writer be killed."""
+    """Appends to one journal file. Writes are unbuffered, so they survive a kill of the worker."""
 
     def __init__(self, file: Path) -> None:
-        self._file = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        self._fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         self._count = 0
         self._lock = threading.Lock()
 
-    def write(self, **facts: Any) -> None:
-        os.write(self._file, f"{json.dumps(facts)}\n".encode())
+    def write(self, **fields: Any) -> None:
+        """Append one line with these keys and values."""
+        os.write(self._fd, f"{json.dumps(fields)}\n".encode())
 
-    def do(
+    def record_call(
         self,
-        what: str,
+        kind: str,
         vm: str,
         call: Callable[[], Any],
-        told: Callable[[Any], dict[str, Any]] | None = None,
-        **facts: Any,
+        describe: Callable[[Any], dict[str, Any]] | None = None,
+        **fields: Any,
     ) -> Any:
-        """The operation's result; None if it raised. ``told``: what is written of it."""
+        """Run ``call``, and write one line before it starts and one after it returns.
+
+        Args:
+            kind: The name of the operation.
+            vm: The VM that the operation acts on.
+            call: The function that performs the operation.
+            describe: Converts the result to journal fields. The default handles leases, statuses
+                and lists of evicted jobs.
+            **fields: Further fields for the first line.
+
+        Returns:
+            The result of ``call``, or None if it raised a `DistjobError`.
+        """
         with self._lock:
             self._count += 1
             number = self._count
-        self.write(n=number, what=what, vm=vm, at=clock.monotonic(), **facts)
+        self.write(n=number, what=kind, vm=vm, at=clock.monotonic(), **fields)
         try:
             result = call()
         except DistjobError as error:
             name = type(error).__name__
             self.write(n=number, vm=vm, at=clock.monotonic(), error=name, text=str(error))
             return None
-        self.write(n=number, vm=vm, at=clock.monotonic(), **(told or _told)(result))
+        self.write(n=number, vm=vm, at=clock.monotonic(), **(describe or _describe_result)(result))
         return result
 
     def note_pause(self, record: logging.LogRecord) -> bool:
-        """Record a pause of grants, during which an idle VM may be refused. A logging filter."""
+        """Record a pause of grants, during which an idle VM may be refused.
+
+        This method is a logging filter that lets every record pass.
+        """
         if seconds := getattr(record, "paused_for", 0.0):
             self.write(paused=seconds, at=clock.monotonic())
         return True
 
     def hook(self, event: Event) -> None:
-        """A begin that was under way then may have been granted a job that nobody was told of."""
+        """Record the loss of a session.
+
+        A begin in progress at that time may have been granted a job without the caller knowing.
+        """
         if isinstance(event, SessionLost):
             self.write(lost=event.why, at=clock.monotonic())
 
 
-def _told(result: Any) -> dict[str, Any]:
+def _describe_result(result: Any) -> dict[str, Any]:
+    """Convert the result of a client call to journal fields."""
     if isinstance(result, distjob.VMStatus):
         held = {str(job.slot): (job.token, job.job) for job in result.holders}
         return {"held": held, "mask": None if result.mask is None else sorted(result.mask)}

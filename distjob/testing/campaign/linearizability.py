@@ -1,13 +1,15 @@
-"""The search for an order that explains a history of one VM.
+"""Search for a valid sequential order of the operations on one VM.
 
-It goes through the history in time, as Lowe's just-in-time linearisation does, and keeps every
-state in which the VM may be, each with those operations under way that have taken effect. An
-operation is put into an order when it returns, not before: then some state must let it in, perhaps
-after others that are under way. So where nothing is under way but a few states are left, and the
-work grows with how much goes on at once, not with how long the history is.
+The algorithm is Lowe's just-in-time linearization. It walks through the history in time order and
+keeps a set of configurations. A configuration is a possible state of the VM, together with the
+pending operations that have already taken effect. An operation is ordered only when it returns. At
+that point some configuration must allow it, possibly after other pending operations. Few
+configurations remain when nothing is pending, so the work for each operation depends on the
+concurrency, not on the length of the history.
 
-An operation that may never have taken effect is tried when its time is up, and is never a duty. Of
-two ways to one state the one that has used fewer of these, and settled more reads, is enough.
+An uncertain operation (one that may never have taken effect) is tried at the end of its interval,
+but is never required. Of two configurations with the same state, one is dropped if the other has
+used a subset of its uncertain operations and has satisfied a superset of its reads.
 """
 
 from __future__ import annotations
@@ -17,185 +19,218 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from distjob.testing.campaign.model import GRANTS, READS, Op, Rules, State
+from distjob.testing.campaign.model import GRANTS, READS, Model, Op, State
 
-LIMIT = 200_000
-"""So many steps for one operation; then the check is given up."""
-CALLED, DUE = 0, 1
+STEP_LIMIT = 200_000
+"""The default maximum number of search steps for one operation."""
+CALLED, RETURNED = 0, 1
 
 
-class Found(NamedTuple):
-    """What a search has come to."""
+class SearchResult(NamedTuple):
+    """The result of `linearize`."""
 
     verdict: str
-    """``explained``, ``unexplained``, or ``unfinished``: given up, which is neither."""
+    """``valid``, ``invalid``, or ``unfinished`` if the search reached its step limit."""
     op: Op | None = None
-    """That no order explains, or at which it was given up."""
+    """The operation that fits into no order, or at which the search stopped."""
     states: tuple[State, ...] = ()
-    """In which the VM may have been before it."""
+    """The possible states of the VM before ``op``, or at the end of a valid history."""
     checked: int = 0
-    """How many operations were explained."""
+    """The number of operations that were ordered, not counting uncertain ones."""
 
 
-class TooMuch(Exception):
-    """The search has taken `LIMIT` steps for one operation."""
+class StepLimitExceeded(Exception):
+    """The search exceeded its step limit for one operation."""
 
 
-def explained(ops: Iterable[Op], starts: Sequence[State] = (State(),), limit: int = LIMIT) -> Found:
-    """Whether the rules, from one of ``starts``, explain ``ops`` of one VM."""
+def linearize(
+    ops: Iterable[Op], initial_states: Sequence[State] = (State(),), limit: int = STEP_LIMIT
+) -> SearchResult:
+    """Search for an order of ``ops`` that the model allows, from any of ``initial_states``.
+
+    ``limit`` is the maximum number of search steps for each operation.
+    """
     events = [
         event
         for number, op in enumerate(ops)
-        for event in ((op.began, CALLED, number, op), (op.returned, DUE, number, op))
+        for event in ((op.began, CALLED, number, op), (op.returned, RETURNED, number, op))
         if event[0] < math.inf
     ]
     events.sort(key=lambda event: event[:3])
-    search = _Search(starts, limit)
+    search = _Search(initial_states, limit)
     checked = 0
     for _, kind, number, op in events:
         if op.what == "void":
             if kind == CALLED:
-                search.rules.mortal[op.slots[0], op.token] = op.more
+                search.model.expirable[op.slots[0], op.token] = op.more
         elif kind == CALLED:
-            search.call(number, op)
+            search.start(number, op)
         else:
             before = search.configs
             try:
-                there = search.settle(number, op)
-            except TooMuch:
-                return Found("unfinished", op, _states(before), checked)
-            if not there:
-                return Found("unexplained", op, _states(before), checked)
+                possible = search.complete(number, op)
+            except StepLimitExceeded:
+                return SearchResult("unfinished", op, _states(before), checked)
+            if not possible:
+                return SearchResult("invalid", op, _states(before), checked)
             checked += op.sure
-    return Found("explained", None, _states(search.configs), checked)
+    return SearchResult("valid", None, _states(search.configs), checked)
 
 
 Config = tuple[State, int]
-"""Where the VM may be, and which of the operations under way have taken effect, as bits."""
+"""A configuration: a state of the VM, and a bit set of the pending operations that took effect."""
 
 
 def _states(configs: Iterable[Config]) -> tuple[State, ...]:
+    """Return the distinct states of ``configs``, in order."""
     return tuple(dict.fromkeys(state for state, _ in configs))
 
 
-class _Ways:
-    """Configs, without those that another one, in the same state, is as good as."""
+class _ConfigSet:
+    """A set of configurations that drops each one that is dominated by another.
 
-    def __init__(self, reads: int, unsure: int, configs: Iterable[Config] = ()) -> None:
-        self._reads, self._unsure = reads, unsure
+    The cost of a configuration is a bit set: the pending reads that it has not satisfied, and the
+    uncertain operations that it has used. A configuration dominates an otherwise equal one if its
+    cost is a subset of the other's.
+    """
+
+    def __init__(self, read_bits: int, uncertain_bits: int, configs: Iterable[Config] = ()) -> None:
+        self._read_bits, self._uncertain_bits = read_bits, uncertain_bits
         self._costs: dict[Config, list[int]] = {}
         for config in configs:
             self.add(config)
 
     def add(self, config: Config) -> bool:
-        """Whether it is of use."""
+        """Add ``config`` unless it is dominated. Return whether it was added."""
         state, done = config
-        cost = (self._reads & ~done) | (self._unsure & done)
-        known = self._costs.setdefault((state, done & ~self._reads & ~self._unsure), [])
-        if any(not other & ~cost for other in known):
+        cost = (self._read_bits & ~done) | (self._uncertain_bits & done)
+        costs = self._costs.setdefault((state, done & ~self._read_bits & ~self._uncertain_bits), [])
+        if any(not other & ~cost for other in costs):
             return False
-        known[:] = [other for other in known if cost & ~other]
-        known.append(cost)
+        costs[:] = [other for other in costs if cost & ~other]
+        costs.append(cost)
         return True
 
     def __iter__(self) -> Iterator[Config]:
         for (state, done), costs in self._costs.items():
             for cost in costs:
-                yield state, done | (self._reads & ~cost) | (self._unsure & cost)
+                yield state, done | (self._read_bits & ~cost) | (self._uncertain_bits & cost)
 
 
-class _Act(NamedTuple):
-    """An operation under way that changes something."""
+class _PendingWrite(NamedTuple):
+    """A pending operation that changes the state."""
 
     bit: int
     op: Op
-    grants: bool
-    due: bool
-    """It is a grant that was made, and has its place by its token."""
-    alike: object
-    """Of those that may never have taken effect, the first of equals to end is tried alone."""
+    is_grant: bool
+    definite_grant: bool
+    """Whether this grant certainly happened, so that its token fixes its place in the order."""
+    equivalence_key: object
+    """Equal for interchangeable uncertain operations. Only the first one to return is tried."""
 
 
 class _Search:
-    def __init__(self, starts: Sequence[State], limit: int) -> None:
-        self.rules = Rules()
-        self.configs: list[Config] = [(state, 0) for state in starts]
+    """The state of the search at one point in the history."""
+
+    def __init__(self, initial_states: Sequence[State], limit: int) -> None:
+        self.model = Model()
+        self.configs: list[Config] = [(state, 0) for state in initial_states]
         self.limit = limit
         self.bits: dict[int, int] = {}
-        """Of each operation under way."""
-        self.acts: list[_Act] = []
-        """By when they return."""
-        self.looks: list[tuple[int, Op]] = []
-        """Those that change nothing."""
-        self.reads = self.unsure = 0
-        """The bits of these, and of those that may never have taken effect."""
+        """The bit assigned to each pending operation, by the operation's number."""
+        self.pending_writes: list[_PendingWrite] = []
+        """The pending writes, sorted by the time at which they return."""
+        self.pending_reads: list[tuple[int, Op]] = []
+        """The pending reads, each with its bit."""
+        self.read_bits = self.uncertain_bits = 0
+        """Bit sets of the pending reads and of the pending uncertain operations."""
 
-    def call(self, number: int, op: Op) -> None:
-        """``op`` is under way from now on."""
+    def start(self, number: int, op: Op) -> None:
+        """Add ``op`` to the pending operations."""
         used = sum(self.bits.values())
         bit = ~used & (used + 1)
         self.bits[number] = bit
         if op.what in READS:
-            self.reads |= bit
-            self.looks.append((bit, op))
-            self.configs = [(state, self._read(state, done)) for state, done in self.configs]
+            self.read_bits |= bit
+            self.pending_reads.append((bit, op))
+            self.configs = [
+                (state, self._satisfy_reads(state, done)) for state, done in self.configs
+            ]
             return
-        grants = op.what in GRANTS
-        alike = bit if op.sure else (op.what, op.slots, op.token, op.job, op.more)
-        self.acts.append(_Act(bit, op, grants, grants and op.sure and op.token > 0, alike))
-        self.acts.sort(key=lambda act: act.op.returned)
+        is_grant = op.what in GRANTS
+        definite_grant = is_grant and op.sure and op.token > 0
+        key = bit if op.sure else (op.what, op.slots, op.token, op.job, op.more)
+        self.pending_writes.append(_PendingWrite(bit, op, is_grant, definite_grant, key))
+        self.pending_writes.sort(key=lambda write: write.op.returned)
         if not op.sure:
-            self.unsure |= bit
+            self.uncertain_bits |= bit
 
-    def settle(self, number: int, op: Op) -> bool:
-        """``op`` has taken effect by now, or, if it is not sure, perhaps never; False: it can't."""
+    def complete(self, number: int, op: Op) -> bool:
+        """Remove ``op`` from the pending operations, and return whether any configuration is left.
+
+        The operation must have taken effect by now, unless it is uncertain.
+        """
         bit = self.bits.pop(number)
-        found = self._through(bit, needed=op.sure)
-        self.acts = [act for act in self.acts if act.bit != bit]
-        self.looks = [look for look in self.looks if look[0] != bit]
-        self.reads &= ~bit
-        self.unsure &= ~bit
-        without = ((state, done & ~bit) for state, done in found)
-        self.configs = list(_Ways(self.reads, self.unsure, without))
+        reached = self._explore(bit, required=op.sure)
+        self.pending_writes = [write for write in self.pending_writes if write.bit != bit]
+        self.pending_reads = [read for read in self.pending_reads if read[0] != bit]
+        self.read_bits &= ~bit
+        self.uncertain_bits &= ~bit
+        remaining = ((state, done & ~bit) for state, done in reached)
+        self.configs = list(_ConfigSet(self.read_bits, self.uncertain_bits, remaining))
         return bool(self.configs)
 
-    def _through(self, bit: int, *, needed: bool) -> list[Config]:
-        """All that may follow up to the moment at which the operation of ``bit`` takes effect."""
-        found = [] if needed else list(self.configs)
-        ways = _Ways(self.reads, self.unsure, self.configs)
-        line, steps = deque(self.configs), 0
-        while line:
-            state, done = line.popleft()
+    def _explore(self, bit: int, *, required: bool) -> list[Config]:
+        """Return the reachable configurations in which the operation of ``bit`` has taken effect.
+
+        Unless the operation is ``required``, the result includes the current configurations.
+        """
+        reached = [] if required else list(self.configs)
+        visited = _ConfigSet(self.read_bits, self.uncertain_bits, self.configs)
+        queue, steps = deque(self.configs), 0
+        while queue:
+            state, done = queue.popleft()
             if done & bit:
-                found.append((state, done))
+                reached.append((state, done))
                 continue
-            line += (new for new in self._next(state, done) if ways.add(new))
+            queue += (
+                successor for successor in self._successors(state, done) if visited.add(successor)
+            )
             steps += 1
             if steps > self.limit:
-                raise TooMuch
-        return found
+                raise StepLimitExceeded
+        return reached
 
-    def _next(self, state: State, done: int) -> Iterator[Config]:
-        for after in self.rules.fates(state):
-            yield after, self._read(after, done)
-        # A smaller token that is due has to come first.
-        least = min(
-            (act.op.token for act in self.acts if act.due and not done & act.bit), default=0
+    def _successors(self, state: State, done: int) -> Iterator[Config]:
+        """Yield the configurations that follow from one expiry or one pending write."""
+        for after in self.model.after_expiry(state):
+            yield after, self._satisfy_reads(after, done)
+        # Tokens increase, so a definite grant must come before any grant with a larger token.
+        next_token = min(
+            (
+                write.op.token
+                for write in self.pending_writes
+                if write.definite_grant and not done & write.bit
+            ),
+            default=0,
         )
         tried = set()
-        for act in self.acts:
-            late = act.grants and 0 < least < act.op.token
-            if done & act.bit or late or act.alike in tried:
+        for write in self.pending_writes:
+            out_of_order = write.is_grant and 0 < next_token < write.op.token
+            if done & write.bit or out_of_order or write.equivalence_key in tried:
                 continue
-            tried.add(act.alike)
-            new = self.rules.follow(state, act.op)
-            if new is not None:
-                yield new, self._read(new, done | act.bit)
+            tried.add(write.equivalence_key)
+            successor = self.model.apply(state, write.op)
+            if successor is not None:
+                yield successor, self._satisfy_reads(successor, done | write.bit)
 
-    def _read(self, state: State, done: int) -> int:
-        """``done``, and what is read here by those under way: to wait with that wins nothing."""
-        if self.reads & ~done:
-            for bit, op in self.looks:
-                if not done & bit and self.rules.follow(state, op) is not None:
+    def _satisfy_reads(self, state: State, done: int) -> int:
+        """Return ``done`` plus the bits of all pending reads that ``state`` satisfies.
+
+        A read changes nothing, so there is no advantage in ordering it later.
+        """
+        if self.read_bits & ~done:
+            for bit, op in self.pending_reads:
+                if not done & bit and self.model.apply(state, op) is not None:
                     done |= bit
         return done

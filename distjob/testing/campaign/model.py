@@ -1,8 +1,8 @@
-"""The rules for one VM in sequence: what may follow one another, as callers see it.
+"""The sequential reference model of one VM: which operations are valid in which state.
 
-It knows no queue: that the oldest is first is checked by worlds and the explorer. A job is named by
-its slot and token, as two grants of one commit have the same token. A grant that nobody was told
-of, and that nobody saw, has none: it is `SOMEBODY`'s, and can explain no more than a refusal.
+The model has no queue; the simulation and the explorer check first-come-first-served order. A job
+is identified by its slot and its token, because two grants in one commit have the same token. A
+grant that no worker observed gets `UNKNOWN_TOKEN`, and can only account for a refusal.
 """
 
 from __future__ import annotations
@@ -11,70 +11,85 @@ import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-FIRST_MASK = frozenset(("query", "destroy", "abort"))
-SOMEBODY = -1
+DEFAULT_MASK = frozenset(("query", "destroy", "abort"))
+UNKNOWN_TOKEN = -1
 GRANTS = frozenset(("begin", "step", "adopt"))
 READS = frozenset(("busy", "abort", "status", "holds"))
-"""Operations that change nothing."""
+"""Operations that do not change the state."""
 
 
 class Op(NamedTuple):
-    """One operation as its caller saw it."""
+    """One operation as its caller observed it. Times are monotonic seconds."""
 
     what: str
-    """``begin``, ``step``, ``adopt``, ``end``, ``allow``, ``detach``, ``discard``, ``evict``; those
-    of `READS`; ``void``: from now on the job may end with its session.
+    """The kind of operation:
+
+    - grants: ``begin``, ``step`` (a nested job), ``adopt``;
+    - other writes: ``end``, ``allow``, ``detach``, ``discard``, ``evict``;
+    - reads: ``busy`` (a refused begin), ``abort``, ``status``, ``holds`` (a successful lease
+      check);
+    - ``void``: not a call, but a marker that the job may expire with its session from now on.
     """
     began: float
     returned: float = math.inf
-    """When it had taken effect at the latest."""
+    """The latest time at which the operation can have taken effect."""
     slots: tuple[str, ...] = ()
     token: int = 0
-    """0: of a grant that nobody was told of."""
+    """The job's fencing token, or 0 if the caller did not receive one."""
     job: str = ""
-    """Empty: of a grant that nobody was told of, so that no mask can be asked."""
+    """The job type. If it is empty, the type is unknown and is not checked against the mask."""
     more: Any = None
-    """A step's parent, by its token; the mask of an async job, and what ``allow`` sets; the tokens
-    that ``status`` has shown, by slot; what ``evict`` has taken, as pairs of slot and token; what
-    ``void`` may come to, as a `Fate`.
+    """Details that depend on the kind of operation:
+
+    - ``step``: the token of the parent async job;
+    - ``begin`` of an async job, and ``allow``: the mask;
+    - ``status``: the sync, agent and async tokens, and the mask;
+    - ``evict``: the slot and token of each evicted job;
+    - ``void``: an `Expiry`.
     """
     sure: bool = True
-    """False: it may never have taken effect."""
+    """False if the operation is uncertain: it may never have taken effect."""
     who: str = ""
+    """The worker thread that made the call."""
 
 
-class Fate(NamedTuple):
-    """What may become of a job by itself."""
+class Expiry(NamedTuple):
+    """What may happen to a job when its session ends."""
 
     gone: bool
+    """The job may be removed."""
     left: bool
-    """It stays, without an owner."""
+    """The job may remain without an owner."""
 
 
 class State(NamedTuple):
-    """Who has which slot, by token; 0: nobody."""
+    """The state of one VM. Each slot has the token of its job, or 0 if it is free."""
 
     sync: int = 0
     agent: int = 0
     long: int = 0
+    """The async slot."""
     both: bool = False
-    """One job has the first two."""
+    """Whether one job holds both the sync slot and the agent slot."""
     job: str = ""
-    """In the sync slot, if it is known."""
+    """The type of the job in the sync slot, if known."""
     parent: int = 0
-    """Of the step in the sync slot."""
+    """The token of the parent async job, if the sync slot holds a nested job."""
     left: bool = False
-    mask: frozenset[str] | None = FIRST_MASK
-    """None: nobody knows."""
+    """Whether the async job has no owner."""
+    mask: frozenset[str] | None = DEFAULT_MASK
+    """The mask of the async job, or None if unknown."""
     last: int = 0
-    """The largest token that was granted."""
+    """The largest token granted so far."""
 
-    def has(self, slot: str) -> int:
+    def token_in(self, slot: str) -> int:
+        """Return the token in ``slot``, or 0 if the slot is free."""
         return self.sync if slot == "sync" else self.agent if slot == "agent" else self.long
 
     def free(self, slot: str) -> State:
+        """Return the state after the job in ``slot`` has ended."""
         if slot == "async":
-            return self._replace(long=0, left=False, mask=FIRST_MASK)
+            return self._replace(long=0, left=False, mask=DEFAULT_MASK)
         if self.both:
             return self._replace(sync=0, agent=0, both=False, job="", parent=0)
         if slot == "sync":
@@ -82,34 +97,34 @@ class State(NamedTuple):
         return self._replace(agent=0)
 
     def __str__(self) -> str:
-        names = {"sync": self.sync, "agent": self.agent, "async": self.long}
+        tokens = {"sync": self.sync, "agent": self.agent, "async": self.long}
         held = [
-            f"{slot}={'?' if token == SOMEBODY else token}"
-            for slot, token in names.items()
+            f"{slot}={'?' if token == UNKNOWN_TOKEN else token}"
+            for slot, token in tokens.items()
             if token
         ]
-        return " ".join(held) + " (left)" * self.left or "idle"
+        return " ".join(held) + " (no owner)" * self.left or "idle"
 
 
-class Rules:
-    """The state that follows an operation; and what may happen by itself."""
+class Model:
+    """The state transitions of one VM: by an operation, or by the expiry of a session."""
 
     def __init__(self) -> None:
-        self.mortal: dict[tuple[str, int], Fate] = {}
-        """Jobs whose session may end, or has; by slot and token."""
+        self.expirable: dict[tuple[str, int], Expiry] = {}
+        """The jobs whose session has ended or may end, by slot and token."""
 
-    def follow(self, state: State, op: Op) -> State | None:
-        """The state if ``op`` takes effect now; None if it can't."""
+    def apply(self, state: State, op: Op) -> State | None:
+        """Return the state after ``op`` takes effect, or None if ``state`` does not allow it."""
         match op.what:
             case "begin" | "step" | "adopt":
                 return _grant(state, op)
             case "end":
-                return state.free(op.slots[0]) if state.has(op.slots[0]) == op.token else None
+                return state.free(op.slots[0]) if state.token_in(op.slots[0]) == op.token else None
             case "holds":
-                here = state.has(op.slots[0]) == op.token
-                return state if here and not (state.left and op.slots[0] == "async") else None
+                held = state.token_in(op.slots[0]) == op.token
+                return state if held and not (state.left and op.slots[0] == "async") else None
             case "busy":
-                return None if _fits(state, op) else state
+                return None if _can_grant(state, op) else state
             case "allow":
                 owned = state.long == op.token and not state.left
                 return state._replace(mask=op.more) if owned else None
@@ -117,39 +132,43 @@ class Rules:
                 owned = state.long == op.token and not state.left
                 return state._replace(left=True) if owned else None
             case "discard":
-                dead = state.left or ("async", op.token) in self.mortal
-                there = state.long and op.token in (0, state.long)
-                return _without(state, "async") if there and dead else None
+                owner_gone = state.left or ("async", op.token) in self.expirable
+                present = state.long and op.token in (0, state.long)
+                return _force_remove(state, "async") if present and owner_gone else None
             case "evict":
-                return _evicted(state, op)
+                return _evict(state, op)
             case "abort":
                 return state if state.long == op.token else None
             case "status":
-                same = (state.sync, state.agent, state.long) == op.more[:3]
-                known = state.long and state.mask is not None
-                return state if same and (not known or op.more[3] == state.mask) else None
-        raise ValueError(f"no such operation: {op}")
+                same_tokens = (state.sync, state.agent, state.long) == op.more[:3]
+                mask_known = state.long and state.mask is not None
+                return (
+                    state if same_tokens and (not mask_known or op.more[3] == state.mask) else None
+                )
+        raise ValueError(f"unknown kind of operation: {op}")
 
-    def fates(self, state: State) -> Iterator[State]:
-        """What may follow though nobody does anything: sessions end."""
+    def after_expiry(self, state: State) -> Iterator[State]:
+        """Yield each state that can follow ``state`` when the session of one job ends."""
         for slot in ("sync", "agent", "async"):
-            token = state.has(slot)
+            token = state.token_in(slot)
             if not token:
                 continue
-            fate = _NOBODYS if token == SOMEBODY else self.mortal.get((slot, token))
-            if fate is None:
+            expiry = (
+                _UNKNOWN_JOB_EXPIRY if token == UNKNOWN_TOKEN else self.expirable.get((slot, token))
+            )
+            if expiry is None:
                 continue
-            if fate.gone:
+            if expiry.gone:
                 yield state.free(slot)
-            if fate.left and slot == "async" and not state.left:
+            if expiry.left and slot == "async" and not state.left:
                 yield state._replace(left=True)
 
 
-_NOBODYS = Fate(gone=True, left=True)
+_UNKNOWN_JOB_EXPIRY = Expiry(gone=True, left=True)
 
 
-def _fits(state: State, op: Op) -> bool | None:
-    """Whether its slots are free, and the mask lets it in; None: nobody knows."""
+def _can_grant(state: State, op: Op) -> bool | None:
+    """Return whether the slots of ``op`` are free and the mask allows it, or None if unknown."""
     if "async" in op.slots:
         return not state.long and not state.sync
     if "agent" in op.slots and state.agent:
@@ -166,27 +185,28 @@ def _fits(state: State, op: Op) -> bool | None:
 
 
 def _grant(state: State, op: Op) -> State | None:
-    token = op.token or SOMEBODY
+    """Return the state after the grant ``op``, or None if the grant is not valid in ``state``."""
+    token = op.token or UNKNOWN_TOKEN
     last = max(state.last, op.token)
     if 0 < op.token < state.last:
         return None
     if op.token == state.last and op.token not in (state.sync, state.agent, state.long, 0):
-        return None  # of one commit are several grants: each is there when the next is made
+        return None  # Only grants of one commit share a token, and those hold their slots together.
     if op.what == "adopt":
         return state._replace(long=token, left=False, last=last) if state.left else None
     if "async" in op.slots:
-        lets_in = op.more is None or not state.job or state.job in op.more
-        beside = state.sync == op.token != 0 and lets_in
-        if state.long or (state.sync and not beside):
+        mask_allows = op.more is None or not state.job or state.job in op.more
+        same_commit = state.sync == op.token != 0 and mask_allows
+        if state.long or (state.sync and not same_commit):
             return None
         return state._replace(long=token, mask=op.more, left=False, last=last)
-    if _fits(state, op) is False:
+    if _can_grant(state, op) is False:
         return None
     if op.slots == ("agent",):
         return state._replace(agent=token, last=last)
     if op.what == "step":
-        mine = state.long and op.more in (None, state.long) and not state.left
-        if not mine:
+        parent_owned = state.long and op.more in (None, state.long) and not state.left
+        if not parent_owned:
             return None
         return state._replace(sync=token, job=op.job, parent=state.long, last=last)
     if "agent" in op.slots:
@@ -194,18 +214,22 @@ def _grant(state: State, op: Op) -> State | None:
     return state._replace(sync=token, job=op.job, last=last)
 
 
-def _without(state: State, slot: str) -> State:
-    """By force: with an async job go its steps."""
+def _force_remove(state: State, slot: str) -> State:
+    """Return the state after the job in ``slot`` is evicted or discarded, with any nested job."""
     if slot == "async" and state.parent == state.long:
         state = state.free("sync")
     return state.free(slot)
 
 
-def _evicted(state: State, op: Op) -> State | None:
-    """Who is not sure to have taken them has taken those that were there."""
-    there = [slot for slot, token in op.more if state.has(slot) == token]
-    if op.sure and len(there) < len(op.more):
+def _evict(state: State, op: Op) -> State | None:
+    """Return the state after the eviction ``op``, or None if it is not valid in ``state``.
+
+    A definite eviction requires all its jobs to be present. An uncertain one removes those that
+    are.
+    """
+    present = [slot for slot, token in op.more if state.token_in(slot) == token]
+    if op.sure and len(present) < len(op.more):
         return None
-    for slot in there:
-        state = _without(state, slot)
+    for slot in present:
+        state = _force_remove(state, slot)
     return state

@@ -1,4 +1,4 @@
-"""What a campaign has come to: all that was written down, judged."""
+"""Check the journals and registers of a finished campaign, and collect the results."""
 
 from __future__ import annotations
 
@@ -10,82 +10,103 @@ from pathlib import Path
 import msgspec
 
 from distjob.testing.campaign import register
-from distjob.testing.campaign.checker import Judged, judge
-from distjob.testing.campaign.history import Fact, calls, histories, refusals
+from distjob.testing.campaign.checker import CheckResult, check_history
+from distjob.testing.campaign.history import Entry, build_histories, read_calls, read_refused_writes
 from distjob.testing.campaign.overlap import overlaps
 from distjob.testing.campaign.run import Played
 
 LATE = 5.0
-"""In TTLs: so late a commit may be applied, at most. Links hang for two of them."""
+"""The maximum delay of a commit, as a multiple of the TTL. Links stall for up to two TTLs."""
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """All that was found."""
+    """The results of all checks of one campaign."""
 
     played: Played
+    """The record of the run, as returned by `Campaign.run`."""
     operations: Mapping[tuple[str, str], int]
-    """How many, by what was asked and what came of it."""
-    judged: Mapping[str, Judged]
-    """By VM."""
+    """The number of calls, by operation and error name. The error name is empty on success."""
+    judged: Mapping[str, CheckResult]
+    """The result of the linearizability check, by VM."""
     lost: Sequence[str]
-    """Updates of registers."""
+    """A description of each lost update of a register."""
     overlaps: Sequence[str]
-    """Leases for one slot that were valid together."""
+    """A description of each pair of leases for one slot that were valid at the same time."""
     writes: int
-    refused: Sequence[Fact]
-    """Writes that the guard kept off: two believed that they hold."""
+    """The number of register writes that the fencing guard accepted."""
+    refused: Sequence[Entry]
+    """The journal entries of writes that the guard refused because the job had a newer holder."""
     forced: Set[int]
-    """Tokens of jobs that may have been taken by force."""
+    """The tokens of jobs that may have been evicted."""
     silences: Mapping[str, tuple[float, float]]
-    """The longest time without a grant, and when it began, by VM; "" is all of them together."""
+    """The longest interval without a grant, as seconds and start time, by VM. The key "" stands for
+    all VMs together.
+    """
 
     @property
     def verdict(self) -> str:
-        """``held``, ``violated``, or ``not finished``, which is no pass."""
-        wrong = any(one.violations for one in self.judged.values())
-        if wrong or self.lost or self.overlaps or self.played.left or self.played.complaints:
+        """The overall result: ``held`` (passed), ``violated`` or ``not finished``.
+
+        ``not finished`` means that a search reached its step limit. Treat it as a failure.
+        """
+        violated = any(result.violations for result in self.judged.values())
+        if violated or self.lost or self.overlaps or self.played.left or self.played.complaints:
             return "violated"
-        return "not finished" if any(one.unfinished for one in self.judged.values()) else "held"
+        return (
+            "not finished" if any(result.unfinished for result in self.judged.values()) else "held"
+        )
 
 
 def judged(folder: Path, played: Played) -> Outcome:
-    """Judge what the players have written in ``folder``, the campaign's."""
+    """Check a finished campaign for linearizability, overlapping leases and lost updates.
+
+    Args:
+        folder: The campaign's folder, which contains the journals and registers.
+        played: The value returned by `Campaign.run`.
+
+    Returns:
+        The results. A violation raises no exception; see `Outcome.verdict`.
+    """
     files = sorted(folder.glob("*.jsonl"))
-    made = [call for file in files for call in calls(file)]
+    calls = [call for file in files for call in read_calls(file)]
+    histories = build_histories(calls, LATE * played.ttl)
     lost = [
-        f"{name}: {write['who']} wrote {write['wrote']} over {before['wrote']}, having seen"
-        f" {write['saw']}: {before} {write}"
-        for name, before, write in register.lost(folder)
+        f"{name}: {write['who']} wrote {write['wrote']} over {previous['wrote']} after reading"
+        f" {write['saw']}: {previous} {write}"
+        for name, previous, write in register.lost_updates(folder)
     ]
     return Outcome(
         played=played,
-        operations=Counter((call["what"], call["told"].get("error", "")) for call in made),
-        judged={
-            vm: judge(ops, played.gaps) for vm, ops in histories(made, LATE * played.ttl).items()
-        },
+        operations=Counter((call["what"], call["result"].get("error", "")) for call in calls),
+        judged={vm: check_history(ops, played.gaps) for vm, ops in histories.items()},
         lost=lost,
-        overlaps=list(overlaps(made)),
-        writes=register.writes(folder),
-        refused=[one for file in files for one in refusals(file)],
+        overlaps=list(overlaps(calls)),
+        writes=register.count_writes(folder),
+        refused=[entry for file in files for entry in read_refused_writes(file)],
         forced={
             token
-            for call in made
-            for _, token, *_ in (*call.get("held", ()), *call["told"].get("took", ()))
+            for call in calls
+            for _, token, *_ in (*call.get("held", ()), *call["result"].get("took", ()))
         },
-        silences=_silences(made, played),
+        silences=_longest_without_grant(calls, played),
     )
 
 
-def _silences(made: Sequence[Fact], played: Played) -> dict[str, tuple[float, float]]:
-    """While players played, who always ask."""
+def _longest_without_grant(
+    calls: Sequence[Entry], played: Played
+) -> dict[str, tuple[float, float]]:
+    """Return the length and start of the longest interval without a grant, by VM and overall.
+
+    Workers request jobs all the time, so such an interval shows that the VM was unavailable.
+    """
     grants: dict[str, list[float]] = {"": []}
-    for call in made:
-        if call["what"] in ("begin", "try") and call["told"].get("token"):
+    for call in calls:
+        if call["what"] in ("begin", "try") and call["result"].get("token"):
             for name in ("", call["vm"]):
-                grants.setdefault(name, []).append(call["told"]["at"])
-    found = {}
-    for name, moments in grants.items():
-        times = [played.began, *sorted(at for at in moments if at > played.began)]
+                grants.setdefault(name, []).append(call["result"]["at"])
+    longest = {}
+    for name, grant_times in grants.items():
+        times = [played.began, *sorted(at for at in grant_times if at > played.began)]
         gaps = ((after - at, at) for at, after in pairwise(times))
-        found[name] = max(gaps, default=(0.0, played.began))
-    return found
+        longest[name] = max(gaps, default=(0.0, played.began))
+    return longest

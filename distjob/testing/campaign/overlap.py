@@ -1,7 +1,7 @@
-"""Finds two leases for one slot that were valid at the same time.
+"""Find pairs of leases for one slot that were valid at the same time.
 
-Unlike the search for an order of all calls, this check also covers the time around a fail-over.
-All players run on one host, so their monotonic clocks can be compared.
+Unlike the linearizability check, this check also covers the time around a fail-over. All workers
+run on one host, so their monotonic clocks can be compared.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from distjob.testing.campaign.history import Fact
+from distjob.testing.campaign.history import Entry
 
 _GRANTS = ("begin", "try", "step", "several", "adopt")
 
@@ -20,46 +20,53 @@ class _Lease(NamedTuple):
 
     granted: float
     checked: float
-    asked: float
+    requested: float
     token: int
-    who: str
+    worker: str
 
 
-def overlaps(calls: Sequence[Fact]) -> Iterator[str]:
-    """Describe each overlap. An evicted holder is exempt: it cannot know at once."""
+def overlaps(calls: Sequence[Entry]) -> Iterator[str]:
+    """Yield a description of each overlap in the workers' journaled calls.
+
+    Evicted leases are exempt, because a holder learns of its eviction with a delay.
+    """
     checked = {
         (call["vm"], call["who"], call["of"]): call["at"]
         for call in calls
-        if call["what"] == "holds" and "error" not in call["told"]
+        if call["what"] == "holds" and "error" not in call["result"]
     }
     evictions = [call for call in calls if call["what"] == "evict"]
     leases: defaultdict[tuple[str, str], list[_Lease]] = defaultdict(list)
     for call in calls:
-        vm, told = call["vm"], call["told"]
-        last = checked.get((vm, call["who"], told.get("token")))
-        if call["what"] in _GRANTS and last is not None:
+        vm, result = call["vm"], call["result"]
+        last_check = checked.get((vm, call["who"], result.get("token")))
+        if call["what"] in _GRANTS and last_check is not None:
             for slot in call["slots"]:
-                lease = _Lease(told["at"], last, call["at"], told["token"], call["who"])
+                lease = _Lease(result["at"], last_check, call["at"], result["token"], call["who"])
                 leases[vm, slot].append(lease)
-    for (vm, slot), found in leases.items():
+    for (vm, slot), slot_leases in leases.items():
         valid: list[_Lease] = []
-        for lease in sorted(found):
+        for lease in sorted(slot_leases):
             valid = [other for other in valid if other.checked > lease.granted]
             for other in valid:
-                if not any(_evicts(call, vm, one) for call in evictions for one in (lease, other)):
+                if not any(
+                    _evicts(call, vm, candidate)
+                    for call in evictions
+                    for candidate in (lease, other)
+                ):
                     seconds = min(lease.checked, other.checked) - lease.granted
                     yield (
-                        f"{vm} {slot}: {other.who} (token {other.token}) and {lease.who} (token"
-                        f" {lease.token}) for {seconds:.2f} s, from {lease.granted:.2f}"
+                        f"{vm} {slot}: {other.worker} (token {other.token}) and {lease.worker}"
+                        f" (token {lease.token}) for {seconds:.2f} s, from {lease.granted:.2f}"
                     )
             valid.append(lease)
 
 
-def _evicts(call: Fact, vm: str, lease: _Lease) -> bool:
+def _evicts(call: Entry, vm: str, lease: _Lease) -> bool:
     """Return whether this eviction took the job, or may have because its outcome is unknown."""
-    told = call["told"]
+    result = call["result"]
     if call["vm"] != vm:
         return False
-    if told.get("error") in ("OutcomeUnknown", "killed"):
-        return bool(call["at"] < lease.checked and told["at"] > lease.asked)
-    return any(token == lease.token for _, token, _ in told.get("took", ()))
+    if result.get("error") in ("OutcomeUnknown", "killed"):
+        return bool(call["at"] < lease.checked and result["at"] > lease.requested)
+    return any(token == lease.token for _, token, _ in result.get("took", ()))

@@ -1,9 +1,12 @@
-"""A resource behind a guard: registers that holders read, then write as one more (Jepsen's).
+"""Counters behind a fencing guard, used to detect lost updates as Jepsen does.
 
-Two holders that both read 7 and both write 8 have lost an update. The guard keeps off who was
-stopped between the two, and whose job was passed on. Each VM has a register for each slot, and
-`SHARED`, for jobs that keep each other out though their slots differ. Each write is a line in the
-register's file, with what was read before it, so that `lost` can tell.
+A job holder reads a register and later writes the value plus one. If two holders both read 7 and
+both write 8, an update is lost. The guard must prevent that by refusing a holder that was paused
+between its read and its write while its job went to another holder.
+
+Each VM has one register for each slot, and the register `SHARED` for jobs that exclude each other
+although they use different slots. Each write appends a line with the value that was read before, so
+that `lost_updates` can check the sequence.
 """
 
 from __future__ import annotations
@@ -17,32 +20,40 @@ from typing import Any
 from distjob.fencing import Fence, Guard
 
 SHARED = "disk"
-WAIT = 60.0
-"""Seconds for the guard's file, which a process may hold while it is stopped."""
-_LINE = 256
-"""Bytes of each line: none lies on two pages, so that one is written whole or not, if its writer is
-killed.
+GUARD_TIMEOUT = 60.0
+"""Seconds to wait for the guard's file lock, which a stopped process may be holding."""
+_LINE_SIZE = 256
+"""Bytes in each line. No line crosses a page boundary, so a killed writer leaves either the whole
+line or nothing.
 """
 
 
 class Registers:
-    """Those of one VM, in the files ``folder``/``vm``.*; for any number of processes."""
+    """The registers of one VM, in the files ``folder``/``vm``.*. Processes can share them."""
 
     def __init__(self, folder: Path, vm: str) -> None:
         self._vm = vm
         self._folder = folder
-        # A process may die here, but the machine does not: any file system will do.
-        self._guard = Guard(folder / f"{vm}.guard", wait=WAIT, volatile=True)
+        # Campaigns kill processes but never crash the host, so any file system is sufficient.
+        self._guard = Guard(folder / f"{vm}.guard", wait=GUARD_TIMEOUT, volatile=True)
 
     def read(self, name: str, fence: Fence) -> int:
-        """Its value; from now on who held before is refused. Raises StaleToken."""
+        """Return the value of a register. From now on, the guard refuses earlier holders.
+
+        Raises:
+            StaleToken: The guard has seen a newer fence.
+        """
         with self._guard.exclusively(self._vm, fence):
             return self._value(name)
 
-    def write(self, name: str, fence: Fence, seen: int, who: str) -> None:
-        """One more than was ``seen``. Raises StaleToken, and nothing is written."""
-        facts = {"saw": seen, "wrote": seen + 1, "fence": str(fence), "who": who}
-        line = json.dumps(facts).ljust(_LINE - 1) + "\n"
+    def write(self, name: str, fence: Fence, seen: int, worker: str) -> None:
+        """Write ``seen + 1`` to a register, where ``seen`` is the value that ``worker`` read.
+
+        Raises:
+            StaleToken: The guard has seen a newer fence. Nothing was written.
+        """
+        entry = {"saw": seen, "wrote": seen + 1, "fence": str(fence), "who": worker}
+        line = json.dumps(entry).ljust(_LINE_SIZE - 1) + "\n"
         with self._guard.exclusively(self._vm, fence):
             file = os.open(self._file(name), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             try:
@@ -59,23 +70,23 @@ class Registers:
     def _value(self, name: str) -> int:
         try:
             with self._file(name).open("rb") as file:
-                file.seek(-_LINE, os.SEEK_END)
+                file.seek(-_LINE_SIZE, os.SEEK_END)
                 return int(json.loads(file.read())["wrote"])
         except FileNotFoundError:
             return 0
 
 
-def lost(folder: Path) -> Iterator[tuple[str, dict[str, Any], dict[str, Any]]]:
-    """Lost updates: the register's name, a write, and the next, which had not seen it."""
+def lost_updates(folder: Path) -> Iterator[tuple[str, dict[str, Any], dict[str, Any]]]:
+    """Yield each lost update: the register's name, a write, and the next write, which missed it."""
     for file in sorted(folder.glob("*.register")):
-        before = {"wrote": 0}
+        previous = {"wrote": 0}
         for line in file.read_text(encoding="utf-8").splitlines():
             write = json.loads(line)
-            if write["saw"] != before["wrote"]:
-                yield file.stem, before, write
-            before = write
+            if write["saw"] != previous["wrote"]:
+                yield file.stem, previous, write
+            previous = write
 
 
-def writes(folder: Path) -> int:
-    """How many writes the guards have let in."""
-    return sum(file.stat().st_size // _LINE for file in folder.glob("*.register"))
+def count_writes(folder: Path) -> int:
+    """Return the number of writes that the guards accepted."""
+    return sum(file.stat().st_size // _LINE_SIZE for file in folder.glob("*.register"))

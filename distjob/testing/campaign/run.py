@@ -1,4 +1,4 @@
-"""A campaign: players on a store, whom and which somebody hurts; then rest; then all is judged."""
+"""Run a campaign: start workers, inject faults, then let the system recover and shut it down."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -21,51 +22,66 @@ from distjob import clock
 from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnknown, WrongJob
 from distjob.testing.campaign.checker import Gap
 from distjob.testing.campaign.ground import Blow, Ground, network
-from distjob.testing.campaign.history import served
-from distjob.testing.campaign.network import Links, Way
-from distjob.testing.campaign.worker import Task
+from distjob.testing.campaign.history import vms_granted_since
+from distjob.testing.campaign.network import Link, Links
+from distjob.testing.campaign.worker import WorkerConfig
 
 PATIENCE = 240.0
-"""Seconds for what takes one, on a busy machine: the end of a player, a job of an idle VM."""
+"""Timeout in seconds for steps that normally take about a second, such as a worker's exit or a
+grant on an idle VM. It is generous because the host may be overloaded.
+"""
 AFTER = 1.0
-"""Seconds that a new leader, and its clients, have before it is taken at its word."""
+"""Safety margin in seconds at each end of a fail-over, for the new leader and its clients."""
 PROBES = [f"probe-{number}" for number in range(32)]
-"""Idle VMs on which a pause of grants is measured: enough to be in all of eight shards."""
+"""Idle VMs on which a pause of grants is measured. There are enough to cover all eight shards."""
 TROUBLE = ("Traceback", "ResourceWarning", "never retrieved", "never awaited", "left in the loop")
-"""What no player may complain of."""
+"""Strings that indicate a failure if they appear in a worker's standard error."""
 
 
 class Struck(msgspec.Struct, frozen=True):
-    """A fault, as it is written down."""
+    """The record of one injected fault. Times are monotonic seconds."""
 
     fault: str
+    """The name of the fault."""
     on: str
+    """The target, such as a worker's name or a server's address."""
     began: float
     ended: float
 
 
 class Played(msgspec.Struct, frozen=True, kw_only=True):
-    """What is left of a campaign, beside the files in its folder."""
+    """The record of a finished campaign run. The journals are in the campaign's folder.
+
+    Times are monotonic seconds.
+    """
 
     ttl: float
     began: float
     ended: float
     faults: Sequence[Struck]
     gaps: Sequence[Gap]
+    """The intervals in which a fail-over may have lost acknowledged writes."""
     pauses: Sequence[float] = ()
     """Seconds from each forced fail-over until idle VMs of all shards were granted again."""
     left: Sequence[str]
-    """What was there in the end, and should not have been."""
+    """Problems at shutdown: jobs left in the store, VMs that did not recover, failed workers."""
     complaints: Sequence[str]
-    """Of the players: errors that are none of distjob's, things left behind."""
+    """Excerpts of worker logs that show unexpected exceptions or leaked resources."""
 
 
 class Campaign:
-    """``players`` processes, of so many ``hands`` (threads), play on ``vms`` VMs of ``ground``.
+    """A fault-injection test of one store with real worker processes.
 
-    ``seed``: what they do, and what is done to them and to the servers. ``folder``: for journals
-    and registers; it should be empty. With ``failovers`` the only fault of the servers is a forced
-    fail-over under stalled replication (`Ground.stalled`), and some jobs are held for long.
+    Args:
+        ground: The system under test.
+        folder: An existing, empty directory for journals, registers and worker logs.
+        seed: The seed for the workers' operations and for the faults.
+        ttl: The session TTL in seconds. Fault durations are multiples of it.
+        players: The number of worker processes.
+        hands: The number of threads in each worker.
+        vms: The number of VMs that the workers compete for.
+        failovers: If true, the only server fault is a forced fail-over under stalled replication
+            (see `Ground.stalled`), and workers hold some jobs for up to 1.5 TTL.
     """
 
     def __init__(
@@ -87,152 +103,173 @@ class Campaign:
         self.vms = [f"vm-{number}" for number in range(vms)]
         self._settings = {**ground.settings, "session": {"ttl": ttl}}
         self._links = Links()
-        self._players: list[tuple[str, subprocess.Popen[bytes]]] = []
-        self._size, self._hands = players, hands
+        self._workers: list[tuple[str, subprocess.Popen[bytes]]] = []
+        self._worker_count, self._threads_per_worker = players, hands
         self._failovers = failovers
         self._pauses: list[float] = []
-        self._started = 0
+        self._workers_started = 0
         self._faults: list[Struck] = []
-        self._over = threading.Event()
+        self._stop_faults = threading.Event()
         self._errors: list[BaseException] = []
 
     def run(self, seconds: float) -> Played:
-        """Fight for so long, then rest. Raises what went wrong with the campaign itself."""
+        """Inject faults for ``seconds``, then heal the store and stop the workers.
+
+        An exception from a fault injector or from the `Ground` stops the campaign and is raised
+        here.
+
+        Args:
+            seconds: The duration of the fault phase. Startup and recovery take extra time.
+
+        Returns:
+            The record of the run. Pass it to `distjob.testing.campaign.outcome.judged`.
+        """
         reigns: list[tuple[float, Any]] = []
-        jobs = [self._hurt_players, self._fail_over if self._failovers else self._hurt_servers]
-        rested = threading.Event()  # a fail-over may outlast the faults, so the watch goes on
-        watch = threading.Thread(target=self._guarded, args=(lambda: self._watch(reigns, rested),))
-        hands = [threading.Thread(target=self._guarded, args=(job,)) for job in jobs]
-        self._players = [self._start() for _ in range(self._size)]
+        loops = [
+            self._inject_worker_faults,
+            self._force_failovers if self._failovers else self._inject_server_faults,
+        ]
+        # A fail-over may outlast the fault phase, so the leader is polled until after recovery.
+        recovered = threading.Event()
+        poll_leader = partial(self._poll_leader, reigns, recovered)
+        poller = threading.Thread(target=self._run_thread, args=(poll_leader,))
+        injectors = [threading.Thread(target=self._run_thread, args=(loop,)) for loop in loops]
+        self._workers = [self._start_worker() for _ in range(self._worker_count)]
         try:
-            watch.start()
-            self._wait_for_players()
+            poller.start()
+            self._wait_for_workers()
             began = clock.monotonic()
-            for hand in hands:
-                hand.start()
-            self._over.wait(seconds)
-            self._over.set()
-            for hand in hands:
-                hand.join()
-            left = [] if self._errors else self._rest()
+            for injector in injectors:
+                injector.start()
+            self._stop_faults.wait(seconds)
+            self._stop_faults.set()
+            for injector in injectors:
+                injector.join()
+            problems = [] if self._errors else self._recover_and_stop()
             if self._errors:
                 raise self._errors[0]
         finally:
-            self._over.set()
-            rested.set()
-            watch.join()
-            for _, player in self._players:
-                _end(player)
+            self._stop_faults.set()
+            recovered.set()
+            poller.join()
+            for _, worker in self._workers:
+                _kill(worker)
             self._links.close()
         return Played(
             ttl=self.ttl,
             began=began,
             ended=clock.monotonic(),
-            faults=sorted(self._faults, key=lambda one: one.began),
+            faults=sorted(self._faults, key=lambda fault: fault.began),
             gaps=gaps_of(reigns),
             pauses=self._pauses,
-            left=left,
-            complaints=list(self._complaints()),
+            left=problems,
+            complaints=list(self._worker_errors()),
         )
 
-    def _guarded(self, job: Callable[[], None]) -> None:
+    def _run_thread(self, target: Callable[[], None]) -> None:
+        """Run the body of a background thread. If it raises, save the error and stop the faults."""
         try:
-            job()
-        except BaseException as error:  # noqa: BLE001  it is raised where the campaign is run
+            target()
+        except BaseException as error:  # noqa: BLE001  run() raises it again
             self._errors.append(error)
-            self._over.set()
+            self._stop_faults.set()
 
-    # -- players -----------------------------------------------------------------------------------
+    # -- workers -----------------------------------------------------------------------------------
 
-    def _start(self) -> tuple[str, subprocess.Popen[bytes]]:
-        self._started += 1
-        name = f"p{self._started}"
-        ways = self._links.join(name, self.ground.servers)
+    def _start_worker(self) -> tuple[str, subprocess.Popen[bytes]]:
+        """Start a worker process behind its own fault proxies. Return its name and the process."""
+        self._workers_started += 1
+        name = f"p{self._workers_started}"
+        proxies = self._links.add_worker(name, self.ground.servers)
         settings = json.dumps({**self._settings, "controller": name})
-        for server, way in ways.items():
-            settings = settings.replace(server, way)
-        task = Task(
+        for server, proxy in proxies.items():
+            settings = settings.replace(server, proxy)
+        config = WorkerConfig(
             name=name,
             seed=f"{self.seed} {name}",
             settings=json.loads(settings),
             folder=str(self.folder),
             vms=self.vms,
-            hands=self._hands,
-            asyncio=self._started % 2 == 0,
-            linger=1.5 * self.ttl if self._failovers else 0.0,
-            ways=ways,
+            threads=self._threads_per_worker,
+            asyncio=self._workers_started % 2 == 0,
+            max_hold=1.5 * self.ttl if self._failovers else 0.0,
+            proxies=proxies,
         )
-        words = ["-W", "always::ResourceWarning", "-m", "distjob.testing.campaign.worker"]
+        args = ["-W", "always::ResourceWarning", "-m", "distjob.testing.campaign.worker"]
         with (self.folder / f"{name}.err").open("wb") as errors:
-            player = subprocess.Popen(
-                [sys.executable, *words, msgspec.json.encode(task).decode()],
+            worker = subprocess.Popen(
+                [sys.executable, *args, msgspec.json.encode(config).decode()],
                 stdin=subprocess.PIPE,
                 stderr=errors,
             )
-        return name, player
+        return name, worker
 
-    def _wait_for_players(self) -> None:
-        """Until each has connected."""
-        until = clock.monotonic() + PATIENCE
-        for name, _ in self._players:
-            while not self._plays(name) and clock.monotonic() < until:
-                self._over.wait(0.05)
+    def _wait_for_workers(self) -> None:
+        """Wait until every worker has connected, for at most `PATIENCE` seconds in total."""
+        deadline = clock.monotonic() + PATIENCE
+        for name, _ in self._workers:
+            while not self._has_started(name) and clock.monotonic() < deadline:
+                self._stop_faults.wait(0.05)
 
-    def _plays(self, name: str) -> bool:
+    def _has_started(self, name: str) -> bool:
+        """Return whether the worker has written to its journal."""
         file = self.folder / f"{name}.jsonl"
         return file.exists() and file.stat().st_size > 0
 
-    def _hurt_players(self) -> None:
+    def _inject_worker_faults(self) -> None:
+        """Kill or stop random workers until the fault phase ends. Killed workers are replaced."""
         rng = random.Random(f"{self.seed} players")
-        while not self._over.wait(self.ttl * rng.uniform(0.2, 0.8)):
-            number, dice = rng.randrange(self._size), rng.random()
-            name, player = self._players[number]
-            if not self._plays(name):
-                continue  # on a busy machine nobody would ever get as far as that
-            if dice < 0.4:
-                with self._written("a player is killed", name):
-                    _end(player)
+        while not self._stop_faults.wait(self.ttl * rng.uniform(0.2, 0.8)):
+            number, roll = rng.randrange(self._worker_count), rng.random()
+            name, worker = self._workers[number]
+            if not self._has_started(name):
+                continue  # Otherwise, on a busy host, no worker might ever finish starting.
+            if roll < 0.4:
+                with self._record_fault("a worker is killed", name):
+                    _kill(worker)
                 (self.folder / f"{name}.killed").write_text(str(clock.monotonic()))
-                self._links.leave(name)
-                self._players[number] = self._start()
+                self._links.remove_worker(name)
+                self._workers[number] = self._start_worker()
             else:
-                long = dice < 0.8
-                what = f"a player is stopped for {'more' if long else 'less'} than a TTL"
-                share = rng.uniform(1.1, 2.0) if long else rng.uniform(0.1, 0.8)
-                with self._written(what, name):
-                    player.send_signal(signal.SIGSTOP)
-                    self._over.wait(self.ttl * share)
-                    player.send_signal(signal.SIGCONT)
+                beyond_ttl = roll < 0.8
+                fault = f"a worker is stopped for {'more' if beyond_ttl else 'less'} than a TTL"
+                ttls = rng.uniform(1.1, 2.0) if beyond_ttl else rng.uniform(0.1, 0.8)
+                with self._record_fault(fault, name):
+                    worker.send_signal(signal.SIGSTOP)
+                    self._stop_faults.wait(self.ttl * ttls)
+                    worker.send_signal(signal.SIGCONT)
 
     # -- servers -----------------------------------------------------------------------------------
 
-    def _hurt_servers(self) -> None:
+    def _inject_server_faults(self) -> None:
+        """Inject server and network faults, one at a time, until the fault phase ends."""
         rng = random.Random(f"{self.seed} servers")
         faults = [*self.ground.faults(), *network(self._links, self.ground.servers)]
-        bag: list[Blow] = []
-        while faults and not self._over.wait(self.ttl * rng.uniform(0.3, 1.2)):
-            bag = bag or rng.sample(faults, len(faults))  # each of them, then each again
-            fault = bag.pop()
-            with fault.strike(rng) as on, self._written(fault.name, on):
-                self._over.wait(self.ttl * rng.uniform(fault.shortest, fault.longest))
+        remaining: list[Blow] = []
+        while faults and not self._stop_faults.wait(self.ttl * rng.uniform(0.3, 1.2)):
+            # Use every fault once before repeating any.
+            remaining = remaining or rng.sample(faults, len(faults))
+            fault = remaining.pop()
+            with fault.strike(rng) as target, self._record_fault(fault.name, target):
+                self._stop_faults.wait(self.ttl * rng.uniform(fault.shortest, fault.longest))
 
-    def _fail_over(self) -> None:
-        """Force fail-overs that lose writes, while half of the players can reach no server."""
+    def _force_failovers(self) -> None:
+        """Force fail-overs that lose writes, while half of the workers cannot reach any server."""
         rng = random.Random(f"{self.seed} fail-overs")
-        while not self._over.wait(self.ttl * rng.uniform(0.5, 1.0)):
+        while not self._stop_faults.wait(self.ttl * rng.uniform(0.5, 1.0)):
             with self.ground.stalled(rng) as promote:
-                self._over.wait(self.ttl * rng.uniform(0.2, 0.5))
-                players = self._links.players()
-                cut_off = rng.sample(players, len(players) // 2)
-                ways = [way for player in cut_off for way in self._links.of(player)]
-                self._links.do(ways, Way.hang)
+                self._stop_faults.wait(self.ttl * rng.uniform(0.2, 0.5))
+                workers = self._links.workers()
+                cut_off = rng.sample(workers, len(workers) // 2)
+                links = [link for worker in cut_off for link in self._links.select(worker)]
+                self._links.apply(links, Link.stall)
                 try:
-                    with self._written("a fail-over under stalled replication", promote()):
-                        self._pauses.append(self._until_granted())
+                    with self._record_fault("a fail-over under stalled replication", promote()):
+                        self._pauses.append(self._measure_grant_pause())
                 finally:
-                    self._links.do(ways, Way.flow)
+                    self._links.apply(links, Link.resume)
 
-    def _until_granted(self) -> float:
+    def _measure_grant_pause(self) -> float:
         """Return the seconds until a new client has been granted idle VMs of all shards."""
         began = clock.monotonic()
         while True:
@@ -251,51 +288,60 @@ class Campaign:
                 threading.Event().wait(0.1)
 
     @contextmanager
-    def _written(self, fault: str, on: str) -> Iterator[None]:
+    def _record_fault(self, fault: str, target: str) -> Iterator[None]:
+        """Record that a fault is active for the duration of the block."""
         began = clock.monotonic()
         try:
             yield
         finally:
-            self._faults.append(Struck(fault, on, began, clock.monotonic()))
+            self._faults.append(Struck(fault, target, began, clock.monotonic()))
 
-    def _watch(self, reigns: list[tuple[float, Any]], rested: threading.Event) -> None:
-        while self.ground.lossy and not rested.wait(0.2):
-            asked = clock.monotonic()
+    def _poll_leader(self, reigns: list[tuple[float, Any]], recovered: threading.Event) -> None:
+        """If the store is lossy, append the time and `Ground.reign` to ``reigns`` every 0.2 s."""
+        while self.ground.lossy and not recovered.wait(0.2):
+            polled_at = clock.monotonic()
             if (reign := self.ground.reign()) is not None:
-                reigns.append((asked, reign))
+                reigns.append((polled_at, reign))
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- recovery and shutdown ---------------------------------------------------------------------
 
-    def _rest(self) -> list[str]:
-        """Some healthy time; then nobody plays, and nothing may be left. What is, all the same."""
+    def _recover_and_stop(self) -> list[str]:
+        """Heal the store, wait for a grant on every VM, and stop the workers.
+
+        Returns:
+            A description of each problem, including each job that is still in the store.
+        """
         self.ground.heal()
-        healed, pause = clock.monotonic(), threading.Event()
-        unserved = set(self.vms)
-        while unserved and clock.monotonic() < healed + PATIENCE:
+        healed_at, pause = clock.monotonic(), threading.Event()
+        pending_vms = set(self.vms)
+        while pending_vms and clock.monotonic() < healed_at + PATIENCE:
             pause.wait(self.ttl / 3)
-            unserved = set(self.vms) - served(self.folder, healed)
-        left = [f"{vm}: no player was let in again" for vm in sorted(unserved)]
-        for _, player in self._players:
-            assert player.stdin is not None
-            player.stdin.close()
-        for name, player in self._players:
+            pending_vms = set(self.vms) - vms_granted_since(self.folder, healed_at)
+        problems = [
+            f"{vm}: no job was granted after the faults ended" for vm in sorted(pending_vms)
+        ]
+        for _, worker in self._workers:
+            assert worker.stdin is not None
+            worker.stdin.close()
+        for name, worker in self._workers:
             try:
-                if player.wait(PATIENCE):
-                    left.append(f"{name} ended with {player.returncode}")
+                if worker.wait(PATIENCE):
+                    problems.append(f"{name} exited with status {worker.returncode}")
             except subprocess.TimeoutExpired:
-                left.append(f"{name} did not end within {PATIENCE:.0f} s")
+                problems.append(f"{name} did not exit within {PATIENCE:.0f} s")
         with distjob.connect(self._settings) as jobs:
             for vm in self.vms:
-                self._tidy(jobs, vm)
-                # In all slots: a dead holder who is in nobody's way is not removed.
+                self._discard_async_job(jobs, vm)
+                # Request the agent slot too: an expired holder is removed only if it blocks a
+                # request.
                 agent = distjob.AgentJob.MODIFY
                 jobs.begin(vm, distjob.Job.MODIFY, agent=agent, wait=PATIENCE).end()
-            return [*left, *(str(status) for status in jobs.list())]
+            return [*problems, *(str(status) for status in jobs.list())]
 
-    def _tidy(self, jobs: distjob.Client, vm: str) -> None:
-        """Discard the async job that was left, or will be as soon as its owner is dead."""
-        until, pause = clock.monotonic() + PATIENCE, threading.Event()
-        while jobs.status(vm).long and clock.monotonic() < until:
+    def _discard_async_job(self, jobs: distjob.Client, vm: str) -> None:
+        """Discard the VM's async job, if any. Wait for its owner's session to expire if needed."""
+        deadline, pause = clock.monotonic() + PATIENCE, threading.Event()
+        while jobs.status(vm).long and clock.monotonic() < deadline:
             try:
                 jobs.discard(vm)
             except WrongJob:
@@ -303,23 +349,33 @@ class Campaign:
             except NotOwner:
                 pause.wait(0.1)
 
-    def _complaints(self) -> Iterator[str]:
+    def _worker_errors(self) -> Iterator[str]:
+        """Yield an excerpt of each worker log that contains one of the `TROUBLE` strings."""
         for file in sorted(self.folder.glob("*.err")):
             text = file.read_text(encoding="utf-8", errors="replace")
-            found = [text.index(word) for word in TROUBLE if word in text]
-            if found:
-                yield f"{file.name}: {text[max(0, min(found) - 200) :][:1500]}"
+            positions = [text.index(marker) for marker in TROUBLE if marker in text]
+            if positions:
+                yield f"{file.name}: {text[max(0, min(positions) - 200) :][:1500]}"
 
 
-def _end(player: subprocess.Popen[bytes]) -> None:
-    player.kill()
-    player.wait()
-    if player.stdin is not None:
-        player.stdin.close()
+def _kill(worker: subprocess.Popen[bytes]) -> None:
+    """Kill a worker, wait for it, and close its standard input."""
+    worker.kill()
+    worker.wait()
+    if worker.stdin is not None:
+        worker.stdin.close()
 
 
 def gaps_of(reigns: Sequence[tuple[float, Any]]) -> list[Gap]:
-    """From when one leader was surely followed by all to when another one is."""
+    """Return the intervals in which a fail-over may have lost acknowledged writes.
+
+    Args:
+        reigns: Pairs of a time and the value of `Ground.reign` at that time, in time order.
+
+    Returns:
+        An interval from the last sample of each leader to the first sample of the next, extended by
+        `AFTER` at both ends. Overlapping intervals are merged.
+    """
     gaps: list[Gap] = []
     for (before, old), (after, new) in pairwise(reigns):
         if old != new:

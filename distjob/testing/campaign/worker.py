@@ -1,7 +1,7 @@
-"""One process of a campaign: random operations on a few VMs, written down as they begin and end.
+"""A campaign's worker process: it runs random operations on a few VMs and journals each one.
 
-Several threads share one client, blocking or on asyncio. It plays until its standard input ends,
-ends what it holds, and closes the client; so it ends with whoever started it, too.
+Several threads share one blocking or asyncio client. When its standard input is closed, the worker
+ends its jobs, closes the client and exits. So it also exits if its parent process dies.
 """
 
 from __future__ import annotations
@@ -26,251 +26,289 @@ from distjob.testing.campaign.register import SHARED, Registers
 from distjob.testing.sync_adapter import LoopThread, Proxy
 
 JOBS = (Job.QUERY, Job.MODIFY, Job.DESTROY, Job.SUSPEND)
-HEAVY = frozenset((Job.MODIFY, Job.SUSPEND))
-"""Jobs that keep, and are kept by, async jobs off the VM, unless a mask lets them in."""
+EXCLUSIVE_JOBS = frozenset((Job.MODIFY, Job.SUSPEND))
+"""Job types that write the shared register. They and async jobs exclude each other, unless a mask
+allows them.
+"""
 
 
-class Task(msgspec.Struct, frozen=True, kw_only=True):
-    """What a player is told, as JSON."""
+class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The configuration of a worker, passed as JSON on its command line.
+
+    The JSON keys must not change: upgrade tests pass the same JSON to workers of earlier releases.
+    """
 
     name: str
     seed: str
     settings: dict[str, Any]
     folder: str
-    """For its journal and the registers."""
+    """The directory for the journal and the registers."""
     vms: Sequence[str]
-    hands: int
-    """Threads that play."""
+    threads: int = msgspec.field(name="hands")
+    """The number of threads that run operations."""
     asyncio: bool
-    linger: float = 0.0
-    """Seconds for which some jobs are held at most, with their leases checked all the time."""
-    ways: Mapping[str, str]
-    """For the address of each server, where to connect to in its stead."""
+    max_hold: float = msgspec.field(default=0.0, name="linger")
+    """If not zero, some jobs are held for up to this many seconds, with frequent lease checks."""
+    proxies: Mapping[str, str] = msgspec.field(name="ways")
+    """The address of the fault proxy to use for each server address."""
 
 
-class Player:
-    """One thread's part."""
+class Workload:
+    """The random operations of one worker thread."""
 
     def __init__(
-        self, jobs: Any, journal: Journal, task: Task, registers: Mapping[str, Registers], hand: int
+        self,
+        jobs: Any,
+        journal: Journal,
+        config: WorkerConfig,
+        registers: Mapping[str, Registers],
+        thread_index: int,
     ) -> None:
         self.jobs = jobs
         self.journal = journal
-        self.vms = task.vms
-        self.linger = task.linger
+        self.vms = config.vms
+        self.max_hold = config.max_hold
         self.registers = registers
-        self.rng = random.Random(f"{task.seed} {hand}")
-        self.who = f"{task.name}.{hand}"
+        self.rng = random.Random(f"{config.seed} {thread_index}")
+        self.name = f"{config.name}.{thread_index}"
         self.vm = ""
 
-    def play(self, over: threading.Event) -> None:
-        """Until it is ``over``."""
-        while not over.wait(self.rng.random() * 0.05):
-            # The first is asked for by most of them: a crowd; the last is idle now and then.
+    def run(self, stop: threading.Event) -> None:
+        """Run random operations until ``stop`` is set."""
+        while not stop.wait(self.rng.random() * 0.05):
+            # Favor the first VMs, so that the first is contended and the last is sometimes idle.
             self.vm = self.rng.choice(self.vms[: self.rng.randint(1, len(self.vms))])
-            dice = self.rng.random()
-            if dice < 0.45:
-                self._sync()
-            elif dice < 0.5:
-                self._several()
-            elif dice < 0.6:
-                self._agent()
-            elif dice < 0.8:
-                self._long()
-            elif dice < 0.9:
-                self._do("status", lambda: self.jobs.status(self.vm))
+            roll = self.rng.random()
+            if roll < 0.45:
+                self._run_sync_job()
+            elif roll < 0.5:
+                self._run_multi_vm_job()
+            elif roll < 0.6:
+                self._run_agent_job()
+            elif roll < 0.8:
+                self._run_async_job()
+            elif roll < 0.9:
+                self._call("status", lambda: self.jobs.status(self.vm))
             else:
-                self._meddle()
+                self._act_on_other_job()
 
-    def _do(self, what: str, call: Callable[[], Any], **facts: Any) -> Any:
-        return self.journal.do(what, self.vm, call, who=self.who, **facts)
+    def _call(self, kind: str, call: Callable[[], Any], **fields: Any) -> Any:
+        """Run and journal a call on the current VM. Return its result, or None if it failed."""
+        return self.journal.record_call(kind, self.vm, call, who=self.name, **fields)
 
-    def _begin(self, what: str, call: Callable[..., Any], **facts: Any) -> Any:
-        """An operation that waits."""
+    def _call_with_timeout(self, kind: str, call: Callable[..., Any], **fields: Any) -> Any:
+        """Run and journal a call that waits for a job, with a random timeout."""
         wait = self.rng.choice((0.3, 2.0, 6.0))
-        return self._do(what, partial(call, wait=wait), wait=wait, **facts)
+        return self._call(kind, partial(call, wait=wait), wait=wait, **fields)
 
-    def _sync(self) -> None:
+    def _run_sync_job(self) -> None:
+        """Begin, use and end a sync job, sometimes together with an agent job."""
         job = self.rng.choice(JOBS)
         agent = AgentJob.QUERY if self.rng.random() < 0.1 else None
         slots = ["sync", "agent"] if agent else ["sync"]
         if self.rng.random() < 0.3:
             call = partial(self.jobs.try_begin, self.vm, job, agent=agent)
-            lease = self._do("try", call, slots=slots, job=job)
+            lease = self._call("try", call, slots=slots, job=job)
         else:
             call = partial(self.jobs.begin, self.vm, job, agent=agent)
-            lease = self._begin("begin", call, slots=slots, job=job)
-        self._work(lease, ["sync", SHARED] if job in HEAVY else ["sync"])
+            lease = self._call_with_timeout("begin", call, slots=slots, job=job)
+        self._update_registers(lease, ["sync", SHARED] if job in EXCLUSIVE_JOBS else ["sync"])
         self._end(lease, slots)
 
-    def _several(self) -> None:
-        """All or none."""
+    def _run_multi_vm_job(self) -> None:
+        """Begin, use and end jobs on two VMs with `begin_many`."""
         vms = self.rng.sample(self.vms, min(2, len(self.vms)))
         wanted = dict.fromkeys(vms, Job.MODIFY)
-        many = self._begin(
+        leases = self._call_with_timeout(
             "several",
             partial(self.jobs.begin_many, wanted),
-            told=lambda many: {"tokens": {vm: many[vm].token for vm in vms}},
+            describe=lambda leases: {"tokens": {vm: leases[vm].token for vm in vms}},
             vms=vms,
             slots=["sync"],
             job=Job.MODIFY,
         )
-        if many is None:
+        if leases is None:
             return
         for self.vm in vms:
-            self._work(many[self.vm], ["sync", SHARED])
-        tokens = {vm: many[vm].token for vm in vms}
-        self._do("end several", many.end, told=lambda _: {}, tokens=tokens, slots=["sync"])
+            self._update_registers(leases[self.vm], ["sync", SHARED])
+        tokens = {vm: leases[vm].token for vm in vms}
+        self._call("end several", leases.end, describe=lambda _: {}, tokens=tokens, slots=["sync"])
 
-    def _agent(self) -> None:
+    def _run_agent_job(self) -> None:
+        """Begin, use and end an agent job."""
         call = partial(self.jobs.begin_agent, self.vm, AgentJob.QUERY)
-        lease = self._begin("begin", call, slots=["agent"], job="agent")
-        self._work(lease, ["agent"])
+        lease = self._call_with_timeout("begin", call, slots=["agent"], job="agent")
+        self._update_registers(lease, ["agent"])
         self._end(lease, ["agent"])
 
-    def _long(self) -> None:
-        stays = self.rng.random() < 0.3
-        policy = OnOwnerLoss.ORPHAN if stays else OnOwnerLoss.RELEASE
+    def _run_async_job(self) -> None:
+        """Begin an async job with a random mask and owner-loss policy, and run it."""
+        survives_owner = self.rng.random() < 0.3
+        policy = OnOwnerLoss.ORPHAN if survives_owner else OnOwnerLoss.RELEASE
         mask = [Job.QUERY, Job.MODIFY] if self.rng.random() < 0.2 else None
         call = partial(
             self.jobs.begin_async, self.vm, AsyncJob.BACKUP, mask=mask, on_owner_loss=policy
         )
-        job = self._begin("begin", call, slots=["async"], job="async", mask=mask, stays=stays)
-        self._own(job, alone=mask is None)
+        job = self._call_with_timeout(
+            "begin", call, slots=["async"], job="async", mask=mask, stays=survives_owner
+        )
+        self._use_async_job(job, exclusive=mask is None)
 
-    def _own(self, job: Any, *, alone: bool) -> None:
-        """An async job's life; ``alone``: its mask lets in nobody who writes what is shared."""
+    def _use_async_job(self, job: Any, *, exclusive: bool) -> None:
+        """Use an async job, possibly change its mask and run a nested job, then end or detach it.
+
+        ``exclusive`` means that the mask allows no job that writes the shared register.
+        """
         if job is None:
             return
-        self._work(job, ["async", SHARED] if alone else ["async"])
+        self._update_registers(job, ["async", SHARED] if exclusive else ["async"])
         if self.rng.random() < 0.3:
-            self._do("allow", lambda: job.allow(Job.MODIFY), of=job.token, mask=["modify"])
+            self._call("allow", lambda: job.allow(Job.MODIFY), of=job.token, mask=["modify"])
         if self.rng.random() < 0.5:
-            step = self._begin("step", job.nested, slots=["sync"], of=job.token)
-            self._work(step, ["sync", SHARED])
+            step = self._call_with_timeout("step", job.nested, slots=["sync"], of=job.token)
+            self._update_registers(step, ["sync", SHARED])
             self._end(step, ["sync"])
         if self.rng.random() < 0.2:
-            self._do("detach", job.detach, slots=["async"], of=job.token)
+            self._call("detach", job.detach, slots=["async"], of=job.token)
         else:
             self._end(job, ["async"])
 
     def _end(self, lease: Any, slots: Sequence[str]) -> None:
         if lease is not None:
-            self._do("end", lease.end, slots=slots, of=lease.token)
+            self._call("end", lease.end, slots=slots, of=lease.token)
 
-    def _work(self, lease: Any, registers: Sequence[str]) -> None:
-        """What is done while the job is held: it may be stopped at any point."""
+    def _update_registers(self, lease: Any, registers: Sequence[str]) -> None:
+        """Increment registers under the lease's fence. The process may be stopped at any point."""
         if lease is None:
             return
-        there, fence = self.registers[self.vm], lease.fence
+        vm_registers, fence = self.registers[self.vm], lease.fence
         try:
-            seen = {name: there.read(name, fence) for name in registers}
+            seen = {name: vm_registers.read(name, fence) for name in registers}
             threading.Event().wait(self.rng.choice((0.0, 0.01, 0.03, 0.3)))
-            if self.linger and self.rng.random() < 0.15:
-                self._linger(lease)
+            if self.max_hold and self.rng.random() < 0.15:
+                self._hold_and_check(lease)
             if self.rng.random() < 0.7:
-                self._do("holds", lease.check, slots=[str(lease.slot)], of=lease.token)
+                self._call("holds", lease.check, slots=[str(lease.slot)], of=lease.token)
             for name, value in seen.items():
-                there.write(name, fence, value, self.who)
+                vm_registers.write(name, fence, value, self.name)
         except StaleToken as error:
-            # It would have written: two believed that they hold. Did its lease know better?
+            # The job has a newer holder. Record whether this lease was already marked as lost.
             self.journal.write(
-                refused=str(error), at=clock.monotonic(), vm=self.vm, token=lease.token,
-                slots=[str(lease.slot)], lost=lease.lost, who=self.who,
-            )  # fmt: skip
+                refused=str(error),
+                at=clock.monotonic(),
+                vm=self.vm,
+                token=lease.token,
+                slots=[str(lease.slot)],
+                lost=lease.lost,
+                who=self.name,
+            )
 
-    def _linger(self, lease: Any) -> None:
+    def _hold_and_check(self, lease: Any) -> None:
         """Hold the job for long enough to span a fail-over, and record that the lease is valid."""
-        until = clock.monotonic() + self.linger * self.rng.random()
-        while clock.monotonic() < until and not lease.lost:
-            self._do("holds", lease.check, slots=[str(lease.slot)], of=lease.token)
+        deadline = clock.monotonic() + self.max_hold * self.rng.random()
+        while clock.monotonic() < deadline and not lease.lost:
+            self._call("holds", lease.check, slots=[str(lease.slot)], of=lease.token)
             threading.Event().wait(0.1)
 
-    def _meddle(self) -> None:
-        """With jobs of others; of half of them it says which one it means."""
-        seen = None
-        if (dice := self.rng.random()) > 0.4:
-            seen = self._do("status", lambda: self.jobs.status(self.vm))
-        meant = seen.long.ticket if seen is not None and seen.long else None
-        if dice < 0.1 or 0.5 < dice < 0.7:
-            call = partial(self.jobs.adopt, self.vm, AsyncJob.BACKUP, ticket=meant)
-            self._own(self._do("adopt", call, slots=["async"], job="async"), alone=False)
-        elif dice < 0.2 or 0.7 < dice < 0.8:
-            self._do("discard", partial(self.jobs.discard, self.vm, ticket=meant))
-        elif dice < 0.5 or dice < 0.85:
-            self._do("abort", partial(self.jobs.abort, self.vm, ticket=meant))
-        elif seen is not None and (jobs := [*seen.holders, *seen.waiters]):
-            some = self.rng.sample(jobs, self.rng.randint(1, len(jobs)))
-            held = [(str(job.slot), job.token) for job in some if job.slot]
-            tickets = [job.ticket for job in some]
-            self._do("evict", lambda: self.jobs.evict(self.vm, tickets), held=held)
+    def _act_on_other_job(self) -> None:
+        """Adopt, discard, abort or evict the job of another thread.
+
+        About half of the calls read the status first, so that they can name the job by its ticket.
+        """
+        status = None
+        if (roll := self.rng.random()) > 0.4:
+            status = self._call("status", lambda: self.jobs.status(self.vm))
+        ticket = status.long.ticket if status is not None and status.long else None
+        if roll < 0.1 or 0.5 < roll < 0.7:
+            call = partial(self.jobs.adopt, self.vm, AsyncJob.BACKUP, ticket=ticket)
+            self._use_async_job(
+                self._call("adopt", call, slots=["async"], job="async"), exclusive=False
+            )
+        elif roll < 0.2 or 0.7 < roll < 0.8:
+            self._call("discard", partial(self.jobs.discard, self.vm, ticket=ticket))
+        elif roll < 0.5 or roll < 0.85:
+            self._call("abort", partial(self.jobs.abort, self.vm, ticket=ticket))
+        elif status is not None and (jobs := [*status.holders, *status.waiters]):
+            targets = self.rng.sample(jobs, self.rng.randint(1, len(jobs)))
+            held = [(str(job.slot), job.token) for job in targets if job.slot]
+            tickets = [job.ticket for job in targets]
+            self._call("evict", lambda: self.jobs.evict(self.vm, tickets), held=held)
 
 
 # -- the process ----------------------------------------------------------------------------------
 
 
-def lead(ways: Mapping[str, str]) -> None:
-    """Have whoever connects to a server, by whatever library in Python, come by its way."""
-    if not ways:
+def redirect_connections(proxies: Mapping[str, str]) -> None:
+    """Redirect this process's connections to each server through that server's fault proxy.
+
+    Patching `socket.socket.connect` covers every client library written in Python.
+    """
+    if not proxies:
         return
-    there = {_pair(address): _pair(way) for address, way in ways.items()}
+    redirects = {
+        _parse_address(address): _parse_address(proxy) for address, proxy in proxies.items()
+    }
     connect = socket.socket.connect
 
-    def led(self: socket.socket, address: Any) -> None:
-        known = isinstance(address, tuple) and there.get(address[:2])
-        connect(self, known or address)
+    def connect_via_proxy(self: socket.socket, address: Any) -> None:
+        proxy_address = isinstance(address, tuple) and redirects.get(address[:2])
+        connect(self, proxy_address or address)
 
-    socket.socket.connect = led  # type: ignore[method-assign,assignment]
+    socket.socket.connect = connect_via_proxy  # type: ignore[method-assign,assignment]
 
 
-def _pair(address: str) -> tuple[str, int]:
+def _parse_address(address: str) -> tuple[str, int]:
+    """Split "host:port" into a socket address."""
     host, _, port = address.rpartition(":")
     return host, int(port)
 
 
-def _connected(
-    task: Task, journal: Journal, thread: LoopThread | None, over: threading.Event
+def _connect(
+    config: WorkerConfig, journal: Journal, loop_thread: LoopThread | None, stop: threading.Event
 ) -> Any:
-    """The client; the store may be away for a while. None if it is ``over`` first."""
-    while not over.is_set():
+    """Connect a client, retrying while the store is unavailable. Return None if stopped first."""
+    while not stop.is_set():
         try:
-            if thread is None:
-                return distjob.connect(task.settings, hooks=[journal.hook])
-            client = thread.run(aio.connect(task.settings, hooks=[journal.hook]))
-            return Proxy(thread, client)
+            if loop_thread is None:
+                return distjob.connect(config.settings, hooks=[journal.hook])
+            client = loop_thread.run(aio.connect(config.settings, hooks=[journal.hook]))
+            return Proxy(loop_thread, client)
         except BackendUnavailable:
-            over.wait(0.2)
+            stop.wait(0.2)
     return None
 
 
-def _until_told(over: threading.Event) -> None:
+def _stop_at_eof(stop: threading.Event) -> None:
     sys.stdin.read()
-    over.set()
+    stop.set()
 
 
 def main() -> None:
-    """Argument: the `Task`."""
-    task = msgspec.json.decode(sys.argv[1], type=Task)
-    lead(task.ways)
-    folder, over = Path(task.folder), threading.Event()
-    threading.Thread(target=_until_told, args=(over,), daemon=True).start()
-    journal = Journal(folder / f"{task.name}.jsonl")
+    """Run a worker. The only command-line argument is a `WorkerConfig` as JSON."""
+    config = msgspec.json.decode(sys.argv[1], type=WorkerConfig)
+    redirect_connections(config.proxies)
+    folder, stop = Path(config.folder), threading.Event()
+    threading.Thread(target=_stop_at_eof, args=(stop,), daemon=True).start()
+    journal = Journal(folder / f"{config.name}.jsonl")
     logging.getLogger("distjob.redis").setLevel(logging.DEBUG)
     logging.getLogger("distjob.redis").addFilter(journal.note_pause)
-    thread = LoopThread() if task.asyncio else None
-    jobs = _connected(task, journal, thread, over)
+    loop_thread = LoopThread() if config.asyncio else None
+    jobs = _connect(config, journal, loop_thread, stop)
     if jobs is None:
         return
-    registers = {vm: Registers(folder, vm) for vm in task.vms}
-    players = [Player(jobs, journal, task, registers, hand) for hand in range(task.hands)]
-    threads = [threading.Thread(target=player.play, args=(over,)) for player in players]
-    for one in threads:
-        one.start()
-    for one in threads:
-        one.join()
+    registers = {vm: Registers(folder, vm) for vm in config.vms}
+    workloads = [
+        Workload(jobs, journal, config, registers, index) for index in range(config.threads)
+    ]
+    threads = [threading.Thread(target=workload.run, args=(stop,)) for workload in workloads]
+    for workload_thread in threads:
+        workload_thread.start()
+    for workload_thread in threads:
+        workload_thread.join()
     jobs.close()
-    if thread is not None and (left := thread.close()):
-        raise SystemExit(f"left in the loop: {left}")
+    if loop_thread is not None and (leaked := loop_thread.close()):
+        # The campaign searches worker logs for "left in the loop".
+        raise SystemExit(f"tasks left in the loop: {leaked}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Grounds for campaigns: each kind of store on the tests' servers, and what is done to these."""
+"""A campaign `Ground` (system under test) for each kind of store, with its server faults."""
 
 from __future__ import annotations
 
@@ -31,54 +31,56 @@ from support.servers.redis_sentinel import FAILOVER
 if TYPE_CHECKING:
     import pytest
 
-DISK = "32m"
+DISK_SIZE = "32m"
 
 
 @contextmanager
-def ground_of(
+def open_ground(
     kind: str, request: pytest.FixtureRequest, folder: Path, namespace: str
 ) -> Iterator[Ground]:
-    """The ground of this kind of store (see `stores.REAL`), whose servers are started."""
+    """Start the servers for one kind of store in `stores.REAL`, and yield its `Ground`."""
     with ExitStack() as stack:
         if kind == "sqlite":
-            small = stack.enter_context(_mounted(folder))
-            yield OneFile(settings_of(kind, request, folder, namespace), folder, small=small)
+            small_disk = stack.enter_context(_mount_small_disk(folder))
+            yield SQLiteFile(
+                settings_of(kind, request, folder, namespace), folder, small_disk=small_disk
+            )
             return
         settings = settings_of(kind, request, folder, namespace)
         fixture = kind.replace("-", "_") if "-" in kind else f"{kind}_server"
-        there = _KINDS.get(kind, Servers)(settings, request.getfixturevalue(fixture))
-        stack.enter_context(there.ready())
-        yield there
+        ground = _GROUND_CLASSES.get(kind, Servers)(settings, request.getfixturevalue(fixture))
+        stack.enter_context(ground.ready())
+        yield ground
 
 
 # -- SQLite ---------------------------------------------------------------------------------------
 
 
 @contextmanager
-def _mounted(folder: Path) -> Iterator[bool]:
-    """A small file system at ``folder``, if this is root; whether there is one."""
-    command = ["mount", "-t", "tmpfs", "-o", f"size={DISK}", "tmpfs", str(folder)]
-    small = not os.geteuid() and run(*command) is not None
+def _mount_small_disk(folder: Path) -> Iterator[bool]:
+    """Mount a small tmpfs at ``folder`` if running as root. Yield whether it was mounted."""
+    command = ["mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE}", "tmpfs", str(folder)]
+    small_disk = not os.geteuid() and run(*command) is not None
     try:
-        yield small
+        yield small_disk
     finally:
-        if small:
+        if small_disk:
             subprocess.run(["umount", "--lazy", str(folder)], check=True)
 
 
-class OneFile(Ground):
-    """SQLite has no server; but its disk may be full."""
+class SQLiteFile(Ground):
+    """An SQLite file. The only fault is a full disk, which needs the small file system."""
 
-    def __init__(self, settings: dict[str, Any], folder: Path, *, small: bool) -> None:
+    def __init__(self, settings: dict[str, Any], folder: Path, *, small_disk: bool) -> None:
         self.settings = settings
         self._folder = folder
-        self._small = small
+        self._small_disk = small_disk
 
     def faults(self) -> Sequence[Blow]:
-        return [Blow("the disk is full", self._full, 0.2, 1.5)] if self._small else []
+        return [Blow("the disk is full", self._fill_disk, 0.2, 1.5)] if self._small_disk else []
 
     @contextmanager
-    def _full(self, _: Random) -> Iterator[str]:
+    def _fill_disk(self, _: Random) -> Iterator[str]:
         filler = self._folder / "filler"
         with suppress(OSError), filler.open("wb", buffering=0) as file:
             while True:
@@ -89,8 +91,12 @@ class OneFile(Ground):
             filler.unlink()
 
 
-def _send(name: str, node: Node) -> None:
-    """A signal to the server. On a busy host Docker may believe that it has paused what runs."""
+def _send_signal(name: str, node: Node) -> None:
+    """Send the signal STOP or CONT to a server.
+
+    Containers get the signal directly: on a busy host, ``docker pause`` can leave Docker reporting
+    a running container as paused.
+    """
     if isinstance(node.machine, Container):
         output(["docker", "kill", "--signal", name, node.machine.name])
     elif name == "STOP":
@@ -103,59 +109,62 @@ def _send(name: str, node: Node) -> None:
 
 
 class Servers(Ground):
-    """One server, or several that are one."""
+    """A single server or a replicated group of servers."""
 
-    def __init__(self, settings: dict[str, Any], there: Any) -> None:
+    def __init__(self, settings: dict[str, Any], deployment: Any) -> None:
         self.settings = settings
-        self.there: Any = there
-        self.nodes: Sequence[Node] = there.nodes if isinstance(there, Group) else [there]
+        self.deployment: Any = deployment
+        self.nodes: Sequence[Node] = (
+            deployment.nodes if isinstance(deployment, Group) else [deployment]
+        )
         self.servers = [node.address for node in self.nodes]
 
     @contextmanager
     def ready(self) -> Iterator[None]:
-        """Set up what the campaign needs, for as long as it lasts."""
+        """Configure the servers for the campaign, and restore them afterwards."""
         yield
 
     def heal(self) -> None:
-        self.there.heal()
-        self.there.wait_until_ready()
+        self.deployment.heal()
+        self.deployment.wait_until_ready()
 
     def started(self, node: Node) -> None:
-        """``node`` runs again."""
+        """Configure ``node`` after it has started. The default does nothing."""
 
     def faults(self) -> Sequence[Blow]:
-        alone = len(self.nodes) == 1
-        one = "the server" if alone else "a server"
-        found = [
-            Blow(f"{one} is killed, and restarted", self._killed, 0.0, 1.0),
-            Blow(f"{one} is stopped for less than a TTL", self._stopped, 0.1, 0.8),
-            Blow(f"{one} is stopped for more than a TTL", self._stopped, 1.1, 2.0),
+        single = len(self.nodes) == 1
+        subject = "the server" if single else "a server"
+        faults = [
+            Blow(f"{subject} is killed and restarted", self._kill_one, 0.0, 1.0),
+            Blow(f"{subject} is stopped for less than a TTL", self._stop_one, 0.1, 0.8),
+            Blow(f"{subject} is stopped for more than a TTL", self._stop_one, 1.1, 2.0),
         ]
-        if alone:
-            return found
-        found += [
-            Blow("all servers are killed at once", self._all_killed, 0.0, 0.3),
-            Blow("another server leads, in good order", self._failed_over, 0.0, 0.1),
+        if single:
+            return faults
+        faults += [
+            Blow("all servers are killed at once", self._kill_all, 0.0, 0.3),
+            Blow("a planned fail-over changes the leader", self._fail_over, 0.0, 0.1),
         ]
         if all(isinstance(node.machine, Container) for node in self.nodes):
-            found.append(Blow("a server is cut off from all", self._cut_off, 0.5, 2.0))
+            faults.append(Blow("a server is cut off from the network", self._cut_off, 0.5, 2.0))
             if not os.geteuid() and shutil.which("nsenter") and shutil.which("ip"):
-                strike = self._cut_from_others
-                found.append(Blow("a server is cut off from the others", strike, 0.5, 2.0))
-        return found
+                inject = self._cut_off_from_peers
+                faults.append(Blow("a server is cut off from its peers", inject, 0.5, 2.0))
+        return faults
 
     def leaders(self) -> Sequence[Node]:
-        """Who matters most."""
-        return [self.there.leader()] if len(self.nodes) > 1 else self.nodes
+        """Return the leaders or primaries, which are the preferred targets of faults."""
+        return [self.deployment.leader()] if len(self.nodes) > 1 else self.nodes
 
-    def _one(self, rng: Random) -> Node:
+    def _choose_node(self, rng: Random) -> Node:
         nodes = self.leaders() if rng.random() < 0.6 else self.nodes
         return nodes[int(rng.random() * len(nodes))]
 
-    def _struck(
+    def _inject(
         self, rng: Random, begin: Callable[[Node], None], end: Callable[[Node], None]
     ) -> Iterator[str]:
-        node = self._one(rng)
+        """Call ``begin`` on a random server, yield its address, then call ``end`` and heal."""
+        node = self._choose_node(rng)
         begin(node)
         try:
             yield node.address
@@ -168,23 +177,26 @@ class Servers(Ground):
         self.started(node)
 
     @contextmanager
-    def _killed(self, rng: Random) -> Iterator[str]:
-        yield from self._struck(rng, Node.kill, self._start)
+    def _kill_one(self, rng: Random) -> Iterator[str]:
+        yield from self._inject(rng, Node.kill, self._start)
 
     @contextmanager
-    def _stopped(self, rng: Random) -> Iterator[str]:
-        yield from self._struck(rng, partial(_send, "STOP"), partial(_send, "CONT"))
+    def _stop_one(self, rng: Random) -> Iterator[str]:
+        yield from self._inject(rng, partial(_send_signal, "STOP"), partial(_send_signal, "CONT"))
 
     @contextmanager
     def _cut_off(self, rng: Random) -> Iterator[str]:
-        yield from self._struck(rng, Node.cut_off, Node.rejoin)
+        yield from self._inject(rng, Node.cut_off, Node.rejoin)
 
     @contextmanager
-    def _cut_from_others(self, rng: Random) -> Iterator[str]:
-        """Clients reach it still."""
-        yield from self._struck(rng, partial(self._route, "add"), partial(self._route, "del"))
+    def _cut_off_from_peers(self, rng: Random) -> Iterator[str]:
+        """Cut a server off from the other servers. Clients can still reach it."""
+        yield from self._inject(
+            rng, partial(self._blackhole_peers, "add"), partial(self._blackhole_peers, "del")
+        )
 
-    def _route(self, verb: str, node: Node) -> None:
+    def _blackhole_peers(self, verb: str, node: Node) -> None:
+        """Add or delete blackhole routes to the other servers in the container of ``node``."""
         assert isinstance(node.machine, Container)
         pid = run("docker", "inspect", "-f", "{{.State.Pid}}", node.machine.name)
         for host in sorted({other.host for other in self.nodes} - {node.host}):
@@ -192,25 +204,25 @@ class Servers(Ground):
             assert run(*enter, "ip", "route", verb, "blackhole", host) is not None
 
     @contextmanager
-    def _all_killed(self, _: Random) -> Iterator[str]:
+    def _kill_all(self, _: Random) -> Iterator[str]:
         for node in self.nodes:
             node.kill()
         try:
             yield "all"
         finally:
             for node in self.nodes:
-                node.machine.start()  # no one is ready before most are
+                node.machine.start()  # Start all first: no server is ready without a quorum.
             for node in self.nodes:
                 self._start(node)
             self.heal()
 
     @contextmanager
-    def _failed_over(self, _: Random) -> Iterator[str]:
-        yield self.there.fail_over().address
+    def _fail_over(self, _: Random) -> Iterator[str]:
+        yield self.deployment.fail_over().address
 
 
 class Redis(Servers):
-    """Each write is on disk before it is answered, as the guarantees want it."""
+    """Redis with ``appendfsync always``, which distjob's guarantees require."""
 
     @contextmanager
     def ready(self) -> Iterator[None]:
@@ -233,74 +245,75 @@ class Redis(Servers):
 
 
 class Sentinel(Redis):
-    """Fail-overs may lose what was acknowledged last."""
+    """Redis with sentinels. A fail-over may lose the last acknowledged writes."""
 
     lossy = True
 
     def leaders(self) -> Sequence[Node]:
-        return [self.there.primary()]
+        return [self.deployment.primary()]
 
     def reign(self) -> Hashable:
-        return reigns(self.there.redises, 1)
+        return replication_ids(self.deployment.redises, 1)
 
     @contextmanager
     def stalled(self, rng: Random) -> Iterator[Callable[[], str]]:
-        """The replica follows through a proxy that forwards nothing."""
-        old, new = self.there.primary(), self.there.replica()
+        """Stall replication by routing it through a proxy that stops forwarding."""
+        old, new = self.deployment.primary(), self.deployment.replica()
         with ExitStack() as stack:
             stack.callback(self.heal)
-            if isinstance(new.machine, Container):  # it cannot reach a proxy: its link goes down
+            # A container cannot reach the proxy, so break the replication link instead.
+            if isinstance(new.machine, Container):
                 stack.callback(new.ask, "CONFIG", "SET", "masterauth", '""')
                 new.ask("CONFIG", "SET", "masterauth", "refused")
                 old.ask("CLIENT", "KILL", "TYPE", "replica")
             else:
                 # After this timeout a sentinel points the replica back at the old primary.
-                setting = ("SENTINEL", "SET", self.there.name, "failover-timeout")
-                for watcher in self.there.watchers:
+                setting = ("SENTINEL", "SET", self.deployment.name, "failover-timeout")
+                for watcher in self.deployment.watchers:
                     watcher.ask(*setting, "600000")
                     stack.callback(watcher.ask, *setting, f"{FAILOVER * 1000:.0f}")
                 proxy = stack.enter_context(Proxy((old.host, old.port)))
                 new.ask("REPLICAOF", "127.0.0.1", str(proxy.port))
                 wait_for(lambda: _replication(new).get("master_link_status") == "up", "a replica")
                 proxy.stall()
-            yield partial(_promoted, old, new, self.there.fail_over)
+            yield partial(_promote_and_describe, old, new, self.deployment.fail_over)
 
 
 class Cluster(Redis):
-    """The same, in each shard."""
+    """Redis Cluster. A fail-over of any shard may lose its last acknowledged writes."""
 
     lossy = True
 
     def leaders(self) -> Sequence[Node]:
-        return self.there.primaries()
+        return self.deployment.primaries()
 
     def reign(self) -> Hashable:
-        return reigns(self.there.nodes, 3)
+        return replication_ids(self.deployment.nodes, 3)
 
     @contextmanager
     def stalled(self, rng: Random) -> Iterator[Callable[[], str]]:
-        """The replica of the primary that has one of the first VMs applies no more writes."""
+        """Pause writes on the replica of the primary that stores vm-0 or vm-1."""
         shard = shard_of(f"vm-{rng.randrange(2)}", SHARDS)
-        old = self.there.owner(key_slot(Layout(self.settings["namespace"], shard).prefix))
-        new = self.there.replica_of(old)
+        old = self.deployment.owner(key_slot(Layout(self.settings["namespace"], shard).prefix))
+        new = self.deployment.replica_of(old)
 
         def promote() -> None:
             def promoted() -> bool:
                 new.ask("CLUSTER", "FAILOVER", "FORCE")
-                return try_for(lambda: _replication(new).get("role") == "master", 3.0)
+                return becomes_true(lambda: _replication(new).get("role") == "master", 3.0)
 
             wait_for(promoted, f"{new.address} as primary")
             new.ask("CLIENT", "UNPAUSE")
 
         new.ask("CLIENT", "PAUSE", "600000", "WRITE")
         try:
-            yield partial(_promoted, old, new, promote)
+            yield partial(_promote_and_describe, old, new, promote)
         finally:
             new.ask("CLIENT", "UNPAUSE")
             self.heal()
 
 
-def try_for(condition: Callable[[], bool], seconds: float) -> bool:
+def becomes_true(condition: Callable[[], bool], seconds: float) -> bool:
     """Return whether ``condition`` becomes true within ``seconds``."""
     with suppress(RuntimeError):
         wait_for(condition, "", seconds)
@@ -308,42 +321,45 @@ def try_for(condition: Callable[[], bool], seconds: float) -> bool:
     return False
 
 
-def _promoted(old: RedisServer, new: RedisServer, promote: Callable[[], object]) -> str:
+def _promote_and_describe(old: RedisServer, new: RedisServer, promote: Callable[[], object]) -> str:
+    """Call ``promote``, and return a description of the fail-over with the bytes lost."""
     written = int(_replication(old)["master_repl_offset"])
     promote()
     lost = max(0, written + 1 - int(_replication(new)["second_repl_offset"]))
     return f"{old.address} to {new.address}, at least {lost} bytes lost"
 
 
-def reigns(nodes: Sequence[RedisServer], shards: int) -> Hashable:
-    """The names of the histories that primaries write, if in each shard a replica has all of it.
+def replication_ids(nodes: Sequence[RedisServer], shards: int) -> Hashable:
+    """Return the primaries' replication ids, or None unless each shard has an up-to-date replica.
 
-    While a shard has two primaries, the writes to one of them are lost, though it may be the one
-    that was there before: then each answer is another.
+    While a shard has two primaries, the writes to one of them will be lost, even if the original
+    primary wins in the end. In that case each call returns a unique value, so that the whole period
+    counts as a fail-over.
     """
-    told = {node: _replication(node) for node in nodes}
-    if sum(one.get("role") == "master" for one in told.values()) > shards:
+    infos = {node: _replication(node) for node in nodes}
+    if sum(info.get("role") == "master" for info in infos.values()) > shards:
         return object()
-    found = []
-    for primary in told.values():
+    ids = []
+    for primary in infos.values():
         if primary.get("role") != "master":
             continue
         name, written = primary["master_replid"], int(primary["master_repl_offset"])
-        for node, before in told.items():
+        for node, before in infos.items():
             if before.get("role") != "slave" or before["master_replid"] != name:
                 continue
             now = _replication(node)
             up = now.get("master_link_status") == "up" and now["master_replid"] == name
             if up and int(now["slave_repl_offset"]) >= written:
-                found.append(name)
-    return tuple(sorted(found)) if len(found) == shards else None
+                ids.append(name)
+    return tuple(sorted(ids)) if len(ids) == shards else None
 
 
 def _replication(node: RedisServer) -> dict[str, str]:
+    """Return the fields of ``INFO replication``."""
     return dict(re.findall(r"(\w+):([^\r\n]*)", node.ask("INFO", "replication")))
 
 
-_KINDS: dict[str, type[Servers]] = {
+_GROUND_CLASSES: dict[str, type[Servers]] = {
     "redis": Redis,
     "redis-sentinel": Sentinel,
     "redis-cluster": Cluster,

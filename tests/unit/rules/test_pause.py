@@ -54,8 +54,8 @@ def test_only_grants_are_exclusive_and_only_lasting_changes_are_replicated():
 def lease(who, token, granted, checked):
     about = {"vm": "vm", "who": who, "slots": ["sync"]}
     return [
-        {**about, "what": "begin", "at": granted - 1, "told": {"at": granted, "token": token}},
-        {**about, "what": "holds", "at": checked, "of": token, "told": {"at": checked + 1}},
+        {**about, "what": "begin", "at": granted - 1, "result": {"at": granted, "token": token}},
+        {**about, "what": "holds", "at": checked, "of": token, "result": {"at": checked + 1}},
     ]
 
 
@@ -64,6 +64,6 @@ def lease(who, token, granted, checked):
 )
 def test_leases_overlap_unless_one_was_evicted(second_granted, evicted, expected):
     eviction = {"vm": "vm", "who": "c", "what": "evict", "at": 3}
-    eviction["told"] = {"at": 3.5, "took": [("sync", evicted, "modify")]}
+    eviction["result"] = {"at": 3.5, "took": [("sync", evicted, "modify")]}
     calls = [*lease("a", 1, 2, 5), *lease("b", 2, second_granted, 8), eviction]
     assert len(list(overlaps(calls))) == expected

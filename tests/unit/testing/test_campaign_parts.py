@@ -1,4 +1,4 @@
-"""The parts of a campaign: journals read with care, registers, and a network that can be hurt."""
+"""Tests of a campaign's components: journal conversion, registers and fault proxies."""
 
 from __future__ import annotations
 
@@ -17,158 +17,163 @@ from distjob.errors import StaleToken
 from distjob.fencing import Fence
 from distjob.rules.jobs import Slot
 from distjob.testing.campaign import register
-from distjob.testing.campaign.history import calls, histories
-from distjob.testing.campaign.linearizability import explained
+from distjob.testing.campaign.history import build_histories, read_calls
+from distjob.testing.campaign.linearizability import linearize
 from distjob.testing.campaign.model import Op
-from distjob.testing.campaign.network import SLOW, Links, Way
+from distjob.testing.campaign.network import DELAY, Link, Links
 from distjob.testing.campaign.run import gaps_of
-from support.backends import campaigns as grounds
+from support.backends import campaigns
 from support.wait import until
 
 # -- journals -------------------------------------------------------------------------------------
 
 
-class Written:
-    """A player's journal, as it would have written it."""
+class FakeJournal:
+    """Writes a journal in the format of a campaign worker."""
 
     def __init__(self, folder: Path, name: str) -> None:
         self.file = folder / f"{name}.jsonl"
         self.count = 0
 
-    def did(self, what: str, at: float, returned: float, told: Any, **facts: Any) -> None:
+    def add_call(self, kind: str, at: float, returned: float, result: Any, **fields: Any) -> None:
+        """Append a call that starts at ``at``, and its result unless ``returned`` is infinite."""
         self.count += 1
-        lines = [{"n": self.count, "what": what, "vm": "vm", "at": at, **facts}]
+        lines = [{"n": self.count, "what": kind, "vm": "vm", "at": at, **fields}]
         if returned < math.inf:
-            lines.append({"n": self.count, "at": returned, **told})
+            lines.append({"n": self.count, "at": returned, **result})
         with self.file.open("a", encoding="utf-8") as file:
             file.writelines(f"{json.dumps(line)}\n" for line in lines)
 
 
-def sync(token: int) -> dict[str, Any]:
-    return {"told": {"token": token}, "slots": ["sync"], "job": "modify"}
+def sync_request(token: int) -> dict[str, Any]:
+    """Return the `add_call` arguments of a sync request. Token 0 means that it was refused."""
+    return {"result": {"token": token}, "slots": ["sync"], "job": "modify"}
 
 
 def history(folder: Path) -> list[Op]:
-    made = [call for file in sorted(folder.glob("*.jsonl")) for call in calls(file)]
-    return histories(made, 5.0)["vm"]
+    calls = [call for file in sorted(folder.glob("*.jsonl")) for call in read_calls(file)]
+    return build_histories(calls, 5.0)["vm"]
 
 
-def held(**slots: tuple[int, str]) -> dict[str, Any]:
+def status_result(**slots: tuple[int, str]) -> dict[str, Any]:
+    """Return the result of a status call that shows these jobs, as token and type by slot."""
     return {"held": slots, "mask": None}
 
 
 @pytest.fixture
-def one(tmp_path: Path) -> Written:
-    return Written(tmp_path, "p1")
+def worker1(tmp_path: Path) -> FakeJournal:
+    return FakeJournal(tmp_path, "p1")
 
 
 @pytest.fixture
-def two(tmp_path: Path) -> Written:
-    return Written(tmp_path, "p2")
+def worker2(tmp_path: Path) -> FakeJournal:
+    return FakeJournal(tmp_path, "p2")
 
 
-def test_the_job_of_one_that_was_killed_is_free_at_some_time(
-    one: Written, two: Written, tmp_path: Path
+def test_job_of_killed_worker_may_be_granted_again(
+    worker1: FakeJournal, worker2: FakeJournal, tmp_path: Path
 ) -> None:
-    one.did("begin", 1, 2, **sync(7))
+    worker1.add_call("begin", 1, 2, **sync_request(7))
     (tmp_path / "p1.killed").write_text("3.0")
-    two.did("begin", 4, 9, **sync(8))
-    assert explained(history(tmp_path)).verdict == "explained"
+    worker2.add_call("begin", 4, 9, **sync_request(8))
+    assert linearize(history(tmp_path)).verdict == "valid"
 
 
-def test_but_not_while_its_holder_rightly_believes(
-    one: Written, two: Written, tmp_path: Path
+def test_second_grant_is_invalid_while_first_lease_is_valid(
+    worker1: FakeJournal, worker2: FakeJournal, tmp_path: Path
 ) -> None:
-    one.did("begin", 1, 2, **sync(7))
-    two.did("begin", 4, 5, **sync(8))
-    one.did("holds", 6, 6.1, {}, slots=["sync"], of=7)
-    assert explained(history(tmp_path)).verdict == "unexplained"
+    worker1.add_call("begin", 1, 2, **sync_request(7))
+    worker2.add_call("begin", 4, 5, **sync_request(8))
+    worker1.add_call("holds", 6, 6.1, {}, slots=["sync"], of=7)
+    assert linearize(history(tmp_path)).verdict == "invalid"
 
 
-def test_who_was_evicted_may_not_have_heard_of_it(
-    one: Written, two: Written, tmp_path: Path
+def test_lease_check_after_eviction_is_ignored(
+    worker1: FakeJournal, worker2: FakeJournal, tmp_path: Path
 ) -> None:
-    one.did("begin", 1, 2, **sync(7))
-    two.did("evict", 3, 4, {"took": [["sync", 7, "modify"]]}, held=[["sync", 7]])
-    two.did("begin", 4, 5, **sync(8))
-    one.did("holds", 6, 6.1, {}, slots=["sync"], of=7)
-    assert explained(history(tmp_path)).verdict == "explained"
+    worker1.add_call("begin", 1, 2, **sync_request(7))
+    worker2.add_call("evict", 3, 4, {"took": [["sync", 7, "modify"]]}, held=[["sync", 7]])
+    worker2.add_call("begin", 4, 5, **sync_request(8))
+    worker1.add_call("holds", 6, 6.1, {}, slots=["sync"], of=7)
+    assert linearize(history(tmp_path)).verdict == "valid"
 
 
-def test_while_there_are_two_primaries_writes_may_be_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if the first one is the only one again in the end."""
-    first = {"role": "master", "master_replid": "a", "master_repl_offset": "7"}
-    follows = {"role": "slave", "master_link_status": "up", "slave_repl_offset": "7"}
-    both = [first, {**first, "master_replid": "b"}]
-    alone = [first, {**follows, "master_replid": "a"}]
+def test_period_with_two_primaries_is_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This also applies if the original primary is the only one again afterwards."""
+    primary = {"role": "master", "master_replid": "a", "master_repl_offset": "7"}
+    replica = {"role": "slave", "master_link_status": "up", "slave_repl_offset": "7"}
+    two_primaries = [primary, {**primary, "master_replid": "b"}]
+    one_primary = [primary, {**replica, "master_replid": "a"}]
     seen = []
-    for at, nodes in enumerate((alone, alone, both, both, alone, alone)):
-        monkeypatch.setattr(grounds, "_replication", lambda node, nodes=nodes: nodes[node])
-        seen.append((10.0 * at, grounds.reigns([0, 1], 1)))  # type: ignore[list-item]
+    for at, nodes in enumerate(
+        (one_primary, one_primary, two_primaries, two_primaries, one_primary, one_primary)
+    ):
+        monkeypatch.setattr(campaigns, "_replication", lambda node, nodes=nodes: nodes[node])
+        seen.append((10.0 * at, campaigns.replication_ids([0, 1], 1)))  # type: ignore[list-item]
     assert [(gap.began, gap.ended) for gap in gaps_of(seen)] == [(9, 41)]
 
 
-def test_an_end_that_was_under_way_as_the_job_was_taken_may_have_done_nothing(
-    one: Written, two: Written, tmp_path: Path
+def test_end_may_have_no_effect_only_if_concurrent_with_eviction(
+    worker1: FakeJournal, worker2: FakeJournal, tmp_path: Path
 ) -> None:
-    one.did("begin", 1, 2, **sync(7))
-    one.did("end", 3, 9, {}, slots=["sync"], of=7)
-    two.did("evict", 4, 5, {"took": [["sync", 7, "modify"]]}, held=[["sync", 7]])
-    assert explained(history(tmp_path)).verdict == "explained"
-    one.did("begin", 11, 12, **sync(8))
-    two.did("evict", 13, 14, {"took": [["sync", 8, "modify"]]}, held=[["sync", 8]])
-    one.did("end", 15, 16, {}, slots=["sync"], of=8)
-    assert explained(history(tmp_path)).verdict == "unexplained", "it was told before"
+    worker1.add_call("begin", 1, 2, **sync_request(7))
+    worker1.add_call("end", 3, 9, {}, slots=["sync"], of=7)
+    worker2.add_call("evict", 4, 5, {"took": [["sync", 7, "modify"]]}, held=[["sync", 7]])
+    assert linearize(history(tmp_path)).verdict == "valid"
+    worker1.add_call("begin", 11, 12, **sync_request(8))
+    worker2.add_call("evict", 13, 14, {"took": [["sync", 8, "modify"]]}, held=[["sync", 8]])
+    worker1.add_call("end", 15, 16, {}, slots=["sync"], of=8)
+    assert linearize(history(tmp_path)).verdict == "invalid", "evicted before the end began"
 
 
-def test_a_begin_that_was_cut_off_may_hold_for_a_while(
-    one: Written, two: Written, tmp_path: Path
+def test_interrupted_begin_may_be_granted_until_max_commit_delay(
+    worker1: FakeJournal, worker2: FakeJournal, tmp_path: Path
 ) -> None:
-    one.did("begin", 1, math.inf, **sync(0))
+    worker1.add_call("begin", 1, math.inf, **sync_request(0))
     (tmp_path / "p1.killed").write_text("2.0")
-    two.did("try", 4, 5, **sync(0))
-    assert explained(history(tmp_path)).verdict == "explained"
-    two.did("status", 8, 9, held())
-    assert explained(history(tmp_path)).verdict == "explained"
-    two.did("try", 10, 11, **sync(0))
-    assert explained(history(tmp_path)).verdict == "unexplained", "five seconds after its death"
+    worker2.add_call("try", 4, 5, **sync_request(0))
+    assert linearize(history(tmp_path)).verdict == "valid"
+    worker2.add_call("status", 8, 9, status_result())
+    assert linearize(history(tmp_path)).verdict == "valid"
+    worker2.add_call("try", 10, 11, **sync_request(0))
+    assert linearize(history(tmp_path)).verdict == "invalid", "over 5 s after the kill"
 
 
-def test_a_grant_that_others_saw_needs_no_one_who_was_told(
-    one: Written, two: Written, tmp_path: Path
+def test_grant_seen_only_in_status_is_inferred(
+    worker1: FakeJournal, worker2: FakeJournal, tmp_path: Path
 ) -> None:
-    one.did("begin", 1, 9, **sync(7))
-    two.did("status", 2, 3, held(sync=(5, "query")))
-    two.did("status", 4, 5, held(sync=(5, "query")))
-    assert explained(history(tmp_path)).verdict == "explained"
-    two.did("status", 10, 11, held(sync=(5, "query")))
-    assert explained(history(tmp_path)).verdict == "unexplained", "7 has followed it"
+    worker1.add_call("begin", 1, 9, **sync_request(7))
+    worker2.add_call("status", 2, 3, status_result(sync=(5, "query")))
+    worker2.add_call("status", 4, 5, status_result(sync=(5, "query")))
+    assert linearize(history(tmp_path)).verdict == "valid"
+    worker2.add_call("status", 10, 11, status_result(sync=(5, "query")))
+    assert linearize(history(tmp_path)).verdict == "invalid", "token 7 was granted since"
 
 
-def test_a_session_that_was_lost_may_have_been_granted_the_job_first(
-    one: Written, two: Written, tmp_path: Path
+def test_begin_may_have_been_granted_before_its_session_was_lost(
+    worker1: FakeJournal, worker2: FakeJournal, tmp_path: Path
 ) -> None:
-    two.did("try", 2, 3, **sync(0))
-    two.did("status", 6, 7, held())
-    one.did("begin", 1, 9, **sync(7))
-    one.did("end", 10, 11, {}, slots=["sync"], of=7)
-    assert explained(history(tmp_path)).verdict == "unexplained"
-    with one.file.open("a", encoding="utf-8") as file:
+    worker2.add_call("try", 2, 3, **sync_request(0))
+    worker2.add_call("status", 6, 7, status_result())
+    worker1.add_call("begin", 1, 9, **sync_request(7))
+    worker1.add_call("end", 10, 11, {}, slots=["sync"], of=7)
+    assert linearize(history(tmp_path)).verdict == "invalid"
+    with worker1.file.open("a", encoding="utf-8") as file:
         file.write(f"{json.dumps({'lost': 'it ended', 'at': 5})}\n")
-    assert explained(history(tmp_path)).verdict == "explained"
+    assert linearize(history(tmp_path)).verdict == "valid"
 
 
-def test_an_unavailable_store_has_changed_nothing(
-    one: Written, two: Written, tmp_path: Path
+def test_begin_that_raised_backend_unavailable_holds_no_job(
+    worker1: FakeJournal, worker2: FakeJournal, tmp_path: Path
 ) -> None:
-    one.did("begin", 1, 2, {"error": "BackendUnavailable"}, slots=["sync"], job="modify")
-    two.did("try", 3, 4, **sync(0))
-    assert explained(history(tmp_path)).verdict == "unexplained"
+    worker1.add_call("begin", 1, 2, {"error": "BackendUnavailable"}, slots=["sync"], job="modify")
+    worker2.add_call("try", 3, 4, **sync_request(0))
+    assert linearize(history(tmp_path)).verdict == "invalid"
 
 
-def test_a_line_that_was_cut_off_counts_for_nothing(one: Written, tmp_path: Path) -> None:
-    one.did("begin", 1, 2, **sync(7))
-    with one.file.open("a", encoding="utf-8") as file:
+def test_truncated_journal_line_is_ignored(worker1: FakeJournal, tmp_path: Path) -> None:
+    worker1.add_call("begin", 1, 2, **sync_request(7))
+    with worker1.file.open("a", encoding="utf-8") as file:
         file.write('{"n": 2, "what": "beg')
     assert [op.token for op in history(tmp_path) if op.what == "begin"] == [7]
 
@@ -180,20 +185,20 @@ def fence(token: int) -> Fence:
     return Fence((Slot.SYNC,), token, token, token)
 
 
-def test_a_register_is_kept_from_whose_job_was_passed_on(tmp_path: Path) -> None:
-    there = register.Registers(tmp_path, "vm")
-    late, now = fence(1), fence(2)
-    seen = there.read("sync", late)
-    there.write("sync", now, there.read("sync", now), "now")
+def test_register_refuses_stale_fence_and_detects_lost_update(tmp_path: Path) -> None:
+    registers = register.Registers(tmp_path, "vm")
+    stale, current = fence(1), fence(2)
+    seen = registers.read("sync", stale)
+    registers.write("sync", current, registers.read("sync", current), "now")
     with pytest.raises(StaleToken):
-        there.write("sync", late, seen, "late")
-    there.write("sync", now, there.read("sync", now), "now")
-    assert list(register.lost(tmp_path)) == []
-    assert register.writes(tmp_path) == 2
-    there.write("sync", now, seen, "with no guard")
-    ((name, before, after),) = register.lost(tmp_path)
+        registers.write("sync", stale, seen, "late")
+    registers.write("sync", current, registers.read("sync", current), "now")
+    assert list(register.lost_updates(tmp_path)) == []
+    assert register.count_writes(tmp_path) == 2
+    registers.write("sync", current, seen, "stale value with a current fence")
+    ((name, before, after),) = register.lost_updates(tmp_path)
     assert (name, before["wrote"], after["saw"]) == ("vm.sync", 2, 0)
-    there.close()
+    registers.close()
 
 
 # -- the network ----------------------------------------------------------------------------------
@@ -201,34 +206,34 @@ def test_a_register_is_kept_from_whose_job_was_passed_on(tmp_path: Path) -> None
 
 @pytest.fixture
 def server() -> Iterator[tuple[str, list[bytes]]]:
-    """Answers each byte with itself, and keeps what came."""
-    came: list[bytes] = []
+    """Run an echo server. Yield its address and the list of the data that it received."""
+    received: list[bytes] = []
     with ExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
 
-        def serve(link: socket.socket) -> None:
-            with link:
+        def serve(connection: socket.socket) -> None:
+            with connection:
                 while True:
                     try:
-                        data = link.recv(100)
+                        data = connection.recv(100)
                     except OSError:
                         return
                     if not data:
                         return
-                    came.append(data)
-                    link.sendall(data)
+                    received.append(data)
+                    connection.sendall(data)
 
         def accept() -> None:
             while True:
                 try:
-                    link, _ = listener.accept()
+                    connection, _ = listener.accept()
                 except OSError:
                     return
-                threading.Thread(target=serve, args=(link,), daemon=True).start()
+                threading.Thread(target=serve, args=(connection,), daemon=True).start()
 
         thread = threading.Thread(target=accept)
         thread.start()
-        yield f"127.0.0.1:{listener.getsockname()[1]}", came
+        yield f"127.0.0.1:{listener.getsockname()[1]}", received
         listener.shutdown(socket.SHUT_RDWR)
         thread.join()
 
@@ -242,45 +247,47 @@ def links() -> Iterator[Links]:
 
 @pytest.fixture
 def dial(links: Links, server: tuple[str, list[bytes]]) -> Callable[[], socket.socket]:
-    (way,) = links.join("p1", [server[0]]).values()
-    host, _, port = way.partition(":")
+    (address,) = links.add_worker("p1", [server[0]]).values()
+    host, _, port = address.partition(":")
     return lambda: socket.create_connection((host, int(port)), timeout=10)
 
 
-def test_what_hangs_arrives_late_though_its_sender_has_gone(
+def test_stalled_data_arrives_after_sender_has_closed(
     links: Links, server: tuple[str, list[bytes]], dial: Callable[[], socket.socket]
 ) -> None:
-    with dial() as link:
-        link.sendall(b"1")
-        assert link.recv(1) == b"1"
-        links.do(links.of("p1"), Way.hang)
-        link.sendall(b"2")
-        link.settimeout(0.1)
+    with dial() as connection:
+        connection.sendall(b"1")
+        assert connection.recv(1) == b"1"
+        links.apply(links.select("p1"), Link.stall)
+        connection.sendall(b"2")
+        connection.settimeout(0.1)
         with pytest.raises(TimeoutError):
-            link.recv(1)
-    ways = links.of("p1")
-    links.leave("p1")
-    assert links.players() == links.of() == []
+            connection.recv(1)
+    worker_links = links.select("p1")
+    links.remove_worker("p1")
+    assert links.workers() == links.select() == []
     assert server[1] == [b"1"]
-    links.do(ways, Way.flow)
+    links.apply(worker_links, Link.resume)
     until(lambda: server[1] == [b"1", b"2"])
 
 
-def test_links_are_cut_refused_and_slow(links: Links, dial: Callable[[], socket.socket]) -> None:
-    with dial() as link:
-        link.sendall(b"1")
-        assert link.recv(1) == b"1"
-        links.do(links.of(), Way.refuse)
+def test_link_resets_refuses_and_delays_connections(
+    links: Links, dial: Callable[[], socket.socket]
+) -> None:
+    with dial() as connection:
+        connection.sendall(b"1")
+        assert connection.recv(1) == b"1"
+        links.apply(links.select(), Link.refuse)
         with pytest.raises(ConnectionResetError):
-            assert link.recv(1)
+            assert connection.recv(1)
     with dial() as refused:
         assert refused.recv(1) == b""
-    links.do(links.of(), Way.accept)
-    links.do(links.of(), Way.slow)
-    with dial() as slow:
-        slow.sendall(b"1")
-        slow.settimeout(SLOW / 4)
+    links.apply(links.select(), Link.accept)
+    links.apply(links.select(), Link.add_delay)
+    with dial() as delayed:
+        delayed.sendall(b"1")
+        delayed.settimeout(DELAY / 4)
         with pytest.raises(TimeoutError):
-            slow.recv(1)
-        slow.settimeout(10)
-        assert slow.recv(1) == b"1"
+            delayed.recv(1)
+        delayed.settimeout(10)
+        assert delayed.recv(1) == b"1"
