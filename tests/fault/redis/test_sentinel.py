@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ import redis
 from distjob import Client
 from distjob.errors import BackendUnavailable, ConfigError, LeaseLost, OutcomeUnknown
 from distjob.rules.jobs import Job
-from distjob.store import Missed, Store, Woken
+from distjob.store import Event, Missed, Store, Woken
 from distjob.testing.contract import committed, try_until
 from distjob_redis import RedisSettings, SentinelSettings
 from support.backends.redis import (
@@ -56,6 +56,16 @@ def die(sentinel: RedisSentinel) -> RedisServer:
     old.kill()
     wait_for(lambda: sentinel.primary() is not old, "another primary")
     return old
+
+
+def receive_across_failover(store: Store, session: str) -> Sequence[Event]:
+    """Receive events. Retry only while a majority of the sentinels has not seen the fail-over."""
+    while True:
+        try:
+            return store.receive(session, 20.0)
+        except BackendUnavailable as error:
+            if "sentinels agree" not in str(error):
+                raise
 
 
 def held_by(node: RedisServer, namespace: str, vm: str) -> bytes | None:
@@ -107,7 +117,7 @@ def test_a_primary_that_is_replaced_while_it_works_is_left_at_once(
     assert list(store.receive(me, 0.0)) == []
     in_step(redis_sentinel.primary())
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(store.receive, me, 20.0)
+        waiting = pool.submit(receive_across_failover, store, me)
         new = redis_sentinel.fail_over()
         assert list(waiting.result(PATIENCE)) == [Missed()]
     version = committed(store, "vm", b"y", me)
@@ -326,6 +336,7 @@ def test_a_user_at_the_sentinels_as_in_the_file(
     fresh_namespace: str,
     world: str,
     caplog: pytest.LogCaptureFixture,
+    request: pytest.FixtureRequest,
 ) -> None:
     """It may ask for the primary, and be told of another; doctor needs no more."""
     words = (DEPLOY / "sentinel.users.acl").read_text(encoding="utf-8").split()
@@ -341,12 +352,13 @@ def test_a_user_at_the_sentinels_as_in_the_file(
         for watcher in watchers:
             watcher.execute_command("ACL", "SETUSER", "distjob", "reset", f">{SECRET}", *rules)
         store = opened_in(world, section, fresh_namespace)
+        request.addfinalizer(store.close)
         me = store.open_session(TTL, "me")
         assert list(store.receive(me, 0.0)) == []
         assert store.keep_alive(me)
         in_step(redis_sentinel.primary())
         with ThreadPoolExecutor(1) as pool:
-            waiting = pool.submit(store.receive, me, 20.0)
+            waiting = pool.submit(receive_across_failover, store, me)
             redis_sentinel.fail_over()
             assert list(waiting.result(PATIENCE)) == [Missed()]
         store.close()
