@@ -72,8 +72,19 @@ def _server(
     else:
         modes.append(mode[1])
         yield ok(f"{where}: {version[0]}, {mode[1]}")
+        if mode[1] != "standalone" and can_stall(tuple(int(n or 0) for n in version.groups())):
+            yield warning(
+                f"{where} can leave a request unanswered while it is idle (ZOOKEEPER-4537)",
+                "upgrade to 3.6.4, 3.7.2, 3.8.1 or later, or expect an occasional timeout",
+            )
     if version is not None and (int(version[1]), int(version[2])) < OLDEST:
         yield danger(f"{where} is {version[0]}", "use 3.5 or later, best 3.8")
+
+
+def can_stall(version: tuple[int, ...]) -> bool:
+    """Return whether an ensemble node of this version has the bug ZOOKEEPER-4537."""
+    first_fixed = {(3, 6): 4, (3, 7): 2, (3, 8): 1}
+    return version[2] < first_fixed.get((version[0], version[1]), 0)
 
 
 def _topology(modes: list[str], named: int) -> Iterator[Finding]:

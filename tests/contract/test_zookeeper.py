@@ -131,7 +131,7 @@ class TestZookeeperEnsemble(TestZookeeper):
         return fail_over
 
     @pytest.fixture
-    def asked(self, zookeeper_cluster: ZookeeperCluster) -> Callable[[], int]:
+    def asked(self, zookeeper_cluster: ZookeeperCluster) -> Iterator[Callable[[], int]]:
         nodes, ours = zookeeper_cluster.nodes, itertools.count(1)
 
         def asked() -> int:
@@ -139,7 +139,8 @@ class TestZookeeperEnsemble(TestZookeeper):
             had = sum(int(report.partition("Received: ")[2].split()[0]) for report in reports)
             return had - next(ours) * (len(nodes) - 1)  # each was asked for its number
 
-        return asked
+        with zookeeper_cluster.without_pings():
+            yield asked
 
 
 class TestZookeeperOnAsyncio(TestZookeeper):

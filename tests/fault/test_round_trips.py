@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import urllib.request
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -36,8 +37,11 @@ QUIET = {"pexpire", "ping", "LeaseKeepAlive"}
 
 
 @pytest.fixture(params=NETWORK)
-def settings(request, tmp_path, fresh_namespace) -> Settings:
-    return load(settings_of(request.param, request, tmp_path, fresh_namespace))
+def settings(request, tmp_path, fresh_namespace) -> Iterator[Settings]:
+    with ExitStack() as stack:
+        if request.param == "zookeeper-cluster":
+            stack.enter_context(request.getfixturevalue("zookeeper_cluster").without_pings())
+        yield load(settings_of(request.param, request, tmp_path, fresh_namespace))
 
 
 @pytest.fixture

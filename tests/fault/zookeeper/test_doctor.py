@@ -64,6 +64,8 @@ def test_an_ensemble(zookeeper_cluster: ZookeeperCluster, opened: Open) -> None:
     assert [what for what in found if ", leader" in what]
     assert "danger" not in found.values()
     one = zookeeper_cluster.nodes[0]
+    if one.version == "3.8.0":
+        assert level_of(found, f"{one.address} can leave a request unanswered") == "warning"
     assert level_of(examined(opened(one.hosts)), "names one server") == "warning"
     one.kill()
     try_until(lambda: store.read("vm"))

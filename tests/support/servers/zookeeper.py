@@ -5,8 +5,13 @@ from __future__ import annotations
 import re
 import socket
 import ssl
-from collections.abc import Sequence
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 
+from support.plugins.processes import end
 from support.servers.node import Group, Node, wait_for_server
 
 
@@ -89,6 +94,26 @@ class ZookeeperCluster(Group):
 
     def __init__(self, nodes: Sequence[ZookeeperNode]) -> None:
         self.nodes: list[ZookeeperNode] = list(nodes)
+        self._pinger: subprocess.Popen[bytes] | None = None
+
+    def start_pings(self) -> None:
+        """Start the process that works around ZOOKEEPER-4537; see zookeeper_pinger.py."""
+        script = Path(__file__).with_name("zookeeper_pinger.py")
+        command = [sys.executable, "-I", script, *(node.address for node in self.nodes)]
+        self._pinger = subprocess.Popen(command, stdin=subprocess.PIPE)
+
+    def stop_pings(self) -> None:
+        if self._pinger is not None:
+            end(self._pinger)
+
+    @contextmanager
+    def without_pings(self) -> Iterator[None]:
+        """Suspend the pings, for a test that counts the requests that the nodes receive."""
+        self.stop_pings()
+        try:
+            yield
+        finally:
+            self.start_pings()
 
     @property
     def hosts(self) -> str:

@@ -180,6 +180,8 @@ def zookeeper_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zook
                 node.machine.start()
         cluster = ZookeeperCluster(nodes)
         cluster.wait_until_ready()
+        cluster.start_pings()
+        stack.callback(cluster.stop_pings)
         yield stack.enter_context(running("zookeeper_cluster", cluster))
 
 
