@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, overload
 
 from distjob.enum_arguments import parse_enum
 from distjob.errors import (
@@ -65,7 +65,18 @@ class Guard:
         _refuse_another_way(real)
         self._file = _Marks(real, check_wait(wait))
 
-    def admit(self, vm: str, fence: Fence) -> None:
+    @overload
+    def admit(self, vm: str, fence: Fence) -> None: ...
+    @overload
+    def admit(self, vm: str, slot: Slot | str, /, token: int) -> None: ...
+    def admit(
+        self,
+        vm: str,
+        fence: Fence | Slot | str | None = None,
+        token: int | None = None,
+        *,
+        slot: Slot | str | None = None,
+    ) -> None:
         """Raise the marks of ``vm`` to the floors of ``lease.fence``, or refuse; one atomic step.
 
         Returns when the marks are durable; a fence is admitted again. Costs one fsync, or none if
@@ -75,12 +86,26 @@ class Guard:
         Raises StaleToken if a fence was admitted before that makes this one void; BadRequest for a
         VM or fence that can't be; BackendUnavailable if the file can't be used or stays busy;
         RecordError if it is corrupt or was replaced. After any of them: not admitted.
+
+        The form ``admit(vm, slot, token)`` is deprecated: it does not protect across slots.
         """
-        with self.exclusively(vm, fence):
+        with self._exclusively(vm, fence, token, slot):
             pass
 
-    @contextmanager
-    def exclusively(self, vm: str, fence: Fence) -> Iterator[None]:
+    @overload
+    def exclusively(self, vm: str, fence: Fence) -> AbstractContextManager[None]: ...
+    @overload
+    def exclusively(
+        self, vm: str, slot: Slot | str, /, token: int
+    ) -> AbstractContextManager[None]: ...
+    def exclusively(
+        self,
+        vm: str,
+        fence: Fence | Slot | str | None = None,
+        token: int | None = None,
+        *,
+        slot: Slot | str | None = None,
+    ) -> AbstractContextManager[None]:
         """Admit ``fence`` durably, then run the body while nobody else is admitted.
 
         So check and act are one step: no newer holder can begin to act until the body has ended.
@@ -93,7 +118,15 @@ class Guard:
         Raises what `admit` raises, and then the body did not run. In the body, calls of this
         guard by the same thread raise BadRequest, as they would wait for themselves.
         """
+        return self._exclusively(vm, fence, token, slot)
+
+    @contextmanager
+    def _exclusively(self, vm: str, fence: object, token: object, slot: object) -> Iterator[None]:
         name = check_vm(vm).encode()
+        if token is not None or slot is not None:
+            from distjob._compat.guard import fence_for_slot
+
+            fence = fence_for_slot(slot if fence is None else fence, token)
         if not isinstance(fence, Fence):
             raise BadRequest(f"a guard admits a fence (lease.fence), not {type(fence).__name__}")
         raised = True

@@ -326,6 +326,10 @@ class AsyncStore(Verbs, Protocol):
     async def close(self) -> None: ...
 
 
+async def _no_source(*_args: Any, **_kwargs: Any) -> Source:
+    raise TypeError("this Backend has no source")
+
+
 class Backend(msgspec.Struct, frozen=True):
     """What an entry point of ``distjob.backends`` names; its name is the section in the YAML file.
 
@@ -338,7 +342,7 @@ class Backend(msgspec.Struct, frozen=True):
 
     What does not go together its ``__post_init__`` refuses, by `distjob.backend.sections.Mistake`.
     """
-    source: Callable[..., Coroutine[Any, Any, Source]]
+    source: Callable[..., Coroutine[Any, Any, Source]] = _no_source
     """(settings, namespace, TTL of the sessions in seconds, world, shard) -> a source.
 
     Imports the client library; checks what the server must have and what all controllers of the
@@ -369,3 +373,25 @@ class Backend(msgspec.Struct, frozen=True):
 
     If so, ``source`` gets a `distjob.backend.identity.Identity` as the keyword ``identity``.
     """
+    connect: Callable[[Any, str, float], Any] | None = None
+    """Deprecated, use ``source``. (settings, namespace, TTL) -> a blocking store."""
+    connect_async: Callable[[Any, str, float], Any] | None = None
+    """Deprecated, use ``source``. (settings, namespace, TTL) -> an awaitable asyncio store."""
+
+    def __post_init__(self) -> None:
+        if self.connect is not None:
+            from distjob._compat.backend import adapt_backend
+
+            adapt_backend(self)
+        elif self.source is _no_source:
+            raise TypeError("Missing required argument 'source'")
+
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        if name != "Finding":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from distjob._compat.modules import moved_attribute
+
+        return moved_attribute(__name__, "distjob.backend.findings", name)

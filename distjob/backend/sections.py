@@ -52,7 +52,7 @@ def check_timeout(settings: Any, ttl: float) -> None:
     if settings.timeout > ttl:
         right = (
             "must be at most session.ttl, better a third of it: one answer that is lost would "
-            "cost the session (if it is left out, it is 2)"
+            "cost the session (the default is 2, or session.ttl if that is lower)"
         )
         raise Mistake("timeout", right)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from distjob.cli.options import Source, store_options, ticket_option, vm_argument
+from distjob.cli.options import Seconds, Source, store_options, ticket_option, vm_argument
 from distjob.cli.output import mute_for_readers, printable, terminable
 from distjob.protocol.status import JobStatus
 from distjob.rules.messages import owner_name
@@ -15,8 +15,11 @@ from distjob.sharded import connect
 @vm_argument()
 @ticket_option
 @click.option("--reason", default="", help="Why; the owner sees it.")
+@click.option(
+    "--wait", type=Seconds(), metavar="S", help="Deprecated. Wait until the job allows an abort."
+)
 @store_options
-def abort(vm: str, ticket: str | None, reason: str, source: Source) -> None:
+def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: Source) -> None:
     """Ask VM's async job to stop. Its owner learns it at once, and decides.
 
     It waits for nothing, not even for a step of the job. The first request counts. If the job has
@@ -27,7 +30,16 @@ def abort(vm: str, ticket: str | None, reason: str, source: Source) -> None:
     """
     mute_for_readers()
     with terminable(), connect(source) as client:
-        asked = client.abort(vm, ticket=ticket, reason=reason)
+        if wait is None:
+            asked = client.abort(vm, ticket=ticket, reason=reason)
+        else:
+            from distjob._compat.abort import abort_waiting
+            from distjob._compat.cli import print_deprecated
+
+            print_deprecated("--wait", "use distjob run VM --job abort -- distjob abort VM")
+            asked = abort_waiting(
+                client, vm, ticket=ticket, reason=reason, api="distjob abort", wait=wait
+            )
     click.echo(printable(f"VM {vm!r}: {_asked(asked)}"))
 
 

@@ -142,6 +142,10 @@ class Runs(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Demand ``--`` and the other command behind it, unless a shell completes the words."""
+        if "--" not in args and not ctx.resilient_parsing:
+            from distjob._compat.cli import insert_separator
+
+            args = insert_separator(ctx, args)
         own, separator, command = _split(args)
         asked = bool(args) and not ctx.resilient_parsing and not {"-h", "--help"} & {*own}
         if asked and not separator:
@@ -188,7 +192,7 @@ class Seconds(ParamType):
         if isinstance(value, float):  # a default
             return value
         text = str(value).strip().lower()
-        if re.fullmatch(r"-?\d+(\.\d+)?(e\d{1,3})?", text):
+        if re.fullmatch(r"[-+]?(\d+(_\d+)*\.?\d*|\.\d+)(e[-+]?\d{1,3})?", text):
             return float(text)
         if not re.fullmatch(rf"({_PART.pattern})+", text):
             self.fail(f"{value!r} is no time: 5, 5s, 2m and 1h30m are", param, ctx)

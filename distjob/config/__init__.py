@@ -229,6 +229,7 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
     section = built[common.backend]
     if common.store_id and not backends.find(common.backend).identifies:
         raise where.fail("store_id", root.line_of("store_id"), _NO_IDENTITY.format(common.backend))
+    common, section = _fit_to_ttl(common, section, sections.get(common.backend))
     if found := backends.mistake(common.backend, section, common.session.ttl):
         path, right = found
         line = root.line_of(path) or root.line_of("session.ttl") or root.line_of(common.backend)
@@ -238,6 +239,19 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
         section=section,
         templates=builder.templates,
     )
+
+
+def _fit_to_ttl(common: Common, section: Any, node: Node | None) -> tuple[Common, Any]:
+    """Raise the TTL to the store's minimum, and lower a default ``timeout`` to the TTL."""
+    if common.session.ttl < (shortest := backends.shortest_ttl(common.backend)):
+        from distjob._compat.settings import raise_ttl
+
+        ttl = raise_ttl(common.backend, common.session.ttl, shortest)
+        common = msgspec.structs.replace(common, session=SessionSettings(ttl=ttl))
+    keys = node.value if node is not None and isinstance(node.value, dict) else {}
+    if "timeout" not in keys and f"timeout{FILE}" not in keys:
+        section = backends.limit_default_timeout(common.backend, section, common.session.ttl)
+    return common, section
 
 
 def _only(sections: Mapping[str, Node], root: Node, where: Source) -> str:

@@ -13,9 +13,11 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
 from distjob.backend.identity import Identity
 from distjob.backend.opened import Blocking, opened
-from distjob.backend.sections import Mistake
+from distjob.backend.sections import Mistake, check_timeout
 from distjob.backend.threads import Threads
 from distjob.backend.world import now
 from distjob.errors import ConfigError
@@ -141,10 +143,22 @@ def _likely(scheme: str) -> Iterator[str]:
     yield from (name for name in sorted(known) if name != scheme)
 
 
+def shortest_ttl(name: str) -> float:
+    """Return the shortest session TTL, in seconds, that the backend ``name`` supports."""
+    return min((promise.shortest_ttl for promise in find(name).promises.values()), default=0.0)
+
+
+def limit_default_timeout(name: str, section: Any, ttl: float) -> Any:
+    """Return ``section`` with its default ``timeout`` lowered to ``ttl``, if that is required."""
+    if find(name).check is check_timeout and section.timeout > ttl:
+        return replace(section, timeout=ttl)
+    return section
+
+
 def mistake(name: str, section: Any, ttl: float) -> tuple[str, str] | None:
     """The key path of what does not go with that ``ttl``, and what would be right."""
     backend = find(name)
-    shortest = min((can.shortest_ttl for can in backend.promises.values()), default=0.0)
+    shortest = shortest_ttl(name)
     if ttl < shortest:
         right = f"must be at least {shortest:g}: {name} has no shorter sessions"
         return "session.ttl", right
@@ -174,6 +188,10 @@ def connect(
     backend, identity = _checked(name, section, ttl), identity or Identity(namespace, ttl)
     more = {"identity": identity} if backend.identifies else {}
     with _extra(name, backend):
+        if backend.connect is not None:
+            from distjob._compat.backend import complete_store
+
+            return complete_store(backend.connect(section, namespace, ttl))
         world = Threads()
         source = backend.source(section, namespace, ttl, world, shard, **more)
         return Blocking(now(opened(source, world, ttl, identity)))
@@ -192,6 +210,10 @@ async def connect_async(
     backend, identity = _checked(name, section, ttl), identity or Identity(namespace, ttl)
     more = {"identity": identity} if backend.identifies else {}
     with _extra(name, backend):
+        if backend.connect is not None:
+            from distjob._compat import backend as deprecated
+
+            return await deprecated.connect_async(name, backend, section, namespace, ttl)
         from distjob.backend.tasks import Tasks  # a blocking program needs no asyncio
 
         world = Tasks()

@@ -66,9 +66,9 @@ def run(
 
     Give --job, --agent (or both), or --async.
 
-    COMMAND gets the variables DISTJOB_VM, DISTJOB_JOB, DISTJOB_TOKEN and DISTJOB_FENCE. With
-    several VMs, all jobs are held or none. Then the variables are DISTJOB_VM_1, DISTJOB_VM_2 and so
-    on, in your order, and DISTJOB_COUNT.
+    COMMAND gets the variables DISTJOB_VM, DISTJOB_JOB, DISTJOB_SLOT, DISTJOB_TOKEN and
+    DISTJOB_FENCE. With several VMs, all jobs are held or none. Then the variables are DISTJOB_VM_1,
+    DISTJOB_VM_2 and so on, in your order, and DISTJOB_COUNT.
 
     All processes of COMMAND are stopped before another controller can get the job, even if this
     process is killed, or the store can't be reached. What they have started elsewhere (by systemd,

@@ -28,7 +28,7 @@ from distjob.leases import Leases
 from distjob.rules.messages import owner_name
 from distjob.sharded import connect
 
-_TOLD = re.compile(r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|TOKEN|FENCE)(_\d+)?)")
+_TOLD = re.compile(r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TOKEN|FENCE)(_\d+)?)")
 """Variables that a `run` or an `adopt` around this one has set, of a job of its own."""
 _NOT_RUN = {errno.ENOENT: 127, errno.ENOTDIR: 127}
 
@@ -118,6 +118,7 @@ def _environment(leases: Sequence[Lease]) -> dict[str, str]:
         for ending in ("", f"_{number}") if len(leases) == 1 else (f"_{number}",):
             told[f"DISTJOB_VM{ending}"] = lease.vm
             told[f"DISTJOB_JOB{ending}"] = lease.job
+            told[f"DISTJOB_SLOT{ending}"] = lease.slot.value
             told[f"DISTJOB_TOKEN{ending}"] = str(lease.token)
             told[f"DISTJOB_FENCE{ending}"] = str(lease.fence)
     restore_locale(inherited)

@@ -1,0 +1,44 @@
+"""Command lines of 0.1.0: ``run`` and ``adopt`` without ``--``, and ``abort --wait``."""
+
+from __future__ import annotations
+
+import shutil
+
+import click
+
+
+def print_deprecated(old: str, advice: str) -> None:
+    """Print a deprecation notice, because Python hides DeprecationWarning in a command."""
+    click.echo(f"distjob: DeprecationWarning: {old} is deprecated: {advice}", err=True)
+
+
+def insert_separator(ctx: click.Context, args: list[str]) -> list[str]:
+    """Return ``args`` with ``--`` before the command to run, or unchanged if that is ambiguous.
+
+    It is ambiguous if a word of the command looks like an option, which could be distjob's, or if
+    the first word could be another VM: it directly follows the VM and is not an executable.
+    """
+    params = ctx.command.get_params(ctx)
+    arguments = [param for param in params if isinstance(param, click.Argument)]
+    options_with_value = {
+        name
+        for param in params
+        if isinstance(param, click.Option) and not (param.is_flag or param.count)
+        for name in param.opts
+    }
+    positions = []
+    words = enumerate(args)
+    for index, word in words:
+        if word in options_with_value:
+            next(words, None)
+        elif not word.startswith("-"):
+            positions.append(index)
+    if len(positions) <= len(arguments):
+        return args
+    start = positions[len(arguments)]
+    command = args[start:]
+    may_be_vm = arguments[-1].nargs < 0 and start - 1 in positions and not shutil.which(command[0])
+    if may_be_vm or any(word.startswith("-") and word != "-" for word in command):
+        return args
+    print_deprecated("a command without --", f"put -- before {command[0]!r}")
+    return [*args[:start], "--", *command]
