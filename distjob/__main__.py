@@ -1,4 +1,4 @@
-"""``python -m distjob``: the command, as `distjob` on the path."""
+"""Entry point for ``python -m distjob``, which is the same as the ``distjob`` command."""
 
 from distjob.cli import main
 

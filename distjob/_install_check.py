@@ -1,9 +1,9 @@
-"""Notices that another project's package lies in this one's folder, or took a file of it away.
+"""Detects an installation that is mixed up with the unrelated PyPI project named ``distjob``.
 
-``distjob`` on the package index is another project; ours is ``distjob-vm``. Whoever installs both
-gets one folder ``distjob``: the later ``__init__.py`` replaces the earlier one, and uninstalling
-either takes it away. Knows the other project by one of its files, looks at nothing else, and
-imports nothing that a program has not loaded anyway: this runs with every import of distjob.
+This project is distributed as ``distjob-vm``. Installing both puts their files into one ``distjob``
+folder. The later ``__init__.py`` overwrites the earlier one, and uninstalling either project
+removes it. The check runs on every import of distjob, so it looks for just one file of the other
+project and imports only modules that are already loaded.
 """
 
 from __future__ import annotations
@@ -11,27 +11,27 @@ from __future__ import annotations
 import os
 import sys
 
-_THEIRS = "distjob_core.py"
-_REPAIR = "pip install --force-reinstall --no-deps distjob-vm"
+_OTHER_PROJECT_FILE = "distjob_core.py"
+_REINSTALL = "pip install --force-reinstall --no-deps distjob-vm"
 
 
-def look() -> None:
-    """Warn, once for each process, of what makes the package ``distjob`` something else."""
-    folder = os.path.dirname(__file__)  # noqa: PTH120  a Path costs more than the look itself
-    if os.path.exists(os.path.join(folder, _THEIRS)):  # noqa: PTH110, PTH118
+def warn_if_damaged() -> None:
+    """Issue a RuntimeWarning if the other project has added or removed files of this package."""
+    folder = os.path.dirname(__file__)  # noqa: PTH120  importing pathlib costs more than the check
+    if os.path.exists(os.path.join(folder, _OTHER_PROJECT_FILE)):  # noqa: PTH110, PTH118
         _warn(
-            f"{folder} also holds the files of another project, called distjob on the package"
-            " index, and one of the two has replaced the other's __init__.py."
-            f" To repair it: pip uninstall distjob; {_REPAIR}"
+            f"{folder} also holds the files of another project, named distjob on PyPI, and one"
+            " project has overwritten the other's __init__.py."
+            f" To repair it: pip uninstall distjob; {_REINSTALL}"
         )
     elif getattr(sys.modules.get("distjob"), "__file__", None) is None:
         _warn(
-            f"{folder} has no __init__.py: another project's distjob, which was uninstalled, has"
-            f" taken it along. To repair it: {_REPAIR}"
+            f"{folder} has no __init__.py: uninstalling another project named distjob removed it."
+            f" To repair it: {_REINSTALL}"
         )
 
 
-def _warn(text: str) -> None:
+def _warn(message: str) -> None:
     import warnings
 
-    warnings.warn(text, RuntimeWarning, stacklevel=3)
+    warnings.warn(message, RuntimeWarning, stacklevel=3)

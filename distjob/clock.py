@@ -1,30 +1,34 @@
-"""The clocks: one for deadlines, one for people. Nothing else in distjob may ask for the time.
+"""The monotonic clock for deadlines and the wall clock for display.
 
-Deadlines use CLOCK_BOOTTIME where there is one: unlike CLOCK_MONOTONIC it goes on while the host
-is suspended, so that a holder whose machine slept finds its lease lost on waking.
+All other modules read the time through this one. Deadlines use CLOCK_BOOTTIME where it exists.
+Unlike CLOCK_MONOTONIC it advances while the host is suspended, so a holder sees that its lease has
+expired as soon as the host resumes.
 """
 
 from __future__ import annotations
 
 import time
 
-_DEADLINES = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_DEADLINE_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def monotonic() -> float:
-    """Seconds since the host booted; the same clock in all processes of the host."""
-    return time.clock_gettime(_DEADLINES)
+    """Return the seconds since the host booted. All processes on the host share this clock."""
+    return time.clock_gettime(_DEADLINE_CLOCK)
 
 
 def wall() -> float:
-    """Seconds since 1970, for people: safety never rests on it."""
-    return time.time()  # noqa: TID251  the one place that may
+    """Return the seconds since the Unix epoch. For display only: safety never depends on it."""
+    return time.time()  # noqa: TID251  the only allowed use
 
 
 def boot_id() -> str:
-    """Names this boot of this host, so that `monotonic` readings are compared only within it.
+    """Return a unique id of this boot of the host.
 
-    Raises OSError where the system has none (it is Linux's /proc/sys/kernel/random/boot_id).
+    Values of `monotonic` are only comparable within one boot.
+
+    Raises:
+        OSError: The system does not provide /proc/sys/kernel/random/boot_id, as Linux does.
     """
     with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:  # noqa: PTH123
         return file.read().strip()

@@ -1,7 +1,8 @@
-"""How long the caller of a store's verb waits: the deadline of a call goes down to each verb.
+"""The deadline of the current client call, passed to the backend in a context variable.
 
-A store has a time-out for one answer; a call may need several, and want to wait for less. Whatever
-waits in a backend asks `left` for how long. Each thread, and each task, has a deadline of its own.
+A store has a timeout for a single request. A client call can need several requests and can have an
+earlier deadline, so backends limit each wait with `left`. Each thread and each asyncio task has its
+own deadline.
 """
 
 from __future__ import annotations
@@ -13,28 +14,29 @@ from math import inf
 
 from distjob import clock
 
-_until: ContextVar[float] = ContextVar("distjob_patience", default=inf)
+_deadline: ContextVar[float] = ContextVar("distjob_deadline", default=inf)
 
 
 def wait_until(moment: float) -> None:
-    """Have verbs that are called here from now on give up by ``moment``, of `clock.monotonic`.
+    """Set the deadline for later store requests in this thread or task. This does not block.
 
-    Infinite: they have the store's time-out alone.
+    Args:
+        moment: A value of `clock.monotonic`. With infinity, only the store's timeout applies.
     """
-    _until.set(moment)
+    _deadline.set(moment)
 
 
 @contextmanager
-def apart() -> Iterator[None]:
-    """Nothing that is begun in here has the caller's deadline, nor changes it."""
-    before = _until.set(inf)
+def suspended() -> Iterator[None]:
+    """Run a block without the caller's deadline, and restore that deadline afterwards."""
+    token = _deadline.set(inf)
     try:
         yield
     finally:
-        _until.reset(before)
+        _deadline.reset(token)
 
 
 def left(seconds: float) -> float:
-    """``seconds``, or what is left of the caller's deadline, if that is less: it may be over."""
-    until = _until.get()
-    return seconds if until == inf else min(seconds, until - clock.monotonic())
+    """Limit a timeout to the time left until the deadline. The result can be zero or negative."""
+    deadline = _deadline.get()
+    return seconds if deadline == inf else min(seconds, deadline - clock.monotonic())

@@ -1,8 +1,11 @@
-"""Arguments that are one of a few: which member is meant, and what is said if it is none.
+"""Conversion of arguments to job enums, with error messages that name the right call.
 
-Enums of distjob's have texts in common (`Job.MODIFY` and `AgentJob.MODIFY` are both "modify", and
-equal), so a member of one is never taken for another's; a text is good wherever it is known. Knows
-where each type belongs, but not what is begun with it.
+Several distjob enums share values: `Job.MODIFY` and `AgentJob.MODIFY` are both "modify" and compare
+equal. A member of one enum is therefore never accepted for another. A plain string is accepted by
+every enum that has it as a value.
+
+This is separate from `distjob.validation` because backends import that module and must not depend
+on the job rules.
 """
 
 from __future__ import annotations
@@ -17,67 +20,72 @@ from distjob.validation import normalize_name, suggestion
 
 E = TypeVar("E", bound=StrEnum)
 
-_HOMES: dict[type[StrEnum], tuple[str, str]] = {
-    # What a member is, and what takes it. A text that several have is looked for in this order.
-    Job: ("a sync job", "begin(), try_begin() and allow()"),
-    AgentJob: ("a job of the guest agent", "begin_agent() and begin(..., agent=...)"),
-    AsyncJob: ("an async job", "begin_async() and adopt()"),
-    OnOwnerLoss: ("a value of on_owner_loss", "begin_async(..., on_owner_loss=...)"),
+# For each enum: the noun for its members, and the calls that accept them. If several enums share a
+# value, an error message names the first one.
+_USAGE: dict[type[StrEnum], tuple[str, str]] = {
+    Job: ("a sync job", "begin(), try_begin() or allow()"),
+    AgentJob: ("a guest agent job", "begin_agent() or begin(..., agent=...)"),
+    AsyncJob: ("an async job", "begin_async() or adopt()"),
+    OnOwnerLoss: ("an on_owner_loss policy", "begin_async(..., on_owner_loss=...)"),
     Slot: ("a slot", "distjob.fencing.Guard"),
 }
 
 
-def parse_enum(kinds: type[E], value: object, vm: str) -> E:
-    """The member of ``kinds`` that ``value`` is, or is the text of. Raises BadRequest."""
-    found = value
+def parse_enum(enum: type[E], value: object, vm: str) -> E:
+    """Convert ``value``, a member of ``enum`` or its string value, to the member.
+
+    Raises:
+        BadRequest: ``value`` is anything else. ``vm`` is only used in the message.
+    """
+    member = value
     if isinstance(value, str) and not isinstance(value, Enum):
         with suppress(ValueError):
-            found = kinds(value)
-    if isinstance(found, kinds) and not _is_request(found):
-        return found
-    raise BadRequest(f"VM {vm!r}: {_refusal(kinds, value)}")
+            member = enum(value)
+    if isinstance(member, enum) and not _is_internal(member):
+        return member
+    raise BadRequest(f"VM {vm!r}: {_explain_invalid(enum, value)}")
 
 
-def _is_request(member: object) -> bool:
-    """Whether it is a job that is never asked for by its name."""
+def _is_internal(member: object) -> bool:
+    """Return whether ``member`` is a job type that callers cannot request directly."""
     return isinstance(member, Job) and member not in PLAIN_JOBS
 
 
-def _refusal(kinds: type[StrEnum], value: object) -> str:
-    known = [member.value for member in kinds if not _is_request(member)]
-    listed = ", ".join(known)
-    member = value if isinstance(value, Enum) else _found_elsewhere(kinds, value)
+def _explain_invalid(enum: type[StrEnum], value: object) -> str:
+    """Explain why ``value`` is not valid for ``enum``, and list the valid values."""
+    valid = [member.value for member in enum if not _is_internal(member)]
+    member = value if isinstance(value, Enum) else _find_in_other_enums(enum, value)
     if member is None:
-        noun, _ = _HOMES[kinds]
-        meant = suggestion(value, known) if isinstance(value, str) else ""
-        return f"{_shown(value)} is not {noun}{meant} (known: {listed})"
-    return f"{_shown(value)} {_home(kinds, member)} (known here: {listed})"
+        noun, _ = _USAGE[enum]
+        hint = suggestion(value, valid) if isinstance(value, str) else ""
+        return f"{_format_value(value)} is not {noun}{hint} (known: {', '.join(valid)})"
+    return (
+        f"{_format_value(value)} {_describe_usage(enum, member)} (known here: {', '.join(valid)})"
+    )
 
 
-def _found_elsewhere(asked: type[StrEnum], text: object) -> StrEnum | None:
-    """The member that is meant, if it is none that could be asked for here."""
-    if not isinstance(text, str):
+def _find_in_other_enums(expected: type[StrEnum], value: object) -> StrEnum | None:
+    """Return the member that ``value`` names, unless it names none or a valid one."""
+    if not isinstance(value, str):
         return None
-    meant = [
-        one
-        for kinds in _HOMES
-        for one in kinds
-        if normalize_name(one.value) == normalize_name(text)
-    ]
-    here = any(isinstance(one, asked) and not _is_request(one) for one in meant)
-    return None if here or not meant else meant[0]
+    name = normalize_name(value)
+    matches = [member for enum in _USAGE for member in enum if normalize_name(member.value) == name]
+    valid_here = any(isinstance(match, expected) and not _is_internal(match) for match in matches)
+    return None if valid_here or not matches else matches[0]
 
 
-def _home(asked: type[StrEnum], member: Enum) -> str:
-    if _is_request(member):
-        return "is made by begin_async() and its lease's nested(), never asked for"
-    for kinds, (noun, takers) in _HOMES.items():
-        if isinstance(member, kinds):
-            return f"is {noun}, for {takers}"
-    return f"is of an enum that is not distjob's: pass a member of {asked.__name__}, or its text"
+def _describe_usage(expected: type[StrEnum], member: Enum) -> str:
+    """Describe where ``member`` can be used, as the rest of a sentence that starts with it."""
+    if _is_internal(member):
+        return "cannot be requested directly; use begin_async() or nested()"
+    for enum, (noun, calls) in _USAGE.items():
+        if isinstance(member, enum):
+            return f"is {noun}; pass it to {calls}"
+    return f"is not from a distjob enum; pass a member of {expected.__name__} or its string value"
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
+    """Format an argument for an error message, truncating long values."""
     if isinstance(value, Enum):
         return f"{type(value).__name__}.{value.name}"
     text = repr(value)

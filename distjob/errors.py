@@ -1,25 +1,26 @@
-"""What distjob raises. A driver's own error (redis, sqlite3, ...) never leaks.
+"""The exceptions that distjob raises.
 
-All errors are under one root::
+Exceptions of client libraries (redis, sqlite3, ...) are always translated to one of these. The last
+column says whether the caller holds the job after the error::
 
     DistjobError
-     +-- JobTimeout          the wait ended and the job was not granted          not held
-     +-- QueueFull           max_queued holders and waiters are there already    not held
-     +-- JobCancelled        the caller's own event has ended the wait           not held
-     +-- JobEvicted          somebody evicted the request while it waited        not held
-     +-- NotOwner            it was ended, or the async job is not (any more) yours   not held
-     +-- WrongJob            no async job runs, or one of another type           not held
-     +-- LeaseLost           the session ended, or the job was taken by force    not held any more
-     +-- OutcomeUnknown      the store's answer never came                       may be held
-     +-- StaleToken          a guard has admitted a newer job                    not held any more
-     +-- BackendUnavailable  the store can't be reached, nothing was changed     as before
-     +-- ClientClosed        the client was closed, and its jobs were with it    not held any more
-     |                       or it is another process's, or event loop's         as before
-     +-- BadRequest          a VM name, job, TTL or wait that can't be (ValueError)
-     +-- ConfigError         settings that can't be used: file, key path, what would be right
-     +-- RecordError         the store holds bytes that this version can't read
+     +-- JobTimeout          the job was not granted before the timeout        not held
+     +-- QueueFull           the VM's queue is at its limit                    not held
+     +-- JobCancelled        the cancel event was set during the wait          not held
+     +-- JobEvicted          the request was evicted during the wait           not held
+     +-- NotOwner            the job has ended, or has another owner           not held
+     +-- WrongJob            the expected async job is not running             not held
+     +-- LeaseLost           the session ended, or the job was evicted         no longer held
+     +-- OutcomeUnknown      the store did not reply to a change               may be held
+     +-- StaleToken          a guard has seen a newer token                    no longer held
+     +-- BackendUnavailable  the store is unreachable; nothing has changed     unchanged
+     +-- ClientClosed        the client was closed, which ended its jobs       no longer held
+     |                       or it belongs to another process or event loop    unchanged
+     +-- BadRequest          an argument is invalid (also a ValueError)
+     +-- ConfigError         the settings are invalid
+     +-- RecordError         the store holds data that this version cannot read
 
-Every error carries its facts as fields, beside the text, and survives pickling.
+Exceptions carry their details as attributes, and can be pickled.
 """
 
 from __future__ import annotations
@@ -31,23 +32,25 @@ from distjob import _install_check
 if TYPE_CHECKING:
     from distjob.rules.ticket import Holder, Owner
 
-# Here, since every program imports this file, even if another project has replaced __init__.py.
-_install_check.look()
+# Checked here because every program imports this module, even if __init__.py was overwritten.
+_install_check.warn_if_damaged()
 
 
 class DistjobError(Exception):
-    """Root of all errors that distjob raises on purpose."""
+    """Base class of all distjob exceptions."""
 
 
-class _Refused(DistjobError):
+class _NotGranted(DistjobError):
+    """Base class of the errors that end a request without a grant."""
+
     vm: str
     """The VM that the job was requested for."""
     job: str
-    """The job's name: ``modify``, ``agent query``, ``async migration out``, ..."""
+    """The job's name, such as ``modify``, ``agent query`` or ``async migration out``."""
     blockers: tuple[Holder, ...]
-    """Who was in the way at that moment; empty if only earlier requests were."""
+    """The holders that blocked the request. Empty if only earlier requests blocked it."""
     libvirt_text: str
-    """The sentence that libvirt would have said. The message begins with it."""
+    """The message that libvirt gives in this case. The exception's message starts with it."""
 
     def __init__(
         self,
@@ -65,17 +68,21 @@ class _Refused(DistjobError):
         self.libvirt_text = libvirt_text
 
 
-class JobTimeout(_Refused):
-    """The job was not granted within its wait. It is not held and nothing waits any more."""
+class JobTimeout(_NotGranted):
+    """The job was not granted within ``wait`` seconds.
+
+    The job is not held, and the request no longer waits. ``blockers`` lists the holders that
+    blocked it. It is safe to try again.
+    """
 
 
-class JobEvicted(_Refused):
-    """Somebody has evicted this request while it waited. The job is not held."""
+class JobEvicted(_NotGranted):
+    """The request was removed with `Client.evict` while it was waiting. The job is not held."""
 
     by: Owner | None
-    """Who it was."""
+    """The controller that evicted the request, if known."""
     reason: str
-    """Why, as they said."""
+    """The reason that was passed to `Client.evict`."""
 
     def __init__(
         self,
@@ -91,39 +98,42 @@ class JobEvicted(_Refused):
         self.reason = reason
 
 
-class JobCancelled(_Refused):
-    """The event that was given as ``cancel`` was set while the job was waited for: not held."""
+class JobCancelled(_NotGranted):
+    """The ``cancel`` event was set before the job was granted. The job is not held."""
 
 
-class QueueFull(_Refused):
-    """The VM's queue has no room: ``max_queued``, 10,000 waiters, or the store's size limit.
+class QueueFull(_NotGranted):
+    """The VM's queue has reached a limit: ``max_queued``, 10,000 waiters or the store's size limit.
 
-    The job is not held, and the request does not wait.
+    The job is not held, and the request was not queued.
     """
 
 
 class NotOwner(DistjobError):
-    """A job that was ended already, or an async job that the caller does not own (any more).
+    """The caller does not own the job.
 
-    Or one that is to be adopted, or discarded, whose owner lives.
+    Raised when a lease is used after it was ended or detached. Also raised by `Client.adopt` and
+    `Client.discard` if the async job still has a live owner.
     """
 
 
 class WrongJob(DistjobError):
-    """The async job that runs is of another type, or another one, than was named; or none runs."""
+    """No async job is running on the VM, or its type or ticket is not the requested one."""
 
 
 class LeaseLost(DistjobError):
-    """The session behind a lease has ended, or the job was taken away by force.
+    """The lease is no longer valid. Stop working on the VM immediately.
 
-    It may be another's by now: stop at once.
+    The session has ended, the job was evicted, or its ``hold`` limit has passed. Another controller
+    may already hold the job.
     """
 
     vm: str
+    """The VM of the lost job."""
     job: str
     """The job's name, as in `Lease.job`."""
     token: int
-    """The number of the grant that is lost."""
+    """The fencing token of the lost job."""
 
     def __init__(self, message: str, *, vm: str = "", job: str = "", token: int = 0) -> None:
         super().__init__(message)
@@ -133,13 +143,14 @@ class LeaseLost(DistjobError):
 
 
 class OutcomeUnknown(DistjobError):
-    """The store's answer never came: the change may have been made.
+    """The store did not reply, so the change may or may not have been applied.
 
-    The job may be held, by nobody who knows, until it is withdrawn in the background or the
-    session ends, whichever is first.
+    After a begin or an end, treat the job as not held. The store may still list it, and it may
+    block other controllers, until the client removes it in the background or the session ends.
     """
 
     vm: str
+    """The VM that the change was for."""
     job: str
     """The job's name, as in `Lease.job`."""
 
@@ -150,15 +161,16 @@ class OutcomeUnknown(DistjobError):
 
 
 class StaleToken(DistjobError):
-    """A guard has admitted a newer job, which made the caller's void."""
+    """A guard rejected the fence because it has seen a newer job. The job is no longer held."""
 
     vm: str
+    """The VM that the guard protects."""
     slot: str
-    """The slot in which the caller's job is void."""
+    """The slot in which the token is out of date."""
     token: int
-    """The caller's."""
+    """The token that was rejected."""
     highest: int
-    """The guard's mark in that slot: older tokens are void."""
+    """The guard's high-water mark for that slot. Lower tokens are rejected."""
 
     def __init__(
         self, message: str, *, vm: str = "", slot: str = "", token: int = 0, highest: int = 0
@@ -171,12 +183,12 @@ class StaleToken(DistjobError):
 
 
 class BackendUnavailable(DistjobError):
-    """The store can't be reached or can't answer."""
+    """The store is unreachable or cannot serve the request. It is safe to try again."""
 
     unanswered: bool
-    """Whether a change was sent and its reply never came, so that it may have been made.
+    """Whether a change was sent without a reply, so that it may have been applied.
 
-    A store must say so. The client then finds out whether it was, or raises `OutcomeUnknown`.
+    Backends must set this. The client then determines the outcome, or raises `OutcomeUnknown`.
     """
 
     def __init__(self, message: str, *, unanswered: bool = False) -> None:
@@ -185,22 +197,25 @@ class BackendUnavailable(DistjobError):
 
 
 class ClientClosed(DistjobError):
-    """The client was closed, or was made by another process (before a fork) or event loop.
+    """The client is closed, or belongs to another event loop or to the parent of a forked process.
 
-    All that needs the store raises it then, of the client's leases too.
+    Every method of the client and its leases that needs the store raises this error then.
     """
 
 
 class BadRequest(DistjobError, ValueError):
-    """An argument that can never be right; nothing was sent to the store."""
+    """An argument is invalid, or the call is not allowed here. Nothing was sent to the store."""
 
 
 class ConfigError(DistjobError):
-    """Settings that can't be used. Says file, key path and what would be right."""
+    """The settings are invalid. The message names the file, the key and the expected value."""
 
 
 class RecordError(DistjobError):
-    """Bytes in the store that this version can't read. Nothing is granted on a guess."""
+    """A record in the store cannot be read by this version of distjob, or is too large to write.
+
+    distjob never grants a job on a VM whose record it cannot read.
+    """
 
     too_large: bool
     """Whether the store refused a commit because of its size. Nothing was changed."""

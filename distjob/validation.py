@@ -1,8 +1,8 @@
-"""What a VM may be called, how long a wait and a TTL may be, what is no path of a file.
+"""Validation of VM names, labels, durations and file paths.
 
-The one place that knows these bounds: the client, the guards and the settings all ask here. A VM's
-name means nothing to distjob: NUL, '/', newlines and emoji are as good as letters. Knows nothing
-of stores, jobs or files.
+The client, the guards and the settings all use these checks, so each limit is defined once. distjob
+does not interpret VM names: NUL, '/', newlines and emoji are as valid as letters. All functions
+are thread-safe.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from typing import TypeAlias
 from distjob.errors import BadRequest
 
 Seconds: TypeAlias = float | timedelta
-"""How a time to wait may be given."""
+"""A duration, as a number of seconds or a timedelta."""
 MAX_VM_BYTES = 255
 MAX_LABEL = 255
 MAX_WAIT = 31_536_000.0
-"""A year, in seconds: longer is a mistake in the unit, and some timers overflow."""
+"""One year in seconds. A larger value probably has the wrong unit, and overflows some timers."""
 MIN_HOLD = 0.1
 MIN_TTL = 0.1
 MAX_TTL = 86_400.0
@@ -39,32 +39,34 @@ _warned: dict[str, object] = {}
 
 
 def check_vm(vm: object) -> str:
-    """Return ``vm`` if it can name a VM: a str of 1 to 255 bytes in UTF-8, of any characters.
+    """Return ``vm`` if it is a valid VM name: any str of 1 to 255 bytes in UTF-8.
 
     Logs a warning, once, if other controllers are likely to spell the name differently.
 
-    Raises BadRequest, which says what it got and what would be right. Thread-safe.
+    Raises:
+        BadRequest: The name is not valid.
     """
+    # Fast path for names that are valid and cannot need a spelling warning.
     if type(vm) is str and 0 < len(vm) < 64 and vm.isascii() and vm.islower() and vm == vm.strip():
         return vm
     if not isinstance(vm, str):
         raise BadRequest(
-            f"a VM is named by a str of 1 to {MAX_VM_BYTES} bytes, not by {type(vm).__name__}"
-            " (decode bytes; str() a UUID)"
+            f"VM name must be a str of 1 to {MAX_VM_BYTES} bytes, got {type(vm).__name__};"
+            " decode bytes, or convert a UUID with str()"
         )
     if not vm:
-        raise BadRequest(f"the name of a VM is empty; it takes 1 to {MAX_VM_BYTES} bytes of UTF-8")
+        raise BadRequest(f"VM name is empty; it must be 1 to {MAX_VM_BYTES} bytes of UTF-8")
     try:
         size = len(vm.encode())
     except UnicodeEncodeError as error:
         raise BadRequest(
-            f"the name of VM {_short(vm)} has a lone surrogate at index {error.start}, which UTF-8"
-            " can't carry; decode names as UTF-8, without surrogateescape"
+            f"VM name {_truncate(vm)} has a lone surrogate at index {error.start}, which UTF-8"
+            " cannot encode; decode names as UTF-8, without surrogateescape"
         ) from None
     if size > MAX_VM_BYTES:
         raise BadRequest(
-            f"the name of VM {_short(vm)} has {size} bytes in UTF-8;"
-            f" it may have 1 to {MAX_VM_BYTES}: use the VM's UUID"
+            f"VM name {_truncate(vm)} is {size} bytes in UTF-8, but the limit is {MAX_VM_BYTES};"
+            " use the VM's UUID"
         )
     _warn_about_spelling(vm)
     return vm
@@ -90,85 +92,80 @@ def _warn_about_spelling(vm: str) -> None:
     log.warning(
         "VM name %s has %s, and each spelling is a separate VM: use %s on all controllers",
         show(vm),
-        " and ".join(cause for cause, found in causes.items() if found),
+        " and ".join(cause for cause, applies in causes.items() if applies),
         show(usual) if usual else "a name with visible characters",
     )
 
 
-def check_label(what: str, label: object) -> str:
-    """Return ``label`` if it can be shown to people on one line: printable, at most 255 characters.
+def check_label(name: str, label: object) -> str:
+    """Return ``label`` if it can be displayed on one line: at most 255 printable characters.
 
-    ``what`` names it in the error. Raises BadRequest. Thread-safe.
+    Raises:
+        BadRequest: The label is not valid. The message calls it ``name``.
     """
     if isinstance(label, str) and len(label) <= MAX_LABEL and label.isprintable():
         return label
     raise BadRequest(
-        f"{what} is a str of at most {MAX_LABEL} printable characters, not {label!r:.80}"
+        f"{name} must be a str of at most {MAX_LABEL} printable characters, got {label!r:.80}"
     )
 
 
 def check_wait(seconds: object) -> float:
-    """Return ``seconds`` as a float if it can be waited: 0 to a year, finite; or a timedelta.
-
-    Raises BadRequest. Thread-safe.
-    """
-    return _seconds("a wait", seconds, 0.0, MAX_WAIT)
+    """Return a timeout in seconds. Raise BadRequest unless it is between 0 and one year."""
+    return _check_duration("wait", seconds, 0.0, MAX_WAIT)
 
 
 def check_hold(seconds: object) -> float:
-    """Return ``seconds`` as a float if a job may be held for so long: 0.1 to a year, finite.
-
-    Raises BadRequest. Thread-safe.
-    """
-    return _seconds("a hold", seconds, MIN_HOLD, MAX_WAIT)
+    """Return a hold limit in seconds. Raise BadRequest unless it is between 0.1 s and one year."""
+    return _check_duration("hold", seconds, MIN_HOLD, MAX_WAIT)
 
 
 def check_ttl(seconds: object) -> float:
-    """Return ``seconds`` as a float if a session may have it as TTL: 0.1 to 86400, finite.
-
-    Raises BadRequest. Thread-safe.
-    """
-    return _seconds("a session's TTL", seconds, MIN_TTL, MAX_TTL)
+    """Return a session TTL in seconds. Raise BadRequest unless it is between 0.1 s and one day."""
+    return _check_duration("ttl", seconds, MIN_TTL, MAX_TTL)
 
 
 def check_path(path: str) -> str:
-    """Return ``path`` if it can be the path of a SQLite file, which others open by it, too.
+    """Return ``path`` if it names an SQLite file that other processes can open too.
 
-    Raises BadRequest for what names a database in memory, and for a URL. Thread-safe.
+    Raises:
+        BadRequest: ``path`` is a URL or names an in-memory database.
     """
     if path.rpartition("/")[2] == ":memory:":
         raise BadRequest(
-            "':memory:' is no file: nobody else would see what is in it; name a file (for tests in"
-            " one process there is distjob.testing.memory)"
+            "':memory:' cannot be shared with other processes; use a file path, or"
+            " distjob.testing.memory for tests in one process"
         )
     if re.match(r"file:|[A-Za-z][A-Za-z0-9+.-]*://", path):
-        raise BadRequest("a path is wanted, such as /var/lib/distjob/jobs.db, not a URL")
+        raise BadRequest("expected a file path such as /var/lib/distjob/jobs.db, not a URL")
     return path
 
 
 def suggestion(name: str, known: Collection[str]) -> str:
-    """``; did you mean 'x'?``, or nothing. Takes no notice of case, nor of `-`, `_` and blank."""
-    like = {normalize_name(one): one for one in known}
-    near = difflib.get_close_matches(normalize_name(name), like, 1)
-    return f"; did you mean {like[near[0]]!r}?" if near else ""
+    """Return ``; did you mean 'x'?`` for the closest match in ``known``, or "" if none is close."""
+    by_normalized = {normalize_name(candidate): candidate for candidate in known}
+    matches = difflib.get_close_matches(normalize_name(name), by_normalized, 1)
+    return f"; did you mean {by_normalized[matches[0]]!r}?" if matches else ""
 
 
 def normalize_name(name: str) -> str:
+    """Convert ``name`` to lower case, with underscores in place of hyphens and spaces."""
     return name.lower().replace("-", "_").replace(" ", "_")
 
 
-def _seconds(what: str, seconds: object, low: float, high: float) -> float:
-    right = f"{what} is a number of seconds from {low:g} to {high:.0f}"
+def _check_duration(name: str, seconds: object, minimum: float, maximum: float) -> float:
+    """Convert a number or a timedelta to seconds. Raise BadRequest if it is out of range."""
+    expected = f"{name} must be a number of seconds from {minimum:g} to {maximum:.0f}"
     if isinstance(seconds, timedelta):
         seconds = seconds.total_seconds()
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        raise BadRequest(f"{right}, not {type(seconds).__name__}")
-    if not low <= seconds <= high:  # false for NaN, too
-        # NaN is neither small nor large; an int of thousands of digits can't even be printed.
-        shown = "a number far beyond that" if abs(seconds) > 1e18 else str(seconds)
-        raise BadRequest(f"{right}, not {shown}")
+        raise BadRequest(f"{expected}, got {type(seconds).__name__}")
+    if not minimum <= seconds <= maximum:  # also rejects NaN
+        # str() raises for an int with thousands of digits.
+        value = "a number far out of range" if abs(seconds) > 1e18 else str(seconds)
+        raise BadRequest(f"{expected}, got {value}")
     return float(seconds)
 
 
-def _short(vm: str) -> str:
+def _truncate(vm: str) -> str:
     return repr(vm) if len(vm) <= 40 else f"{vm[:40]!r}..."

@@ -286,7 +286,7 @@ def deliver(hooks: Sequence[Hook], events: Sequence[Event]) -> None:
 
     A hook may ask this client, or begin a task that does, in the midst of a call with a deadline.
     """
-    with patience.apart():
+    with patience.suspended():
         for event in events:
             warn(event)
             for hook in hooks:

@@ -122,7 +122,7 @@ def test_a_collection_of_leases() -> None:
         ({"a": "modify", "": "modify"}, "is empty"),
         ({"a": "modify", b"b": "modify"}, "decode bytes"),
         ({"a": "modfy"}, "did you mean 'modify'"),
-        ({"a": Job.ASYNC}, "made by begin_async"),
+        ({"a": Job.ASYNC}, "cannot be requested directly"),
         ({"a": (Job.MODIFY, Job.QUERY)}, "Job.QUERY is a sync job"),
         ({"a": (AsyncJob.SAVE, AgentJob.QUERY)}, "for begin_async"),
         ({"a": None}, "None is not a sync job"),
@@ -134,7 +134,7 @@ def test_what_can_not_be_is_refused_before_anything_is_sent(
     me = clients("me")
     with pytest.raises(BadRequest, match=told):
         me.begin_many(jobs)
-    with pytest.raises(BadRequest, match="a wait is a number"):
+    with pytest.raises(BadRequest, match="wait must be a number"):
         me.begin_many(THREE, wait=-1)
     assert me.list() == []
 

@@ -50,12 +50,12 @@ KNOWN = {
     **dict.fromkeys(("begin_async", "adopt"), LONG),
     "on_owner_loss": "release, orphan",
 }
-SYNC = "is a sync job, for begin(), try_begin() and allow()"
-AGENT = "is a job of the guest agent, for begin_agent() and begin(..., agent=...)"
-ASYNC = "is an async job, for begin_async() and adopt()"
-MADE = "is made by begin_async() and its lease's nested(), never asked for"
-POLICY = "is a value of on_owner_loss, for begin_async(..., on_owner_loss=...)"
-FOREIGN = "is of an enum that is not distjob's: pass a member of {kinds}, or its text"
+SYNC = "is a sync job; pass it to begin(), try_begin() or allow()"
+AGENT = "is a guest agent job; pass it to begin_agent() or begin(..., agent=...)"
+ASYNC = "is an async job; pass it to begin_async() or adopt()"
+MADE = "cannot be requested directly; use begin_async() or nested()"
+POLICY = "is an on_owner_loss policy; pass it to begin_async(..., on_owner_loss=...)"
+FOREIGN = "is not from a distjob enum; pass a member of {kinds} or its string value"
 HOMES: list[tuple[object, str, str]] = [
     (Job.MODIFY, "Job.MODIFY", SYNC),
     (Job.ASYNC, "Job.ASYNC", MADE),
@@ -132,8 +132,8 @@ def end_all(client: Any) -> None:
 
 @pytest.mark.parametrize("call", CALLS)
 def test_what_is_known_nowhere(client: Any, call: str) -> None:
-    nouns = {Job: "a sync job", AgentJob: "a job of the guest agent", AsyncJob: "an async job"}
-    noun = nouns.get(TAKEN[call], "a value of on_owner_loss")
+    nouns = {Job: "a sync job", AgentJob: "a guest agent job", AsyncJob: "an async job"}
+    noun = nouns.get(TAKEN[call], "an on_owner_loss policy")
     vm = "mask" if call == "allow" else "vm"
     for value in ("xyzzy", "", 7, b"modify", None, ["query"], object):
         if value is None and call.startswith("agent of"):
@@ -169,7 +169,9 @@ def test_what_was_meant(client: Any, call: str, typo: str, meant: str) -> None:
 
 def test_what_another_call_takes_is_known_however_it_is_written(client: Any) -> None:
     for text in ("migration out", "migration_out", "MIGRATION-OUT"):
-        with pytest.raises(BadRequest, match=r"is an async job, for begin_async\(\) and adopt"):
+        with pytest.raises(
+            BadRequest, match=r"is an async job; pass it to begin_async\(\) or adopt"
+        ):
             client.begin("vm", text)
 
 

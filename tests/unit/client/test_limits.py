@@ -94,7 +94,7 @@ def test_every_way_to_begin_takes_it(jobs: Client) -> None:
     until(lambda: [job.slot for job in jobs.status("g").holders] == ["async"])
     long.end()
     for hold in (0, -1, float("nan"), "5s", 1e9):
-        with pytest.raises(BadRequest, match="a hold is a number of seconds"):
+        with pytest.raises(BadRequest, match="hold must be a number of seconds"):
             jobs.begin("vm", "modify", hold=hold)  # type: ignore[arg-type]
 
 

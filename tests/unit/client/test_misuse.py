@@ -162,7 +162,7 @@ def test_a_wait_is_seconds_or_a_timedelta(client: Client) -> None:
         client.begin("vm", "modify", wait=timedelta())
     with client.begin_async("vm2", "save") as long:
         assert long.wait_abort(timedelta(milliseconds=1)) is None
-    with pytest.raises(BadRequest, match="from 0 to 31536000, not -60"):
+    with pytest.raises(BadRequest, match="from 0 to 31536000, got -60"):
         client.begin("vm", "modify", wait=timedelta(minutes=-1))
 
 

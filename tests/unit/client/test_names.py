@@ -58,8 +58,8 @@ def test_right_names(vm: str) -> None:
         ("x" * 256, "256 bytes"),
         ("é" * 128, "256 bytes"),
         ("vm\udc80", "surrogate at index 2"),
-        (b"vm", "not by bytes"),
-        (None, "not by NoneType"),
+        (b"vm", "got bytes"),
+        (None, "got NoneType"),
     ],
 )
 def test_wrong_names(vm: object, told: str) -> None:
@@ -69,7 +69,7 @@ def test_wrong_names(vm: object, told: str) -> None:
 
 @pytest.mark.parametrize(("label", "shown"), [("a\tb", r"'a\\tb'"), ("x" * 256, "'xxx"), (3, "3")])
 def test_wrong_labels(label: object, shown: str) -> None:
-    with pytest.raises(BadRequest, match=f"api is a str of .*, not {shown}") as told:
+    with pytest.raises(BadRequest, match=f"api must be a str of .*, got {shown}") as told:
         check_label("api", label)
     assert len(str(told.value)) < 160
 
@@ -95,7 +95,7 @@ def test_right_seconds() -> None:
     + [pytest.param(sign * 10**5000, id=f"huge{sign}") for sign in (1, -1)],
 )
 def test_wrong_seconds(check: object, seconds: object) -> None:
-    with pytest.raises(BadRequest, match="is a number of seconds from"):
+    with pytest.raises(BadRequest, match="must be a number of seconds from"):
         check(seconds)  # type: ignore[operator]
 
 

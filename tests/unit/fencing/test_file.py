@@ -77,7 +77,7 @@ def test_what_is_no_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A guard refuses such a file, and does not wait for a writer."""
     monkeypatch.chdir(path.parent)
     for name in (":memory:", path / ":memory:"):
-        with pytest.raises(BadRequest, match="':memory:' is no file"):
+        with pytest.raises(BadRequest, match="':memory:' cannot be shared"):
             Guard(name)
     os.mkfifo(path)
     with pytest.raises(BackendUnavailable, match=r"no regular file; not admitted\. It must be a f"):

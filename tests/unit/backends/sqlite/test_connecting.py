@@ -157,10 +157,10 @@ def test_no_boot_id(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("path", "right"),
     [
-        (":memory:", "':memory:' is no file: nobody else would see"),
-        ("/tmp/:memory:", "':memory:' is no file"),
-        ("file::memory:?cache=shared", "a path is wanted, such as /var/lib/distjob/jobs.db"),
-        ("sqlite:///jobs.db", "a path is wanted"),
+        (":memory:", "':memory:' cannot be shared with other processes"),
+        ("/tmp/:memory:", "':memory:' cannot be shared"),
+        ("file::memory:?cache=shared", "expected a file path such as /var/lib/distjob/jobs.db"),
+        ("sqlite:///jobs.db", "expected a file path"),
     ],
 )
 def test_what_is_no_path(path: str, right: str) -> None:
