@@ -30,10 +30,11 @@ if type(version) == 'table' then
 end
 local digits, line = string.format('%.0f', version), '\n' .. committed .. ' ' .. ARGV[1]
 -- A thousand may wait: their value is changed in its place, as each copy of it costs all others time.
-if #digits == #current then
-  redis.call('APPEND', KEYS[2], line)
-  redis.call('SETRANGE', KEYS[2], 0, digits)
-else
+-- The ACL of 0.1.0 allows neither APPEND nor SETRANGE: then the whole value is written instead.
+local in_place = #digits == #current
+  and type(redis.pcall('APPEND', KEYS[2], line)) == 'number'
+  and type(redis.pcall('SETRANGE', KEYS[2], 0, digits)) == 'number'
+if not in_place then
   redis.call('SET', KEYS[2], digits .. string.sub(held, #current + 1) .. line)
 end
 redis.call('SET', KEYS[1], digits)

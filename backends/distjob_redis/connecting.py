@@ -135,8 +135,6 @@ async def _rehearse(place: Place, layout: Layout, name: str) -> None:
     commands: list[Command] = [
         ("SET", key, session_value("0", 1000, ""), "PX", 1000),
         ("GET", key),
-        ("APPEND", key, b""),  # as `APPEND` does only where a VM has a value
-        ("SETRANGE", key, 0, b""),
         ("PEXPIRE", key, 1000),
         ("PTTL", key),
         ("TIME",),

@@ -7,6 +7,8 @@ some time what nobody has watched.
 
 from __future__ import annotations
 
+import math
+
 from distjob.store import Guarantees
 from distjob_zookeeper.layout import LARGEST
 
@@ -25,6 +27,24 @@ Nothing older counts: a session that is opened is made on a connection that is f
 def needed(ttl: float) -> float:
     """Seconds that a ZooKeeper session must last for sessions of ``ttl`` seconds."""
     return SHARE * ttl + LAG
+
+
+def shortest_timeout(ttl: float) -> float:
+    """Return the shortest ZooKeeper session timeout that is safe for ``ttl``, in seconds.
+
+    Below `needed`, the message before a renewal must be more recent than 0.9 TTL, which
+    `longest_renewal_gap` enforces. Before the first one, the connection is half a TTL old at most.
+    """
+    return (0.9 + 0.5) * ttl + LAG
+
+
+def longest_renewal_gap(ttl: float, granted: float) -> float:
+    """Return the seconds after a renewal within which the next one must be sent to be safe.
+
+    The leader may only know of the earlier renewal, and ends the ZooKeeper session ``granted``
+    seconds after that. The lease from the later renewal, 0.9 TTL, must be over by then.
+    """
+    return math.inf if granted >= needed(ttl) * 0.999 else granted - 0.9 * ttl - LAG
 
 
 def of(*, ensemble: bool) -> Guarantees:

@@ -36,6 +36,7 @@ from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.requests import Ask, Refused, data, multi, sync
 from distjob_zookeeper.connecting import agree, check_identity, identify, prepare, rise
 from distjob_zookeeper.feed import Own, Watches
+from distjob_zookeeper.guarantees import longest_renewal_gap, needed
 from distjob_zookeeper.heartbeats import Beats
 from distjob_zookeeper.layout import Layout, session_id
 from distjob_zookeeper.restore import catch_up
@@ -224,6 +225,14 @@ class Sessions:
             self.feed.gone(session)
         if own.lost:
             return False
+        granted = self.connection.sockets.granted
+        if sent - own.sent > longest_renewal_gap(self.ttl, granted):
+            # The session is not ended here: its leases are valid until their deadline.
+            raise Fault(
+                f"{self.connection.where}: a renewal after {sent - own.sent:.1f} s is too late for"
+                f" the session timeout of {granted:g} s",
+                f"raise the servers' maxSessionTimeout to {needed(self.ttl):g} s",
+            )
         own.sent, own.beat = max(own.sent, sent), max(own.beat, results[1].version)
         self.beats.wrote(era, results[1].mzxid, self.world.monotonic())
         return True

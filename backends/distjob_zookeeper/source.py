@@ -50,7 +50,7 @@ async def connected(
 ) -> ZookeeperSource:
     """See `distjob.store.Backend.source`."""
     identity = identity or Identity(namespace, ttl)
-    made, chroot = recipe(settings, guarantees.needed(ttl))
+    made, chroot = recipe(settings, guarantees.needed(ttl), guarantees.shortest_timeout(ttl))
     connection = Connection(made, world, settings.timeout)
     source = ZookeeperSource(settings, connection, Layout(namespace, chroot), identity, ttl)
     try:

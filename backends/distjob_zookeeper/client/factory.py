@@ -18,10 +18,13 @@ from distjob_zookeeper.client.sockets import Notes, Sockets
 from distjob_zookeeper.settings import ZookeeperRecipe, ZookeeperSettings, taken_apart
 
 
-def recipe(settings: ZookeeperSettings, seconds: float) -> tuple[Callable[[], KazooClient], str]:
+def recipe(
+    settings: ZookeeperSettings, seconds: float, shortest: float | None = None
+) -> tuple[Callable[[], KazooClient], str]:
     """What makes a client, and the chroot. Raises `ConfigError`, without the password.
 
-    ``seconds``: how long a server must keep a session.
+    ``seconds``: the session timeout to ask for. ``shortest``: the least that a server must grant;
+    by default ``seconds``.
     """
     make = (isinstance(settings, ZookeeperRecipe) and settings.make) or KazooClient
     refuse("ZooKeeper", "eventlet")
@@ -34,7 +37,7 @@ def recipe(settings: ZookeeperSettings, seconds: float) -> tuple[Callable[[], Ka
     )
 
     def made() -> KazooClient:
-        sockets = Sockets(settings.timeout, seconds, tls)
+        sockets = Sockets(settings.timeout, shortest or seconds, tls)
         pauses = KazooRetry(max_tries=-1, delay=0.05, max_delay=1.0, sleep_func=sockets.sleep_func)
         client = make(
             timeout=seconds, handler=sockets, logger=Notes(), connection_retry=pauses, **options

@@ -187,7 +187,7 @@ class Sockets(SequentialThreadingHandler):  # type: ignore[misc]
             return ""
         return (
             f"the server grants sessions of {self.granted:g} s at most, {self.needed:g} s are "
-            "needed (1.8 times session.ttl, and 2 s): raise the server's maxSessionTimeout (20 "
+            "needed (1.4 times session.ttl, and 2 s): raise the server's maxSessionTimeout (20 "
             "times its tickTime unless set), or lower session.ttl"
         )
 

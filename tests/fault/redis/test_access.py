@@ -29,7 +29,7 @@ def test_an_acl_user_can_do_all_it_needs(
 
 COMMANDS = (
     *("info", "get", "set", "del", "pexpire", "pttl", "time", "scan", "evalsha", "eval"),
-    *("publish", "subscribe", "ping", "append", "setrange"),
+    *("publish", "subscribe", "ping"),
 )
 
 
@@ -74,12 +74,12 @@ def test_what_the_user_may_not_see_is_found_at_connect(
 def test_no_more_is_granted_than_is_asked_for(user: str, admin: redis.Redis) -> None:
     """What is in the file and not rehearsed is redis-py's own, by which it logs in.
 
-    WAIT is optional: it only makes the replicas answer sooner.
+    WAIT, APPEND and SETRANGE are optional: they only save time.
     """
     told: Any = admin.execute_command("ACL", "GETUSER", "distjob")
     commands = dict(zip(*[iter(told)] * 2, strict=True))[b"commands"].decode().split()
     granted = {word[1:] for word in commands if word.startswith("+")}
-    assert granted == {*COMMANDS, "select", "hello", "wait"}
+    assert granted == {*COMMANDS, "select", "hello", "wait", "append", "setrange"}
 
 
 def test_a_rehearsal_leaves_nothing(

@@ -182,8 +182,8 @@ def test_servers_that_are_no_ensemble_are_refused(
 
 def test_a_server_that_grants_too_little(hosts: str, opened: Open) -> None:
     """Sessions of ZooKeeper's own must outlive ours; this one grants a minute."""
-    refused(ConfigError, "60 s at most.*maxSessionTimeout", lambda: opened(hosts, ttl=33.0))
-    exercise(opened(hosts, ttl=32.0))
+    refused(ConfigError, "60 s at most.*maxSessionTimeout", lambda: opened(hosts, ttl=42.0))
+    exercise(opened(hosts, ttl=41.0))
 
 
 def test_a_server_that_grants_more_than_is_asked_for(spawn_zookeeper: Spawn, opened: Open) -> None:
