@@ -10,17 +10,19 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 DOTTED_NAME = r"\bdistjob(?:_[a-z]+)?(?:\.[A-Za-z_]\w*)"
+CODE_BLOCK = re.compile(r"^( *)```(\w+)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 PRIVATE_PACKAGES = ("distjob.protocol", "distjob.rules", "distjob.drive", "distjob.files")
 """The docs declare these private."""
 
@@ -38,6 +40,11 @@ class Release:
     def recorded(self) -> Path:
         """The folder with the recordings of this release."""
         return HERE / "recorded" / self.version
+
+    def accepted(self, kind: str) -> dict[str, str]:
+        """Return the "surface" or "examples" items of accepted.toml, each with its reason."""
+        entries = [entry for entry in ACCEPTED if self.version in entry["releases"]]
+        return {item: entry["reason"] for entry in entries for item in entry.get(kind, ())}
 
     def is_in_clone(self) -> bool:
         """Return whether git has the commit. A shallow clone and the sdist do not."""
@@ -61,6 +68,7 @@ class Release:
 RELEASES = [
     Release(**entry) for entry in tomllib.loads((HERE / "releases.toml").read_text())["release"]
 ]
+ACCEPTED = tomllib.loads((HERE / "accepted.toml").read_text())["difference"]
 
 
 def environment_for(root: Path) -> dict[str, str]:
@@ -120,22 +128,70 @@ def documented_names(root: Path, text: str) -> set[str]:
     return {name for name in names if not name.startswith(PRIVATE_PACKAGES)}
 
 
-def record(release: Release) -> None:
-    """Write the recordings of one release."""
-    release.recorded.mkdir(parents=True, exist_ok=True)
+def documented_surface(root: Path) -> str:
+    """Return the content of surface.txt for the release in ``root``."""
+    text = "\n".join(documentation(root).values())
+    names = documented_names(root, text)
+    packages = {name.removesuffix(".__main__") for name in module_names(root, "**/__main__.py")}
+    runnable = {*re.findall(rf"-m ({DOTTED_NAME}*)", text), *(names & packages)}
+    facts = read_surface(root, names, runnable, expand=True)
+    facts -= {f for f in facts if f.startswith("environment ") and f.split()[1] not in text}
+    return "".join(f"{fact}\n" for fact in sorted(facts))
+
+
+def documented_commands(page: str) -> Iterator[str]:
+    """Yield the ``distjob`` command lines in a page's shell blocks and indented blocks."""
+    lines = re.findall(r"(?m)^    (?:\$ )?(distjob .*)", CODE_BLOCK.sub("", page))
+    for _, language, code in CODE_BLOCK.findall(page):
+        if language in {"sh", "console"}:
+            prompt = r"\$ " if language == "console" else ""
+            lines += re.findall(rf"(?m)^{prompt}(.*)", code.replace("\\\n", " "))
+    for line in lines:
+        for part in re.split(r"&&|\|\||[;|]", line):
+            without_redirection = re.sub(r"\s\d?[<>].*", "", part).strip()
+            if without_redirection.startswith("distjob "):
+                yield shlex.join(shlex.split(without_redirection, comments=True))
+
+
+def documented_examples(root: Path) -> str:
+    """Return the content of examples.toml for the release in ``root``."""
+    tables: dict[str, dict[str, str]] = {"pages": {}, "programs": {}, "settings": {}}
+    commands: set[str] = set()
+    for name, page in documentation(root).items():
+        if re.fullmatch(r"docs/examples/\w+\.py", name):
+            tables["programs"][Path(name).name] = page
+        elif name.endswith(".md"):
+            commands.update(documented_commands(page))
+            for number, (indent, language, block) in enumerate(CODE_BLOCK.findall(page), 1):
+                code = re.sub(f"(?m)^{indent}", "", block)
+                if language == "python":  # the blocks of a page build on each other
+                    tables["pages"][name] = tables["pages"].get(name, "") + code
+                elif language == "yaml":
+                    tables["settings"][f"{name}#{number}"] = code
+    for file in sorted(root.glob("deploy/*/*distjob.yaml")):
+        without_comments = re.sub(r"(?m)^\s*#.*\n| +# .*", "", file.read_text())
+        tables["settings"][str(file.relative_to(root))] = without_comments
+    lines = ["commands = [", *(f"    {json.dumps(command)}," for command in sorted(commands)), "]"]
+    for title, table in tables.items():
+        lines += ["", f"[{title}]"]
+        lines += [f"\"{name}\" = '''\n{text}'''" for name, text in table.items()]
+    return "\n".join(lines) + "\n"
+
+
+def recordings(release: Release) -> dict[str, str]:
+    """Check out a release and return the content of its recordings, by file name."""
     with tempfile.TemporaryDirectory() as folder:
         root = Path(folder)
         release.check_out(root)
-        pages = documentation(root)
-        text = "\n".join(pages.values())
-        names = documented_names(root, text)
-        packages = {name.removesuffix(".__main__") for name in module_names(root, "**/__main__.py")}
-        runnable = {*re.findall(rf"-m ({DOTTED_NAME}*)", text), *(names & packages)}
-        facts = read_surface(root, names, runnable, expand=True)
-    facts -= {f for f in facts if f.startswith("environment ") and f.split()[1] not in text}
-    (release.recorded / "surface.txt").write_text("".join(f"{fact}\n" for fact in sorted(facts)))
+        return {"surface.txt": documented_surface(root), "examples.toml": documented_examples(root)}
+
+
+def main() -> None:
+    for release in RELEASES:
+        release.recorded.mkdir(parents=True, exist_ok=True)
+        for name, content in recordings(release).items():
+            (release.recorded / name).write_text(content)
 
 
 if __name__ == "__main__":
-    for entry in RELEASES:
-        record(entry)
+    main()

@@ -10,19 +10,18 @@ from __future__ import annotations
 import ast
 import re
 import shutil
-import tomllib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import griffe
 import pytest
 
-from compat.releases import HERE, RELEASES, ROOT, Release, read_surface
+from compat.releases import ACCEPTED, RELEASES, ROOT, Release, read_surface, recordings
 
 pytestmark = pytest.mark.xdist_group("surface")  # read the working tree's surface only once
 
 PYTHON_FACT = re.compile(r"(module|class|def|attribute) ([\w.]+)(\(.*\))?")
-ACCEPTED = tomllib.loads((HERE / "accepted.toml").read_text())["difference"]
+GRIFFE_TYPES = {"module": griffe.Module, "class": griffe.Class, "attribute": griffe.Attribute}
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
 
 
@@ -60,9 +59,7 @@ def as_griffe_tree(facts: Iterable[str]) -> griffe.Module:
             ]
             member = griffe.Function(name, parameters=griffe.Parameters(*parameters))
         else:
-            member = {"module": griffe.Module, "class": griffe.Class}.get(kind, griffe.Attribute)(
-                name
-            )
+            member = GRIFFE_TYPES[kind](name)
         member.public = True
         parent.set_member(name, member)
     return root
@@ -81,13 +78,9 @@ def differences(old: set[str], new: set[str]) -> Iterator[str]:
     yield from (f"missing: {fact}" for fact in old - new if not PYTHON_FACT.fullmatch(fact))
 
 
-def accepted(release: Release) -> set[str]:
-    entries = [entry for entry in ACCEPTED if release.version in entry["releases"]]
-    return {line for entry in entries for line in entry.get("surface", ())}
-
-
 def unaccepted(release: Release, surface: set[str]) -> list[str]:
-    return sorted(set(differences(recorded_surface(release), surface)) - accepted(release))
+    broken = set(differences(recorded_surface(release), surface))
+    return sorted(broken - release.accepted("surface").keys())
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +96,8 @@ def test_documented_surface_is_still_offered(release, current_surface):
 
 @each_release
 def test_each_accepted_difference_still_exists(release, current_surface):
-    stale = accepted(release) - set(differences(recorded_surface(release), current_surface))
+    broken = set(differences(recorded_surface(release), current_surface))
+    stale = release.accepted("surface").keys() - broken
     assert not stale, "remove these from accepted.toml:\n" + "\n".join(sorted(stale))
 
 
@@ -113,6 +107,17 @@ def test_each_accepted_difference_has_a_reason_and_known_releases():
         assert set(entry["releases"]) <= {release.version for release in RELEASES}
 
 
+@pytest.mark.second_tier
+@each_release
+def test_recordings_match_the_released_commit(release):
+    """Catch an edit of the recordings, such as a search and replace over the whole tree."""
+    if not release.is_in_clone():
+        pytest.skip(f"this checkout lacks commit {release.commit}")
+    for name, content in recordings(release).items():
+        assert (release.recorded / name).read_text() == content
+
+
+@pytest.mark.second_tier
 def test_removed_name_parameter_flag_and_record_field_are_reported(tmp_path):
     for folder in ("distjob", "backends"):
         shutil.copytree(ROOT / folder, tmp_path / folder)

@@ -1,0 +1,120 @@
+"""The examples that each release documented still work with the working tree.
+
+They are in recorded/VERSION/examples.toml. Python examples run on SQLite, settings are loaded, and
+command lines are parsed without being run. An example that accepted.toml lists must fail.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+
+from compat.releases import RELEASES, ROOT, environment_for
+from distjob.cli.app import cli
+from distjob.config import load
+from distjob.sqlitefile.filesystems import IN_MEMORY, filesystems
+from support.servers import libvirt_here
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+EXAMPLES = {
+    release.version: tomllib.loads((release.recorded / "examples.toml").read_text())
+    for release in RELEASES
+}
+SECOND_TIER = re.compile(
+    r"(?m)^(import|from) (celery|fastapi|kazoo|libvirt|tooz|distjob.testing.campaign)\b"
+)
+"""Matches the examples that are slow or need more than the ``test`` extra."""
+
+
+def examples(kind: str) -> Iterator[Any]:
+    """Yield the text of each recorded example of one kind, as a test parameter."""
+    for release in RELEASES:
+        recorded = EXAMPLES[release.version][kind]
+        for name in recorded:
+            text = name if kind == "commands" else recorded[name]
+            marks = [pytest.mark.second_tier] if SECOND_TIER.search(text) else []
+            if reason := release.accepted("examples").get(name):
+                marks.append(pytest.mark.xfail(reason=reason, strict=True))
+            yield pytest.param(text, id=f"{release.version} {name}", marks=marks)
+
+
+def run_python(folder: Path, code: str, *args: str) -> str:
+    """Run a program in ``folder``, with a distjob.yaml for SQLite, and return its output."""
+    if "Guard(" in code and filesystems(folder) & IN_MEMORY:
+        pytest.skip(f"a guard refuses {folder}, which is in memory: set TMPDIR to a disk")
+    settings = f"namespace: docs\njob: {{wait: 5}}\nsqlite: {{path: {folder}/jobs.db}}\n"
+    (folder / "distjob.yaml").write_text(settings)
+    (folder / "example.py").write_text(code)
+    # Without arguments, import the example: a main block may need arguments.
+    command = ["example.py", *args] if args else ["-c", "import example"]
+    environment = {**environment_for(ROOT), "DISTJOB_CONFIG": "distjob.yaml"}
+    return subprocess.check_output(
+        [sys.executable, *command], cwd=folder, env=environment, text=True, timeout=100
+    )
+
+
+def parse(command: click.Command, name: str, args: list[str]) -> None:
+    """Parse a command line down to its last subcommand, without running it."""
+    with command.make_context(name, args) as context:
+        if isinstance(command, click.Group):
+            rest = [*getattr(context, "_protected_args", ()), *context.args]
+            _, subcommand, rest_args = command.resolve_command(context, rest)
+            parse(subcommand, rest[0], rest_args)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("code", list(examples("pages")))
+def test_python_blocks_of_a_page_run(code, tmp_path):
+    if "import libvirt\n" in code:
+        libvirt_here()
+    run_python(tmp_path, code)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", EXAMPLES)
+def test_control_plane_program_runs(version, tmp_path):
+    output = run_python(tmp_path, EXAMPLES[version]["programs"]["control_plane.py"], "distjob.yaml")
+    assert output.splitlines()[-2:] == ["vm-1 to b: confirm", "['vda', 'vdb']"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", EXAMPLES)
+def test_migration_program_hands_the_job_over(version, tmp_path):
+    code = EXAMPLES[version]["programs"]["migration.py"]
+    assert run_python(tmp_path, code, "source", "distjob.yaml", "vm").endswith("handed over\n")
+    assert run_python(tmp_path, code, "destination", "distjob.yaml", "vm").endswith("finished\n")
+
+
+@pytest.mark.parametrize("text", list(examples("settings")))
+def test_settings_load(text, tmp_path, monkeypatch):
+    secret = tmp_path / "secret"
+    secret.write_text("redis://localhost:6379/0\n")
+    text = re.sub(r'_file: *("[^"]*"|[^\s,}]+)', f"_file: {secret}", text)
+    for variable in re.findall(r"\$\{(\w+)\}", text):
+        monkeypatch.setenv(variable, "10")
+    (tmp_path / "distjob.yaml").write_text(text)
+    assert load(tmp_path / "distjob.yaml").section is not None
+
+
+@pytest.mark.parametrize("line", list(examples("commands")))
+def test_command_line_parses(line, monkeypatch):
+    monkeypatch.setenv("DISTJOB_VM", "vm")  # `distjob run` sets these two for `distjob guard`
+    monkeypatch.setenv("DISTJOB_FENCE", "sync:sync=1,agent=1,async=1")
+    name, *args = shlex.split(line)
+    parse(cli, name, args)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
+def test_each_accepted_example_is_recorded(release):
+    recorded = {name for names in EXAMPLES[release.version].values() for name in names}
+    assert release.accepted("examples").keys() <= recorded
