@@ -26,7 +26,7 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
-        with: {persist-credentials: false, fetch-depth: 2}  # the upgrade test runs the previous commit
+        with: {persist-credentials: false, fetch-depth: 0}  # the upgrade tests run the released commits
       - uses: actions/setup-python@v5
         with: {python-version: "3.12"}  # the version of the host's packages, from which images are built
       - run: .ci/run

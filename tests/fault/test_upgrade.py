@@ -1,18 +1,19 @@
-"""Controllers are replaced by those of the next version, one by one, while all of them work.
+"""Controllers of different versions work together in one namespace.
 
-What `docs/reference/compatibility.md` says of releases with the same numbers. The other version
-is one that says more than this (`newer`), and the wheel of the commit before this one, or of that
-which DISTJOB_BEFORE names: that is tried on all stores.
+docs/reference/compatibility.md promises this for releases with the same format numbers. The working
+tree is tested beside each such release, and beside a simulated future version.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
-import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -20,129 +21,157 @@ import msgspec
 import pytest
 
 import distjob
+from compat.releases import RELEASES, environment_for
 from distjob import Job, clock
+from distjob.rules import codec
 from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.run import TROUBLE, Played
 from distjob.testing.campaign.worker import WorkerConfig
-from scripts import next_version_worker as newer
+from scripts import contender, next_version_worker
 from support.fixtures.stores import settings_of
 from support.wait import until
 
 TTL = 20.0
-"""Seconds; nobody dies, so no session may end."""
-PATIENCE = 120.0
+"""Seconds. No controller is killed, so no session may expire."""
+TIMEOUT = 120.0
 ROOT = Path(__file__).parents[2]
-BEFORE = os.environ.get("DISTJOB_BEFORE")
-ALL = ("sqlite", "redis", "etcd", "zookeeper")
-PLAYER = "distjob.testing.campaign.worker"
-MODULES = {
-    "this": PLAYER,
-    "before": "distjob.testing.campaign.player",
-    newer.NAME: "scripts.next_version_worker",
+SAME_FORMAT = [release for release in RELEASES if release.record_format == codec.FORMAT]
+STORES = ("sqlite", "redis", "etcd", "zookeeper")
+WORKER_MODULES = {
+    "current": "distjob.testing.campaign.worker",
+    next_version_worker.NAME: "scripts.next_version_worker",
 }
 GRANTED = re.compile('"token": [1-9]')
 
 
-@pytest.fixture(scope="session")
-def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder in which the wheel of an earlier commit is unpacked."""
-    source, installed = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("before")
-    archive = ["git", "-C", ROOT, "archive", "-o", source / "all.zip", BEFORE or "HEAD~"]
-    if not shutil.which("git") or subprocess.run(archive, check=bool(BEFORE)).returncode:
-        pytest.skip("no history: git knows no commit before this one")
-    shutil.unpack_archive(source / "all.zip", source)
-    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel"]
-    subprocess.run(build, cwd=source, check=True)
-    shutil.unpack_archive(next(source.glob("dist/*.whl")), installed, "zip")
-    which = [sys.executable, "-P", "-c", "import distjob, distjob_redis as r; print(distjob, r)"]
-    found = subprocess.check_output(which, env={**os.environ, "PYTHONPATH": str(installed)})
-    assert found.count(bytes(installed)) == 2
-    return installed
+@pytest.fixture(scope="session", params=SAME_FORMAT, ids=lambda release: release.version)
+def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the source tree of a release that can share a namespace with the working tree."""
+    if not request.param.is_in_clone():
+        pytest.skip(f"this checkout lacks commit {request.param.commit}")
+    folder = tmp_path_factory.mktemp("release")
+    request.param.check_out(folder)
+    return folder
 
 
-class Controllers:
-    """Processes that begin and end random jobs on the same few VMs, and write down what happens."""
+def start_contender(
+    start: Callable[..., Any], source: Path, settings: dict[str, Any], folder: Path
+) -> subprocess.Popen[bytes]:
+    """Start scripts/contender.py with the distjob in ``source``, and wait until it is connected."""
+    name = "tree" if source == ROOT else "release"
+    settings = {**settings, "controller": name, "session": {"ttl": TTL}}
+    process = start(
+        [sys.executable, "-P", contender.__file__, json.dumps(settings), folder],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env=environment_for(source),
+    )
+    assert process.stdout.readline().decode() == f"{source}/distjob/__init__.py\n"
+    return process
 
-    def __init__(self, settings: dict[str, Any], folder: Path) -> None:
-        self.settings = {**settings, "session": {"ttl": TTL}}
-        self.folder = folder
-        self.vms = ["vm-0", "vm-1"]
-        self.paths: dict[str, Path] = {}
-        """By version, where it is imported from, if not from here."""
-        self._started = 0
 
-    def start(self, version: str, stack: ExitStack) -> subprocess.Popen[bytes]:
-        """One more, which has been granted some jobs when this returns."""
-        self._started += 1
-        name = f"{version}-{self._started}"
-        task = WorkerConfig(
-            name=name,
-            seed=name,
-            settings={**self.settings, "controller": name},
-            folder=str(self.folder),
-            vms=self.vms,
-            threads=2,
-            asyncio=self._started % 3 == 0,
-            proxies={},
+def grants(file: Path) -> list[tuple[int, str]]:
+    """Return the token and the controller of each grant that contenders logged in ``file``."""
+    return [(int(token), name) for token, name in re.findall(r"(\d+) (\w+)\n", file.read_text())]
+
+
+def handovers(folder: Path) -> int:
+    """Count how often a slot passed from one version to the other."""
+    pairs = (pair for file in folder.glob("*.grants") for pair in pairwise(grants(file)))
+    return sum(previous != following for (_, previous), (_, following) in pairs)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("creator", ["release", "tree"])
+@pytest.mark.parametrize("kind", STORES)
+def test_release_and_tree_contend_without_overlap(
+    kind, creator, released, start, request, tmp_path, fresh_namespace
+) -> None:
+    """``creator`` is the version that connects first, and so creates the namespace."""
+    settings = settings_of(kind, request, tmp_path, fresh_namespace)
+    sources = [released, ROOT] if creator == "release" else [ROOT, released]
+    processes = [start_contender(start, source, settings, tmp_path) for source in sources * 2]
+    until(lambda: handovers(tmp_path) > 150 or any(p.poll() for p in processes), TIMEOUT)
+    for process in processes:
+        process.stdin.close()
+    assert [process.wait(TIMEOUT) for process in processes] == [0] * 4
+    for file in tmp_path.glob("*.grants"):
+        tokens = [token for token, _ in grants(file)]
+        assert tokens == sorted(set(tokens)), f"the tokens in {file.name} do not rise"
+    with distjob.connect(settings) as client:
+        assert client.list() == []
+
+
+def test_contenders_on_separate_stores_detect_an_overlap(start, tmp_path) -> None:
+    stores = [{"sqlite": {"path": str(tmp_path / name)}} for name in ("a.db", "b.db")]
+    processes = [start_contender(start, ROOT, settings, tmp_path) for settings in stores]
+    until(lambda: any(process.poll() == contender.OVERLAP for process in processes), 60)
+
+
+def start_worker(
+    version: str, settings: dict[str, Any], folder: Path, stack: ExitStack
+) -> subprocess.Popen[bytes]:
+    """Start a campaign worker of one version, and wait until it has been granted some jobs."""
+    number = len(list(folder.glob("*.err"))) + 1
+    name = f"{version}-{number}"
+    config = WorkerConfig(
+        name=name,
+        seed=name,
+        settings={**settings, "controller": name, "session": {"ttl": TTL}},
+        folder=str(folder),
+        vms=contender.VMS,
+        threads=2,
+        asyncio=number % 3 == 0,
+        proxies={},
+    )
+    options = ["-P", "-W", "always::ResourceWarning", "-m", WORKER_MODULES[version]]
+    with (folder / f"{name}.err").open("wb") as errors:
+        worker = subprocess.Popen(
+            [sys.executable, *options, msgspec.json.encode(config).decode()],
+            stdin=subprocess.PIPE,
+            stderr=errors,
+            env={**os.environ, "PYTHONPATH": str(ROOT / "tests")},
         )
-        words = ["-P", "-W", "always::ResourceWarning", "-m", MODULES[version]]
-        with (self.folder / f"{name}.err").open("wb") as errors:
-            controller = subprocess.Popen(
-                [sys.executable, *words, msgspec.json.encode(task).decode()],
-                stdin=subprocess.PIPE,
-                stderr=errors,
-                env={**os.environ, "PYTHONPATH": str(self.paths.get(version, ROOT / "tests"))},
-            )
-        stack.callback(end, controller)
-        journal = self.folder / f"{name}.jsonl"
-        until(lambda: journal.exists() and len(GRANTED.findall(journal.read_text())) > 5, PATIENCE)
-        return controller
+    stack.callback(stop_worker, worker)
+    journal = folder / f"{name}.jsonl"
+    until(lambda: journal.exists() and len(GRANTED.findall(journal.read_text())) > 5, TIMEOUT)
+    return worker
 
 
-def end(controller: subprocess.Popen[bytes]) -> None:
-    """In good order; a second time does nothing."""
-    assert controller.stdin is not None
-    controller.stdin.close()
-    assert controller.wait(PATIENCE) == 0
+def stop_worker(worker: subprocess.Popen[bytes]) -> None:
+    """Stop a worker gracefully. A second call does nothing."""
+    worker.stdin.close()
+    assert worker.wait(TIMEOUT) == 0
 
 
-def left(settings: dict[str, Any], vms: list[str]) -> list[str]:
-    """What stands in the store, once async jobs that were detached are discarded."""
-    with distjob.connect(settings) as jobs:
-        for vm in vms:
-            if jobs.status(vm).long:
-                jobs.discard(vm)
-            jobs.begin(vm, Job.MODIFY, wait=PATIENCE).end()
-        return [str(status) for status in jobs.list()]
+def leftover_jobs(settings: dict[str, Any]) -> list[str]:
+    """Discard the detached async jobs, and return the status of each VM that is still busy."""
+    with distjob.connect(settings) as client:
+        for vm in contender.VMS:
+            if client.status(vm).long:
+                client.discard(vm)
+            client.begin(vm, Job.MODIFY, wait=TIMEOUT).end()
+        return [str(status) for status in client.list()]
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("kind", "other"),
-    [
-        *((kind, newer.NAME) for kind in ("sqlite", "redis")),
-        *((kind, "before") for kind in (ALL if BEFORE else ["redis"])),
-    ],
-)
-def test_one_controller_after_the_other_is_upgraded(
-    kind: str, other: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
+@pytest.mark.parametrize("kind", ["sqlite", "redis"])
+def test_rolling_upgrade_and_downgrade_lose_no_job_and_grant_none_twice(
+    kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
-    """And back again: no job is lost, none is granted that another, or a mask, keeps out."""
     folder = tmp_path / "journals"
     folder.mkdir()
-    there = Controllers(settings_of(kind, request, tmp_path, fresh_namespace), folder)
-    if other == "before":
-        there.paths[other] = request.getfixturevalue("before")
+    settings = settings_of(kind, request, tmp_path, fresh_namespace)
     began = clock.monotonic()
     with ExitStack() as stack:
-        work = [there.start("this", stack) for _ in range(3)]
-        for version in (other, "this"):
+        workers = [start_worker("current", settings, folder, stack) for _ in range(3)]
+        for version in (next_version_worker.NAME, "current"):
             for _ in range(3):
-                end(work.pop(0))
-                work.append(there.start(version, stack))
-        for controller in work:
-            end(controller)
-    remains = left(there.settings, there.vms)
+                stop_worker(workers.pop(0))
+                workers.append(start_worker(version, settings, folder, stack))
+        for worker in workers:
+            stop_worker(worker)
+    leftovers = leftover_jobs(settings)
     errors = "".join(file.read_text() for file in sorted(folder.glob("*.err")))
     played = Played(
         ttl=TTL,
@@ -150,12 +179,12 @@ def test_one_controller_after_the_other_is_upgraded(
         ended=clock.monotonic(),
         faults=(),
         gaps=(),
-        left=remains,
+        left=leftovers,
         complaints=[errors] if any(word in errors for word in TROUBLE) else [],
     )
     outcome = judged(folder, played)
     assert outcome.verdict == "held", outcome
     assert outcome.operations["allow", ""], "no mask was changed"
     journals = "".join(file.read_text() for file in folder.glob("*.jsonl"))
-    ends = re.findall('^{"lost": "([^"]*)"', journals, re.MULTILINE)
-    assert set(ends) == {"this client was closed"}
+    loss_reasons = re.findall('^{"lost": "([^"]*)"', journals, re.MULTILINE)
+    assert set(loss_reasons) == {"this client was closed"}
