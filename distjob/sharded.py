@@ -32,6 +32,15 @@ from distjob.store import Guarantees, Store
 from distjob.validation import Seconds, check_vm
 
 
+def check_placement(guarantees: Guarantees, expected: str) -> None:
+    """Raise `BackendUnavailable` if a shard assigns VMs differently than the first one opened."""
+    if guarantees.placement != expected:
+        raise BackendUnavailable(
+            f"the namespace was recreated with the placement {guarantees.placement!r} instead of"
+            f" {expected!r}: connect again"
+        )
+
+
 class ShardedClient(Client):
     """A `Client` over several stores, of which each has its share of the VMs.
 
@@ -95,7 +104,10 @@ class ShardedClient(Client):
             raise ClientClosed(CLOSED)
 
     def _of(self, vm: str) -> Client:
-        return self._shard(shard_of(check_vm(vm), len(self._opens)))
+        placement = self.guarantees.placement
+        client = self._shard(shard_of(check_vm(vm), len(self._opens), placement))
+        check_placement(client.guarantees, placement)
+        return client
 
     def _all(self) -> builtins.list[Client]:
         return [self._shard(number) for number in range(len(self._opens))]

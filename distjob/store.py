@@ -34,6 +34,7 @@ import msgspec
 
 if TYPE_CHECKING:
     from distjob.backend.findings import Finding
+    from distjob.backend.migration import PendingMigration
     from distjob.backend.source import Source
 
 ABSENT = 0
@@ -199,6 +200,8 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
 
     A store that refuses a smaller commit because of its size sets `RecordError.too_large`.
     """
+    placement: Literal["rendezvous", "crc32"] = "rendezvous"
+    """The hash that assigns VMs to shards. A namespace migrated from 0.1.0 keeps "crc32"."""
 
 
 class Store(Protocol):
@@ -373,6 +376,8 @@ class Backend(msgspec.Struct, frozen=True):
 
     If so, ``source`` gets a `distjob.backend.identity.Identity` as the keyword ``identity``.
     """
+    pending_migration: Callable[..., Coroutine[Any, Any, PendingMigration | None]] | None = None
+    """(settings, namespace, world) -> what ``source`` would migrate, or None. Changes nothing."""
     connect: Callable[[Any, str, float], Any] | None = None
     """Deprecated, use ``source``. (settings, namespace, TTL) -> a blocking store."""
     connect_async: Callable[[Any, str, float], Any] | None = None

@@ -11,6 +11,7 @@
     watches.py     what is watched, what answers mean, coming back without loss; pure
     faults.py      what gRPC's and etcd's errors mean
     client/        members, fail-over, tokens: one request, one answer
+    migration.py   migration of a namespace of distjob 0.1.0
     doctor.py      what an operator should know of the cluster
     rpc.proto      the messages, with etcd's numbers; rpc_pb2.py is made from it
 
@@ -52,4 +53,5 @@ backend = Backend(
     examine=later("distjob_etcd.doctor:examine"),
     urls={"etcd": _section},
     identifies=True,
+    pending_migration=later("distjob_etcd.migration:pending"),
 )

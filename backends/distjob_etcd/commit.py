@@ -19,6 +19,7 @@ from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.guarantees import LARGEST
 from distjob_etcd.layout import (
     LARGEST_ASKED,
+    PLACEHOLDER,
     Layout,
     Lined,
     equal,
@@ -31,6 +32,10 @@ from distjob_etcd.layout import (
 
 _MOD, _VERSION, _LESS = rpc.Compare.MOD, rpc.Compare.VERSION, rpc.Compare.LESS
 """A compare that names no result is one for equality."""
+
+
+class OldKeyExists(Exception):
+    """A commit could not create a record, because the VM's key of layout 1 exists."""
 
 
 class Commit(NamedTuple):
@@ -83,6 +88,8 @@ class Commit(NamedTuple):
         if self.expected != ABSENT:
             old = write().request_delete_range
             old.key, old.range_end = whole if self.value is None else lines
+        if self.layout.migrated:
+            self._update_placeholder(txn)
         value, author = tell().request_range, tell().request_range
         value.key, value.range_end = whole
         author.key, author.keys_only = owner, True
@@ -95,6 +102,15 @@ class Commit(NamedTuple):
         if not txn.success:  # so that this commit has a revision of its own
             txn.success.append(putting(key=self.layout.session_key(self.author), ignore_lease=True))
         return txn
+
+    def _update_placeholder(self, txn: rpc.TxnRequest) -> None:
+        """Create or delete the placeholder together with the record: see migration.py."""
+        old_key = self.layout.old_key(self.vm)
+        if self.expected == ABSENT and self.value is not None:
+            txn.compare.append(equal(old_key, create_revision=0))
+            txn.success.append(putting(key=old_key, value=PLACEHOLDER))
+        elif self.expected != ABSENT and self.value is None:
+            txn.success.add().request_delete_range.key = old_key
 
     def reply(self, answer: rpc.TxnResponse) -> Reply:
         """What came of it: an ended author, a settling, the version, then ended sessions."""
@@ -111,6 +127,8 @@ class Commit(NamedTuple):
             return Stale(version=current.version, value=current.value)
         if gone:
             return Gone(sessions=frozenset(gone))
+        if self.layout.migrated and self.expected == ABSENT:
+            raise OldKeyExists
         msg = f"VM {self.vm!r}: etcd refused a commit for no reason that can be seen"
         raise RecordError(msg)
 

@@ -8,6 +8,7 @@ import re
 import msgspec
 
 from distjob.backend.identity import Identity
+from distjob.backend.migration import OldLayout
 from distjob.backend.settling import FIRST
 from distjob.backend.transport import READABLE
 from distjob.backend.world import World
@@ -20,6 +21,7 @@ from distjob_etcd.commit import Commit, Line, settling
 from distjob_etcd.faults import EtcdFault
 from distjob_etcd.guarantees import CLUSTER, SINGLE
 from distjob_etcd.layout import Layout, new_lease, session_id
+from distjob_etcd.migration import migrate
 from distjob_etcd.settings import EtcdSettings
 from distjob_etcd.source import EtcdSource, agree, compare, identify, revoke
 
@@ -46,7 +48,12 @@ async def connected(
     cluster.prefix = layout.prefix.decode()
     until = cluster.until()
     try:
-        await _greet(cluster, layout, identity, until)
+        try:
+            await _greet(cluster, layout, identity, until)
+        except OldLayout:
+            await migrate(cluster, namespace)
+            until = cluster.until()
+            await _greet(cluster, layout, identity, until)
         voters = await _voters(cluster, until)
         if voters < len(cluster.members):  # else nobody is asked who may be down for a long time
             await compare(cluster, layout, cluster.until())

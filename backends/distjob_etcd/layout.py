@@ -16,6 +16,8 @@ but versions go on rising. No session outlives the base that it began with: if t
 are its keys. Where a backup was restored, whoever knows later versions makes a new base, and ends
 all sessions in the same transaction.
 
+A namespace that was migrated from layout 1 has ``record/`` in place of ``vm/``: see migration.py.
+
 Pure: no channel, thread or clock. Knows nothing of errors of gRPC.
 """
 
@@ -36,6 +38,12 @@ from distjob_etcd import rpc_pb2 as rpc
 
 FORMAT = 3
 """Number of this layout; raised when an older distjob could not read a newer one's keys."""
+LAYOUT_1, MIGRATING = b"1", b"1 migrating"
+"""The values of the key ``format`` before and during a migration."""
+_MIGRATED = b"%d-migrated" % FORMAT
+"""Replaces the number after a migration. distjob 0.2.0 writes no placeholders, and refuses it."""
+PLACEHOLDER = b"distjob/2"
+"""The value of a VM's old key in a migrated namespace, while the VM has a record."""
 
 _LARGEST_SENT = 64 * 1024
 """Bytes; a larger value is not sent along with a wake-up."""
@@ -62,20 +70,28 @@ class Lined(int):
 class Layout:
     """Of one namespace."""
 
-    def __init__(self, namespace: str) -> None:
+    def __init__(self, namespace: str, *, migrated: bool = False) -> None:
         # Quoted: a slash would let one namespace reach into another's keys.
         quoted = quote(namespace, safe="", errors="surrogatepass")
         self.prefix = f"distjob/{quoted}/".encode()
         self.format_key = self.prefix + b"format"
         self.identity_key = self.prefix + b"identity"
-        self.vms = self.prefix + b"vm/"
-        self.vms_end = self.prefix + b"vm0"  # "0" follows "/"
+        self._set_migrated(migrated=migrated)
         self.sessions = self.prefix + b"session/"
         self.sessions_end = self.prefix + b"session0"
         self.owners = self.prefix + b"owner/"
         self.owners_end = self.prefix + b"owner0"
         self.base = 0
         """The base of all versions, as it was read when a session began."""
+
+    def _set_migrated(self, *, migrated: bool) -> None:
+        folder = self.prefix + (b"record" if migrated else b"vm")
+        self.migrated = migrated
+        self.vms, self.vms_end = folder + b"/", folder + b"0"  # "0" follows "/"
+
+    def old_key(self, vm: str) -> bytes:
+        """Return the key of the VM's record in layout 1."""
+        return self.prefix + b"vm/" + vm.encode()
 
     def vm_key(self, vm: str) -> bytes:
         """Where a VM's value is; the keys of its lines begin so, and with a slash."""
@@ -106,7 +122,7 @@ class Layout:
         return rpc.TxnRequest(
             compare=[equal(self.format_key, create_revision=0)],
             success=[
-                putting(key=self.format_key, value=_format(base)),
+                putting(key=self.format_key, value=format_value(base)),
                 ranging(key=self.format_key),
             ],
             failure=[ranging(key=self.format_key)],
@@ -131,6 +147,7 @@ class Layout:
         if base is None:
             return str(found[:20].decode(errors="replace")) or "?"
         self.base = base
+        self._set_migrated(migrated=found.startswith(_MIGRATED))
         return ""
 
     def rise(self, found: rpc.RangeResponse, known: int, base: int) -> rpc.TxnRequest | None:
@@ -141,10 +158,11 @@ class Layout:
         old = _base(found.kvs[0].value) if found.kvs else None
         if old is None or old > known:
             return None
+        new_format = format_value(base, migrated=found.kvs[0].value.startswith(_MIGRATED))
         return rpc.TxnRequest(
             compare=[equal(self.format_key, mod_revision=found.kvs[0].mod_revision)],
             success=[
-                putting(key=self.format_key, value=_format(base)),
+                putting(key=self.format_key, value=new_format),
                 removing((self.sessions, self.sessions_end)),
                 removing((self.owners, self.owners_end)),
             ],
@@ -156,7 +174,7 @@ class Layout:
 
     def same(self, found: rpc.RangeResponse) -> bool:
         """Whether the answer comes from this very namespace: no other has the same base."""
-        return [kv.value for kv in found.kvs] == [_format(self.base)]
+        return [kv.value for kv in found.kvs] == [format_value(self.base, migrated=self.migrated)]
 
     def enter(self, session: str, owner: str) -> rpc.TxnRequest:
         """Make a session's keys, on its lease, if the namespace is there; for `agreed`, too."""
@@ -237,15 +255,15 @@ def letter(vm: str, value: bytes | None, readers: int) -> bytes:
 # -- sessions -------------------------------------------------------------------------------------
 
 
-def _format(base: int) -> bytes:
-    """What ``format`` holds."""
-    return b"%d %d" % (FORMAT, base)
+def format_value(base: int, *, migrated: bool = False) -> bytes:
+    """Return the value of the key ``format``."""
+    return b"%b %d" % (_MIGRATED if migrated else b"%d" % FORMAT, base)
 
 
 def _base(value: bytes) -> int | None:
     """The base in what ``format`` holds; None if that is not ours."""
     number, _, base = value.partition(b" ")
-    return int(base) if number == b"%d" % FORMAT and base.isdigit() else None
+    return int(base) if number in (b"%d" % FORMAT, _MIGRATED) and base.isdigit() else None
 
 
 def new_lease() -> int:

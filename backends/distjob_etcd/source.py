@@ -20,27 +20,31 @@ from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
 from distjob.backend.identity import Identity, WrongStore
+from distjob.backend.migration import OldLayout
 from distjob.backend.settling import Numbers
 from distjob.backend.source import Fault, Feed
 from distjob.clock import wall
 from distjob.errors import RecordError
-from distjob.store import Ended, Entry, Gone, Guarantees, Reply, Settled, Versioned, Void
+from distjob.store import Ended, Entry, Gone, Guarantees, Reply, Settled, Stale, Versioned, Void
 from distjob_etcd import quota
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import GRANT, KEEP_ALIVE, RANGE, REVOKE, TXN
-from distjob_etcd.commit import Commit, Line, number_in, settled, settling
+from distjob_etcd.commit import Commit, Line, OldKeyExists, number_in, settled, settling
 from distjob_etcd.faults import EtcdFault
 from distjob_etcd.feed import EtcdFeed
 from distjob_etcd.layout import (
     FORMAT,
     LARGEST_ASKED,
+    LAYOUT_1,
+    MIGRATING,
     Layout,
     lease_of,
     new_lease,
     seconds_left,
     session_id,
 )
+from distjob_etcd.migration import move_record
 
 _RENEWALS = 3
 """Tries to renew a session while leaders come and go."""
@@ -171,7 +175,12 @@ class EtcdSource:
             raise RecordError(msg, too_large=True) from fault
         if author in self._lost:  # whatever came of it: nobody counts on it any more
             return Gone(frozenset({author}))
-        reply = commit.reply(answer)
+        try:
+            reply = commit.reply(answer)
+        except OldKeyExists:
+            await move_record(self.cluster, self._layout, vm)
+            current = await self.read(vm)
+            return Stale(version=current.version, value=current.value)
         if isinstance(reply, Settled):
             self._numbers.learn(author, number_in(answer))
         return reply
@@ -325,6 +334,8 @@ def _check_agreed(cluster: Cluster, layout: Layout, answer: rpc.TxnResponse) -> 
     if not answer.responses:
         raise Fault(f"etcd at {cluster.name}: somebody removes {layout.format_key.decode()}")
     if other := layout.agreed(answer):
+        if other.encode() in (LAYOUT_1, MIGRATING):
+            raise OldLayout(f"etcd at {cluster.name}")
         msg = (
             f"etcd at {cluster.name}: this namespace is kept in format {other}, this distjob reads "
             f"format {FORMAT}"

@@ -14,6 +14,7 @@ One server, a primary behind sentinels, or a cluster. Begin with source.py.
     agreement.py        the identity and the format of a namespace, in every shard
     watch.py            clocks that were set, policies that evict, ways that others read
     faults.py           what redis-py's errors mean
+    migration.py        migration of a namespace of distjob 0.1.0
     doctor.py           what an operator should know of the servers
     client/             one server, sentinels or a cluster: nothing is sent twice unnoticed
 
@@ -44,4 +45,5 @@ backend = Backend(
     examine=later("distjob_redis.doctor:examine"),
     urls=dict.fromkeys(("redis", "rediss", "unix"), lambda url: {"url": url}),
     identifies=True,
+    pending_migration=later("distjob_redis.connecting:pending_migration"),
 )

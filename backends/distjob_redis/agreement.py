@@ -16,11 +16,13 @@ from collections.abc import Mapping
 from redis.exceptions import AskError
 
 from distjob.backend.identity import Identity
+from distjob.backend.migration import OldLayout
 from distjob.backend.source import Fault
 from distjob_redis.client.cluster import Slot
 from distjob_redis.client.server import Ask, Command, Place, Server, all_of
 from distjob_redis.faults import Address
 from distjob_redis.layout import FORMAT, Layout
+from distjob_redis.migration import CRC32_PLACEMENT, migrated_format
 from distjob_redis.settings import MOST_SHARDS, RedisSettings
 
 SHARDED_WAKES = (7, 0)
@@ -41,6 +43,8 @@ class Agreement:
         self.layout = Layout(namespace, shard if self._shards > 1 else None)
         self.sharded_wakes = False
         """Whether all nodes have SPUBLISH. Set it before `establish`."""
+        self.crc32_placement: bool | None = None
+        """Whether the namespace has the placement of 0.1.0; None until a format is accepted."""
 
     async def greet(self, at: Address, ask: Ask) -> None:
         """Check the identity on a new connection, before anything else uses it. Raises `Fault`."""
@@ -67,6 +71,7 @@ class Agreement:
         identity, stored_format = all_of(await place.exchange(asked))
         if identity and stored_format:
             self._identity.check(identity, f"Redis at {place.name}")
+            self._check_placement(stored_format, place)
         else:
             await place.servers()  # slots may have moved since the client connected
             await self.establish(place, {})
@@ -84,7 +89,7 @@ class Agreement:
             agreed, proposal = await self._spread(place, proposal, down)
         commands = _claim(self.layout.format, agreed)
         self._check_format(all_of(await place.exchange(commands, change=True))[1], place)
-        self.layout.publish = ("SPUBLISH",) if agreed.endswith(b"wake=SPUBLISH") else ()
+        self.layout.publish = ("SPUBLISH",) if b"wake=SPUBLISH" in agreed else ()
         if proposal:
             commands = _claim(self.layout.identity, proposal, overwrite=identity.overwrites)
             identity.check(all_of(await place.exchange(commands, change=True))[1], where)
@@ -134,14 +139,35 @@ class Agreement:
         if not self._cluster:
             return b"%d" % FORMAT
         wake = b"SPUBLISH" if self.sharded_wakes else b"PUBLISH"
-        return b"%d shards=%d wake=%s" % (FORMAT, self._shards, wake)
+        placement = CRC32_PLACEMENT if self.crc32_placement else b""
+        return b"%d shards=%d wake=%s%s" % (FORMAT, self._shards, wake, placement)
 
     def _check_format(self, found: bytes | None, place: Place) -> None:
-        """Raise `Fault` if this client cannot share a namespace of that format."""
-        found, ours = found or b"?", self._format()
-        if found == ours:
+        """Raise `Fault` if this client cannot share a namespace of that format.
+
+        The fault is `OldLayout` if the client can share the namespace after a migration.
+        """
+        found = found or b"?"
+        self._check_settings(found, place)
+        if migrated_format(found):
+            raise OldLayout(f"Redis at {place.name}")
+        self._check_placement(found, place)
+
+    def _check_placement(self, found: bytes, place: Place) -> None:
+        """Adopt the placement in the first format, and raise `Fault` if it changes later."""
+        crc32 = found.endswith(CRC32_PLACEMENT)
+        if self.crc32_placement not in (None, crc32):
+            text = f"Redis at {place.name}: this namespace now assigns VMs to other shards"
+            raise Fault(text, "it was recreated; restart this controller", unfit=True)
+        self.crc32_placement = crc32
+
+    def _check_settings(self, found: bytes, place: Place) -> None:
+        """Raise `Fault` if the format, once migrated, does not match this client's settings."""
+        ours = self._format().removesuffix(CRC32_PLACEMENT)
+        current = (migrated_format(found) or found).removesuffix(CRC32_PLACEMENT)
+        if current == ours:
             return
-        mine, theirs = _CLUSTER_FORMAT.fullmatch(ours), _CLUSTER_FORMAT.fullmatch(found)
+        mine, theirs = _CLUSTER_FORMAT.fullmatch(ours), _CLUSTER_FORMAT.fullmatch(current)
         if mine is None or theirs is None or mine[1] != theirs[1]:
             wrong = (
                 f"is kept in format {found.decode(errors='replace')}, this distjob reads format "

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from distjob.backend.identity import Identity
+from distjob.backend.migration import OldLayout, PendingMigration
 from distjob.backend.source import Fault
 from distjob.backend.world import World
 from distjob.errors import ConfigError
@@ -27,6 +28,7 @@ from distjob_redis.client.server import Command, Place, Server
 from distjob_redis.faults import suspect_tls
 from distjob_redis.guarantees import PROMISES
 from distjob_redis.layout import APPEND, COMMIT, OVERDUE, SETTLE, Layout, session_value
+from distjob_redis.migration import find_pending, migrate
 from distjob_redis.safety import NO_EVICTION, evicting, exposed, secret_of
 from distjob_redis.settings import RedisSettings
 from distjob_redis.source import RedisSource
@@ -70,23 +72,24 @@ async def connected(
     agreement = Agreement(settings, namespace, shard, identity)
     layout, maker = agreement.layout, Maker(settings, world, agreement.greet)
     down: dict[Server, Fault] = {}
-    place: Place
-    if settings.sentinel is not None:
-        place = Primary(maker, settings.sentinel)
-    elif settings.cluster is not None:
-        place = Slot(maker, settings.cluster, layout.prefix)
-    else:
-        place = maker.single()
+    place = _place_for(settings, maker, layout)
     try:
         facts = await _facts(place, down)
         if isinstance(place, Slot):
             await place.compare()
         oldest = min(numbers(str(one["redis_version"])) for one in facts)
         agreement.sharded_wakes = oldest >= SHARDED_WAKES
-        await agreement.establish(place, down)
+        try:
+            await agreement.establish(place, down)
+        except OldLayout:
+            await migrate(place, namespace)
+            await agreement.establish(place, down)
         durable = all(one.get("appendfsync") == "always" and one["aof_enabled"] for one in facts)
         promised = msgspec.structs.replace(
-            PROMISES[place.kind], durable=durable, pauses=settings.failover_pause
+            PROMISES[place.kind],
+            durable=durable,
+            pauses=settings.failover_pause,
+            placement="crc32" if agreement.crc32_placement else "rendezvous",
         )
         source = VerifiedSource(place, layout, promised, world, ttl)
         source.agreement = agreement
@@ -98,6 +101,26 @@ async def connected(
             suspect_tls(error)
         raise
     return source
+
+
+async def pending_migration(
+    settings: RedisSettings, namespace: str, world: World
+) -> PendingMigration | None:
+    """Return what has to be migrated, without changing anything. Raises `Fault`."""
+    place = _place_for(settings, Maker(settings, world), Layout(namespace))
+    try:
+        return await find_pending(place, namespace)
+    finally:
+        await place.close()
+
+
+def _place_for(settings: RedisSettings, maker: Maker, layout: Layout) -> Place:
+    """Return the server, Sentinel primary or cluster slot that has the keys of ``layout``."""
+    if settings.sentinel is not None:
+        return Primary(maker, settings.sentinel)
+    if settings.cluster is not None:
+        return Slot(maker, settings.cluster, layout.prefix)
+    return maker.single()
 
 
 async def _facts(place: Place, down: dict[Server, Fault]) -> list[Mapping[str, Any]]:

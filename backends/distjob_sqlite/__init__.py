@@ -11,6 +11,7 @@ elsewhere.py   sessions on another clock: of another boot, or of a container wit
 database.py    the layout, and which files are refused
 identity.py    the identity of each namespace in the file
 faults.py      what a fault of the file means for a controller
+migration.py   migration of a namespace of distjob 0.1.0
 doctor.py      what an operator should know of the file
 """
 
@@ -47,4 +48,5 @@ backend = Backend(
     examine=later("distjob_sqlite.doctor:examine"),
     urls={"sqlite": _section},
     identifies=True,
+    pending_migration=later("distjob_sqlite.migration:pending"),
 )

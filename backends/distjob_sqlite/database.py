@@ -24,6 +24,7 @@ from distjob.sqlitefile.file import SqliteFile
 from distjob.sqlitefile.filesystems import NETWORK, another_way, filesystems
 from distjob_sqlite.clocks import Elsewhere
 from distjob_sqlite.faults import broken, meaning
+from distjob_sqlite.migration import migrating
 
 SCHEMA = 1
 """The number of this layout, kept in the file. Raise it with every change to the tables by which
@@ -115,8 +116,9 @@ class Database(SqliteFile):
                 "all controllers of a host must run versions of distjob with the same layout"
             )
             raise Fault(what, unfit=True)
-        sql.execute(Elsewhere.table)  # a file of before has none
-        self.identify(sql)
+        with migrating(self.path, sql):
+            sql.execute(Elsewhere.table)  # a file of before has none
+            self.identify(sql)
 
     def explain(self, fault: FileFault, what: str, *, unanswered: bool = False) -> Exception:
         connecting = not self.openings

@@ -12,6 +12,7 @@
     connecting.py  what all controllers agree on, and a rehearsal
     restore.py     keeps versions rising after a backup was restored
     faults.py      what errors mean
+    migration.py   migration of a namespace of distjob 0.1.0
     doctor.py      what an operator should know of the servers
     client/        kazoo, bounded in time, and never silent about what may have been done
 
@@ -47,4 +48,5 @@ backend = Backend(
     examine=later("distjob_zookeeper.doctor:examine"),
     urls={"zookeeper": _section},
     identifies=True,
+    pending_migration=later("distjob_zookeeper.migration:pending"),
 )

@@ -14,11 +14,12 @@ from kazoo.exceptions import NoNodeError
 from kazoo.protocol.states import ZnodeStat
 
 from distjob.backend.identity import Identity
+from distjob.backend.migration import OldLayout
 from distjob.backend.source import Fault
 from distjob.clock import wall
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.requests import Refused, children, data, exists, multi, sync
-from distjob_zookeeper.layout import FORMAT, PACKET, Layout, agreement
+from distjob_zookeeper.layout import FORMAT, LAYOUT_1, PACKET, Layout, agreement
 
 _MEMBERS = "/zookeeper/config"
 """Where a member of an ensemble names them all."""
@@ -79,16 +80,14 @@ def agree(connection: Connection, layout: Layout, told: Any) -> None:
     if isinstance(told, NoNodeError):
         raise Fault(f"{connection.where}: somebody deletes {layout.format}")
     found = told[0] or b""
+    if found == LAYOUT_1:
+        raise OldLayout(connection.where)
     if not layout.agreed(found):
         msg = (
             f"{connection.where}: this namespace is kept in format "
             f"{found[:40].decode(errors='replace')}, this distjob reads format {FORMAT}"
         )
-        advice = (
-            "run the same version on every controller; to change over, stop all of them and "
-            f"delete {layout.root}"
-        )
-        raise Fault(msg, advice, unfit=True)
+        raise Fault(msg, "run the same version on every controller", unfit=True)
 
 
 async def rise(connection: Connection, layout: Layout, known: int) -> None:

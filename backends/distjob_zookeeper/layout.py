@@ -44,6 +44,8 @@ from distjob.store import ABSENT, Versioned, Woken
 
 FORMAT = 4
 """Number of this layout; raised when an older distjob could not read a newer one's nodes."""
+LAYOUT_1 = b"1"
+"""The data of the node ``format`` in a namespace of distjob 0.1.0: see migration.py."""
 LARGEST = 1_000_000
 """Bytes of a value. A server drops a connection that sends more than its jute.maxbuffer, 1 MiB."""
 PACKET = 1_040_000

@@ -16,6 +16,7 @@ from typing import Any
 from kazoo.exceptions import NoNodeError
 
 from distjob.backend.identity import Identity
+from distjob.backend.migration import OldLayout
 from distjob.backend.source import Fault, Feed
 from distjob.backend.transport import READABLE
 from distjob.backend.world import World
@@ -29,6 +30,7 @@ from distjob_zookeeper.commit import GATHERED, Commit, gathering, trimming
 from distjob_zookeeper.connecting import compare, try_size
 from distjob_zookeeper.expiry import AT_ONCE, Witness, chunks
 from distjob_zookeeper.layout import NEVER, NOTHING, Layout, Version, decoded
+from distjob_zookeeper.migration import migrate
 from distjob_zookeeper.restore import end_restored_sessions
 from distjob_zookeeper.sessions import Sessions
 from distjob_zookeeper.settings import ZookeeperSettings
@@ -95,7 +97,13 @@ class ZookeeperSource:
 
     async def prepare(self) -> None:
         """Create missing nodes, and end the sessions that a backup has brought back."""
-        now = await self._sessions.prepare()
+        try:
+            now = await self._sessions.prepare()
+        except OldLayout:
+            await migrate(self.connection, self.layout)
+            now = await self._sessions.prepare()
+        else:  # a migration may be unfinished
+            await migrate(self.connection, self.layout)
         await end_restored_sessions(self.connection, self.layout, self._witness, now)
 
     async def feeds(self) -> Collection[Feed]:

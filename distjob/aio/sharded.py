@@ -25,6 +25,7 @@ from distjob.protocol.state import CLOSED
 from distjob.protocol.status import JobStatus, VMStatus
 from distjob.rules.jobs import AgentJobLike, AsyncJobLike, JobLike, OnOwnerLoss, OnOwnerLossLike
 from distjob.rules.shards import shard_of
+from distjob.sharded import check_placement
 from distjob.store import AsyncStore, Guarantees
 from distjob.validation import Seconds, check_vm
 
@@ -88,7 +89,12 @@ class AsyncShardedClient(AsyncClient):
     async def _of(self, vm: str) -> AsyncClient:
         if not self._clients and not self._shut:
             raise ClientClosed("this client is not open: use 'async with', or await it")
-        return await self._shard(shard_of(check_vm(vm), len(self._opens)))
+        if self._shut:
+            raise ClientClosed(CLOSED)
+        placement = self.guarantees.placement
+        client = await self._shard(shard_of(check_vm(vm), len(self._opens), placement))
+        check_placement(client.guarantees, placement)
+        return client
 
     async def _all(self) -> builtins.list[AsyncClient]:
         return [await self._shard(number) for number in range(len(self._opens))]

@@ -7,6 +7,7 @@ listening.py inbox.py   feeds kept open; what has come by them
 settling.py             which commits were overtaken by a settling
 appending.py            how a line is put behind a value
 identity.py             the identity of a namespace, and which store a client accepts
+migration.py            types for migrating a namespace of distjob 0.1.0
 life.py                 whether a store may be used
 transport.py            what settings have in common: secrets, TLS files
 sections.py             how they are checked, hosts and URLs taken apart

@@ -22,6 +22,7 @@ _COMMANDS = {
         ("guard", "guard", "Refuse late changes, at the resource."),
         ("config", "config", "Check the settings, or show which are used."),
         ("init", "init", "Create or restore the identity of a namespace."),
+        ("migrate", "migrate", "Convert a namespace of distjob 0.1.0."),
         ("doctor", "doctor", "Find what makes the store unsafe or slow."),
         ("bench", "bench", "Measure the store, and distjob on it."),
         ("schema", "schema", "Print a JSON Schema."),

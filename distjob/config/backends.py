@@ -16,7 +16,7 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from distjob.backend.identity import Identity
-from distjob.backend.opened import Blocking, opened
+from distjob.backend.opened import Blocking, opened, told
 from distjob.backend.sections import Mistake, check_timeout
 from distjob.backend.threads import Threads
 from distjob.backend.world import now
@@ -219,6 +219,30 @@ async def connect_async(
         world = Tasks()
         source = backend.source(section, namespace, ttl, world, shard, **more)
         return await opened(source, world, ttl, identity)
+
+
+def records_to_migrate(name: str, section: Any, namespace: str) -> int | None:
+    """Return the number of records that connecting would migrate; None if it would not migrate.
+
+    Raises:
+        BackendUnavailable: A controller of 0.1.0 has a session, or the store cannot be reached.
+        ConfigError: The settings are wrong.
+    """
+    backend, world = find(name), Threads()
+
+    async def count() -> int | None:
+        find_pending = backend.pending_migration
+        pending = await find_pending(section, namespace, world) if find_pending else None
+        if pending is None:
+            return None
+        pending.check()
+        return pending.records
+
+    try:
+        with _extra(name, backend):
+            return now(told(count(), connecting=True))
+    finally:
+        world.close()
 
 
 def _checked(name: str, section: Any, ttl: float) -> Backend:

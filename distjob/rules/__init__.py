@@ -9,6 +9,7 @@ eviction.py     what those who wait are told if they are taken out by force
 pause.py        no grants while the store may have lost one
 fence.py        what a grant made void, for a guard at the resource
 codec.py        a record as bytes, and what neighbouring versions make of each other's
+format1.py      the decoder for the records of distjob 0.1.0
 tail.py         who came or left since the last commit, as lines behind the record
 packed.py       the line in it: what several tickets have in common stands once
 words.py        what a caller is told of who is in the way

@@ -18,6 +18,7 @@ import zlib
 import msgspec
 
 from distjob.errors import RecordError
+from distjob.rules import format1
 from distjob.rules.jobs import PLAIN_JOBS, Job
 from distjob.rules.packed import PackedLine, pack, unpack
 from distjob.rules.record import LONGEST_LINE, JobRecord
@@ -87,14 +88,17 @@ def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
         return JobRecord()
     value, _, tail = value.partition(b"\n")
     head, _, rest = value.partition(b" ")
-    if head != _HEAD:
+    if head not in (_HEAD, format1.HEADER):
         raise _foreign(vm, head)
     crc, _, body = rest.partition(b" ")
     if crc != b"%08x" % zlib.crc32(body):
         raise _broken(vm, "its checksum is wrong")
     try:
         committed = committed_at(tail) if tail else version
-        record = _decoder.decode(body).read(committed)
+        if head == _HEAD:
+            record = _decoder.decode(body).read(committed)
+        else:
+            record, tail = format1.decode_body(body, committed), format1.strip_version_line(tail)
         if tail:
             record = fold(record, tail)
     except msgspec.ValidationError as error:  # it is JSON, and its checksum is right
@@ -119,7 +123,8 @@ def sessions_to_notify(vm: str, value: bytes | None) -> frozenset[str]:
     committed, _, tail = (value or b"").partition(b"\n")
     if not tail or not has_leaves(tail):
         return frozenset()
-    return unnotified(decode(vm, committed_at(tail), committed), tail)
+    record = decode(vm, committed_at(tail), committed)
+    return unnotified(record, format1.strip_version_line(tail))
 
 
 def _flaw(record: JobRecord, version: int) -> str:

@@ -197,13 +197,13 @@ def test_a_server_that_grants_more_than_is_asked_for(spawn_zookeeper: Spawn, ope
     assert clock.monotonic() - begun < 1.0 + other.guarantees.grace
 
 
-def test_what_an_older_distjob_has_left_is_not_touched(
+def test_unknown_layout_is_refused_and_not_changed(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
     """Its clients would not see the jobs of this one's."""
     for path in (layout.root, layout.vms, layout.sessions, f"{layout.root}/epoch"):
         admin.ensure_path(path)
-    admin.create(layout.format, b"1")
+    admin.create(layout.format, b"2")
     admin.create(layout.vm("vm"), b"=record")
-    refused(ConfigError, f"format 1, .*format 4.*delete {layout.root}", lambda: opened(hosts))
+    refused(ConfigError, "format 2, .*format 4.*run the same version", lambda: opened(hosts))
     assert admin.get(layout.vm("vm"))[0] == b"=record"

@@ -63,7 +63,7 @@ def test_a_person_can_read_it():
     assert msgspec.json.decode(body)["sync"]["ticket"]["job"] == "query"
 
 
-@pytest.mark.parametrize("number", [1, 3])
+@pytest.mark.parametrize("number", [0, 3])
 def test_another_format_is_named(number):
     why = rf"'vm-7'.*format {number}, this distjob reads format 2: run one version on all"
     with pytest.raises(RecordError, match=why):

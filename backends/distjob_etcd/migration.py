@@ -1,0 +1,135 @@
+"""Migration of a namespace from layout 1 (distjob 0.1.0).
+
+Layout 1 kept a VM's record at ``vm/<name>``. A controller of 0.1.0 that is already connected can
+open a session at any time, and its commits compare only that key. So a migrated namespace keeps
+its records under ``record/``, and every VM that has a record also has a placeholder at the old key:
+
+- 0.1.0 reads the placeholder as a record of a newer format, and begins no job on that VM.
+- A commit that creates a record requires that the old key is absent. If 0.1.0 has written a record
+  there, `move_record` moves it, and its jobs are respected until their session ends.
+
+The key ``format`` goes from "1" through "1 migrating" to the new value. Each step is one
+transaction with a comparison, so any number of clients can run or resume the migration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from distjob.backend.appending import appended
+from distjob.backend.migration import PendingMigration, check_no_old_controllers
+from distjob.backend.world import World
+from distjob.clock import wall
+from distjob_etcd import rpc_pb2 as rpc
+from distjob_etcd.client.cluster import Cluster
+from distjob_etcd.client.members import RANGE, TXN
+from distjob_etcd.layout import (
+    LAYOUT_1,
+    MIGRATING,
+    PLACEHOLDER,
+    Layout,
+    equal,
+    format_value,
+    putting,
+    ranging,
+)
+from distjob_etcd.settings import EtcdSettings
+
+_PAGE = 500
+
+
+async def migrate(cluster: Cluster, namespace: str) -> None:
+    """Migrate the namespace, or finish a migration that another client began.
+
+    Raises:
+        Fault: A controller of 0.1.0 has a session, or etcd cannot be reached.
+    """
+    layout = Layout(namespace, migrated=True)
+    while (stored := await _read_format(cluster, layout)).value in (LAYOUT_1, MIGRATING):
+        txn = rpc.TxnRequest(compare=[equal(layout.format_key, mod_revision=stored.mod_revision)])
+        if stored.value == LAYOUT_1:
+            owners = await _old_owners(cluster, layout, stored)
+            check_no_old_controllers(f"etcd at {cluster.name}", owners)
+            no_sessions = equal(layout.sessions, create_revision=0)
+            no_sessions.range_end = layout.sessions_end
+            txn.compare.append(no_sessions)
+            txn.success.append(putting(key=layout.format_key, value=MIGRATING))
+        else:
+            async for vm in _old_vms(cluster, layout):
+                await move_record(cluster, layout, vm)
+            new_format = format_value(round(wall() * 1e6), migrated=True)
+            txn.success.append(putting(key=layout.format_key, value=new_format))
+        await cluster.ask(TXN, txn, change=True, again=True)
+
+
+async def move_record(cluster: Cluster, layout: Layout, vm: str) -> None:
+    """Move the record of ``vm`` from its key in layout 1, if there is one. Raises `Fault`."""
+    old_key, new_key = layout.old_key(vm), layout.vm_key(vm)
+    while True:
+        read = rpc.TxnRequest(success=[ranging(key=old_key), ranging(key=new_key, keys_only=True)])
+        old, new = (op.response_range.kvs for op in (await cluster.ask(TXN, read)).responses)
+        if new or not old:
+            return
+        value, revision = old[0].value, old[0].mod_revision
+        txn = rpc.TxnRequest(
+            compare=[equal(old_key, mod_revision=revision), equal(new_key, create_revision=0)]
+        )
+        if value == PLACEHOLDER:  # an operator has deleted the record
+            txn.success.add().request_delete_range.key = old_key
+        else:
+            # The empty line preserves the record's version, which its tokens are derived from.
+            txn.success.append(putting(key=new_key, value=appended(value, revision, b"")))
+            txn.success.append(putting(key=old_key, value=PLACEHOLDER))
+        if (await cluster.ask(TXN, txn, change=True, again=True)).succeeded:
+            return
+
+
+async def pending(settings: EtcdSettings, namespace: str, world: World) -> PendingMigration | None:
+    """Return what has to be migrated, without changing anything. Raises `Fault`."""
+    cluster, layout = Cluster.of(settings, world), Layout(namespace, migrated=True)
+    cluster.prefix = layout.prefix.decode()
+    try:
+        await cluster.log_in(cluster.until())
+        stored = await _read_format(cluster, layout)
+        if stored.value not in (LAYOUT_1, MIGRATING):
+            return None
+        owners = await _old_owners(cluster, layout, stored) if stored.value == LAYOUT_1 else ()
+        records = len([vm async for vm in _old_vms(cluster, layout)])
+        return PendingMigration(f"etcd at {cluster.name}", records, owners)
+    finally:
+        await cluster.close()
+
+
+async def _read_format(cluster: Cluster, layout: Layout) -> rpc.KeyValue:
+    """Return the key ``format``; its value is empty if the key is missing."""
+    kvs = (await cluster.ask(RANGE, rpc.RangeRequest(key=layout.format_key))).kvs
+    return kvs[0] if kvs else rpc.KeyValue()
+
+
+async def _old_owners(cluster: Cluster, layout: Layout, stored: rpc.KeyValue) -> tuple[str, ...]:
+    """Return the owners of all sessions, or none if the format has changed since ``stored``."""
+    txn = rpc.TxnRequest(
+        compare=[equal(layout.format_key, mod_revision=stored.mod_revision)],
+        success=[
+            ranging(key=layout.sessions, range_end=layout.sessions_end, keys_only=True),
+            ranging(key=layout.owners, range_end=layout.owners_end),
+        ],
+    )
+    response = await cluster.ask(TXN, txn)
+    if not response.succeeded:
+        return ()
+    sessions, owner_keys = (op.response_range.kvs for op in response.responses)
+    owners = {kv.key.removeprefix(layout.owners): kv.value for kv in owner_keys}
+    names = {owners.get(kv.key.removeprefix(layout.sessions), kv.key) for kv in sessions}
+    return tuple(name.decode(errors="replace") for name in names)
+
+
+async def _old_vms(cluster: Cluster, layout: Layout) -> AsyncIterator[str]:
+    """Yield the VMs that have a key of layout 1."""
+    prefix = layout.old_key("")
+    request = rpc.RangeRequest(key=prefix, range_end=prefix[:-1] + b"0", limit=_PAGE)
+    request.keys_only = True
+    while kvs := (await cluster.ask(RANGE, request)).kvs:
+        for kv in kvs:
+            yield kv.key.removeprefix(prefix).decode(errors="replace")
+        request.key = kvs[-1].key + b"\0"

@@ -1,0 +1,86 @@
+"""Migration of a file that distjob 0.1.0 created: lock that release out.
+
+The tables have not changed, and ``meta.schema`` must stay 1 because 0.2.0 requires it. But 0.1.0
+deletes all sessions of other boots whenever it opens or renews a session, and later releases delete
+only those whose TTL has passed. So the migration adds a session that never expires, and a trigger
+that refuses to delete it. From then on 0.1.0 cannot open or renew a session, even on a connection
+that it already has.
+
+The migration is one transaction, and covers all namespaces of the file.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from distjob import clock
+from distjob.backend.migration import PendingMigration, check_no_old_controllers
+from distjob.backend.source import Fault
+from distjob.backend.world import World
+from distjob_sqlite.paths import located
+from distjob_sqlite.settings import SqliteSettings
+
+# Only 0.1.0 created the table without a check of the TTL's type.
+_NEEDS_MIGRATION = """
+    SELECT 1 FROM sqlite_master WHERE name = 'session' AND instr(sql, 'typeof(ttl)') = 0
+    AND NOT EXISTS (SELECT 1 FROM sqlite_master WHERE name = 'refuse_0_1_0')"""
+# If 0.2.0 has used the file (it adds the table "watched"), sessions may belong to either release.
+# Then only those that an old record names are known to be old. The others fail to renew later.
+_OLD_OWNERS = """
+    SELECT DISTINCT owner FROM session WHERE boot = ? AND deadline > ? AND (
+        NOT EXISTS (SELECT 1 FROM sqlite_master WHERE name = 'watched')
+        OR EXISTS (SELECT 1 FROM record WHERE substr(value, 1, 10) = CAST('distjob/1 ' AS BLOB)
+                   AND instr(value, CAST(session.id AS BLOB))))"""
+_LOCK_OUT = (
+    "INSERT INTO session VALUES ('refuse_0_1_0', '', 'distjob migrate', 'none', 1e300, 0.0)",
+    # 0.1.0 reports this error as damage, and advises to move the file away.
+    """CREATE TRIGGER refuse_0_1_0 BEFORE DELETE ON session WHEN OLD.id = 'refuse_0_1_0' BEGIN
+        SELECT RAISE(ABORT, 'NOT damaged but migrated: keep the file and upgrade this controller');
+    END""",
+)
+
+
+@contextmanager
+def migrating(path: Path, sql: sqlite3.Connection) -> Iterator[None]:
+    """Migrate the file if it needs that, in one transaction with the body.
+
+    After an error the caller must close ``sql``, which rolls the transaction back.
+
+    Raises:
+        Fault: A controller of 0.1.0 has a session.
+    """
+    if not sql.execute(_NEEDS_MIGRATION).fetchall():
+        yield
+        return
+    sql.execute("BEGIN IMMEDIATE")
+    if sql.execute(_NEEDS_MIGRATION).fetchall():  # another process may have migrated meanwhile
+        check_no_old_controllers(str(path), _old_owners(sql))
+        for statement in _LOCK_OUT:
+            sql.execute(statement)
+    yield
+    sql.execute("COMMIT")
+
+
+async def pending(
+    settings: SqliteSettings, _namespace: str, _world: World
+) -> PendingMigration | None:
+    """Return what has to be migrated, without changing the file. Blocks. Raises `Fault`."""
+    path = located(settings.path)
+    try:
+        if not path.is_file():
+            return None
+        with closing(sqlite3.connect(path, timeout=settings.busy_timeout)) as sql:
+            if not sql.execute(_NEEDS_MIGRATION).fetchall():
+                return None
+            (records,) = sql.execute("SELECT count(*) FROM record").fetchone()
+            return PendingMigration(str(path), records, _old_owners(sql))
+    except (sqlite3.Error, OSError) as error:
+        raise Fault(f"{path}: {error}", "check sqlite.path", unfit=True) from error
+
+
+def _old_owners(sql: sqlite3.Connection) -> tuple[str, ...]:
+    rows = sql.execute(_OLD_OWNERS, (clock.boot_id(), clock.monotonic())).fetchall()
+    return tuple(owner for (owner,) in rows)

@@ -1,0 +1,197 @@
+"""Migration of a namespace from layout 1 (distjob 0.1.0).
+
+In layout 1 a VM's node holds "=<value>", or nothing if the VM is idle, and has no children. Every
+commit checks the node ``epoch``. The migration has three steps, and any client can resume it:
+
+1. If 0.1.0 has no session, one multi writes the new format, deletes ``epoch`` and creates the node
+   ``migrating``. While ``epoch`` is absent, 0.1.0 has no session that can commit.
+2. One multi for each VM rewrites its node, or deletes it if it is empty.
+3. ``migrating`` is deleted.
+
+A controller of 0.1.0 that is already connected and opens a session finds ``epoch`` missing, checks
+the format again and stops. But it recreates ``epoch`` first, so a second such controller gets a
+session. That one cannot hold a job together with a newer controller: both use the same node for a
+VM, and each refuses the other's data. The next client that connects after these controllers have
+stopped finds ``epoch``, and repeats the migration.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from functools import partial
+from typing import Any, NamedTuple
+
+from kazoo.exceptions import NoNodeError
+
+from distjob.backend.appending import appended
+from distjob.backend.migration import PendingMigration, check_no_old_controllers
+from distjob.backend.source import Fault
+from distjob.backend.world import World
+from distjob.clock import wall
+from distjob_zookeeper.client.connection import Connection
+from distjob_zookeeper.client.factory import recipe
+from distjob_zookeeper.client.requests import Refused, below, children, data, exists, multi, sync
+from distjob_zookeeper.layout import LAYOUT_1, Layout, agreement, packed
+from distjob_zookeeper.settings import ZookeeperSettings
+
+log = logging.getLogger("distjob.zookeeper")
+
+_BATCH = 50
+_MAX_ROUNDS = 20
+_SESSION_TIMEOUT = 10.0
+"""Seconds, for the connection of `pending`, which creates no ephemeral nodes."""
+
+
+class _State(NamedTuple):
+    """The nodes that say how far the migration is. A stat is None if the node is missing."""
+
+    old_format: Any
+    """The stat of ``format`` if it names layout 1."""
+    epoch: Any
+    migrating: Any
+
+
+async def migrate(connection: Connection, layout: Layout) -> None:
+    """Migrate the namespace if it needs that, or finish a migration that another client began.
+
+    Raises:
+        Fault: A controller of 0.1.0 has a session, or ZooKeeper cannot be reached.
+    """
+    for _ in range(_MAX_ROUNDS):
+        state = await _read_state(connection, layout)
+        if not any(state):
+            return
+        if state.old_format or state.epoch:
+            owners, sessions_created = await _old_owners(connection, layout)
+            if owners and not (state.old_format or state.migrating):
+                log.warning("%s: stop distjob 0.1.0 at %s", connection.where, ", ".join(owners))
+                return
+            check_no_old_controllers(connection.where, owners)
+            begin = partial(_begin, layout, state, sessions_created)
+            await connection.ask(multi(begin), change=True)
+        elif await _convert_all(connection, layout):
+            await connection.ask(multi(partial(_finish, layout, state)), change=True)
+    raise Fault(f"{connection.where}: {layout.root} changes too often to migrate it", "try again")
+
+
+async def pending(
+    settings: ZookeeperSettings, namespace: str, world: World
+) -> PendingMigration | None:
+    """Return what has to be migrated, without changing anything. Raises `Fault`."""
+    make_client, chroot = recipe(settings, _SESSION_TIMEOUT)
+    connection, layout = Connection(make_client, world, settings.timeout), Layout(namespace, chroot)
+    try:
+        await connection.start()
+        if not any(await _read_state(connection, layout)):
+            return None
+        owners, _ = await _old_owners(connection, layout)
+        records = 0
+        for paths in await _vm_batches(connection, layout):
+            stats = await connection.ask(*map(exists, paths))
+            records += sum(1 for stat in stats if stat and stat.dataLength)
+        return PendingMigration(connection.where, records, owners)
+    finally:
+        await connection.stop(goodbye=True)
+
+
+def _epoch(layout: Layout) -> str:
+    return f"{layout.root}/epoch"
+
+
+def _migrating(layout: Layout) -> str:
+    return f"{layout.root}/migrating"
+
+
+async def _read_state(connection: Connection, layout: Layout) -> _State:
+    _, stored, epoch, migrating = await connection.ask(
+        sync(layout.root), data(layout.format), exists(_epoch(layout)), exists(_migrating(layout))
+    )
+    is_old = not isinstance(stored, NoNodeError) and stored[0] == LAYOUT_1
+    return _State(stored[1] if is_old else None, epoch, migrating)
+
+
+async def _old_owners(connection: Connection, layout: Layout) -> tuple[tuple[str, ...], int]:
+    """Return the owners of the sessions of 0.1.0, and how many sessions were ever created.
+
+    Newer sessions have a heartbeat node, which is created and deleted together with them.
+    """
+    listing, beats = await connection.ask(below(layout.sessions), children(layout.beats))
+    if isinstance(listing, NoNodeError):
+        return (), 0
+    sessions, stat = listing
+    owners = set()
+    for session in set(sessions).difference(() if isinstance(beats, NoNodeError) else beats):
+        (node,) = await connection.ask(data(f"{layout.sessions}/{session}"))
+        if not isinstance(node, NoNodeError):
+            # A wake-up replaces the owner's name in the node.
+            owner = (
+                f"session {session}"
+                if node[1].version
+                else (node[0] or b"").decode("utf-8", "replace")
+            )
+            owners.add(owner)
+    # cversion counts creations and deletions, as a signed 32-bit number.
+    return tuple(owners), (stat.cversion + stat.numChildren) % 2**32 // 2
+
+
+def _begin(layout: Layout, state: _State, sessions_created: int, transaction: Any) -> None:
+    """Build step 1, which fails if a session was created since the sessions were listed.
+
+    A sequential node is named after the number of children ever created. Deleting it by its
+    expected name therefore compares that number.
+    """
+    transaction.create(f"{layout.sessions}/~", sequence=True)
+    transaction.delete(f"{layout.sessions}/~{sessions_created:010d}")
+    if state.old_format:
+        new_format = agreement(round(wall() * 1e6))
+        transaction.set_data(layout.format, new_format, state.old_format.version)
+    if state.epoch:
+        transaction.delete(_epoch(layout))
+    if state.migrating:  # a client that has already listed the VMs must not finish
+        transaction.set_data(_migrating(layout), b"")
+    else:
+        transaction.create(_migrating(layout))
+
+
+def _finish(layout: Layout, state: _State, transaction: Any) -> None:
+    transaction.delete(_migrating(layout), state.migrating.version)
+
+
+async def _vm_batches(connection: Connection, layout: Layout) -> list[list[str]]:
+    """Return the paths of all VM nodes, in batches."""
+    (names,) = await connection.ask(children(layout.vms))
+    paths = [] if isinstance(names, NoNodeError) else [f"{layout.vms}/{name}" for name in names]
+    return [paths[start : start + _BATCH] for start in range(0, len(paths), _BATCH)]
+
+
+async def _convert_all(connection: Connection, layout: Layout) -> bool:
+    """Convert all VM nodes of layout 1. Return False if ``epoch`` has been recreated meanwhile."""
+    for paths in await _vm_batches(connection, layout):
+        nodes = await connection.ask(*map(data, paths))
+        conversions = [
+            multi(partial(_convert, layout, path, node[0] or b"", node[1]))
+            for path, node in zip(paths, nodes, strict=True)
+            if not isinstance(node, NoNodeError) and (node[0] or b"=").startswith(b"=")
+        ]
+        results = await connection.ask(*conversions, change=True) if conversions else []
+        # Any other refusal means that another client has converted the node.
+        if any(isinstance(result, Refused) and result.place == 0 for result in results):
+            return False
+    return True
+
+
+def _convert(layout: Layout, path: str, old_data: bytes, stat: Any, transaction: Any) -> None:
+    """Build the multi that converts one VM's node.
+
+    The node is deleted and recreated, not overwritten. Its data version could match that of a
+    newer record by chance, but a newer record's node has a child and cannot be deleted.
+    """
+    transaction.create(_epoch(layout))  # fails if it exists
+    transaction.delete(_epoch(layout))
+    transaction.delete(path, stat.version)
+    if old_data:
+        # The empty line preserves the record's version, which its tokens are derived from.
+        child, value = secrets.token_hex(12), appended(old_data[1:], stat.mzxid, b"")
+        transaction.create(path, packed(child, value))
+        transaction.create(f"{path}/{child}")

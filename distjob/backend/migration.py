@@ -1,0 +1,51 @@
+"""Types that the backends share for migrating a namespace that distjob 0.1.0 wrote.
+
+A backend migrates when a client connects and no controller of 0.1.0 has a session. Such a
+controller checks the layout only at connect, so one that has lost its session can open another at
+any later time. Each backend's ``migration.py`` says why that controller can never hold a job
+together with a newer one.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from distjob.backend.source import Fault
+
+_MAX_NAMED = 5
+
+
+class OldLayout(Fault):
+    """The namespace has the layout of distjob 0.1.0. A source that is connecting migrates it."""
+
+    def __init__(self, where: str) -> None:
+        text = f"{where}: this namespace has the layout of distjob 0.1.0"
+        super().__init__(text, "run 'distjob migrate'", unfit=True)
+
+
+class PendingMigration(msgspec.Struct, frozen=True):
+    """A namespace that has to be migrated, as `distjob migrate --dry-run` reports it."""
+
+    where: str
+    """The store, for messages."""
+    records: int
+    """The number of VMs that have a record."""
+    old_controllers: tuple[str, ...]
+    """The owners of the live sessions of distjob 0.1.0, each as "controller host pid"."""
+
+    def check(self) -> None:
+        """Raise `Fault` if old controllers prevent the migration."""
+        check_no_old_controllers(self.where, self.old_controllers)
+
+
+def check_no_old_controllers(where: str, owners: tuple[str, ...]) -> None:
+    """Raise a `Fault` that names the ``owners`` of old sessions, if there are any."""
+    if not owners:
+        return
+    names = ", ".join(map(repr, sorted(owners)[:_MAX_NAMED]))
+    if len(owners) > _MAX_NAMED:
+        names += f" and {len(owners) - _MAX_NAMED} more"
+    raise Fault(
+        f"{where}: cannot migrate while distjob 0.1.0 is in use by {names} (controller, host, pid)",
+        "stop these controllers and try again; the session of a killed one expires after its TTL",
+    )
