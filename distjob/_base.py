@@ -15,8 +15,7 @@ from distjob.drivers.arguments import check_callback
 from distjob.protocol import async_job as owning
 from distjob.protocol import lease as holding
 from distjob.protocol.effects import Op
-from distjob.protocol.parts import HeldJob
-from distjob.protocol.state import ClientState
+from distjob.protocol.state import ClientState, HeldJob
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job, Slot
 from distjob.rules.messages import job_name
@@ -29,7 +28,7 @@ log = logging.getLogger("distjob")
 class Steps(Protocol):
     """What a driver offers to its leases: operations that wait for nothing."""
 
-    me: ClientState
+    state: ClientState
 
     @property
     def forked(self) -> bool: ...
@@ -65,15 +64,15 @@ class LeaseFacts:
         held = getattr(self, "_held", None)
         return held is not None and not held.ended and self._runner.drop(held)
 
-    def _broken_off(self, *, gives_back: bool) -> None:
+    def _broken_off(self, *, detaches: bool) -> None:
         """Have the background end the job, or detach it: the call that should was broken off."""
         if not self._held.ended:
-            self._held.gives_back = gives_back
+            self._held.detaches = detaches
             self._drop()
 
     def _renew_every(self, seconds: float) -> None:
         """Renew the session more often, for a holder that must stop well before its deadline."""
-        self._runner.step(holding.renew_every(self._runner.me, self._held, seconds))
+        self._runner.step(holding.renew_every(self._runner.state, self._held, seconds))
 
     def __del__(self) -> None:
         """End the job of a garbage-collected lease in the background, and warn.
@@ -83,11 +82,11 @@ class LeaseFacts:
         held = getattr(self, "_held", None)
         if held is None or held.ended:
             return
-        if held.outlives and held not in self._runner.me.holdings.dropped:
-            held.gives_back = True
+        if held.may_orphan and held not in self._runner.state.holdings.dropped:
+            held.detaches = True
         if self._drop():
             lease = f"{type(self).__name__} {self.job} of VM {self.vm!r}, token {self.token},"
-            outcome = "detached" if held.gives_back else "ended"
+            outcome = "detached" if held.detaches else "ended"
             message = (
                 f"{lease} was garbage-collected and was never ended: its job is {outcome} in the"
                 " background. Keep the lease for as long as you need the job"
@@ -130,9 +129,9 @@ class LeaseFacts:
         """For so many seconds you surely hold the job, even if it can't be renewed; 0.0 if you do
         not.
         """
-        if self.ended or self._held.taken or not self._held.session.alive or self._runner.forked:
+        if self.ended or self._held.evicted or not self._held.session.alive or self._runner.forked:
             return 0.0
-        return max(0.0, self._held.deadline - self._runner.me.clock.monotonic())
+        return max(0.0, self._held.deadline - self._runner.state.clock.monotonic())
 
     @property
     def lost(self) -> bool:
@@ -158,13 +157,13 @@ class LeaseFacts:
         (in a forked child, or another event loop, where nobody renews it).
         """
         self._runner.check_process()
-        holding.check(self._runner.me, self._held)
+        holding.check(self._runner.state, self._held)
 
     def _check_in_any_thread(self) -> None:
         """Raise as `check` does, also in a worker thread of an asyncio client."""
         if self._runner.forked:
             self._runner.check_process()
-        holding.check(self._runner.me, self._held)
+        holding.check(self._runner.state, self._held)
 
     def on_lost(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once, in the background, if the job is lost.
@@ -175,7 +174,7 @@ class LeaseFacts:
         ClientClosed, BadRequest (it is no plain function).
         """
         check_callback("a callback of on_lost", callback)
-        if not self._runner.step(holding.on_lost(self._runner.me, self._held, callback)):
+        if not self._runner.step(holding.on_lost(self._runner.state, self._held, callback)):
             callback()
 
     def __reduce__(self) -> NoReturn:
@@ -220,7 +219,7 @@ class LongFacts(LeaseFacts):
     def _claim(self) -> None:
         """As `check`, for what needs the store."""
         self._runner.check_process()
-        holding.claim(self._runner.me, self._held)
+        holding.require_held(self._runner.state, self._held)
 
     def on_abort(self, callback: Callable[[AbortRequest], None]) -> None:
         """Call ``callback`` once, in the background, when somebody asks the job to stop.
@@ -229,7 +228,7 @@ class LongFacts(LeaseFacts):
         NotOwner, LeaseLost, ClientClosed, BadRequest.
         """
         check_callback("a callback of on_abort", callback)
-        if not self._runner.step(owning.on_abort(self._runner.me, self._held, callback)):
+        if not self._runner.step(owning.on_abort(self._runner.state, self._held, callback)):
             request = self._held.abort
             if request is not None:
                 callback(request)
@@ -238,11 +237,11 @@ class LongFacts(LeaseFacts):
 class ClientFacts:
     """What a client says of itself; and that it closes itself once nobody has it."""
 
-    _me: ClientState
+    _state: ClientState
 
     def __repr__(self) -> str:
-        owner, background = self._me.owner, getattr(self, "_background", None)
-        state = "closed" if self._me.closing else "open" if background else "not open yet"
+        owner, background = self._state.owner, getattr(self, "_background", None)
+        state = "closed" if self._state.closing else "open" if background else "not open yet"
         who = f"{owner.controller} ({owner.host}, pid {owner.pid})"
         return f"<{type(self).__name__} {who}, {state}>"
 

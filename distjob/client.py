@@ -20,8 +20,8 @@ from distjob.errors import DistjobError
 from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease
 from distjob.leases import BeginsMany
-from distjob.protocol.keepalive import open_first
-from distjob.protocol.parts import Wish
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
 from distjob.protocol.sweep import sweep
 from distjob.rules.jobs import AgentJobLike, AsyncJobLike, JobLike, OnOwnerLoss, OnOwnerLossLike
@@ -64,7 +64,7 @@ class Client(ClientFacts, BeginsMany):
         self._store = store
         self._closed = False
         try:
-            self._me = arguments.controller(
+            self._state = arguments.controller(
                 store.guarantees,
                 threading.Event,
                 Bell,
@@ -74,8 +74,8 @@ class Client(ClientFacts, BeginsMany):
                 max_queued=max_queued,
                 hooked=bool(hooks := arguments.hooks_of(hooks)),
             )
-            self._runner = Runner(self._me, store, hooks)
-            self._runner.run(open_first(self._me))
+            self._runner = Runner(self._state, store, hooks)
+            self._runner.run(open_first_session(self._state))
         except BaseException:
             store.close()
             raise
@@ -132,8 +132,8 @@ class Client(ClientFacts, BeginsMany):
         ``virDomainObjBeginJobNowait``.
         """
         lease = Lease(self._runner, self)
-        wish = arguments.sync(vm, job, agent, api).taken_by(lease._take)
-        lease._begun(arguments.begin_now(self._me, vm, wish, hold))
+        wish = arguments.sync(vm, job, agent, api).with_on_granted(lease._take)
+        lease._begun(arguments.begin_now(self._state, vm, wish, hold))
         return lease if lease._is_held else None
 
     def begin_agent(
@@ -179,9 +179,14 @@ class Client(ClientFacts, BeginsMany):
         return self._begin(AsyncJobLease(self._runner, self), vm, wish, cancel, wait, hold)
 
     def _begin(
-        self, lease: L, vm: str, wish: Wish, cancel: threading.Event | None, *limits: Seconds | None
+        self,
+        lease: L,
+        vm: str,
+        wish: JobSpec,
+        cancel: threading.Event | None,
+        *limits: Seconds | None,
     ) -> L:
-        op = arguments.begin(self._me, vm, wish.taken_by(lease._take), *limits)
+        op = arguments.begin(self._state, vm, wish.with_on_granted(lease._take), *limits)
         return lease._begun(op, cancel_of(cancel, vm, wish))
 
     # -- async jobs of others ------------------------------------------------------------------
@@ -201,8 +206,8 @@ class Client(ClientFacts, BeginsMany):
         ``qemuDomainObjStartJobPhase``.
         """
         lease = AsyncJobLease(self._runner, self)
-        wish = arguments.heir(vm, kind, ticket, api).taken_by(lease._take)
-        return lease._begun(arguments.adopt(self._me, vm, wish))
+        wish = arguments.heir(vm, kind, ticket, api).with_on_granted(lease._take)
+        return lease._begun(arguments.adopt(self._state, vm, wish))
 
     def abort(
         self,
@@ -232,7 +237,7 @@ class Client(ClientFacts, BeginsMany):
 
             warn_abort_arguments()
             return abort_waiting(self, vm, ticket=ticket, reason=reason, api=api, wait=wait)
-        return self._runner.run(arguments.abort(self._me, vm, reason, ticket))
+        return self._runner.run(arguments.abort(self._state, vm, reason, ticket))
 
     def discard(self, vm: str, *, ticket: str | None = None) -> JobStatus:
         """End the VM's async job if it has no owner: it was detached, or its owner is dead.
@@ -241,7 +246,7 @@ class Client(ClientFacts, BeginsMany):
         Raises WrongJob (no async job runs, or another one), NotOwner (its owner lives),
         BackendUnavailable, OutcomeUnknown (call it again).
         """
-        return self._runner.run(arguments.discard(self._me, vm, ticket))
+        return self._runner.run(arguments.discard(self._state, vm, ticket))
 
     def evict(self, vm: str, tickets: Iterable[str], *, reason: str = "") -> Sequence[JobStatus]:
         """Take jobs away by force, from those who hold them or wait for them.
@@ -252,7 +257,7 @@ class Client(ClientFacts, BeginsMany):
         JobEvicted, with the ``reason``. Returns the jobs that were there. Raises BadRequest,
         BackendUnavailable, OutcomeUnknown.
         """
-        return self._runner.run(arguments.evict(self._me, vm, tickets, reason))
+        return self._runner.run(arguments.evict(self._state, vm, tickets, reason))
 
     # -- looking -------------------------------------------------------------------------------
 
@@ -261,7 +266,7 @@ class Client(ClientFacts, BeginsMany):
 
         Raises BackendUnavailable, RecordError, BadRequest, ClientClosed.
         """
-        return self._runner.run(status(self._me, check_vm(vm)))
+        return self._runner.run(status(self._state, check_vm(vm)))
 
     def list(self) -> Sequence[VMStatus]:
         """The status of every VM that is not idle, by name. They are not all read at one moment.
@@ -269,14 +274,14 @@ class Client(ClientFacts, BeginsMany):
         One whose record can't be read is among them, and says why: `VMStatus.unreadable`. Raises
         BackendUnavailable, ClientClosed; RecordError if all of the store is damaged.
         """
-        return self._runner.run(statuses(self._me))
+        return self._runner.run(statuses(self._state))
 
     def orphans(self) -> Sequence[VMStatus]:
         """The status of every VM whose async job has no owner: somebody can adopt or discard it.
 
         Those whose record can't be read are left out. Raises as `list`.
         """
-        return self._runner.run(orphans(self._me))
+        return self._runner.run(orphans(self._state))
 
     def sweep(self) -> Sequence[VMStatus]:
         """Remove what dead controllers have left behind, on all VMs.
@@ -286,7 +291,7 @@ class Client(ClientFacts, BeginsMany):
         that can't be read. Returns, for each VM, what was removed. Raises BackendUnavailable,
         OutcomeUnknown, ClientClosed.
         """
-        return self._runner.run(sweep(self._me))
+        return self._runner.run(sweep(self._state))
 
     # -- end -----------------------------------------------------------------------------------
 
@@ -310,13 +315,13 @@ class Client(ClientFacts, BeginsMany):
             if self._closed:
                 return
             self._closed = True
-            self._me.close()
+            self._state.close()
         self._background.close()
 
     def __enter__(self) -> Self:
         """Raises ClientClosed if it is closed already."""
         self._runner.check_process()
-        self._me.check_open()
+        self._state.check_open()
         return self
 
     def __exit__(

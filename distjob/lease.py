@@ -61,7 +61,7 @@ class Lease(LeaseFacts):
         """
         super().check()
         if ask:
-            self._runner.run(holding.ask_whether_held(self._runner.me, self._held))
+            self._runner.run(holding.check_in_store(self._runner.state, self._held))
 
     def end(self) -> None:
         """End the job. The next request gets the VM in the same round trip.
@@ -73,9 +73,9 @@ class Lease(LeaseFacts):
         ``virDomainObjEndJob``.
         """
         try:
-            self._runner.run(holding.end(self._runner.me, self._held))
+            self._runner.run(holding.end(self._runner.state, self._held))
         except BaseException:
-            self._broken_off(gives_back=False)
+            self._broken_off(detaches=False)
             raise
 
     def __enter__(self) -> Self:
@@ -123,8 +123,8 @@ class AsyncJobLease(Lease, LongFacts):
         """
         self._claim()
         lease = Lease(self._runner, self)
-        wish = arguments.step(self._held, api).taken_by(lease._take)
-        op = arguments.begin(self._runner.me, self.vm, wish, wait, hold)
+        wish = arguments.step(self._held, api).with_on_granted(lease._take)
+        op = arguments.begin(self._runner.state, self.vm, wish, wait, hold)
         return lease._begun(op, cancel_of(cancel, self.vm, wish))
 
     def allow(self, *jobs: JobLike) -> None:
@@ -136,8 +136,8 @@ class AsyncJobLease(Lease, LongFacts):
         sync job), BackendUnavailable. Only after OutcomeUnknown it may have changed. Source:
         ``virDomainObjSetAsyncJobMask``.
         """
-        mask, me = arguments.mask(self.vm, jobs), self._runner.me
-        self._runner.run(owning.set_job(me, self._held, mask=mask, patience=GRACE))
+        mask, state = arguments.mask(self.vm, jobs), self._runner.state
+        self._runner.run(owning.update_job(state, self._held, mask=mask, timeout=GRACE))
 
     def set_phase(self, phase: str) -> None:
         """Say which phase the job has reached. Others see it, and the next owner.
@@ -145,8 +145,8 @@ class AsyncJobLease(Lease, LongFacts):
         ``phase``: at most 255 printable characters, which mean nothing to distjob. Raises as
         `allow`. Source: ``qemuDomainObjSetJobPhase``.
         """
-        name, me = arguments.phase(phase), self._runner.me
-        self._runner.run(owning.set_job(me, self._held, phase=name, patience=GRACE))
+        name, state = arguments.phase(phase), self._runner.state
+        self._runner.run(owning.update_job(state, self._held, phase=name, timeout=GRACE))
 
     def set_progress(self, done: float, total: float | None = None, unit: str = "") -> None:
         """Say how far the job has come, for `Client.status`. Call it as often as you like.
@@ -155,8 +155,8 @@ class AsyncJobLease(Lease, LongFacts):
         for the store. Otherwise it returns at once, and the client writes the latest value in the
         background. Raises as `allow`. Source: ``virDomainGetJobStats``.
         """
-        progress, me = arguments.progress(self.vm, done, total, unit), self._runner.me
-        self._runner.run(owning.set_progress(me, self._held, progress, patience=GRACE))
+        progress, state = arguments.progress(self.vm, done, total, unit), self._runner.state
+        self._runner.run(owning.set_progress(state, self._held, progress, timeout=GRACE))
 
     def wait_abort(self, timeout: Seconds | None = None) -> AbortRequest | None:
         """Wait until somebody asks the job to stop. After ``timeout`` seconds, return None.
@@ -165,7 +165,7 @@ class AsyncJobLease(Lease, LongFacts):
         thread or task has ended it), ClientClosed.
         """
         seconds = None if timeout is None else check_wait(timeout)
-        return self._runner.run(owning.wait_abort(self._runner.me, self._held, seconds))
+        return self._runner.run(owning.wait_abort(self._runner.state, self._held, seconds))
 
     def detach(self) -> None:
         """Give the job up without ending it, so that another controller can `Client.adopt` it.
@@ -175,7 +175,7 @@ class AsyncJobLease(Lease, LongFacts):
         `end`. Source: ``qemuDomainObjReleaseAsyncJob``.
         """
         try:
-            self._runner.run(owning.give_up(self._runner.me, self._held))
+            self._runner.run(owning.detach_job(self._runner.state, self._held))
         except BaseException:
-            self._broken_off(gives_back=True)
+            self._broken_off(detaches=True)
             raise

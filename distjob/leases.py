@@ -196,10 +196,12 @@ class BeginsMany:
         leases: dict[str, Lease] = {}
         for part in wishes:
             client = self._of(part.vm)
-            kind = AsyncJobLease if part.wish.kind else Lease
+            kind = AsyncJobLease if part.spec.kind else Lease
             leases[part.vm] = kind(client._runner, client)  # noqa: SLF001
-        parts = [(leases[one.vm]._runner, one.taken_by(leases[one.vm]._take)) for one in wishes]  # noqa: SLF001
-        patience = parts[0][0].me.wait if seconds is None else seconds
+        parts = [
+            (leases[one.vm]._runner, one.with_on_granted(leases[one.vm]._take)) for one in wishes
+        ]  # noqa: SLF001
+        patience = parts[0][0].state.wait if seconds is None else seconds
         try:
             carry_out(begin_many(parts, started, patience, most), cancel_all(cancel, wishes))
         except BaseException:

@@ -21,8 +21,8 @@ from distjob.drivers import arguments
 from distjob.drivers.aio import AsyncRunner, Signal
 from distjob.errors import ClientClosed, DistjobError
 from distjob.hooks import Hook
-from distjob.protocol.keepalive import open_first
-from distjob.protocol.parts import Wish
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
 from distjob.protocol.sweep import sweep
 from distjob.rules.jobs import AgentJobLike, AsyncJobLike, JobLike, OnOwnerLoss, OnOwnerLossLike
@@ -61,7 +61,7 @@ class AsyncClient(ClientFacts, BeginsMany):
 
             store = adapt_async(store)
         self._store = store
-        self._me = arguments.controller(
+        self._state = arguments.controller(
             store.guarantees,
             Signal,
             Signal,
@@ -71,7 +71,7 @@ class AsyncClient(ClientFacts, BeginsMany):
             max_queued=max_queued,
             hooked=bool(hooks := arguments.hooks_of(hooks)),
         )
-        self._runner = AsyncRunner(self._me, store, hooks)
+        self._runner = AsyncRunner(self._state, store, hooks)
         self._background: AsyncBackground | None = None
 
     @property
@@ -109,8 +109,8 @@ class AsyncClient(ClientFacts, BeginsMany):
     ) -> Lease | None:
         """Begin a sync job if it may start now. Otherwise return None, without waiting."""
         lease = Lease(self._runner, self)
-        wish = arguments.sync(vm, job, agent, api).taken_by(lease._take)
-        await lease._begun(arguments.begin_now(self._me, vm, wish, hold))
+        wish = arguments.sync(vm, job, agent, api).with_on_granted(lease._take)
+        await lease._begun(arguments.begin_now(self._state, vm, wish, hold))
         return lease if lease._is_held else None
 
     @opens
@@ -146,10 +146,10 @@ class AsyncClient(ClientFacts, BeginsMany):
         return await self._begin(AsyncJobLease(self._runner, self), vm, wish, wait, hold)
 
     def _begin(
-        self, lease: L, vm: str, wish: Wish, wait: Seconds | None, hold: Seconds | None
+        self, lease: L, vm: str, wish: JobSpec, wait: Seconds | None, hold: Seconds | None
     ) -> Awaitable[L]:
-        wish = wish.taken_by(lease._take)
-        return lease._begun(arguments.begin(self._me, vm, wish, wait, hold))
+        wish = wish.with_on_granted(lease._take)
+        return lease._begun(arguments.begin(self._state, vm, wish, wait, hold))
 
     # -- async jobs of others ------------------------------------------------------------------
 
@@ -160,8 +160,8 @@ class AsyncClient(ClientFacts, BeginsMany):
     ) -> AsyncJobLease:
         """Take over an async job of type ``kind`` that was detached, or whose owner is dead."""
         lease = AsyncJobLease(self._runner, self)
-        wish = arguments.heir(vm, kind, ticket, api).taken_by(lease._take)
-        return await lease._begun(arguments.adopt(self._me, vm, wish))
+        wish = arguments.heir(vm, kind, ticket, api).with_on_granted(lease._take)
+        return await lease._begun(arguments.adopt(self._state, vm, wish))
 
     @like(blocking.Client.abort)
     async def abort(
@@ -181,47 +181,47 @@ class AsyncClient(ClientFacts, BeginsMany):
             return await abort_waiting_async(
                 self, vm, ticket=ticket, reason=reason, api=api, wait=wait
             )
-        return await self._runner.run(arguments.abort(self._me, vm, reason, ticket))
+        return await self._runner.run(arguments.abort(self._state, vm, reason, ticket))
 
     @like(blocking.Client.discard)
     async def discard(self, vm: str, *, ticket: str | None = None) -> JobStatus:
         """End the VM's async job if it has no owner: it was detached, or its owner is dead."""
-        return await self._runner.run(arguments.discard(self._me, vm, ticket))
+        return await self._runner.run(arguments.discard(self._state, vm, ticket))
 
     @like(blocking.Client.evict)
     async def evict(
         self, vm: str, tickets: Iterable[str], *, reason: str = ""
     ) -> Sequence[JobStatus]:
         """Take jobs away by force, from those who hold them or wait for them."""
-        return await self._runner.run(arguments.evict(self._me, vm, tickets, reason))
+        return await self._runner.run(arguments.evict(self._state, vm, tickets, reason))
 
     # -- looking -------------------------------------------------------------------------------
 
     @like(blocking.Client.status)
     async def status(self, vm: str) -> VMStatus:
         """Who holds jobs on this VM, and who waits. This takes no job, and two round trips."""
-        return await self._runner.run(status(self._me, check_vm(vm)))
+        return await self._runner.run(status(self._state, check_vm(vm)))
 
     @like(blocking.Client.list)
     async def list(self) -> Sequence[VMStatus]:
         """The status of every VM that is not idle, by name. They are not all read at one moment."""
-        return await self._runner.run(statuses(self._me))
+        return await self._runner.run(statuses(self._state))
 
     @like(blocking.Client.orphans)
     async def orphans(self) -> Sequence[VMStatus]:
         """The status of every VM whose async job has no owner: somebody can adopt or discard it."""
-        return await self._runner.run(orphans(self._me))
+        return await self._runner.run(orphans(self._state))
 
     @like(blocking.Client.sweep)
     async def sweep(self) -> Sequence[VMStatus]:
         """Remove what dead controllers have left behind, on all VMs."""
-        return await self._runner.run(sweep(self._me))
+        return await self._runner.run(sweep(self._state))
 
     # -- beginning and end ---------------------------------------------------------------------
 
     async def _open(self) -> Self:
         """Open the session, once; if that fails, the store is closed, and so is the client."""
-        self._me.check_open()
+        self._state.check_open()
         if self._background:
             self._runner.check_process()
             return self
@@ -229,9 +229,9 @@ class AsyncClient(ClientFacts, BeginsMany):
             raise ClientClosed("this client is not open yet: another task is opening it")
         self._runner.loop = asyncio.get_running_loop()
         try:
-            await self._runner.run(open_first(self._me))
+            await self._runner.run(open_first_session(self._state))
         except BaseException:
-            self._me.close()
+            self._state.close()
             await self._store.close()
             raise
         self._background = AsyncBackground(self._runner, self._store)

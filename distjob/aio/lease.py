@@ -60,17 +60,17 @@ class Lease(LeaseFacts):
         super().check()
         if not ask:
             return None
-        return self._runner.run(holding.ask_whether_held(self._runner.me, self._held))
+        return self._runner.run(holding.check_in_store(self._runner.state, self._held))
 
     @like(blocking.Lease.end)
     async def end(self) -> None:
         """End the job. The next request gets the VM in the same round trip."""
         try:
-            await self._runner.run(holding.end(self._runner.me, self._held))
+            await self._runner.run(holding.end(self._runner.state, self._held))
         except DistjobError:
             raise
         except BaseException:
-            self._broken_off(gives_back=False)
+            self._broken_off(detaches=False)
             raise
 
     def cancel_if_lost(self) -> AbstractAsyncContextManager[Lease]:
@@ -184,42 +184,42 @@ class AsyncJobLease(Lease, LongFacts):
         """Begin a step of this job. It takes the sync slot, whatever the mask says."""
         self._claim()
         lease = Lease(self._runner, self)
-        wish = arguments.step(self._held, api).taken_by(lease._take)
-        return await lease._begun(arguments.begin(self._runner.me, self.vm, wish, wait, hold))
+        wish = arguments.step(self._held, api).with_on_granted(lease._take)
+        return await lease._begun(arguments.begin(self._runner.state, self.vm, wish, wait, hold))
 
     @like(blocking.AsyncJobLease.allow)
     async def allow(self, *jobs: JobLike) -> None:
         """Allow others these sync jobs, and `Job.DESTROY`, from now on. Those that wait start at
         once.
         """
-        mask, me = arguments.mask(self.vm, jobs), self._runner.me
-        await self._runner.run(owning.set_job(me, self._held, mask=mask, patience=GRACE))
+        mask, state = arguments.mask(self.vm, jobs), self._runner.state
+        await self._runner.run(owning.update_job(state, self._held, mask=mask, timeout=GRACE))
 
     @like(blocking.AsyncJobLease.set_phase)
     async def set_phase(self, phase: str) -> None:
         """Say which phase the job has reached. Others see it, and the next owner."""
-        name, me = arguments.phase(phase), self._runner.me
-        await self._runner.run(owning.set_job(me, self._held, phase=name, patience=GRACE))
+        name, state = arguments.phase(phase), self._runner.state
+        await self._runner.run(owning.update_job(state, self._held, phase=name, timeout=GRACE))
 
     @like(blocking.AsyncJobLease.set_progress)
     async def set_progress(self, done: float, total: float | None = None, unit: str = "") -> None:
         """Say how far the job has come, for `Client.status`. Call it as often as you like."""
-        progress, me = arguments.progress(self.vm, done, total, unit), self._runner.me
-        await self._runner.run(owning.set_progress(me, self._held, progress, patience=GRACE))
+        progress, state = arguments.progress(self.vm, done, total, unit), self._runner.state
+        await self._runner.run(owning.set_progress(state, self._held, progress, timeout=GRACE))
 
     @like(blocking.AsyncJobLease.wait_abort)
     async def wait_abort(self, timeout: Seconds | None = None) -> AbortRequest | None:
         """Wait until somebody asks the job to stop. After ``timeout`` seconds, return None."""
         seconds = None if timeout is None else check_wait(timeout)
-        return await self._runner.run(owning.wait_abort(self._runner.me, self._held, seconds))
+        return await self._runner.run(owning.wait_abort(self._runner.state, self._held, seconds))
 
     @like(blocking.AsyncJobLease.detach)
     async def detach(self) -> None:
         """Give the job up without ending it, so that another controller can `Client.adopt` it."""
         try:
-            await self._runner.run(owning.give_up(self._runner.me, self._held))
+            await self._runner.run(owning.detach_job(self._runner.state, self._held))
         except DistjobError:
             raise
         except BaseException:
-            self._broken_off(gives_back=True)
+            self._broken_off(detaches=True)
             raise

@@ -24,7 +24,7 @@ from distjob.client import Client
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find
 from distjob.errors import BackendUnavailable, ConfigError, RecordError
-from distjob.protocol.status import view_of
+from distjob.protocol.status import decode_snapshot
 from distjob.rules.jobs import Job
 from distjob.store import Guarantees, Store
 
@@ -116,7 +116,7 @@ def _broken_records(store: Store) -> Iterator[Finding]:
     try:
         for vm, held in store.scan():
             try:
-                view_of(vm, held)
+                decode_snapshot(vm, held)
             except RecordError as error:
                 broken.append(str(error))
     except RecordError as error:  # the store itself is damaged

@@ -16,7 +16,7 @@ from distjob.cli.options import Seconds
 from distjob.cli.rows import COLUMNS, is_hold
 from distjob.client import Client
 from distjob.errors import RecordError
-from distjob.protocol.status import JobStatus, VMStatus, unreadable
+from distjob.protocol.status import JobStatus, VMStatus, unreadable_status
 from distjob.validation import suggestion
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -81,7 +81,7 @@ def _looked_at(client: Client, vm: str) -> VMStatus:
     try:
         return client.status(vm)
     except RecordError as error:
-        return unreadable(vm, error)
+        return unreadable_status(vm, error)
 
 
 def chosen(

@@ -252,7 +252,7 @@ def complete_vms(ctx: click.Context, _: click.Parameter, incomplete: str) -> lis
     A shell that waits for TAB has no place for an error.
     """
     from distjob.config import load, open_backend
-    from distjob.protocol.parts import SWEEPER
+    from distjob.protocol.state import SWEEPER
 
     logging.getLogger("distjob").addHandler(logging.NullHandler())  # nor for a warning
     try:

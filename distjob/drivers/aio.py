@@ -18,8 +18,7 @@ from distjob.drivers.blocking import call_back, check_fork, deliver, report, tra
 from distjob.errors import ClientClosed
 from distjob.hooks import Hook
 from distjob.protocol.effects import Op
-from distjob.protocol.parts import HeldJob
-from distjob.protocol.state import ClientState
+from distjob.protocol.state import ClientState, HeldJob
 from distjob.store import AsyncStore, Entry
 
 T = TypeVar("T")
@@ -107,8 +106,8 @@ class AsyncIO:
 class AsyncRunner:
     """Runs the operations of one controller, in tasks of the loop that ``loop`` names."""
 
-    def __init__(self, me: ClientState, store: AsyncStore, hooks: Sequence[Hook] = ()) -> None:
-        self.me = me
+    def __init__(self, state: ClientState, store: AsyncStore, hooks: Sequence[Hook] = ()) -> None:
+        self.state = state
         self.hooks = hooks
         self.loop: asyncio.AbstractEventLoop | None = None
         """Set when the client is opened."""
@@ -138,14 +137,14 @@ class AsyncRunner:
             return await self._run(op)
         except BaseException:
             op.close()  # this task is given up, or a signal's handler has raised between two steps
-            if self.me.leftovers:
-                self.me.holdings.due.set()
+            if self.state.cleanup.pending:
+                self.state.outbox.callback_wakeup.set()
             raise
         finally:
             deadline.wait_until(inf)
 
     async def _run(self, op: Op[T]) -> T:
-        held = self.me.holdings
+        outbox = self.state.outbox
         reply: Any = None
         error: BaseException | None = None
         try:
@@ -156,7 +155,7 @@ class AsyncRunner:
                     result: T = stop.value
                     return result
                 finally:
-                    if held.told:
+                    if outbox.events:
                         self.tell()
                 reply = error = None
                 try:
@@ -166,16 +165,16 @@ class AsyncRunner:
                 except GeneratorExit:  # without another chance to await
                     raise
                 except BaseException as raised:  # noqa: BLE001  the operation decides what follows
-                    error = translated(self.me, effect, raised)
+                    error = translated(self.state, effect, raised)
         finally:
             error = None  # in a circle with this frame, it would keep the lease from its finalizer
 
     def drop(self, held: HeldJob) -> bool:
         """As `distjob.drivers.blocking.Runner.drop`; in any thread."""
         loop = self.loop
-        if self.forked or loop is None or loop.is_closed() or not self.me.drop(held):
+        if self.forked or loop is None or loop.is_closed() or not self.state.drop(held):
             return False
-        loop.call_soon_threadsafe(self.me.holdings.due.set)
+        loop.call_soon_threadsafe(self.state.outbox.callback_wakeup.set)
         return True
 
     async def join(self) -> None:
@@ -198,5 +197,5 @@ class AsyncRunner:
 
     def tell(self) -> None:
         """Tell the hooks what has happened."""
-        told, self.me.holdings.told = self.me.holdings.told, []
+        told, self.state.outbox.events = self.state.outbox.events, []
         deliver(self.hooks, told)

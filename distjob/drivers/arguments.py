@@ -20,10 +20,10 @@ from distjob.errors import BadRequest
 from distjob.hooks import Hook
 from distjob.protocol import admin
 from distjob.protocol import begin as beginning
+from distjob.protocol.begin import JobSpec
 from distjob.protocol.begin_many import Part
 from distjob.protocol.effects import Op, Signal
-from distjob.protocol.parts import HeldJob, Wish
-from distjob.protocol.state import ClientState
+from distjob.protocol.state import ClientState, HeldJob
 from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss, mask_of
 from distjob.rules.ticket import Owner, Progress
@@ -55,9 +55,9 @@ def controller(
         pauses=guarantees.pauses,
         clock=clock,
         signal=signal,
-        bell=bell,
-        hooked=hooked,
-        told=guarantees.ends == "told",
+        callback_signal=bell,
+        has_hooks=hooked,
+        reports_ends=guarantees.ends == "told",
         max_record_size=guarantees.largest_value or math.inf,
     )
 
@@ -91,76 +91,78 @@ def hooks_of(hooks: Iterable[Hook]) -> tuple[Hook, ...]:
 
 
 def begin(
-    me: ClientState, vm: str, wish: Wish, wait: Seconds | None, hold: Seconds | None
+    state: ClientState, vm: str, wish: JobSpec, wait: Seconds | None, hold: Seconds | None
 ) -> Op[HeldJob]:
     """Begin, waiting ``wait`` seconds or the client's default: it is never refused as busy."""
-    return beginning.begin(me, check_vm(vm), _held(wish, hold), _patience(me, wait))
+    return beginning.begin(state, check_vm(vm), _held(wish, hold), _patience(state, wait))
 
 
-def begin_now(me: ClientState, vm: str, wish: Wish, hold: Seconds | None) -> Op[HeldJob | None]:
+def begin_now(
+    state: ClientState, vm: str, wish: JobSpec, hold: Seconds | None
+) -> Op[HeldJob | None]:
     """Begin without waiting; None if it is busy."""
-    return beginning.begin_now(me, check_vm(vm), _held(wish, hold))
+    return beginning.begin_now(state, check_vm(vm), _held(wish, hold))
 
 
-def _held(wish: Wish, hold: Seconds | None) -> Wish:
+def _held(wish: JobSpec, hold: Seconds | None) -> JobSpec:
     return wish if hold is None else replace(wish, hold=check_hold(hold))
 
 
-def adopt(me: ClientState, vm: str, wish: Wish) -> Op[HeldJob]:
+def adopt(state: ClientState, vm: str, wish: JobSpec) -> Op[HeldJob]:
     """Become the owner of an async job that was left."""
-    return beginning.adopt(me, check_vm(vm), wish)
+    return beginning.adopt(state, check_vm(vm), wish)
 
 
-def abort(me: ClientState, vm: str, reason: str, ticket: str | None) -> Op[JobStatus]:
+def abort(state: ClientState, vm: str, reason: str, ticket: str | None) -> Op[JobStatus]:
     """Ask the async job to stop."""
     why = check_label("a reason", reason)
-    return admin.abort(me, check_vm(vm), why, _meant(vm, ticket))
+    return admin.abort(state, check_vm(vm), why, _meant(vm, ticket))
 
 
-def discard(me: ClientState, vm: str, ticket: str | None) -> Op[JobStatus]:
+def discard(state: ClientState, vm: str, ticket: str | None) -> Op[JobStatus]:
     """End the async job, if it has no owner."""
-    return admin.discard(me, check_vm(vm), _meant(vm, ticket))
+    return admin.discard(state, check_vm(vm), _meant(vm, ticket))
 
 
-def evict(me: ClientState, vm: str, tickets: Iterable[str], reason: str) -> Op[list[JobStatus]]:
+def evict(state: ClientState, vm: str, tickets: Iterable[str], reason: str) -> Op[list[JobStatus]]:
     """Evict jobs."""
     named, why = _tickets(vm, tickets), check_label("a reason", reason)
-    return admin.evict(me, check_vm(vm), named, why)
+    return admin.evict(state, check_vm(vm), named, why)
 
 
-def _patience(me: ClientState, wait: Seconds | None) -> float:
-    return me.wait if wait is None else check_wait(wait)
+def _patience(state: ClientState, wait: Seconds | None) -> float:
+    return state.wait if wait is None else check_wait(wait)
 
 
 # -- what is asked for ----------------------------------------------------------------------------
 
 
-def sync(vm: str, job: object, agent: object, api: str) -> Wish:
+def sync(vm: str, job: object, agent: object, api: str) -> JobSpec:
     kind = parse_enum(Job, job, vm)
     both = None if agent is None else parse_enum(AgentJob, agent, vm)
-    return Wish(_label(api or kind), job=kind, agent=both)
+    return JobSpec(_label(api or kind), job=kind, agent=both)
 
 
-def agent(vm: str, job: object, api: str) -> Wish:
+def agent(vm: str, job: object, api: str) -> JobSpec:
     kind = parse_enum(AgentJob, job, vm)
-    return Wish(_label(api or kind), agent=kind)
+    return JobSpec(_label(api or kind), agent=kind)
 
 
 def long(
     vm: str, kind: object, lets_in: Iterable[object] | None, on_owner_loss: object, api: str
-) -> Wish:
+) -> JobSpec:
     kind = parse_enum(AsyncJob, kind, vm)
     policy = parse_enum(OnOwnerLoss, on_owner_loss, vm)
     jobs = None if lets_in is None else mask(vm, lets_in)
-    return Wish(_label(api or kind), job=Job.ASYNC, kind=kind, mask=jobs, on_owner_loss=policy)
+    return JobSpec(_label(api or kind), job=Job.ASYNC, kind=kind, mask=jobs, on_owner_loss=policy)
 
 
-def heir(vm: str, kind: object, ticket: str | None, api: str) -> Wish:
+def heir(vm: str, kind: object, ticket: str | None, api: str) -> JobSpec:
     kind, last = parse_enum(AsyncJob, kind, vm), _meant(vm, ticket)
-    return Wish(_label(api or kind), job=Job.ASYNC, kind=kind, adopts=True, last=last)
+    return JobSpec(_label(api or kind), job=Job.ASYNC, kind=kind, adopts=True, last_ticket=last)
 
 
-def any_job(vm: str, job: object, api: str) -> Wish:
+def any_job(vm: str, job: object, api: str) -> JobSpec:
     """What `begin_many` is told of one VM."""
     match job:
         case AgentJob():
@@ -183,10 +185,12 @@ def many(jobs: Mapping[str, object], api: str) -> list[Part]:
     return [Part(vm, any_job(vm, jobs[vm], api)) for vm in sorted(map(check_vm, jobs))]
 
 
-def step(held: HeldJob, api: str) -> Wish:
+def step(held: HeldJob, api: str) -> JobSpec:
     kind, parent = held.ticket.kind, held.ticket.id
     label = _label(api or f"{kind} step")
-    return Wish(label, job=Job.ASYNC_NESTED, kind=kind, parent=parent, until=held.until)
+    return JobSpec(
+        label, job=Job.ASYNC_NESTED, kind=kind, parent=parent, hold_until=held.hold_until
+    )
 
 
 def mask(vm: str, jobs: Iterable[object]) -> Mask:

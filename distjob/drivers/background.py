@@ -12,7 +12,7 @@ from collections.abc import Callable
 from distjob.drivers import common
 from distjob.drivers.blocking import BACKGROUND, Runner, log
 from distjob.errors import BackendUnavailable, BadRequest, DistjobError
-from distjob.protocol.housekeeping import make_calls
+from distjob.protocol.housekeeping import run_callbacks
 from distjob.protocol.shutdown import close
 from distjob.store import Store
 
@@ -29,7 +29,7 @@ class Background:
         ]
         for thread in self.threads:
             thread.start()
-        common.watch(runner.me, self._close_at_exit)
+        common.watch(runner.state, self._close_at_exit)
 
     def refuse_callback(self) -> None:
         """Raises BadRequest in a callback of this client, for whose end closing it waits."""
@@ -52,44 +52,44 @@ class Background:
 
     def close(self) -> None:
         """End the threads, the session with all that it holds, and the store."""
-        common.forget(self._runner.me)
+        common.forget(self._runner.state)
         try:
             self._interrupt()
             for thread in self.threads:
                 if thread is not threading.current_thread():
                     thread.join()
-            self._runner.run(close(self._runner.me))
+            self._runner.run(close(self._runner.state))
         finally:
-            self._runner.run(make_calls(self._runner.me))
-            self._runner.me.over = True
+            self._runner.run(run_callbacks(self._runner.state))
+            self._runner.state.store_closed = True
             self._store.close()
             self._runner.join()  # a sweep, say, which asks the store in vain from now on
 
     def drop(self) -> bool:
         """Have a client closed that is garbage; whether it was open. Takes no lock."""
-        me = self._runner.me
-        if self._runner.forked or me.closing:
+        state = self._runner.state
+        if self._runner.forked or state.closing:
             return False
-        me.dropped = True
-        me.holdings.due.set()
+        state.dropped = True
+        state.outbox.callback_wakeup.set()
         return True
 
     def _keep(self, name: str) -> None:
         """A thread. It must never die silently: leases depend on it."""
-        me = self._runner.me
+        state = self._runner.state
         try:
-            self._runner.run(BACKGROUND[name](me))
+            self._runner.run(BACKGROUND[name](state))
         except BaseException:
             log.exception("distjob: %s has died; all leases of this client are lost", name)
             with self._runner.lock:
-                if me.session:
-                    me.lose(me.session, f"{name} has died, see the log")
-                me.close()
-            self._runner.run(make_calls(me))
+                if state.session:
+                    state.lose_session(state.session, f"{name} has died, see the log")
+                state.close()
+            self._runner.run(run_callbacks(state))
             raise
-        if me.dropped and not me.closing:
+        if state.dropped and not state.closing:
             with self._runner.lock:
-                me.close()
+                state.close()
             try:
                 self.close()
             except DistjobError as error:
@@ -98,8 +98,8 @@ class Background:
     def _close_at_exit(self) -> None:
         """The process ends: nobody is waited for but the store, and that not for long."""
         with self._runner.lock:
-            self._runner.me.close()
-        self._runner.run(close(self._runner.me))
+            self._runner.state.close()
+        self._runner.run(close(self._runner.state))
 
     def _interrupt(self) -> None:
         try:

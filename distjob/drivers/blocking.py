@@ -27,19 +27,18 @@ from distjob.errors import BackendUnavailable, BadRequest, ClientClosed
 from distjob.hooks import Event, Hook, StoreFailed
 from distjob.hooks.logs import warn
 from distjob.protocol.effects import Effect, Op
-from distjob.protocol.housekeeping import call_users, work
-from distjob.protocol.keepalive import beat
-from distjob.protocol.parts import HeldJob
-from distjob.protocol.state import CLOSED, ClientState
+from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
+from distjob.protocol.keepalive import keepalive_loop
+from distjob.protocol.state import CLOSED, ClientState, HeldJob
 from distjob.store import Entry, Store
 
 T = TypeVar("T")
 log = logging.getLogger("distjob")
 
 BACKGROUND: dict[str, Callable[[ClientState], Op[None]]] = {
-    "distjob-session": beat,
-    "distjob-chores": work,
-    "distjob-calls": call_users,
+    "distjob-session": keepalive_loop,
+    "distjob-chores": housekeeping_loop,
+    "distjob-calls": callback_loop,
 }
 """What a client does in the background, each in a thread or task of its own, by its name."""
 
@@ -117,8 +116,8 @@ class BlockingIO:
 class Runner:
     """Runs the operations of one controller, in any thread of the process that made it."""
 
-    def __init__(self, me: ClientState, store: Store, hooks: Sequence[Hook] = ()) -> None:
-        self.me = me
+    def __init__(self, state: ClientState, store: Store, hooks: Sequence[Hook] = ()) -> None:
+        self.state = state
         self.hooks = hooks
         self.lock = threading.RLock()  # of two threads it keeps one out; see `check_thread`
         self._stepping: Op[Any] | None = None
@@ -171,8 +170,8 @@ class Runner:
             with self.lock:  # what was raised between two steps, as by a signal's handler, ends it
                 self._stepping = op
                 op.close()
-            if self.me.leftovers:
-                self.me.holdings.due.set()
+            if self.state.cleanup.pending:
+                self.state.outbox.callback_wakeup.set()
             self.tell()
             raise
         finally:
@@ -194,13 +193,13 @@ class Runner:
                         return result
                 reply = error = None
                 try:
-                    if self.me.holdings.told:
+                    if self.state.outbox.events:
                         self.tell()
                     io = self._io
                     reply = cancel.perform(effect, io) if cancel else effect.perform(io)
                 except BaseException as raised:  # noqa: BLE001  the operation decides what follows
                     with self.lock:
-                        error = translated(self.me, effect, raised)
+                        error = translated(self.state, effect, raised)
         finally:
             error = None  # in a circle with this frame, it would keep the lease from its finalizer
 
@@ -215,16 +214,16 @@ class Runner:
 
     def drop(self, held: HeldJob) -> bool:
         """Have a job ended whose lease is garbage; whether it was held. Takes no lock."""
-        if self.forked or not self.me.drop(held):
+        if self.forked or not self.state.drop(held):
             return False
-        self.me.holdings.due.set()
+        self.state.outbox.callback_wakeup.set()
         return True
 
     def tell(self) -> None:
         """Tell the hooks what has happened."""
-        if self.me.holdings.told:
+        if self.state.outbox.events:
             with self.lock:
-                told, self.me.holdings.told = self.me.holdings.told, []
+                told, self.state.outbox.events = self.state.outbox.events, []
             deliver(self.hooks, told)
 
 
@@ -257,7 +256,7 @@ def _outside() -> int:
     return level
 
 
-def translated(me: ClientState, effect: Effect[Any], raised: BaseException) -> BaseException:
+def translated(state: ClientState, effect: Effect[Any], raised: BaseException) -> BaseException:
     """What an operation is told of an effect's error; an outage is told to the hooks, too.
 
     That a store which was closed with its client is not there is no outage. A change of which
@@ -265,10 +264,10 @@ def translated(me: ClientState, effect: Effect[Any], raised: BaseException) -> B
     """
     if not isinstance(raised, BackendUnavailable):
         return raised
-    if me.over and not raised.unanswered:
+    if state.store_closed and not raised.unanswered:
         return ClientClosed(CLOSED)
     verb = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", type(effect).__name__).lower()
-    me.holdings.tell(StoreFailed(verb=verb, error=str(raised), unanswered=raised.unanswered))
+    state.outbox.emit(StoreFailed(verb=verb, error=str(raised), unanswered=raised.unanswered))
     return raised
 
 

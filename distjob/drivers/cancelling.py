@@ -12,9 +12,9 @@ from typing import Any
 
 from distjob import clock
 from distjob.errors import BadRequest, JobCancelled
+from distjob.protocol.begin import JobSpec
 from distjob.protocol.begin_many import Part
-from distjob.protocol.effects import Doer, Effect, Receive, Wait
-from distjob.protocol.parts import Wish
+from distjob.protocol.effects import DriverIO, Effect, Receive, Wait
 from distjob.rules.messages import job_name
 
 EVERY = 0.1
@@ -37,7 +37,7 @@ class Cancel:
             error, self._error = self._error, None
             raise error
 
-    def perform(self, effect: Effect[Any], io: Doer) -> Any:
+    def perform(self, effect: Effect[Any], io: DriverIO) -> Any:
         """The effect; if it waits, for a while at a time."""
         match effect:
             case Receive(session, timeout) if self._error is not None:
@@ -54,7 +54,7 @@ class Cancel:
         return effect.perform(io)
 
 
-def cancel_of(event: threading.Event | None, vm: str, wish: Wish) -> Cancel | None:
+def cancel_of(event: threading.Event | None, vm: str, wish: JobSpec) -> Cancel | None:
     """What ends the begin of this job."""
     if event is None:
         return None

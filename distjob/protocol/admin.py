@@ -20,18 +20,18 @@ from distjob.errors import (
     OutcomeUnknown,
     WrongJob,
 )
-from distjob.protocol.effects import Op, Within, ask
+from distjob.protocol.effects import Op, Within, perform
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import JobStatus, job_status, waiter_status
 from distjob.protocol.update import (
     GRACE,
-    NOBODY,
-    Changed,
+    NO_SESSIONS,
     Edit,
     SessionEnded,
-    change,
+    UpdateResult,
     live_session,
-    lose,
+    lose_session,
+    update_record,
 )
 from distjob.protocol.wait import probe
 from distjob.rules.async_job import named, request_abort, same_job
@@ -44,7 +44,7 @@ from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Verdict
 R = TypeVar("R")
 
 
-def abort(me: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobStatus]:
+def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobStatus]:
     """Write into the record that the async job is to stop: its owner is woken by that commit.
 
     It is one job that is asked, the one that is found first: if that ends in between, or the reply
@@ -53,11 +53,13 @@ def abort(me: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobStat
     Raises WrongJob (none runs, or another), JobTimeout (its mask lets no abort in now),
     BackendUnavailable, OutcomeUnknown (call it again: the first request stands).
     """
-    seen = yield from by_hand(me, vm, lambda record: (record, named(record, ticket)), NOBODY)
-    wall = me.clock.wall()
-    if (found := seen.found) is None:
-        raise WrongJob(absent_text(vm, seen.view.record.async_, ticket, "abort", wall))
-    asked = AbortRequest(me.owner, round(wall, 3), reason)
+    seen = yield from update_with_any_session(
+        state, vm, lambda record: (record, named(record, ticket)), NO_SESSIONS
+    )
+    wall = state.clock.wall()
+    if (found := seen.result) is None:
+        raise WrongJob(absent_text(vm, seen.snapshot.record.async_, ticket, "abort", wall))
+    asked = AbortRequest(state.owner, round(wall, 3), reason)
 
     def edit(record: JobRecord) -> tuple[JobRecord, tuple[Verdict, AsyncHolder]]:
         if not same_job(record.async_, found):
@@ -65,10 +67,10 @@ def abort(me: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobStat
         verdict, new = request_abort(record, asked)
         return new, (verdict, record.async_ or found)
 
-    changed = yield from by_hand(me, vm, edit, NOBODY)
-    verdict, running = changed.found
+    changed = yield from update_with_any_session(state, vm, edit, NO_SESSIONS)
+    verdict, running = changed.result
     if verdict is Verdict.WRONG_JOB:
-        now = changed.view.record.async_
+        now = changed.snapshot.record.async_
         raise WrongJob(absent_text(vm, now, found.ticket.id, "abort", wall))
     if verdict is Verdict.BUSY:
         said = f"cannot acquire state change lock (held by monitor={shown(running.ticket.api)})"
@@ -84,7 +86,7 @@ def abort(me: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobStat
     return job_status(running, Slot.ASYNC, wall, alive=not running.owner_gone)
 
 
-def discard(me: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
+def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
     """End an async job that has no owner, with its steps.
 
     Raises WrongJob (none runs, or another), NotOwner (its owner lives), BackendUnavailable,
@@ -95,20 +97,20 @@ def discard(me: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
         running = named(record, ticket)
         if running is None or not running.owner_gone:
             return record, record.async_
-        return record.remove([running.ticket.id], wall=me.clock.wall()), running
+        return record.remove([running.ticket.id], wall=state.clock.wall()), running
 
     void: AsyncHolder | None = None
-    ended = NOBODY
+    ended = NO_SESSIONS
     while True:
-        changed = yield from by_hand(me, vm, edit, ended)
-        running, wall = changed.found, me.clock.wall()
+        changed = yield from update_with_any_session(state, vm, edit, ended)
+        running, wall = changed.result, state.clock.wall()
         if gone := _discarded(changed):
-            me.holdings.tell_evicted(vm, gone.ticket, gone.since, gone.token, "force")
+            state.outbox.emit_evicted(vm, gone.ticket, gone.since, gone.token, "force")
         if gone := gone or void:
             return job_status(gone, Slot.ASYNC, wall, alive=False)
-        if running is None or named(changed.view.record, ticket) is None:
+        if running is None or named(changed.snapshot.record, ticket) is None:
             raise WrongJob(absent_text(vm, running, ticket, "discard", wall))
-        ended, _ = yield from probe(me, frozenset((running.ticket.session,)))
+        ended, _ = yield from probe(state, frozenset((running.ticket.session,)))
         if not ended:
             facts = holder_facts(Slot.ASYNC, running, wall)
             raise NotOwner(f"VM {vm!r}: the async job can't be discarded, its owner lives: {facts}")
@@ -116,22 +118,22 @@ def discard(me: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
             void = running  # the next try removes it with its session
 
 
-def _discarded(changed: Changed[AsyncHolder | None]) -> AsyncHolder | None:
+def _discarded(changed: UpdateResult[AsyncHolder | None]) -> AsyncHolder | None:
     """What was discarded: by the commit that was made, or else by one whose reply was lost.
 
     Not by that one if a job that began at the same moment runs: it is the same, and was adopted.
     """
-    found = changed.found
-    if changed.made:
+    found = changed.result
+    if changed.committed:
         return found if found is not None and found.owner_gone else None
-    for tried in reversed(changed.unheard):
+    for tried in reversed(changed.maybe_applied):
         if tried is not None and tried.owner_gone and (found is None or found.since != tried.since):
             return tried
     return None
 
 
 def evict(
-    me: ClientState, vm: str, tickets: Collection[str], reason: str = ""
+    state: ClientState, vm: str, tickets: Collection[str], reason: str = ""
 ) -> Op[list[JobStatus]]:
     """Take these tickets out by force, whoever holds or waits by them; those that were there.
 
@@ -141,8 +143,8 @@ def evict(
     """
 
     def edit(record: JobRecord) -> tuple[JobRecord, dict[str, tuple[Holder, JobStatus]]]:
-        wall = me.clock.wall()
-        new = expel(record, tickets, me.owner, reason, wall=wall)
+        wall = state.clock.wall()
+        new = expel(record, tickets, state.owner, reason, wall=wall)
         still = {h.ticket.id for _, h in new.holders()}.union(ticket.id for ticket in new.queue)
         broken = {
             holder.ticket.id: (holder, job_status(holder, slot, wall, alive=True))
@@ -155,30 +157,34 @@ def evict(
                 broken[ticket.id] = (Holder(ticket, ticket.asked), status)
         return new, broken
 
-    changed = yield from by_hand(me, vm, edit, NOBODY)
+    changed = yield from update_with_any_session(state, vm, edit, NO_SESSIONS)
     broken: dict[str, tuple[Holder, JobStatus]] = {}
-    for found in (*changed.unheard, changed.found):
+    for found in (*changed.maybe_applied, changed.result):
         broken |= found
     for one, _ in broken.values():
-        me.holdings.tell_evicted(vm, one.ticket, one.since, one.token, "force")
+        state.outbox.emit_evicted(vm, one.ticket, one.since, one.token, "force")
     return [status for _, status in broken.values()]
 
 
-def by_hand(me: ClientState, vm: str, edit: Edit[R], ended: frozenset[str]) -> Op[Changed[R]]:
+def update_with_any_session(
+    state: ClientState, vm: str, edit: Edit[R], ended: frozenset[str]
+) -> Op[UpdateResult[R]]:
     """Change the record in the name of the session that is there, or of the next one."""
-    until = me.clock.monotonic() + GRACE
-    yield from ask(Within(until + GRACE))
-    unheard: tuple[R, ...] = ()
+    until = state.clock.monotonic() + GRACE
+    yield from perform(Within(until + GRACE))
+    maybe_applied: tuple[R, ...] = ()
     while True:
         try:
-            session = yield from live_session(me, until)
-            changed = yield from change(me, session, vm, edit, until=until, ended=ended)
+            session = yield from live_session(state, until)
+            changed = yield from update_record(
+                state, session, vm, edit, deadline=until, ended=ended
+            )
         except SessionEnded as lost:
-            unheard += lost.unheard
-            yield from lose(me, session, "the store ended it")
+            maybe_applied += lost.maybe_applied
+            yield from lose_session(state, session, "the store ended it")
         except (BackendUnavailable, ClientClosed) as error:
-            if unheard:  # a try of the session before may have been made
+            if maybe_applied:  # a try of the session before may have been made
                 raise OutcomeUnknown(f"VM {vm!r}: {error}", vm=vm) from error
             raise
         else:
-            return replace(changed, unheard=unheard + changed.unheard)
+            return replace(changed, maybe_applied=maybe_applied + changed.maybe_applied)

@@ -19,18 +19,17 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 from distjob.errors import BackendUnavailable, DistjobError, JobTimeout, LeaseLost, OutcomeUnknown
 from distjob.protocol import begin as beginning
 from distjob.protocol import lease as holding
+from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op
-from distjob.protocol.limits import limit
-from distjob.protocol.parts import HeldJob, Wish
-from distjob.protocol.state import ClientState
-from distjob.protocol.withdraw import abandon
+from distjob.protocol.state import ClientState, HeldJob
+from distjob.protocol.withdraw import abandon_now
 from distjob.rules.jobs import Slot
 
 
 class Runs(Protocol):
     """What runs the operations of one client."""
 
-    me: ClientState
+    state: ClientState
 
 
 R = TypeVar("R", bound=Runs)
@@ -51,11 +50,11 @@ class Part(NamedTuple):
     """One of the jobs that are asked for."""
 
     vm: str
-    wish: Wish
+    spec: JobSpec
 
-    def taken_by(self, take: Callable[[HeldJob], None]) -> Part:
+    def with_on_granted(self, take: Callable[[HeldJob], None]) -> Part:
         """The same, for the lease whose ``take`` it is: what is granted is never without one."""
-        return self._replace(wish=self.wish.taken_by(take))
+        return self._replace(spec=self.spec.with_on_granted(take))
 
 
 def begin_many(
@@ -79,18 +78,18 @@ def begin_many(
             if (lost := _first_lost(held)) is None:
                 continue
             runner, job = held[lost]
-            vm, error = job.vm, holding.refusal(job)
-            if runner.me.clock.monotonic() >= until:
+            vm, error = job.vm, holding.not_held_error(job)
+            if runner.state.clock.monotonic() >= until:
                 raise error
             yield from _release(held, [index for index in held if index >= lost])
         for runner, job in held.values() if hold < math.inf else ():
-            yield runner, _limiting(runner.me, job, hold)
+            yield runner, _limiting(runner.state, job, hold)
     except GeneratorExit:  # nobody runs anything any more: the leases are dropped
         raise
     except BaseException as error:
         at_once = yield from _give_back(_in_order(held))
         if isinstance(error, DistjobError) and len(parts) > 1:
-            seconds = parts[0][0].me.clock.monotonic() - started
+            seconds = parts[0][0].state.clock.monotonic() - started
             others = [job.vm for _, job in _in_order(held) if job.vm != vm]
             error.add_note(_note(vm, others, len(parts), seconds, at_once=at_once))
         raise
@@ -104,16 +103,16 @@ def _begin_next(
     runner, (vm, wish) = part
 
     def begin(deadline: float) -> Plan[R, None]:
-        timeout = max(0.0, deadline - runner.me.clock.monotonic())
-        held[index] = runner, (yield runner, beginning.begin(runner.me, vm, wish, timeout))
+        timeout = max(0.0, deadline - runner.state.clock.monotonic())
+        held[index] = runner, (yield runner, beginning.begin(runner.state, vm, wish, timeout))
 
     keep_until = {
-        other: -math.inf if other > index else job.begun + MAX_STEP_DELAY
+        other: -math.inf if other > index else job.granted_at + MAX_STEP_DELAY
         for other, (its_runner, job) in held.items()
-        if other > index or _blocks_steps(its_runner.me, job)
+        if other > index or _blocks_steps(its_runner.state, job)
     }
     deadline = min(keep_until.values(), default=until)
-    if max(deadline, runner.me.clock.monotonic()) < until:
+    if max(deadline, runner.state.clock.monotonic()) < until:
         try:
             return (yield from begin(deadline))
         except (JobTimeout, BackendUnavailable, OutcomeUnknown):
@@ -122,12 +121,12 @@ def _begin_next(
     return (yield from begin(until))
 
 
-def _blocks_steps(me: ClientState, job: HeldJob) -> bool:
+def _blocks_steps(state: ClientState, job: HeldJob) -> bool:
     """Return whether the job holds the sync slot of a VM that has an async job.
 
     No async job starts while the sync slot is held, so a result of False stays valid.
     """
-    view = me.views.get(job.vm)
+    view = state.cache.snapshots.get(job.vm)
     return Slot.SYNC in job.fence.own and view is not None and view.record.async_ is not None
 
 
@@ -150,13 +149,13 @@ def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
     """
     left = [(runner, job) for runner, job in held if not job.ended]
     if not left:
-        raise holding.refusal(held[-1][1])
+        raise holding.not_held_error(held[-1][1])
     errors: list[DistjobError] = []
     try:
         while left:
             runner, job = left[-1]
             try:
-                yield runner, holding.end(runner.me, job)
+                yield runner, holding.end(runner.state, job)
             except DistjobError as error:
                 errors.append(error)
             left.pop()
@@ -175,7 +174,7 @@ def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
 
 def _first_lost(held: dict[int, Held[R]]) -> int | None:
     for number, (runner, job) in sorted(held.items()):
-        if not job.holds(runner.me.clock.monotonic()):
+        if not job.is_valid(runner.state.clock.monotonic()):
             return number
     return None
 
@@ -183,29 +182,31 @@ def _first_lost(held: dict[int, Held[R]]) -> int | None:
 def _give_back(held: Sequence[Held[R]]) -> Plan[R, bool]:
     """End what nobody has any more; False if a store did not answer, so that the hands do it."""
     for runner, job in held:  # at first, for a second Ctrl-C
-        yield runner, _leaving(runner.me, job)
+        yield runner, _leaving(runner.state, job)
     silent: set[int] = set()
     for runner, job in reversed(held):
-        if id(runner) not in silent and not (yield runner, _dropping(runner.me, job)):
+        if id(runner) not in silent and not (yield runner, _dropping(runner.state, job)):
             silent.add(id(runner))
     return not silent
 
 
-def _limiting(me: ClientState, job: HeldJob, hold: float) -> Op[None]:
+def _limiting(state: ClientState, job: HeldJob, hold: float) -> Op[None]:
     yield from ()
-    limit(me, job, me.clock.monotonic() + hold)
+    state.holdings.set_hold_limit(job, state.clock.monotonic() + hold)
 
 
-def _leaving(me: ClientState, job: HeldJob) -> Op[None]:
+def _leaving(state: ClientState, job: HeldJob) -> Op[None]:
     yield from ()
-    holding.leave(me, job)
+    holding.end_later(state, job)
 
 
-def _dropping(me: ClientState, job: HeldJob) -> Op[bool]:
+def _dropping(state: ClientState, job: HeldJob) -> Op[bool]:
     """Take out now what was left to the hands; True if it is out."""
-    if (job.vm, job.ticket.id) not in me.leftovers:
+    if (job.vm, job.ticket.id) not in state.cleanup.pending:
         return True  # they have done it, or its session has ended
-    return (yield from abandon(me, job.session, job.vm, job.ticket.id, outlives=job.outlives))
+    return (
+        yield from abandon_now(state, job.session, job.vm, job.ticket.id, outlives=job.may_orphan)
+    )
 
 
 def _note(vm: str, held: Sequence[str], count: int, seconds: float, *, at_once: bool) -> str:

@@ -58,21 +58,21 @@ class IO(Protocol[S_co]):
 
 
 Scanned: TypeAlias = Sequence[Entry]
-Doer: TypeAlias = IO[Store | AsyncStore]
+DriverIO: TypeAlias = IO[Store | AsyncStore]
 """What performs an effect, in threads or on asyncio."""
 
 
 class Effect(msgspec.Struct, Generic[R], frozen=True, gc=False):
     """``perform`` does it, or on asyncio returns what does it when awaited."""
 
-    def perform(self, io: Doer) -> R | Awaitable[R]:
+    def perform(self, io: DriverIO) -> R | Awaitable[R]:
         raise NotImplementedError
 
 
 Op: TypeAlias = Generator[Effect[Any], Any, T]
 
 
-def ask(effect: Effect[T]) -> Op[T]:
+def perform(effect: Effect[T]) -> Op[T]:
     """Yield ``effect`` and return its reply, typed."""
     reply: T = yield effect
     return reply
@@ -82,35 +82,35 @@ class OpenSession(Effect[str], frozen=True):
     ttl: float
     owner: str
 
-    def perform(self, io: Doer) -> str | Awaitable[str]:
+    def perform(self, io: DriverIO) -> str | Awaitable[str]:
         return io.store.open_session(self.ttl, self.owner)
 
 
 class KeepAlive(Effect[Renewal], frozen=True):
     session: str
 
-    def perform(self, io: Doer) -> Renewal | Awaitable[Renewal]:
+    def perform(self, io: DriverIO) -> Renewal | Awaitable[Renewal]:
         return io.store.keep_alive(self.session)
 
 
 class CloseSession(Effect[None], frozen=True):
     session: str
 
-    def perform(self, io: Doer) -> Awaitable[None] | None:
+    def perform(self, io: DriverIO) -> Awaitable[None] | None:
         return io.store.close_session(self.session)
 
 
 class Settle(Effect[None], frozen=True):
     session: str
 
-    def perform(self, io: Doer) -> Awaitable[None] | None:
+    def perform(self, io: DriverIO) -> Awaitable[None] | None:
         return io.store.settle(self.session)
 
 
 class Read(Effect[Versioned], frozen=True):
     vm: str
 
-    def perform(self, io: Doer) -> Versioned | Awaitable[Versioned]:
+    def perform(self, io: DriverIO) -> Versioned | Awaitable[Versioned]:
         return io.store.read(self.vm)
 
 
@@ -121,7 +121,7 @@ class Commit(Effect[Reply], frozen=True):
     author: str
     wake: frozenset[str]
 
-    def perform(self, io: Doer) -> Reply | Awaitable[Reply]:
+    def perform(self, io: DriverIO) -> Reply | Awaitable[Reply]:
         return io.store.commit(self.vm, self.expected, self.value, self.author, self.wake)
 
 
@@ -131,7 +131,7 @@ class Append(Effect[Versioned | Gone | Settled], frozen=True):
     author: str
 
     def perform(
-        self, io: Doer
+        self, io: DriverIO
     ) -> Versioned | Gone | Settled | Awaitable[Versioned | Gone | Settled]:
         return io.store.append(self.vm, self.line, self.author)
 
@@ -139,7 +139,7 @@ class Append(Effect[Versioned | Gone | Settled], frozen=True):
 class Remaining(Effect[Mapping[str, float]], frozen=True):
     sessions: frozenset[str]
 
-    def perform(self, io: Doer) -> Mapping[str, float] | Awaitable[Mapping[str, float]]:
+    def perform(self, io: DriverIO) -> Mapping[str, float] | Awaitable[Mapping[str, float]]:
         return io.store.remaining(self.sessions)
 
 
@@ -147,19 +147,19 @@ class Receive(Effect[Sequence[Event]], frozen=True):
     session: str
     timeout: float
 
-    def perform(self, io: Doer) -> Sequence[Event] | Awaitable[Sequence[Event]]:
+    def perform(self, io: DriverIO) -> Sequence[Event] | Awaitable[Sequence[Event]]:
         return io.store.receive(self.session, self.timeout)
 
 
 class Scan(Effect[Scanned], frozen=True):
-    def perform(self, io: Doer) -> Scanned | Awaitable[Scanned]:
+    def perform(self, io: DriverIO) -> Scanned | Awaitable[Scanned]:
         return io.scan()
 
 
 class Interrupt(Effect[None], frozen=True):
     """Let the hands, which may be in `Receive`, look at what has changed."""
 
-    def perform(self, io: Doer) -> None:
+    def perform(self, io: DriverIO) -> None:
         io.store.interrupt()
 
 
@@ -169,7 +169,7 @@ class Wait(Effect[None], frozen=True):
     seconds: float
     signal: Any = None
 
-    def perform(self, io: Doer) -> Awaitable[None] | None:
+    def perform(self, io: DriverIO) -> Awaitable[None] | None:
         return io.wait(self.signal, self.seconds)
 
 
@@ -181,7 +181,7 @@ class Within(Effect[None], frozen=True):
 
     until: float
 
-    def perform(self, io: Doer) -> None:
+    def perform(self, io: DriverIO) -> None:
         io.within(self.until)
 
 
@@ -190,7 +190,7 @@ class Spawn(Effect[None], frozen=True):
 
     op: Op[None]
 
-    def perform(self, io: Doer) -> None:
+    def perform(self, io: DriverIO) -> None:
         io.spawn(self.op)
 
 
@@ -200,7 +200,7 @@ class Report(Effect[None], frozen=True):
     what: str
     error: Exception
 
-    def perform(self, io: Doer) -> None:
+    def perform(self, io: DriverIO) -> None:
         io.report(self.what, self.error)
 
 
@@ -209,5 +209,5 @@ class Call(Effect[None], frozen=True):
 
     callbacks: tuple[Callable[[], None], ...]
 
-    def perform(self, io: Doer) -> None:
+    def perform(self, io: DriverIO) -> None:
         io.call(self.callbacks)

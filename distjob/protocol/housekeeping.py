@@ -10,19 +10,16 @@ from __future__ import annotations
 from math import inf
 
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
-from distjob.protocol.async_job import say_progress
-from distjob.protocol.coalesce import TooLate
-from distjob.protocol.effects import Call, Interrupt, Op, Receive, Report, Spawn, Wait, ask
-from distjob.protocol.hearing import hear
-from distjob.protocol.lease import leave
-from distjob.protocol.limits import expire
-from distjob.protocol.parts import Session
-from distjob.protocol.shutdown import end_lost
-from distjob.protocol.state import HANDS, ClientState
-from distjob.protocol.sweep import next_sweep, sweep_in_turn
-from distjob.protocol.tries import settle
-from distjob.protocol.update import GRACE, SessionEnded, look, lose
-from distjob.protocol.withdraw import take_out
+from distjob.protocol.async_job import flush_progress
+from distjob.protocol.coalesce import CoalesceTimeout
+from distjob.protocol.effects import Call, Interrupt, Op, Receive, Report, Spawn, Wait, perform
+from distjob.protocol.lease import end_later, expire_hold_limits
+from distjob.protocol.shutdown import close_lost_sessions
+from distjob.protocol.state import HOUSEKEEPING, ClientState, Session
+from distjob.protocol.sweep import next_sweep, periodic_sweep
+from distjob.protocol.update import GRACE, SessionEnded, lose_session, read_record, settle
+from distjob.protocol.wait import dispatch
+from distjob.protocol.withdraw import withdraw_tickets
 from distjob.store import Missed
 
 DEAF = 20
@@ -31,130 +28,144 @@ EXPECTED = (BackendUnavailable, OutcomeUnknown, RecordError, ClientClosed)
 """Errors of a chore that are no fault of ours: it is done later."""
 
 
-def work(me: ClientState) -> Op[None]:
+def housekeeping_loop(state: ClientState) -> Op[None]:
     """Until the client closes."""
-    me.sweep_at = next_sweep(me)
-    while not me.closing:
-        me.stir.clear()
-        me.hurry = False
+    state.cleanup.sweep_at = next_sweep(state)
+    while not state.closing:
+        state.cleanup.housekeeping_wakeup.clear()
+        state.cleanup.interrupt_needed = False
         try:
-            if me.session is None:
-                yield from ask(Wait(me.ttl, me.stir))
+            if state.session is None:
+                yield from perform(Wait(state.ttl, state.cleanup.housekeeping_wakeup))
             else:
-                yield from _chores(me, me.session)
+                yield from _chores(state, state.session)
         except Exception as error:  # noqa: BLE001  whatever it is, the other chores are to be done
             if not isinstance(error, EXPECTED):
-                yield from ask(Report("a chore in the background", error))
-                hear(me, Missed())  # a message that was being heard is lost
-            yield from ask(Wait(me.ttl / 20, me.stir))
+                yield from perform(Report("a chore in the background", error))
+                dispatch(state, Missed())  # a message that was being heard is lost
+            yield from perform(Wait(state.ttl / 20, state.cleanup.housekeeping_wakeup))
 
 
-def _chores(me: ClientState, session: Session) -> Op[None]:
+def _chores(state: ClientState, session: Session) -> Op[None]:
     """One round."""
-    expire(me)
-    yield from _tidy(me, session)
-    yield from say_progress(me)
-    yield from _look_after(me)
-    yield from end_lost(me, me.clock.monotonic())
-    now = me.clock.monotonic()
-    if now >= me.sweep_at:
-        me.sweep_at = inf  # until that has come to its end
-        yield from ask(Spawn(sweep_in_turn(me)))
-    due = [me.sweep_at, now + me.ttl / (DEAF if me.waiters else 3), now + expire(me)]
-    due += (lost.over for lost in me.lost if lost.over > now)
-    due += (leftover.due for leftover in me.leftovers.values())
-    due += (held.progress_due for held in me.holdings.unsaid)
-    if me.holdings.suspects or me.session is not session:
+    expire_hold_limits(state)
+    yield from _remove_abandoned(state, session)
+    yield from flush_progress(state)
+    yield from _look_after(state)
+    yield from close_lost_sessions(state, state.clock.monotonic())
+    now = state.clock.monotonic()
+    if now >= state.cleanup.sweep_at:
+        state.cleanup.sweep_at = inf  # until that has come to its end
+        yield from perform(Spawn(periodic_sweep(state)))
+    due = [
+        state.cleanup.sweep_at,
+        now + state.ttl / (DEAF if state.waiting.by_vm else 3),
+        now + expire_hold_limits(state),
+    ]
+    due += (lost.released_at for lost in state.sessions.lost if lost.released_at > now)
+    due += (leftover.due for leftover in state.cleanup.pending.values())
+    due += (held.progress_due for held in state.holdings.with_pending_progress)
+    if state.holdings.needs_read or state.session is not session:
         return
-    if me.receiver is None and _must_listen(me):
-        yield from _listen(me, session, max(0.0, min(due) - now))
+    if state.waiting.receiver is None and _must_listen(state):
+        yield from _listen(state, session, max(0.0, min(due) - now))
     else:
-        yield from ask(Wait(max(0.0, min(due) - now), me.stir))
+        yield from perform(Wait(max(0.0, min(due) - now), state.cleanup.housekeeping_wakeup))
 
 
-def _must_listen(me: ClientState) -> bool:
+def _must_listen(state: ClientState) -> bool:
     """Whoever waits listens for all, unless the store does not answer him."""
-    if me.waiters:
-        return me.clock.monotonic() >= me.deaf_since + me.ttl / DEAF
-    return me.pushed or bool(me.holdings.by_vm)
+    if state.waiting.by_vm:
+        return state.clock.monotonic() >= state.waiting.receive_stopped_at + state.ttl / DEAF
+    return state.pushed or bool(state.holdings.by_vm)
 
 
-def _listen(me: ClientState, session: Session, seconds: float) -> Op[None]:
+def _listen(state: ClientState, session: Session, seconds: float) -> Op[None]:
     """Nobody waits: hear who takes one's jobs away, or asks for their end.
 
     A store that has to be polled is polled only while this client holds a job.
     """
-    me.receiver = HANDS
+    state.waiting.receiver = HOUSEKEEPING
     try:
-        for event in (yield from ask(Receive(session.id, seconds))):
-            hear(me, event)
+        for event in (yield from perform(Receive(session.id, seconds))):
+            dispatch(state, event)
     finally:
-        me.receiver = None  # before any call, out of which a signal's handler could raise
-        me.deaf_since = me.clock.monotonic()
-        if me.waiters:
-            me.let_receive()
+        state.waiting.receiver = (
+            None  # before any call, out of which a signal's handler could raise
+        )
+        state.waiting.receive_stopped_at = state.clock.monotonic()
+        if state.waiting.by_vm:
+            state.waiting.ensure_receiver()
 
 
-def _tidy(me: ClientState, session: Session) -> Op[None]:
+def _remove_abandoned(state: ClientState, session: Session) -> Op[None]:
     """Take out tickets that nobody has any more, and settle what is in doubt besides.
 
     Those of an older session are void already, but for orphans. Raises BackendUnavailable,
     OutcomeUnknown.
     """
-    now = me.clock.monotonic()
-    for vm in dict.fromkeys(vm for (vm, _), left in me.leftovers.items() if left.due <= now):
-        for key, leftover in me.leftovers.items():
+    now = state.clock.monotonic()
+    for vm in dict.fromkeys(
+        vm for (vm, _), left in state.cleanup.pending.items() if left.due <= now
+    ):
+        for key, leftover in state.cleanup.pending.items():
             if key[0] == vm:
-                me.leftovers[key] = leftover._replace(due=now + me.ttl / 20)  # if it fails
+                state.cleanup.pending[key] = leftover._replace(
+                    due=now + state.ttl / 20
+                )  # if it fails
         try:
-            yield from take_out(me, session, vm, now, GRACE)
+            yield from withdraw_tickets(state, session, vm, now, GRACE)
         except SessionEnded:
-            yield from lose(me, session, "the store ended it")
+            yield from lose_session(state, session, "the store ended it")
             return
-        except (RecordError, TooLate):
+        except (RecordError, CoalesceTimeout):
             continue
-    if session.doubts:
+    if session.in_doubt:
         yield from settle(session)
 
 
-def _look_after(me: ClientState) -> Op[None]:
+def _look_after(state: ClientState) -> Op[None]:
     """Read what became of jobs held here of which something was said."""
-    for vm in list(me.holdings.suspects):
-        mine = me.holdings.by_vm.get(vm, ())
-        me.holdings.suspects.discard(vm)
+    for vm in list(state.holdings.needs_read):
+        mine = state.holdings.by_vm.get(vm, ())
+        state.holdings.needs_read.discard(vm)
         try:
-            view = yield from look(me, vm)
+            view = yield from read_record(state, vm)
         except BackendUnavailable:
-            me.holdings.suspect(vm)
+            state.holdings.request_read(vm)
             raise
         except RecordError:
             continue  # whoever changes it next is told
-        me.holdings.judge(vm, view.record, view.version)
+        state.holdings.apply_record(vm, view.record, view.version)
         for held in mine:
             if not held.ended and view.record.holder_of(held.ticket.id) is None:
-                me.holdings.take_away(held)
+                state.holdings.mark_missing(held)
 
 
-def call_users(me: ClientState) -> Op[None]:
+def callback_loop(state: ClientState) -> Op[None]:
     """Call the users' callbacks as they fall due, and end what nobody has, until it closes."""
-    while not (me.closing or me.dropped):
-        me.holdings.due.clear()
-        expire(me)
-        _leave_dropped(me)
-        if (me.leftovers or me.holdings.calls) and me.receiver is HANDS:
-            yield from ask(Interrupt())  # a callback may hang while jobs are to be ended
-        yield from make_calls(me)
-        yield from ask(Wait(min(me.ttl, expire(me)), me.holdings.due))
+    while not (state.closing or state.dropped):
+        state.outbox.callback_wakeup.clear()
+        expire_hold_limits(state)
+        _leave_dropped(state)
+        if (
+            state.cleanup.pending or state.outbox.callbacks
+        ) and state.waiting.receiver is HOUSEKEEPING:
+            yield from perform(Interrupt())  # a callback may hang while jobs are to be ended
+        yield from run_callbacks(state)
+        yield from perform(
+            Wait(min(state.ttl, expire_hold_limits(state)), state.outbox.callback_wakeup)
+        )
 
 
-def _leave_dropped(me: ClientState) -> None:
+def _leave_dropped(state: ClientState) -> None:
     """Leave to the hands the jobs whose leases are garbage."""
-    while me.holdings.dropped:
-        leave(me, me.holdings.dropped.popleft())
+    while state.holdings.dropped:
+        end_later(state, state.holdings.dropped.popleft())
 
 
-def make_calls(me: ClientState) -> Op[None]:
+def run_callbacks(state: ClientState) -> Op[None]:
     """The users' callbacks that are due."""
-    while me.holdings.calls:
-        callbacks, me.holdings.calls = tuple(me.holdings.calls), []
-        yield from ask(Call(callbacks))
+    while state.outbox.callbacks:
+        callbacks, state.outbox.callbacks = tuple(state.outbox.callbacks), []
+        yield from perform(Call(callbacks))

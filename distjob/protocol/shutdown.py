@@ -13,103 +13,106 @@ from math import inf
 
 from distjob.errors import BackendUnavailable, RecordError
 from distjob.hooks import How
-from distjob.protocol.beside import all_of
-from distjob.protocol.coalesce import FAILURES
-from distjob.protocol.effects import CloseSession, Op, Within, ask
-from distjob.protocol.keepalive import new_session
-from distjob.protocol.limits import expire
-from distjob.protocol.parts import Session
-from distjob.protocol.state import ClientState
-from distjob.protocol.update import GRACE, Edit, SessionEnded, change, dropping
+from distjob.protocol.coalesce import SHARED_ERRORS
+from distjob.protocol.effects import CloseSession, Op, Within, perform
+from distjob.protocol.fanout import run_concurrently
+from distjob.protocol.keepalive import create_session
+from distjob.protocol.lease import expire_hold_limits
+from distjob.protocol.state import ClientState, Session
+from distjob.protocol.update import GRACE, Edit, SessionEnded, removal_edit, update_record
 from distjob.rules.async_job import at_once
 from distjob.rules.record import JobRecord
 
-FEW = 16
+MAX_SERIAL_RECORDS = 16
 """Records that are left one by one."""
 
 
-def close(me: ClientState, why: str = "this client was closed", how: How = "closed") -> Op[None]:
+def close(state: ClientState, why: str = "this client was closed", how: How = "closed") -> Op[None]:
     """End the session and all that is in its name. Heart and hands have stopped.
 
     Raises BackendUnavailable, OutcomeUnknown: the session then ends with its TTL.
     """
-    session = me.session
+    session = state.session
     if session is None:
-        yield from ask(Within(me.clock.monotonic() + GRACE))
-        yield from end_lost(me, inf)
+        yield from perform(Within(state.clock.monotonic() + GRACE))
+        yield from close_lost_sessions(state, inf)
         return
-    expire(me)  # it may be closed before the background woke and told what is lost already
-    seen = dict(me.views)
-    nobodys = {key: leftover.gives_back for key, leftover in me.leftovers.items()}
-    nobodys.update(me.asking)
-    for held in me.holdings.being_ended():  # its own commit may come too late
-        nobodys[held.vm, held.ticket.id] = held.gives_back
-    me.lose(session, why, how)
-    me.views.update(seen)
-    until = me.clock.monotonic() + me.ttl / 2
-    first = dict.fromkeys([*(vm for vm, _ in nobodys), *session.doubts])
+    expire_hold_limits(
+        state
+    )  # it may be closed before the background woke and told what is lost already
+    seen = dict(state.cache.snapshots)
+    nobodys = {key: leftover.detaches for key, leftover in state.cleanup.pending.items()}
+    nobodys.update(state.cleanup.in_flight)
+    for held in state.holdings.being_ended():  # its own commit may come too late
+        nobodys[held.vm, held.ticket.id] = held.detaches
+    state.lose_session(session, why, how)
+    state.cache.snapshots.update(seen)
+    until = state.clock.monotonic() + state.ttl / 2
+    first = dict.fromkeys([*(vm for vm, _ in nobodys), *session.in_doubt])
     """Here the session's end alone might leave an orphan that nobody knows of."""
     others = [vm for vm in seen if vm not in first]
     others.sort(key=lambda vm: not seen[vm].record.queue)  # some wait for these
-    many = len(others) > FEW
+    many = len(others) > MAX_SERIAL_RECORDS
     try:
         for vm in first if many else (*first, *others):
-            edit = _leaving(me, session, {t: nobodys[v, t] for v, t in nobodys if v == vm})
+            edit = _leaving(state, session, {t: nobodys[v, t] for v, t in nobodys if v == vm})
             try:
-                yield from change(me, session, vm, edit, until=until)
+                yield from update_record(state, session, vm, edit, deadline=until)
             except RecordError:
                 continue  # with the session it is void, too
     except SessionEnded:
         return
-    yield from ask(CloseSession(session.id))
+    yield from perform(CloseSession(session.id))
     if many:
-        yield from _tidy_up(me, session, others, until)
+        yield from _tidy_up(state, session, others, until)
 
 
-def _tidy_up(me: ClientState, ended: Session, vms: Sequence[str], until: float) -> Op[None]:
+def _tidy_up(state: ClientState, ended: Session, vms: Sequence[str], until: float) -> Op[None]:
     """Take this session, which has ended, out of these records, in this order.
 
     What is not done by ``until`` is left to whoever asks for the VM, or sweeps.
     """
 
     def tidy(vm: str) -> Op[None]:
-        with suppress(*FAILURES):
+        with suppress(*SHARED_ERRORS):
             gone = frozenset((ended.id,))
-            yield from change(me, heir, vm, lambda record: (record, None), until=until, ended=gone)
+            yield from update_record(
+                state, heir, vm, lambda record: (record, None), deadline=until, ended=gone
+            )
 
     with suppress(BackendUnavailable):
-        sent = me.clock.monotonic()
-        heir = Session((yield from new_session(me)), me.ttl, sent)
-        yield from all_of(me, map(tidy, vms), until)
-        yield from ask(CloseSession(heir.id))
+        sent = state.clock.monotonic()
+        heir = Session((yield from create_session(state)), state.ttl, sent)
+        yield from run_concurrently(state, map(tidy, vms), until)
+        yield from perform(CloseSession(heir.id))
 
 
-def end_lost(me: ClientState, now: float) -> Op[None]:
+def close_lost_sessions(state: ClientState, now: float) -> Op[None]:
     """End in the store, too, the sessions that are `over`; what fails stays to be done.
 
     A store may keep them for longer than a TTL: etcd's next leader renews all that there are.
     """
-    for session in tuple(me.lost):
-        if now < session.over:
+    for session in tuple(state.sessions.lost):
+        if now < session.released_at:
             continue
         with suppress(BackendUnavailable):
-            yield from ask(CloseSession(session.id))
-            if session in me.lost:  # it may have been pushed out meanwhile
-                me.lost.remove(session)
+            yield from perform(CloseSession(session.id))
+            if session in state.sessions.lost:  # it may have been pushed out meanwhile
+                state.sessions.lost.remove(session)
 
 
-def _leaving(me: ClientState, session: Session, leftovers: dict[str, bool]) -> Edit[None]:
+def _leaving(state: ClientState, session: Session, leftovers: dict[str, bool]) -> Edit[None]:
     """Void all of this session's; but an async job whose end was begun ends, and is no orphan."""
 
     def free(record: JobRecord) -> JobRecord:
         running = record.async_
         if running and running.ticket.id in leftovers:  # all else goes with the session
             ticket_id = running.ticket.id
-            record, _ = dropping(me, ticket_id, gives_back=leftovers[ticket_id])(record)
-        return record.evict((session.id,), wall=me.clock.wall())
+            record, _ = removal_edit(state, ticket_id, detaches=leftovers[ticket_id])(record)
+        return record.evict((session.id,), wall=state.clock.wall())
 
     def leave(record: JobRecord) -> tuple[JobRecord, None]:
         waiting = [ticket.id for ticket in record.queue if ticket.session == session.id]
-        return at_once(record, free, waiting, wall=me.clock.wall()), None
+        return at_once(record, free, waiting, wall=state.clock.wall()), None
 
     return leave

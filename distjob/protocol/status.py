@@ -7,10 +7,9 @@ from collections.abc import Sequence
 import msgspec
 
 from distjob.errors import RecordError
-from distjob.protocol.effects import Interrupt, Op, Read, Remaining, Scan, Wait, ask
-from distjob.protocol.parts import SWEEPER, View
-from distjob.protocol.state import HANDS, ClientState
-from distjob.protocol.tries import patiently
+from distjob.protocol.effects import Interrupt, Op, Read, Remaining, Scan, Wait, perform
+from distjob.protocol.state import HOUSEKEEPING, SWEEPER, ClientState, Snapshot
+from distjob.protocol.update import with_retries
 from distjob.rules.codec import decode
 from distjob.rules.jobs import Mask, OnOwnerLoss, Slot
 from distjob.rules.messages import job_name
@@ -85,26 +84,26 @@ class VMStatus(msgspec.Struct, frozen=True, kw_only=True):
         return next((job for job in self.holders if job.slot is Slot.ASYNC), None)
 
 
-def status(me: ClientState, vm: str) -> Op[VMStatus]:
+def status(state: ClientState, vm: str) -> Op[VMStatus]:
     """Raises BackendUnavailable, RecordError, ClientClosed."""
 
     def read() -> Op[VMStatus]:
-        me.check_open()
-        value = yield from ask(Read(vm))
-        return (yield from _judge(me, [(vm, value)]))[0]
+        state.check_open()
+        value = yield from perform(Read(vm))
+        return (yield from _judge(state, [(vm, value)]))[0]
 
-    found = yield from patiently(me, read)
+    found = yield from with_retries(state, read)
     if found.unreadable:
         raise RecordError(found.unreadable)
     return found
 
 
-def statuses(me: ClientState) -> Op[list[VMStatus]]:
+def statuses(state: ClientState) -> Op[list[VMStatus]]:
     """The status of every VM that is not idle, by name. Raises as `recorded`."""
-    return [vm for vm in (yield from recorded(me)) if not vm.idle]
+    return [vm for vm in (yield from scan_statuses(state)) if not vm.idle]
 
 
-def recorded(me: ClientState) -> Op[list[VMStatus]]:
+def scan_statuses(state: ClientState) -> Op[list[VMStatus]]:
     """The status of every VM with a record, by name, `VMStatus.unreadable` ones among them.
 
     A VM is idle whose record only tells somebody of an eviction. Raises BackendUnavailable,
@@ -112,56 +111,58 @@ def recorded(me: ClientState) -> Op[list[VMStatus]]:
     """
 
     def read() -> Op[list[VMStatus]]:
-        me.check_open()
-        return (yield from _judge(me, (yield from ask(Scan()))))
+        state.check_open()
+        return (yield from _judge(state, (yield from perform(Scan()))))
 
-    found = yield from patiently(me, read)
+    found = yield from with_retries(state, read)
     return sorted((vm for vm in found if vm.vm != SWEEPER), key=lambda vm: vm.vm)
 
 
-def orphans(me: ClientState) -> Op[list[VMStatus]]:
+def orphans(state: ClientState) -> Op[list[VMStatus]]:
     """The status of every VM whose async job has no owner. Raises as `recorded`."""
-    found = yield from statuses(me)
+    found = yield from statuses(state)
     return [vm for vm in found if vm.long is not None and vm.long.left]
 
 
-def view_of(vm: str, found: Versioned | Unreadable) -> View:
+def decode_snapshot(vm: str, found: Versioned | Unreadable) -> Snapshot:
     """The record in what a scan has ``found`` for ``vm``. Raises RecordError."""
     if isinstance(found, Unreadable):
         raise RecordError(found.why)
-    return View(found.version, decode(vm, found.version, found.value))
+    return Snapshot(found.version, decode(vm, found.version, found.value))
 
 
-def unreadable(vm: str, error: RecordError) -> VMStatus:
+def unreadable_status(vm: str, error: RecordError) -> VMStatus:
     """The status of a VM whose record was refused by ``error``."""
     return VMStatus(vm=vm, version=ABSENT, holders=(), waiters=(), mask=None, unreadable=str(error))
 
 
-def _judge(me: ClientState, values: Sequence[Entry]) -> Op[list[VMStatus]]:
+def _judge(state: ClientState, values: Sequence[Entry]) -> Op[list[VMStatus]]:
     """The status of each of them, in any order."""
-    views: list[tuple[str, View]] = []
+    views: list[tuple[str, Snapshot]] = []
     judged: list[VMStatus] = []
     for number, (vm, value) in enumerate(values):
         if number % PAGE == PAGE - 1:
-            yield from ask(Wait(BREATH))
+            yield from perform(Wait(BREATH))
         try:
-            view = view_of(vm, value)
+            view = decode_snapshot(vm, value)
         except RecordError as error:
-            judged.append(unreadable(vm, error))
+            judged.append(unreadable_status(vm, error))
             continue
         views.append((vm, view))
-        if view.version > me.out_at.get(vm, ABSENT):  # else it may be older than what is known
-            me.disown(vm, view.record)
-    if me.hurry and me.receiver is HANDS:
-        me.hurry = False
-        yield from ask(Interrupt())
+        if view.version > state.cache.stale_up_to.get(
+            vm, ABSENT
+        ):  # else it may be older than what is known
+            state.reconcile(vm, view.record)
+    if state.cleanup.interrupt_needed and state.waiting.receiver is HOUSEKEEPING:
+        state.cleanup.interrupt_needed = False
+        yield from perform(Interrupt())
     sessions = frozenset[str]().union(*(view.record.sessions() for _, view in views))
-    remaining = (yield from ask(Remaining(sessions))) if sessions else {}
+    remaining = (yield from perform(Remaining(sessions))) if sessions else {}
     alive = {session for session, seconds in remaining.items() if seconds > 0}
-    wall = me.clock.wall()
+    wall = state.clock.wall()
     for vm, view in views:
         if len(judged) % PAGE == PAGE - 1:
-            yield from ask(Wait(BREATH))
+            yield from perform(Wait(BREATH))
         judged.append(_status(vm, view, alive, wall))
     return judged
 
@@ -208,7 +209,7 @@ def _of(ticket: Ticket, since: float, wall: float, *, alive: bool) -> JobStatus:
     )
 
 
-def _status(vm: str, view: View, alive: set[str], wall: float) -> VMStatus:
+def _status(vm: str, view: Snapshot, alive: set[str], wall: float) -> VMStatus:
     record = view.record
     return VMStatus(
         vm=vm,

@@ -10,188 +10,248 @@ from __future__ import annotations
 from itertools import pairwise
 from math import inf
 
-from distjob.errors import BackendUnavailable, ClientClosed
-from distjob.protocol.coalesce import TooLate, shared
-from distjob.protocol.effects import Interrupt, Op, Receive, Remaining, Wait, ask
-from distjob.protocol.hearing import hear
-from distjob.protocol.parts import Session, View, Waiter
-from distjob.protocol.state import HANDS, ClientState
-from distjob.protocol.tries import LONG
-from distjob.protocol.update import NOBODY, SessionEnded, change, look
+from distjob.errors import BackendUnavailable, ClientClosed, RecordError
+from distjob.protocol.coalesce import CoalesceTimeout, coalesce
+from distjob.protocol.effects import Interrupt, Op, Receive, Remaining, Wait, perform
+from distjob.protocol.state import HOUSEKEEPING, IDLE, ClientState, Session, Snapshot, Waiter
+from distjob.protocol.update import (
+    LONG_QUEUE,
+    NO_SESSIONS,
+    SessionEnded,
+    read_record,
+    update_record,
+)
+from distjob.rules.codec import decode
 from distjob.rules.pause import due
 from distjob.rules.record import JobRecord
 from distjob.rules.wakeups import watched
+from distjob.store import ABSENT, Ended, Event, Missed, Woken
+
+
+def dispatch(state: ClientState, event: Event) -> None:
+    """Have those look again whom this message may concern."""
+    match event:
+        case Woken(vm, version, value):
+            _woken(state, vm, version, value)
+        case Ended(session):
+            state.liveness.discard(session)
+            if state.session is not None and state.session.id == session:
+                state.sessions.suspect_current(state.clock.monotonic())
+            for vm, here in state.waiting.by_vm.items():
+                record = state.cache.snapshots.get(vm, IDLE).record
+                for ticket_id, waiter in here.items():
+                    if record.waits(ticket_id) and session in watched(record, ticket_id):
+                        waiter.request_probe()
+        case Missed():
+            state.liveness.clear()
+            for vm, here in state.waiting.by_vm.items():
+                state.waiting.request_read(vm)
+                for waiter in here.values():
+                    waiter.request_probe()  # an `Ended` may be lost, too
+            state.holdings.request_read_all()
+            if state.session is not None and not state.session.recently_renewed(
+                state.clock.monotonic()
+            ):
+                state.sessions.suspect_current(
+                    state.clock.monotonic()
+                )  # its own end may be missed, too: asked now and then
+
+
+def _woken(state: ClientState, vm: str, version: int, value: bytes | None) -> None:
+    if vm in state.locks:
+        state.cache.early_wakeups[vm] = version
+    known = vm in state.waiting.by_vm or vm in state.cache.snapshots
+    news = version > state.cache.stale_up_to.get(vm, ABSENT)
+    try:
+        if value is not None and (known or news):
+            state.observe(vm, Snapshot(version, decode(vm, version, value), value))
+            return
+    except RecordError:
+        pass  # whoever waits reads it again, and raises
+    if vm not in state.cache.snapshots or state.cache.snapshots[vm].version < version:
+        state.waiting.request_read(vm)
+        state.holdings.request_read(vm, always=news and not known)
+
 
 RETRY = 0.25
 """Seconds until a waiter tries again what the store did not answer."""
 AFTER = 0.005
 """Seconds past the moment at which a session should have ended, to find it ended."""
-FRESH = 0.5
+TRUST_PERIOD = 0.5
 """Seconds for which one who has just got in line is taken to live: half of the second by which a
 dead controller's jobs may outlast its session."""
 
 
-def wait_in_line(
-    me: ClientState, session: Session, vm: str, ticket_id: str, view: View, *, until: float
-) -> Op[View]:
+def wait_in_queue(
+    state: ClientState,
+    session: Session,
+    vm: str,
+    ticket_id: str,
+    view: Snapshot,
+    *,
+    deadline: float,
+) -> Op[Snapshot]:
     """Until the ticket does not wait any more, or ``until``; returns the view that says so.
 
     Raises SessionEnded, ClientClosed, RecordError; OutcomeUnknown of an eviction.
     """
-    waiter = me.enroll(vm, ticket_id)
-    watching = _trusted(me, view.record, ticket_id)
-    probe_at = me.clock.monotonic() + FRESH if watching else 0.0
-    waiter.read_at = me.clock.monotonic() + me.ttl / 2
+    until = deadline
+    waiter = state.waiting.register(vm, ticket_id)
+    watching = _trusted(state, view.record, ticket_id)
+    probe_at = state.clock.monotonic() + TRUST_PERIOD if watching else 0.0
+    waiter.poll_at = state.clock.monotonic() + state.ttl / 2
     while view.record.waits(ticket_id):
-        now = me.clock.monotonic()
-        if me.closing:
+        now = state.clock.monotonic()
+        if state.closing:
             raise ClientClosed(f"VM {vm!r}: this client was closed while it waited")
-        if not session.holds(now):
+        if not session.is_valid(now):
             raise SessionEnded
         if now >= until:
             return view
-        latest = me.views.get(vm)
+        latest = state.cache.snapshots.get(vm)
         if latest is not None and latest.version > view.version:
-            view, waiter.read_at = latest, now + me.ttl / 2
+            view, waiter.poll_at = latest, now + state.ttl / 2
             continue
         watch = watched(view.record, ticket_id)
         try:
-            if watch != watching or now >= probe_at or waiter.doubts:
-                ended, soonest = yield from _ask_for(me, waiter, watch)
-                watching, probe_at = watch, me.clock.monotonic() + soonest + AFTER
+            if watch != watching or now >= probe_at or waiter.needs_probe:
+                ended, soonest = yield from _probe_watched(state, waiter, watch)
+                watching, probe_at = watch, state.clock.monotonic() + soonest + AFTER
                 if ended:
-                    view = yield from _evict(me, session, vm, ended, until)
+                    view = yield from _evict(state, session, vm, ended, until)
                 continue
-            if waiter.missed or now >= waiter.read_at:
-                silent = now >= waiter.read_at
-                view = yield from _look_again(me, session, vm, waiter, until, silent=silent)
+            if waiter.needs_read or now >= waiter.poll_at:
+                silent = now >= waiter.poll_at
+                view = yield from _look_again(state, session, vm, waiter, until, silent=silent)
                 continue
-            soonest = min(until, probe_at, waiter.read_at, session.deadline)
-            claim_at = _claim_at(me, view.record, ticket_id)
+            soonest = min(until, probe_at, waiter.poll_at, session.deadline)
+            claim_at = _claim_at(state, view.record, ticket_id)
             if now >= claim_at:
-                view = yield from _evict(me, session, vm, NOBODY, until)
+                view = yield from _evict(state, session, vm, NO_SESSIONS, until)
                 continue
-            yield from _listen(me, session, waiter, min(soonest, claim_at))
-        except (BackendUnavailable, TooLate):
-            waiter.missed = True
-            yield from ask(Wait(min(RETRY, until - now)))
+            yield from _listen(state, session, waiter, min(soonest, claim_at))
+        except (BackendUnavailable, CoalesceTimeout):
+            waiter.needs_read = True
+            yield from perform(Wait(min(RETRY, until - now)))
             continue
-        waiter.rest()
-        if vm not in me.views:
-            waiter.missed = True
+        waiter.clear_wakeup()
+        if vm not in state.cache.snapshots:
+            waiter.needs_read = True
     return view
 
 
-def _claim_at(me: ClientState, record: JobRecord, ticket_id: str) -> float:
+def _claim_at(state: ClientState, record: JobRecord, ticket_id: str) -> float:
     """Return when a waiter that only a pause keeps waiting grants itself the job; else infinity."""
-    if me.pauses and any(ticket.id == ticket_id for ticket in due(record)):
-        return me.paused_until
+    if state.pauses and any(ticket.id == ticket_id for ticket in due(record)):
+        return state.paused_until
     return inf
 
 
-def _trusted(me: ClientState, record: JobRecord, ticket_id: str) -> frozenset[str]:
+def _trusted(state: ClientState, record: JobRecord, ticket_id: str) -> frozenset[str]:
     """Whom a newcomer need not ask for at once: the one before it, if that has only just come.
 
     The store saw him live then. In a crowd these questions would be a third of all requests, and
     hold up the holder's end. The first few ask in any case: on them rests the next grant.
     """
-    for before, ticket in pairwise(record.queue[LONG - 1 :]):
-        if ticket.id == ticket_id and abs(me.clock.wall() - before.asked) < FRESH:
+    for before, ticket in pairwise(record.queue[LONG_QUEUE - 1 :]):
+        if ticket.id == ticket_id and abs(state.clock.wall() - before.asked) < TRUST_PERIOD:
             return watched(record, ticket_id)
-    return NOBODY
+    return NO_SESSIONS
 
 
-def _listen(me: ClientState, session: Session, waiter: Waiter, until: float) -> Op[None]:
+def _listen(state: ClientState, session: Session, waiter: Waiter, until: float) -> Op[None]:
     """Until something may have changed for this waiter, or ``until``.
 
     Of those who wait in this client, whoever finds nobody receiving receives, for all: so the
     usual waiter hears itself that it was let in, and no thread has to wake another.
     """
-    if me.receiver is not None:
-        if me.receiver is HANDS:
-            yield from ask(Interrupt())  # it makes room for one who waits
-        yield from ask(Wait(until - me.clock.monotonic(), waiter.signal))
+    if state.waiting.receiver is not None:
+        if state.waiting.receiver is HOUSEKEEPING:
+            yield from perform(Interrupt())  # it makes room for one who waits
+        yield from perform(Wait(until - state.clock.monotonic(), waiter.signal))
         return
-    me.receiver = waiter
+    state.waiting.receiver = waiter
     try:
-        while not waiter.woken and (seconds := until - me.clock.monotonic()) > 0:
-            events = yield from ask(Receive(session.id, seconds))
+        while not waiter.woken and (seconds := until - state.clock.monotonic()) > 0:
+            events = yield from perform(Receive(session.id, seconds))
             for event in events:
-                hear(me, event)
+                dispatch(state, event)
             if not events:
                 return
     finally:
-        me.receiver = None  # before any call, out of which a signal's handler could raise
-        me.deaf_since = me.clock.monotonic()
+        state.waiting.receiver = (
+            None  # before any call, out of which a signal's handler could raise
+        )
+        state.waiting.receive_stopped_at = state.clock.monotonic()
 
 
-def probe(me: ClientState, sessions: frozenset[str]) -> Op[tuple[frozenset[str], float]]:
+def probe(state: ClientState, sessions: frozenset[str]) -> Op[tuple[frozenset[str], float]]:
     """Which of them have ended, and the seconds until the first of the others could."""
     if not sessions:
-        return NOBODY, me.ttl
-    remaining = yield from ask(Remaining(sessions))
+        return NO_SESSIONS, state.ttl
+    remaining = yield from perform(Remaining(sessions))
     ended = frozenset(session for session in sessions if remaining.get(session, 0.0) <= 0)
     return ended, min((remaining[session] for session in sessions - ended), default=0.0)
 
 
-def the_dead(me: ClientState, record: JobRecord) -> Op[frozenset[str]]:
+def find_expired(state: ClientState, record: JobRecord) -> Op[frozenset[str]]:
     """If one who holds has ended, all in the record that have; the holders are asked for first."""
     holders = frozenset(holder.ticket.session for holder in record.owners())
-    ended, _ = yield from probe(me, holders)
+    ended, _ = yield from probe(state, holders)
     if ended:
-        ended, _ = yield from probe(me, record.sessions())
+        ended, _ = yield from probe(state, record.sessions())
     return ended
 
 
-def _ask_for(
-    me: ClientState, waiter: Waiter, watch: frozenset[str]
+def _probe_watched(
+    state: ClientState, waiter: Waiter, watch: frozenset[str]
 ) -> Op[tuple[frozenset[str], float]]:
     """`probe` those whom it watches; a doubt about them stays until it was answered."""
-    if not waiter.doubts and (seconds := me.lately.surely(watch)) > 0:
-        return NOBODY, seconds
-    waiter.doubts = False
-    me.lately.asks(watch)
+    if not waiter.needs_probe and (seconds := state.liveness.alive_for(watch)) > 0:
+        return NO_SESSIONS, seconds
+    waiter.needs_probe = False
+    state.liveness.start_probe(watch)
     try:
-        ended, soonest = yield from probe(me, watch)
-        me.lately.lives(watch - ended, soonest)
+        ended, soonest = yield from probe(state, watch)
+        state.liveness.mark_alive(watch - ended, soonest)
         return ended, soonest
     except BaseException:
-        waiter.doubts = True
+        waiter.needs_probe = True
         raise
 
 
 def _look_again(
-    me: ClientState, session: Session, vm: str, waiter: Waiter, until: float, *, silent: bool
-) -> Op[View]:
+    state: ClientState, session: Session, vm: str, waiter: Waiter, until: float, *, silent: bool
+) -> Op[Snapshot]:
     """Read the record, for all of this client that wait for ``vm``.
 
     ``silent``: nothing was heard for so long that whoever watches a holder may be stuck, or dead.
     """
 
-    def steps() -> Op[View]:
-        view = yield from look(me, vm)
-        if silent and (ended := (yield from the_dead(me, view.record))):
-            view = yield from _evict(me, session, vm, ended, until)
-        elif silent and me.pauses and due(view.record):  # the due waiter may be stuck
-            view = yield from _evict(me, session, vm, NOBODY, until)
-        for one in me.waiters.get(vm, {}).values() if silent else ():
-            one.read_at = me.clock.monotonic() + me.ttl / 2
+    def steps() -> Op[Snapshot]:
+        view = yield from read_record(state, vm)
+        if silent and (ended := (yield from find_expired(state, view.record))):
+            view = yield from _evict(state, session, vm, ended, until)
+        elif silent and state.pauses and due(view.record):  # the due waiter may be stuck
+            view = yield from _evict(state, session, vm, NO_SESSIONS, until)
+        for one in state.waiting.by_vm.get(vm, {}).values() if silent else ():
+            one.poll_at = state.clock.monotonic() + state.ttl / 2
         return view
 
-    waiter.missed = False
+    waiter.needs_read = False
     try:
-        patience = me.clock.monotonic() + me.ttl / 2
-        return (yield from shared(me, ("look", vm, silent), steps, patience))
+        patience = state.clock.monotonic() + state.ttl / 2
+        return (yield from coalesce(state, ("look", vm, silent), steps, patience))
     except BaseException:
-        waiter.missed = True  # for another, if this one gives up
+        waiter.needs_read = True  # for another, if this one gives up
         raise
 
 
 def _evict(
-    me: ClientState, session: Session, vm: str, ended: frozenset[str], until: float
-) -> Op[View]:
+    state: ClientState, session: Session, vm: str, ended: frozenset[str], until: float
+) -> Op[Snapshot]:
     """Remove the ``ended`` sessions, if any, and grant the jobs that can start."""
-    changed = yield from change(
-        me, session, vm, lambda record: (record, None), until=until, ended=ended
+    changed = yield from update_record(
+        state, session, vm, lambda record: (record, None), deadline=until, ended=ended
     )
-    return changed.view
+    return changed.snapshot

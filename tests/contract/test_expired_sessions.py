@@ -77,10 +77,10 @@ def test_one_client_of_a_namespace_sweeps(clients: Clients, open_store: Opener) 
 
 def let_sweep(jobs: Client) -> None:
     """Let it be this client's turn, and wait for the end of that."""
-    jobs._me.sweep_at = 0.0
-    jobs._me.stir.set()
+    jobs._state.cleanup.sweep_at = 0.0
+    jobs._state.cleanup.housekeeping_wakeup.set()
     jobs._store.interrupt()
-    until(lambda: 0.0 < jobs._me.sweep_at < inf)
+    until(lambda: 0.0 < jobs._state.cleanup.sweep_at < inf)
 
 
 @in_threads
@@ -88,9 +88,9 @@ def test_what_is_lost_here_is_ended_in_the_store(clients: Clients) -> None:
     """Others need not wait for the rest of its TTL."""
     jobs, other = clients("ctl", ttl=30.0), clients("other", ttl=30.0)
     lease = keep(jobs.begin("vm", Job.MODIFY))
-    session = jobs._me.session
+    session = jobs._state.session
     assert session is not None
-    jobs._me.lose(session, "as if it could not be renewed in time")
+    jobs._state.lose_session(session, "as if it could not be renewed in time")
     jobs._store.interrupt()  # who listens for wake-ups looks at the rest thrice in a TTL
     until(lambda: not other.status("vm").holders[0].alive)
     assert lease.lost

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from distjob import Client, Job, JobCancelled, QueueFull
-from distjob.protocol.tries import Tries
+from distjob.protocol.update import RetryState
 from distjob.protocol.wait import probe
 from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
@@ -54,7 +54,8 @@ def queued(client):
 def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
     store, leaver, clients, pool, monkeypatch
 ):
-    monkeypatch.setattr(Tries, "crowded", lambda *_: True)  # append as after repeated conflicts
+    # Append, as after repeated conflicts.
+    monkeypatch.setattr(RetryState, "is_contended", lambda *_: True)
     waiter = clients("waiter", ttl=15.0)
     holder = store.open_session(LONG, "holder")
     held = JobRecord().request(ticket(holder, 1), wall=0.0)[1]
@@ -63,15 +64,20 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
     leaving = pool.submit(leaver.begin, "vm", "modify", wait=LONG, cancel=cancel)
     until(lambda: queued(leaver) == 1)
     waiting = pool.submit(waiter.begin, "vm", "modify", wait=LONG)
-    until(lambda: "vm" in waiter._me.views and waiter._me.receiver in waiters_of(waiter))
+    until(
+        lambda: (
+            "vm" in waiter._state.cache.snapshots
+            and waiter._state.waiting.receiver in waiters_of(waiter)
+        )
+    )
     [state] = waiters_of(waiter)
     state.read_at = math.inf  # the waiter must not find out by polling
     probed = set()
 
-    def recording_probe(me, sessions):
-        if me.owner.controller == "waiter":
+    def recording_probe(client_state, sessions):
+        if client_state.owner.controller == "waiter":
             probed.update(sessions)
-        return probe(me, sessions)
+        return probe(client_state, sessions)
 
     monkeypatch.setattr("distjob.protocol.wait.probe", recording_probe)
     cancel.set()
@@ -83,7 +89,7 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
 
 
 def waiters_of(client):
-    return list(client._me.waiters.get("vm", {}).values())
+    return list(client._state.waiting.by_vm.get("vm", {}).values())
 
 
 def stored(store):

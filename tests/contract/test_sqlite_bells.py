@@ -157,7 +157,7 @@ def test_who_had_to_wait_hears_of_the_next_while_it_holds(settings, pool):
             until(lambda: one.status("vm").waiters)
         with second.result(30):
             third = pool.submit(one.begin, "vm", Job.MODIFY)
-            until(lambda: other._me.views["vm"].record.queue)
+            until(lambda: other._state.cache.snapshots["vm"].record.queue)
         third.result(30).end()
 
 

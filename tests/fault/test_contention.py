@@ -68,14 +68,14 @@ def gather(crowd, team, lead, **wait):
 
 @pytest.mark.parametrize("open_store", ["redis"], indirect=True)
 def test_an_end_wakes_only_those_it_concerns(clients, team, crowd, calls, monkeypatch):
-    probe, probed = waiting._ask_for, set()
+    probe, probed = waiting._probe_watched, set()
 
-    def recording_probe(me, waiter, watch):
-        result = yield from probe(me, waiter, watch)
+    def recording_probe(state, waiter, watch):
+        result = yield from probe(state, waiter, watch)
         probed.add(waiter.ticket_id)
         return result
 
-    monkeypatch.setattr(waiting, "_ask_for", recording_probe)
+    monkeypatch.setattr(waiting, "_probe_watched", recording_probe)
     lead = clients("lead", ttl=30)
     lease = lead.begin("vm", Job.MODIFY)
     futures, order = gather(crowd, team, lead)
@@ -115,7 +115,7 @@ def test_a_crowd_that_gives_up_leaves_nothing(clients, team, crowd):
                 break
         assert all_in_line
     assert lead.list() == []
-    assert not any(client._me.waiters or client._me.views for client in team)
+    assert not any(client._state.waiting.by_vm or client._state.cache.snapshots for client in team)
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "etcd", "zookeeper"])

@@ -15,7 +15,7 @@ from kazoo.client import KazooClient
 
 from distjob import AsyncJob, BackendUnavailable, Client, Job, LeaseLost, OutcomeUnknown, clock
 from distjob.config import load, open_backend
-from distjob.protocol.state import HANDS
+from distjob.protocol.state import HOUSEKEEPING
 from support.fixtures.stores import REAL, settings_of
 
 TTL = 4.0
@@ -161,11 +161,11 @@ def test_whose_session_is_ended_learns_of_it_before_another_is_let_in(
     lease = a.begin("vm", Job.MODIFY)
     lost = threading.Event()
     lease.on_lost(lost.set)
-    until(lambda: a._me.receiver is HANDS)
+    until(lambda: a._state.waiting.receiver is HOUSEKEEPING)
     with a._runner.lock:
-        session = a._me.session
+        session = a._state.session
         assert session is not None
-        session.next_beat = session.deadline = clock.monotonic() + 3600
+        session.next_renewal = session.deadline = clock.monotonic() + 3600
     end_session(settings, request, kind, session.id)
     with b.begin("vm", Job.MODIFY, wait=PATIENCE):
         assert lost.wait(PATIENCE), "the holder was not told"

@@ -14,7 +14,8 @@ from distjob.rules import codec
 from distjob.rules.record import JobRecord
 
 if TYPE_CHECKING:
-    from distjob.protocol.parts import Session, Wish
+    from distjob.protocol.begin import JobSpec
+    from distjob.protocol.state import ClientState, Session
     from distjob.rules.ticket import Ticket
 
 NAME = "newer"
@@ -39,16 +40,16 @@ def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
 def main() -> None:
     """Patch distjob and run a worker. The only argument is a `WorkerConfig` as JSON."""
     codec.decode = decode  # Patch it before the protocol modules import it.
-    from distjob.protocol.state import ClientState
+    from distjob.protocol import begin
     from distjob.testing.campaign import worker
 
-    original_ticket = ClientState.ticket
+    original_ticket = begin.new_ticket
 
-    def ticket(self: ClientState, session: Session, wish: Wish) -> Ticket:
-        created = original_ticket(self, session, wish)
+    def ticket(state: ClientState, session: Session, spec: JobSpec) -> Ticket:
+        created = original_ticket(state, session, spec)
         return msgspec.structs.replace(created, more=msgspec.Raw(extra_fields(created)))
 
-    ClientState.ticket = ticket  # type: ignore[method-assign]
+    begin.new_ticket = ticket
     worker.main()
 
 

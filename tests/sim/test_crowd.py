@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from distjob.protocol.effects import Append, Commit, Effect, Op, Read, Wait, ask
-from distjob.protocol.parts import Wish
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.effects import Append, Commit, Effect, Op, Read, Wait, perform
 from distjob.rules.codec import decode
 from distjob.rules.jobs import Job
 from distjob.testing.sim import workload
@@ -79,13 +79,13 @@ class Player(Worker):
         self.turns = turns
 
     def work(self, errands: Iterator[int]) -> Op[None]:
-        yield from ask(Wait(BEGINNING))
+        yield from perform(Wait(BEGINNING))
         for _ in errands:
             asked = self.world.now
-            lease = yield from self.begin(VM, Wish("", job=Job.MODIFY), PATIENCE)
+            lease = yield from self.begin(VM, JobSpec("", job=Job.MODIFY), PATIENCE)
             if lease is not None:
                 self.turns.append(Turn(self.world.now, asked, self.machine.name))
-                yield from ask(Wait(self.seconds))
+                yield from perform(Wait(self.seconds))
                 yield from self.end(lease)
 
 

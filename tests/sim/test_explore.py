@@ -7,10 +7,9 @@ from collections.abc import Callable
 
 import pytest
 
-from distjob.protocol import begin, housekeeping, tries, wait
-from distjob.protocol.parts import Session
-from distjob.protocol.state import ClientState
-from distjob.protocol.turns import Turn, Turns
+from distjob.protocol import begin, housekeeping, update, wait
+from distjob.protocol.state import ClientState, Session
+from distjob.protocol.state.locks import LockToken, VMLocks
 from distjob.rules.record import JobRecord
 from distjob.testing.explore.__main__ import read, written
 from distjob.testing.explore.deviations import Cancelled
@@ -88,22 +87,22 @@ def newest_first(patch: Patch) -> None:
 
 
 def nobody_is_woken(patch: Patch) -> None:
-    patch.setattr(tries, "woken", lambda old, new, author: frozenset())
+    patch.setattr(update, "woken", lambda old, new, author: frozenset())
 
 
 def deaths_are_not_watched(patch: Patch) -> None:
     """Nor looked for after a silence."""
 
-    def nobody(me, record):
+    def nobody(state, record):
         yield from ()
         return frozenset()
 
     patch.setattr(wait, "watched", lambda record, ticket_id: frozenset())
-    patch.setattr(wait, "the_dead", nobody)
+    patch.setattr(wait, "find_expired", nobody)
 
 
 def doubt_is_not_settled(patch: Patch) -> None:
-    patch.setattr(Session, "doubt", lambda self, vm: None)
+    patch.setattr(Session, "mark_in_doubt", lambda self, vm: None)
 
 
 def a_cancelled_begin_stays(patch: Patch) -> None:
@@ -111,32 +110,32 @@ def a_cancelled_begin_stays(patch: Patch) -> None:
         yield from ()
 
     patch.setattr(begin._Attempt, "abandon", abandon)
-    patch.setattr(ClientState, "disown", lambda self, vm, record: None)
+    patch.setattr(ClientState, "reconcile", lambda self, vm, record: None)
 
 
 def leftovers_are_forgotten(patch: Patch) -> None:
-    def tidy(me: ClientState, session: Session):
-        me.leftovers.clear()
+    def tidy(state: ClientState, session: Session):
+        state.cleanup.pending.clear()
         yield from ()
 
-    patch.setattr(housekeeping, "_tidy", tidy)
+    patch.setattr(housekeeping, "_remove_abandoned", tidy)
 
 
 def a_turn_is_kept(patch: Patch) -> None:
     """Whoever is cancelled while it changes a VM keeps its turn."""
-    honest, kept = Turns.leave, []
+    honest, kept = VMLocks.release, []
 
-    def leave(self: Turns, vm: str, mine: Turn) -> None:
+    def leave(self: VMLocks, vm: str, mine: LockToken) -> None:
         if isinstance(sys.exc_info()[1], Cancelled):
             kept.append(mine)
         else:
             honest(self, vm, mine)
 
-    patch.setattr(Turns, "leave", leave)
+    patch.setattr(VMLocks, "release", leave)
 
 
 def a_lost_session_goes_on(patch: Patch) -> None:
-    patch.setattr(Session, "holds", lambda self, now: True)
+    patch.setattr(Session, "is_valid", lambda self, now: True)
 
 
 MISTAKES: list[tuple[Callable[[Patch], None], str, str]] = [

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from distjob.protocol import keepalive, tries, wait
+from distjob.protocol import keepalive, update, wait
 from distjob.testing.sim.failover import FailoverWorld
 from distjob.testing.sim.history import Violated
 
@@ -43,7 +43,7 @@ def test_leases_overlap_if_a_surviving_session_does_not_verify_its_jobs(monkeypa
 
 
 def test_an_orphaning_job_is_lost_if_no_replica_confirms_it(monkeypatch):
-    monkeypatch.setattr(tries, "needs_replicas", lambda *_: False)
+    monkeypatch.setattr(update, "needs_replicas", lambda *_: False)
     assert violates("owner loss")
 
 

@@ -11,10 +11,10 @@ import pytest
 from distjob.errors import JobTimeout
 from distjob.protocol import begin_many as many
 from distjob.protocol import lease as holding
+from distjob.protocol.begin import JobSpec
 from distjob.protocol.begin_many import Part, begin_many, end_many
-from distjob.protocol.effects import Op, Wait, ask
-from distjob.protocol.parts import SWEEPER, HeldJob, Wish
-from distjob.protocol.state import ClientState
+from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.state import SWEEPER, ClientState, HeldJob
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
 from distjob.testing.sim import workload
 from distjob.testing.sim.machine import Machine
@@ -30,9 +30,9 @@ WAIT = 100.0
 SLACK = 1.0
 """Seconds for what is given back at the deadline."""
 WISHES = (
-    Wish("", job=Job.MODIFY),
-    Wish("", job=Job.ASYNC, kind=AsyncJob.BACKUP),
-    Wish("", job=Job.SUSPEND, agent=AgentJob.QUERY),
+    JobSpec("", job=Job.MODIFY),
+    JobSpec("", job=Job.ASYNC, kind=AsyncJob.BACKUP),
+    JobSpec("", job=Job.SUSPEND, agent=AgentJob.QUERY),
 )
 
 
@@ -45,13 +45,13 @@ class Player(Worker):
         self.told: Counter[str] = Counter()
 
     def work(self, errands: Iterator[int]) -> Op[None]:
-        while self.me.session is None:
-            yield from ask(Wait(0.05))
+        while self.state.session is None:
+            yield from perform(Wait(0.05))
         for _ in errands:
             yield from self.together(self.rng.sample(VMS, 3))
 
     def together(self, vms: list[str]) -> Op[None]:
-        asked = self.me.clock.monotonic()
+        asked = self.state.clock.monotonic()
         parts = [Part(vm, self.rng.choice(WISHES)) for vm in (sorted(vms) if self.ordered else vms)]
         plan = begin_many([(self, part) for part in parts], asked, WAIT)
         try:
@@ -59,11 +59,11 @@ class Player(Worker):
         except JobTimeout as error:
             held = []
             named = error.vm in vms and error.blockers
-        assert self.me.clock.monotonic() - asked <= WAIT + SLACK
+        assert self.state.clock.monotonic() - asked <= WAIT + SLACK
         self.told["done" if held else "timed out" if named else "timed out, nobody named"] += 1
         if held:
             assert [job.vm for _, job in held] == [part.vm for part in parts]
-            yield from ask(Wait(self.rng.random()))
+            yield from perform(Wait(self.rng.random()))
             yield from self.carry_out(end_many(held))
 
     def carry_out(self, plan: Any) -> Op[Any]:
@@ -86,13 +86,13 @@ def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> World:
     """One whose watch is told what the plans do."""
     world = World(seed, CALM)
     world.max_queued, world.vms = 0, VMS
-    leases, leave, end = world.watch.leases, holding.leave, holding.end
+    leases, leave, end = world.watch.leases, holding.end_later, holding.end
 
-    def watched_begin(me: ClientState, vm: str, wish: Wish, wait: float) -> Op[HeldJob]:
-        [machine] = [one for one in world.machines if one.me is me]
+    def watched_begin(state: ClientState, vm: str, wish: JobSpec, wait: float) -> Op[HeldJob]:
+        [machine] = [one for one in world.machines if one.state is state]
         call = world.watch.calls_begin(machine, vm, wish, wait)
         try:
-            held = yield from begins(me, vm, call.wish, wait)
+            held = yield from begins(state, vm, call.wish, wait)
         except JobTimeout as error:
             world.watch.raised(call, error)
             raise
@@ -100,16 +100,16 @@ def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> World:
         assert held
         return held
 
-    def watched_leave(me: ClientState, held: HeldJob) -> None:
+    def watched_leave(state: ClientState, held: HeldJob) -> None:
         leases[held.ticket.id].over = True
-        leave(me, held)
+        leave(state, held)
 
-    def watched_end(me: ClientState, held: HeldJob) -> Op[None]:
+    def watched_end(state: ClientState, held: HeldJob) -> Op[None]:
         leases[held.ticket.id].over = leases[held.ticket.id].call.ended = True
-        return end(me, held)
+        return end(state, held)
 
     monkeypatch.setattr(many.beginning, "begin", watched_begin)
-    monkeypatch.setattr(many.holding, "leave", watched_leave)
+    monkeypatch.setattr(many.holding, "end_later", watched_leave)
     monkeypatch.setattr(many.holding, "end", watched_end)
     return world
 

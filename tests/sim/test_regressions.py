@@ -33,29 +33,42 @@ class Found(NamedTuple):
 
 
 POLLS_LATE = (
-    ("state.py", "self.pushed = pushed\n", "self.pushed, self.unread = pushed, False\n"),
-    ("holdings.py", "self._stir.set()  # the client must", "held.long and self._stir.set()  #"),
+    ("state/client.py", "self.pushed = pushed\n", "self.pushed, self.unread = pushed, False\n"),
+    (
+        "state/holdings.py",
+        "held)\n        self._housekeeping_wakeup.set()",
+        "held)\n        held.is_async and self._housekeeping_wakeup.set()",
+    ),
     (
         "keepalive.py",
-        'session.trouble, session.failures = "", 0\n',
-        'session.trouble, session.failures = "", 0; me.unread = True; me.pushed or me.stir.set()\n',
+        'session.error_suffix, session.failures = "", 0\n',
+        'session.error_suffix, session.failures = "", 0; state.unread = True'
+        "; state.pushed or state.cleanup.housekeeping_wakeup.set()\n",
     ),
-    ("begin.py", "self.wish.take(held)\n", "self.wish.take(held); me.unread |= self.in_line\n"),
+    (
+        "begin.py",
+        "self.wish.on_granted(held)\n",
+        "self.wish.on_granted(held); state.unread |= self.in_line\n",
+    ),
     (
         "housekeeping.py",
-        "me.pushed or bool(me.holdings.by_vm)",
-        "me.pushed or any(me.unread or held.long for held in me.holdings.jobs())",
+        "state.pushed or bool(state.holdings.by_vm)",
+        "state.pushed or any(state.unread or held.is_async for held in state.holdings.jobs())",
     ),
-    ("housekeeping.py", "me.receiver = HANDS\n", "me.receiver, me.unread = HANDS, False\n"),
     (
         "housekeeping.py",
-        "hear(me, event)\n",
-        "hear(me, event)\n        me.unread = bool(me.holdings.by_vm)\n",
+        "state.waiting.receiver = HOUSEKEEPING\n",
+        "state.waiting.receiver, state.unread = HOUSEKEEPING, False\n",
+    ),
+    (
+        "housekeeping.py",
+        "dispatch(state, event)\n",
+        "dispatch(state, event)\n        state.unread = bool(state.holdings.by_vm)\n",
     ),
     (
         "../testing/sim/checkers/liveness.py",
         'not told", late)',
-        'not told", late + world.ttl * (not (machine.me.pushed or lease.held.long)))',
+        'not told", late + world.ttl * (not (machine.state.pushed or lease.held.is_async)))',
     ),
 )
 """Every seed is replayed with a client that starts to poll at its first renewal after a grant.
@@ -63,11 +76,11 @@ POLLS_LATE = (
 A seed fixes the order of all steps, and these seeds were found with that client.
 """
 FORGETS = (
-    ("lately.py", "MOMENT = 0.1\n", "MOMENT = 0.0\n"),
-    ("lately.py", "self._told = told\n", "self._told = False\n"),
-    ("tries.py", "LONG = 4\n", "LONG = 10**9\n"),
-    ("tries.py", "self.refused += 2 if", "self.refused += 1 if"),
-    ("begin.py", "me.unread |= self.in_line", "pass"),
+    ("state/cache.py", "MAX_RECORD_AGE = 0.1\n", "MAX_RECORD_AGE = 0.0\n"),
+    ("state/cache.py", "self._reports_ends = reports_ends\n", "self._reports_ends = False\n"),
+    ("update.py", "LONG_QUEUE = 4\n", "LONG_QUEUE = 10**9\n"),
+    ("update.py", "self.refused += 2 if", "self.refused += 1 if"),
+    ("begin.py", "state.unread |= self.in_line", "pass"),
     ("../rules/codec.py", "if not tail or not has_leaves(tail):", "if True:"),
 )
 """What begins each job as if the VM were idle, and takes no notice of a crowd."""
@@ -78,8 +91,8 @@ FOUND = (
         268,
         (
             (
-                "tries.py",
-                "cancelled while it was under way\n            self.session.doubt(self.vm)",
+                "update.py",
+                "cancelled while it was under way\n            self.session.mark_in_doubt(self.vm)",
                 "cancelled\n            pass",
             ),
         ),
@@ -91,8 +104,8 @@ FOUND = (
         (
             (
                 "withdraw.py",
-                "forsake(me, vm, ticket_id, gives_back=gives_back, outlives=outlives)  # for a",
-                "pass  #",
+                "abandon_later(state, vm, ticket_id, detaches=detaches, outlives=outlives)",
+                "pass",
             ),
         ),
     ),
@@ -102,8 +115,8 @@ FOUND = (
         12,
         (
             (
-                "tries.py",
-                "\n                self.session.doubt(self.vm)\n",
+                "update.py",
+                "\n                self.session.mark_in_doubt(self.vm)\n",
                 "\n",
             ),
         ),
@@ -112,7 +125,13 @@ FOUND = (
         "a renewal that is answered after the local deadline",
         "sleep",
         603,
-        (("keepalive.py", "    elif me.clock.monotonic() < session.deadline:", "    elif True:"),),
+        (
+            (
+                "keepalive.py",
+                "    elif state.clock.monotonic() < session.deadline:",
+                "    elif True:",
+            ),
+        ),
     ),
     Found(
         "a begin that is refused on account of its own dead session",
@@ -125,14 +144,24 @@ FOUND = (
                 "            if mine in ended or not self",
                 "            if False and not self",
             ),
-            ("update.py", "is not None and session.holds(me.clock.monotonic()):", "is not None:"),
+            (
+                "update.py",
+                "is not None and session.is_valid(state.clock.monotonic()):",
+                "is not None:",
+            ),
         ),
     ),
     Found(
         "a waiter that was taken out by force, and timed out before it heard",
         "deaf",
         454,
-        (("begin.py", "if left.made and left.found.record.waits(self.ticket.id):", "if True:"),),
+        (
+            (
+                "begin.py",
+                "if left.committed and left.result.record.waits(self.ticket.id):",
+                "if True:",
+            ),
+        ),
     ),
     Found(
         "a request to abort whose reply was lost asks the next job, too",
@@ -144,7 +173,7 @@ FOUND = (
         "an eviction whose reply was lost, and who was evicted asks again",
         "lossy",
         21,
-        (("admin.py", "in (*changed.unheard, changed.found):", "in (changed.found,):"),),
+        (("admin.py", "in (*changed.maybe_applied, changed.result):", "in (changed.result,):"),),
     ),
     Found(
         "an end that was cancelled, and then the client closed",
@@ -157,8 +186,8 @@ FOUND = (
         "deaf",
         208245,
         (
-            ("update.py", "if certain and vm not in session.doubts:", "if certain:"),
-            ("state.py", "if gives_back and self.session is not None:", "if False:"),
+            ("update.py", "if certain and vm not in session.in_doubt:", "if certain:"),
+            ("state/client.py", "if detaches and session is not None:", "if False:"),
         ),
         forgets=True,
     ),
@@ -176,8 +205,8 @@ FOUND = (
         (
             (
                 "withdraw.py",
-                "at_once(record, free, gone, wall=me.clock.wall())",
-                "free(record.part(gone).promote(me.clock.wall()))",
+                "at_once(record, free, gone, wall=state.clock.wall())",
+                "free(record.part(gone).promote(state.clock.wall()))",
             ),
         ),
     ),

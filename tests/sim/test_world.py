@@ -136,7 +136,7 @@ def test_the_worlds_are_worth_it() -> None:
 def test_who_leaves_many_records_closes_as_well(
     monkeypatch: pytest.MonkeyPatch, profile: str
 ) -> None:
-    monkeypatch.setattr(shutdown, "FEW", 0)
+    monkeypatch.setattr(shutdown, "MAX_SERIAL_RECORDS", 0)
     for seed in range(60):
         run(seed, profile)
 

@@ -78,9 +78,9 @@ async def cancel_at_each_step(
             except asyncio.CancelledError:
                 cancelled += 1
             await _idle(other)
-            assert not jobs._me.waiters
-            assert not jobs._me.holdings.by_vm
-            while jobs._me.turns.taken():  # its background task is tidying up
+            assert not jobs._state.waiting.by_vm
+            assert not jobs._state.holdings.by_vm
+            while jobs._state.locks.locked_vms():  # its background task is tidying up
                 await asyncio.sleep(0.001)
             lease = await jobs.begin("vm", "modify")
             await lease.end()

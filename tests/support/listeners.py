@@ -88,7 +88,7 @@ class House:
 
     def kill(self, client: Client) -> None:
         """End its session behind its back."""
-        session = client._me.session
+        session = client._state.session
         assert session
         with self.server.changed:
             self.server.close_session(session.id)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from distjob.protocol import admin
-from distjob.protocol.effects import Op, Wait, ask
+from distjob.protocol.effects import Op, Wait, perform
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
 from distjob.testing.explore.checkers import outlives
 from distjob.testing.explore.users import User, closing, connect
@@ -48,18 +48,23 @@ def _at_rest(schedule: Schedule, judges: Judges) -> None:
     for vm, state in judges.states.items():
         for ticket in state.owned():
             at = schedule.net.homes[ticket["session"]]
-            if at.up and at.me.session is not None and at.me.session.id == ticket["session"]:
+            if at.up and at.state.session is not None and at.state.session.id == ticket["session"]:
                 judges.fail("nobody's", f"{vm}: {ticket['id']}, and all are done: {state}")
         for ticket_id, session in state.told.items():
             at = schedule.net.homes[session]
-            if at.up and at.me.session is not None and at.me.session.id == session:
+            if at.up and at.state.session is not None and at.state.session.id == session:
                 judges.fail(
                     "nobody's", f"{vm}: {ticket_id} has heard it, and all are done: {state}"
                 )
     for at in schedule.controllers:
-        me = at.me
-        if at.up and (me.waiters or me.leftovers or me.holdings.by_vm or me.turns.taken()):
-            left = f"{me.waiters} {me.leftovers} {me.holdings.by_vm} {me.turns.taken()}"
+        client = at.state
+        if at.up and (
+            client.waiting.by_vm
+            or client.cleanup.pending
+            or client.holdings.by_vm
+            or client.locks.locked_vms()
+        ):
+            left = f"{client.waiting.by_vm} {client.cleanup.pending} {client.holdings.by_vm} {client.locks.locked_vms()}"
             judges.fail("nobody's", f"controller {at.name}: {left}")
 
 
@@ -94,12 +99,12 @@ def _known(schedule: Schedule, judges: Judges, vm: str, state: Plain) -> bool:
 
 def _newcomer(schedule: Schedule, user: User, orphans: dict[str, str]) -> Op[None]:
     """One who begins and ends a job of each VM that any other would keep out."""
-    while user.me.session is None:
-        yield from ask(Wait(0.01))
+    while user.state.session is None:
+        yield from perform(Wait(0.01))
     for vm in [vm for vm, _ in schedule.net.server.scan()]:
         if vm in orphans:
             user.judges.ledger.hands.append((user.at, ""))
-            yield from admin.discard(user.me, vm)
+            yield from admin.discard(user.state, vm)
         all_ways = user.begin(vm, kind=AsyncJob.START, agent=AgentJob.QUERY, wait=1.0)
         lease = yield from all_ways
         if lease is None:

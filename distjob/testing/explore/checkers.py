@@ -75,7 +75,7 @@ class Judges:
         if isinstance(error, JobTimeout) and self._left(error):
             return  # whether somebody knows of it is asked in the end
         ours = ("LeaseLost", "OutcomeUnknown", "BackendUnavailable", "ClientClosed")
-        if told in ours and (at.excuse or at.me.closing):
+        if told in ours and (at.excuse or at.state.closing):
             return
         if told in ("NotOwner", "WrongJob", "LeaseLost") and at.excuse:
             return  # of a step, or of what was left: its job was lost in between
@@ -183,7 +183,7 @@ class Judges:
         for lease in self.ledger.believers(vm):
             if lease.held.session.id in self.schedule.net.forgotten:
                 continue
-            if self.ledger.hands and not lease.held.taken and self._forced(lease):
+            if self.ledger.hands and not lease.held.evicted and self._forced(lease):
                 continue
             for slot in lease.call.slots:
                 if slot in taken:
@@ -218,7 +218,7 @@ class Judges:
     def _overdue(self, vm: str, state: Plain, ticket: PlainTicket) -> str:
         """What is wrong with this ticket, unless it passes soon."""
         at = self.schedule.net.homes[ticket["session"]]
-        session = at.me.session
+        session = at.state.session
         if not at.up or at.hindered or session is None or session.id != ticket["session"]:
             return ""
         if not self.schedule.net.server.alive(session.id):
@@ -251,12 +251,12 @@ class Judges:
         return any(ticket["id"] == seat["id"] for seat in rest.seats.values())
 
     def _known(self, at: Controller, vm: str, ticket: PlainTicket, call: Call | None) -> bool:
-        me, ticket_id = at.me, ticket["id"]
+        state, ticket_id = at.state, ticket["id"]
         if call is not None and call.lease is not None and not call.lease.over:
             return True
-        assert me.session is not None
-        doubted = vm in me.session.doubts or (vm, ticket_id) in me.leftovers
-        return doubted or any(held.ticket.id == ticket_id for held in me.holdings.being_ended())
+        assert state.session is not None
+        doubted = vm in state.session.in_doubt or (vm, ticket_id) in state.cleanup.pending
+        return doubted or any(held.ticket.id == ticket_id for held in state.holdings.being_ended())
 
 
 def outlives(state: Plain) -> bool:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from distjob.protocol.parts import HeldJob, Wish
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.state import HeldJob
 from distjob.testing.explore.stage import Controller, Task
 from distjob.testing.sim.checkers.model import PlainTicket, slots_of
 
@@ -17,7 +18,7 @@ class Call:
         name: str,
         at: Controller,
         vm: str,
-        wish: Wish,
+        wish: JobSpec,
         wait: float | None,
         fails: tuple[str, ...],
     ) -> None:
@@ -54,7 +55,7 @@ class Lease:
         at = self.call.at
         if self.over or self.parting or not at.up or at.stopped:
             return False
-        return self.held.holds(at.monotonic())
+        return self.held.is_valid(at.monotonic())
 
 
 class Ledger:
@@ -69,7 +70,7 @@ class Ledger:
         """Tasks that were cancelled."""
 
     def calls_begin(
-        self, at: Controller, vm: str, wish: Wish, wait: float | None, fails: tuple[str, ...]
+        self, at: Controller, vm: str, wish: JobSpec, wait: float | None, fails: tuple[str, ...]
     ) -> Call:
         """A user calls begin. Names are counted for each controller: others' steps change none."""
         number = sum(call.at is at for call in self.calls.values()) + 1

@@ -196,7 +196,7 @@ class Network:
         """Exact; or, from a store that tells, a moment that is not too early."""
         if not self.tells_ends:
             return self.server.remaining(sessions)
-        watcher = at.me.session.id if at.me.session else ""
+        watcher = at.state.session.id if at.state.session else ""
         left = self.server.remaining(sessions, watcher)
         self._tell()
         return {name: self.schedule.ttl if s > 0 else 0.0 for name, s in left.items()}

@@ -128,8 +128,8 @@ class Schedule:
     def ended(self, task: Task) -> None:
         """It came to its end, or is dropped."""
         task.done = True
-        if task.at.me.leftovers:  # as the drivers do
-            task.at.me.holdings.due.set()
+        if task.at.state.cleanup.pending:  # as the drivers do
+            task.at.state.outbox.callback_wakeup.set()
         if task.background:
             task.at.background -= 1
             if not task.at.background:

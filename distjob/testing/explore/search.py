@@ -43,7 +43,7 @@ def play(
     for name in dict.fromkeys(name for name, _ in script.users):
         connect(schedule, name, max_queued=script.max_queued, pushed=script.pushed)
     try:
-        schedule.go_on(lambda: all(at.me.session for at in schedule.controllers), 1.0)
+        schedule.go_on(lambda: all(at.state.session for at in schedule.controllers), 1.0)
         for number, (name, steps) in enumerate(script.users):
             user = User(judges, schedule.controller(name))
             user.task = schedule.start(user.at, f"w{number}", steps(user))

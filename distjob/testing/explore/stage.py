@@ -117,7 +117,7 @@ class Controller:
     def __init__(self, schedule: Schedule, name: str, *, max_queued: int, pushed: bool) -> None:
         self.schedule = schedule
         self.name = name
-        self.me = ClientState(
+        self.state = ClientState(
             Owner(name, f"host-{name}", 1),
             ttl=schedule.ttl,
             wait=30.0,
@@ -125,7 +125,7 @@ class Controller:
             pushed=pushed,
             clock=self,
             signal=lambda: Flag(schedule),
-            told=schedule.net.tells_ends,
+            reports_ends=schedule.net.tells_ends,
         )
         self.tasks: list[Task] = []
         self.crashed = False

@@ -11,11 +11,10 @@ from msgspec.structs import replace
 from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown
 from distjob.protocol import admin, async_job
 from distjob.protocol import lease as holding
-from distjob.protocol.begin import adopt, begin, begin_now
-from distjob.protocol.effects import Op, Wait, ask
-from distjob.protocol.housekeeping import call_users, make_calls, work
-from distjob.protocol.keepalive import beat, open_session
-from distjob.protocol.parts import Wish
+from distjob.protocol.begin import JobSpec, adopt, begin, begin_now
+from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.housekeeping import callback_loop, housekeeping_loop, run_callbacks
+from distjob.protocol.keepalive import keepalive_loop, open_session
 from distjob.protocol.shutdown import close
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import status
@@ -40,7 +39,7 @@ class User:
     def __init__(self, judges: Judges, at: Controller) -> None:
         self.judges = judges
         self.at = at
-        self.me = at.me
+        self.state = at.state
         self.task: Task
         self.busy = False
         """It is in an operation."""
@@ -70,17 +69,17 @@ class User:
         step = parent.held.ticket.id if parent else ""
         job = Job.ASYNC_NESTED if parent else Job.ASYNC if kind else job
         kind = parent.held.ticket.kind if parent else kind
-        wish = Wish("", job=job, agent=agent, kind=kind, parent=step, adopts=adopts, hold=most)
+        wish = JobSpec("", job=job, agent=agent, kind=kind, parent=step, adopts=adopts, hold=most)
         wish = replace(wish, on_owner_loss=loss)
         call = self.judges.ledger.calls_begin(self.at, vm, wish, wait, fails)
         lost = ("LeaseLost", "NotOwner", "WrongJob") if parent and not parent.believed() else ()
         if adopts:
-            op: Op[Any] = adopt(self.me, vm, call.wish)
+            op: Op[Any] = adopt(self.state, vm, call.wish)
         else:
             op = (
-                begin_now(self.me, vm, call.wish)
+                begin_now(self.state, vm, call.wish)
                 if wait is None
-                else begin(self.me, vm, call.wish, wait)
+                else begin(self.state, vm, call.wish, wait)
             )
         try:
             held = yield from self._do(call.name, op, (*fails, *lost))
@@ -110,7 +109,7 @@ class User:
         if lease is None or lease.over:
             return False
         yield from self.pause(seconds)
-        if not lease.held.holds(self.at.monotonic()):
+        if not lease.held.is_valid(self.at.monotonic()):
             lease.over = True
         return not lease.over
 
@@ -118,58 +117,60 @@ class User:
         yield from self._part(lease, "end", holding.end)
 
     def detach(self, lease: Lease | None) -> Op[None]:
-        yield from self._part(lease, "detach", async_job.give_up)
+        yield from self._part(lease, "detach", async_job.detach_job)
 
     def _part(self, lease: Lease | None, how: str, op: Callable[..., Op[None]]) -> Op[None]:
         if lease is None or lease.over:
             return
         lease.parting = how
         try:
-            yield from self._do(f"{how} of {lease.call.name}", op(self.me, lease.held))
+            yield from self._do(f"{how} of {lease.call.name}", op(self.state, lease.held))
         finally:
             lease.over = True
 
     def allow(self, lease: Lease | None, *jobs: Job) -> Op[None]:
         """Set the async job's mask."""
         if lease is not None and not lease.over:
-            op = async_job.set_job(self.me, lease.held, mask=mask_of(jobs), patience=GRACE)
+            op = async_job.update_job(self.state, lease.held, mask=mask_of(jobs), timeout=GRACE)
             yield from self._do(f"mask of {lease.call.name}", op)
 
     def say(self, lease: Lease | None, phase: str) -> Op[None]:
         """Set the async job's phase."""
         if lease is not None and not lease.over:
-            op = async_job.set_job(self.me, lease.held, phase=phase, patience=GRACE)
+            op = async_job.update_job(self.state, lease.held, phase=phase, timeout=GRACE)
             yield from self._do(f"phase of {lease.call.name}", op)
 
     def hears_abort(self, lease: Lease | None, seconds: float) -> Op[bool]:
         """Wait for a request to abort the async job."""
         if lease is None or lease.over:
             return False
-        op = async_job.wait_abort(self.me, lease.held, seconds)
+        op = async_job.wait_abort(self.state, lease.held, seconds)
         return (yield from self._do(f"abort of {lease.call.name}", op)) is not None
 
     def discard(self, vm: str, *fails: str) -> Op[None]:
         self.judges.ledger.hands.append((self.at, ""))
-        yield from self._do("discard", admin.discard(self.me, vm), ("WrongJob", "NotOwner", *fails))
+        yield from self._do(
+            "discard", admin.discard(self.state, vm), ("WrongJob", "NotOwner", *fails)
+        )
 
     def evict(self, vm: str) -> Op[None]:
         """Take out by force whoever is in the VM's record."""
-        seen = yield from self._do("status", status(self.me, vm))
+        seen = yield from self._do("status", status(self.state, vm))
         if seen is not None and not seen.idle:
             tickets = [job.ticket for job in (*seen.holders, *seen.waiters)]
             self.judges.ledger.hands += [(self.at, ticket) for ticket in tickets]
-            yield from self._do("evict", admin.evict(self.me, vm, tickets))
+            yield from self._do("evict", admin.evict(self.state, vm, tickets))
 
     def abort(self, vm: str, *fails: str) -> Op[None]:
         """Ask the async job to stop."""
-        yield from self._do("abort", admin.abort(self.me, vm, "a user's"), fails)
+        yield from self._do("abort", admin.abort(self.state, vm, "a user's"), fails)
 
     def close(self) -> Op[None]:
         """Close the client, whoever uses it."""
         yield from closing(self.at)
 
     def pause(self, seconds: float) -> Op[None]:
-        yield from ask(Wait(seconds))
+        yield from perform(Wait(seconds))
 
 
 # -- controllers -----------------------------------------------------------------------------------
@@ -181,27 +182,27 @@ def connect(
     """A controller, with all that it does in the background."""
     at = Controller(schedule, name, max_queued=max_queued, pushed=pushed)
     schedule.controllers.append(at)
-    for part, op in (("heart", _beating), ("hands", work), ("calls", call_users)):
+    for part, op in (("heart", _beating), ("hands", housekeeping_loop), ("calls", callback_loop)):
         at.background += 1
-        schedule.start(at, part, op(at.me), background=True)
+        schedule.start(at, part, op(at.state), background=True)
     return at
 
 
-def _beating(me: ClientState) -> Op[None]:
-    yield from open_session(me)
-    yield from beat(me)
+def _beating(state: ClientState) -> Op[None]:
+    yield from open_session(state)
+    yield from keepalive_loop(state)
 
 
 def closing(at: Controller) -> Op[None]:
     """Close the client, as the drivers do."""
-    me = at.me
-    me.close()
+    state = at.state
+    state.close()
     at.interrupted = True
     at.schedule.net.rouse(at)
-    yield from ask(Wait(60.0, at.at_rest))
+    yield from perform(Wait(60.0, at.at_rest))
     try:
-        yield from close(me)
+        yield from close(state)
     except (BackendUnavailable, OutcomeUnknown):
         at.excuse = at.excuse or "not closed well"
-    yield from make_calls(me)
+    yield from run_callbacks(state)
     at.closed = True

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError, LeaseLost
 from distjob.protocol import admin, async_job
+from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op
-from distjob.protocol.parts import Wish
 from distjob.protocol.status import JobStatus, VMStatus, status
 from distjob.protocol.update import GRACE
 from distjob.rules.jobs import PLAIN_JOBS, AsyncJob, Job, mask_of
@@ -54,7 +54,7 @@ class LongWorker(Worker):
             mask = mask_of(job for job in PLAIN_JOBS if self.rng.random() < 0.5)
             if (
                 yield from self.act(
-                    lease, async_job.set_job(self.me, held, mask=mask, patience=GRACE)
+                    lease, async_job.update_job(self.state, held, mask=mask, timeout=GRACE)
                 )
             ):
                 self.world.seen["mask set"] += 1
@@ -63,7 +63,7 @@ class LongWorker(Worker):
         elif dice < 0.6:
             progress = Progress(round(self.rng.random(), 6), 1.0)
             lease.progress = None
-            said = async_job.set_progress(self.me, held, progress, patience=GRACE)
+            said = async_job.set_progress(self.state, held, progress, timeout=GRACE)
             if (yield from self.act(lease, said)):
                 lease.progress = progress
                 self.world.seen["progress said"] += 1
@@ -98,7 +98,7 @@ class LongWorker(Worker):
         self.watch.long.says(lease, phase)
         if (
             yield from self.act(
-                lease, async_job.set_job(self.me, held, phase=phase, patience=GRACE)
+                lease, async_job.update_job(self.state, held, phase=phase, timeout=GRACE)
             )
         ):
             self.watch.long.said(lease, phase)
@@ -111,9 +111,9 @@ class LongWorker(Worker):
         self.may_be_cancelled(lease.call)
         try:
             if self.rng.random() < 0.5 and not lease.abort_listens:
-                lease.abort_listens = yield from async_job.on_abort(self.me, lease.held, told)
+                lease.abort_listens = yield from async_job.on_abort(self.state, lease.held, told)
             seconds = self.rng.uniform(0.0, 3.0)
-            asked = yield from async_job.wait_abort(self.me, lease.held, seconds)
+            asked = yield from async_job.wait_abort(self.state, lease.held, seconds)
         except LeaseLost:
             self.watch.told_lost(lease)
         except ClientClosed as error:
@@ -128,8 +128,10 @@ class LongWorker(Worker):
     def go_on_with(self, lease: Lease) -> Op[None]:
         """A step, in this thread or in another."""
         ticket = lease.held.ticket
-        until = lease.held.until
-        step = Wish("", job=Job.ASYNC_NESTED, kind=ticket.kind, parent=ticket.id, until=until)
+        until = lease.held.hold_until
+        step = JobSpec(
+            "", job=Job.ASYNC_NESTED, kind=ticket.kind, parent=ticket.id, hold_until=until
+        )
         wait = self.rng.uniform(0.5, 10.0)
         if self.rng.random() < 0.5:
             yield from self.step(lease, step, wait)
@@ -137,7 +139,7 @@ class LongWorker(Worker):
             other = LongWorker(self.machine)
             other.task = self.machine.run(f"n{self.world.steps}", other.step(lease, step, wait))
 
-    def step(self, parent: Lease, wish: Wish, wait: float) -> Op[None]:
+    def step(self, parent: Lease, wish: JobSpec, wait: float) -> Op[None]:
         """A nested job; the call is the parent's business as long as that is held."""
         lease = yield from self.begin(parent.held.vm, wish, wait)
         if lease:
@@ -159,7 +161,7 @@ class LongWorker(Worker):
             yield from self.end(lease)
             return
         lease.call.leaving = True
-        yield from self.let_go(lease, async_job.give_up)
+        yield from self.let_go(lease, async_job.detach_job)
         kind = lease.held.ticket.kind
         up = [machine for machine in self.world.machines if machine.up]
         if kind is not None and up:
@@ -168,13 +170,13 @@ class LongWorker(Worker):
 
     def start(self, name: str, vm: str, kind: AsyncJob) -> None:
         """Adopt that job in a thread of its own."""
-        if not self.me.closing:
+        if not self.state.closing:
             self.task = self.machine.run(f"{name}{self.world.steps}", self.adopt(vm, kind))
 
     # -- others' -------------------------------------------------------------------------------
 
     def adopt(self, vm: str, kind: AsyncJob, meant: str = "") -> Op[None]:
-        wish = Wish("", job=Job.ASYNC, kind=kind, adopts=True, last=meant)
+        wish = JobSpec("", job=Job.ASYNC, kind=kind, adopts=True, last_ticket=meant)
         lease = yield from self.begin(vm, wish, None)
         if lease:
             yield from self.hold(lease)
@@ -192,7 +194,7 @@ class LongWorker(Worker):
         plea = self.watch.pleas.asks(self.machine, vm, meant)
         self.may_be_cancelled(plea)
         try:
-            done = yield from admin.abort(self.me, vm, plea.name, meant)
+            done = yield from admin.abort(self.state, vm, plea.name, meant)
         except (DistjobError, Cancelled, GeneratorExit) as error:
             self.watch.pleas.raised(plea, error)
         else:
@@ -214,7 +216,7 @@ class LongWorker(Worker):
 
     def discard(self, vm: str, meant: str) -> Op[None]:
         hand = self.watch.force.lays_hand_on(self.machine, vm, None, meant)
-        yield from self.by_hand(hand, admin.discard(self.me, vm, meant))
+        yield from self.by_hand(hand, admin.discard(self.state, vm, meant))
 
     def evict(self, vm: str) -> Op[None]:
         """Break one or two jobs of others by force."""
@@ -225,7 +227,7 @@ class LongWorker(Worker):
             return
         tickets = frozenset(self.rng.choice(others).ticket for _ in range(2))
         hand = self.watch.force.lays_hand_on(self.machine, vm, tickets)
-        yield from self.by_hand(hand, admin.evict(self.me, vm, sorted(tickets), hand.name))
+        yield from self.by_hand(hand, admin.evict(self.state, vm, sorted(tickets), hand.name))
 
     def by_hand(self, hand: Hand, op: Op[JobStatus] | Op[list[JobStatus]]) -> Op[None]:
         self.may_be_cancelled(hand)
@@ -239,7 +241,7 @@ class LongWorker(Worker):
 
     def look(self, vm: str) -> Op[VMStatus | None]:
         try:
-            return (yield from status(self.me, vm))
+            return (yield from status(self.state, vm))
         except (BackendUnavailable, ClientClosed):
             return None
 

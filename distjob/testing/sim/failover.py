@@ -26,12 +26,21 @@ from typing import Any
 
 from distjob.errors import BackendUnavailable, DistjobError
 from distjob.protocol import lease as holding
-from distjob.protocol.async_job import give_up
-from distjob.protocol.begin import begin
-from distjob.protocol.effects import Append, Commit, Effect, KeepAlive, Op, OpenSession, Wait, ask
-from distjob.protocol.housekeeping import call_users, work
-from distjob.protocol.keepalive import beat
-from distjob.protocol.parts import HeldJob, Wish
+from distjob.protocol.async_job import detach_job
+from distjob.protocol.begin import JobSpec, begin
+from distjob.protocol.effects import (
+    Append,
+    Commit,
+    Effect,
+    KeepAlive,
+    Op,
+    OpenSession,
+    Wait,
+    perform,
+)
+from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
+from distjob.protocol.keepalive import keepalive_loop
+from distjob.protocol.state import HeldJob
 from distjob.rules.codec import decode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
 from distjob.rules.pause import due
@@ -100,7 +109,7 @@ class LossyNetwork(Network):
         self.epoch += 1
         world.seen["lost writes"] += self.primary.scan() != old.scan()
         if self._pauses:
-            longest = max(machine.me.ttl for machine in world.machines)
+            longest = max(machine.state.ttl for machine in world.machines)
             self.primary.paused_until = world.now + longest
         for machine in world.machines:
             self.behind.setdefault(machine, old)
@@ -173,10 +182,10 @@ class FailoverWorld(World):
         rng, users = self.rng, []
         for name in "abcde"[: rng.randint(2, 5)]:
             machine = Machine(self, name)
-            machine.me.pauses, machine.me.ttl = True, self.ttl * rng.choice((0.5, 1.0, 1.0))
+            machine.state.pauses, machine.state.ttl = True, self.ttl * rng.choice((0.5, 1.0, 1.0))
             self.machines.append(machine)
-            for op in (beat, work, call_users):
-                machine.run(op.__name__, op(machine.me))
+            for op in (keepalive_loop, housekeeping_loop, callback_loop):
+                machine.run(op.__name__, op(machine.state))
             users += [machine.run(f"w{n}", self._use(machine)) for n in range(rng.randint(1, 3))]
         for _ in range(rng.randint(1, 3)):
             stall = rng.uniform(0.5, SPAN / 2)
@@ -196,37 +205,41 @@ class FailoverWorld(World):
 
     def _use(self, machine: Machine) -> Op[None]:
         """Begin, hold and end random jobs."""
-        rng, me = self.rng, machine.me
+        rng, state = self.rng, machine.state
         while self.now < SPAN:
-            yield from ask(Wait(rng.random() * 0.5))
+            yield from perform(Wait(rng.random() * 0.5))
             vm, wish = rng.choice(self.vms), rng.choice(_WISHES)
             wait = rng.choice((None, 1.0, 2 * self.ttl))
             with suppress(DistjobError):
-                if (held := (yield from begins(me, vm, wish, wait))) is None:
+                if (held := (yield from begins(state, vm, wish, wait))) is None:
                     continue
                 if held.ticket.stays and not wish.adopts:
                     self._check_replicated(held)
                 yield from self._hold(machine, held)
 
     def _hold(self, machine: Machine, held: HeldJob) -> Op[None]:
-        rng, me = self.rng, machine.me
+        rng, state = self.rng, machine.state
         self._leases[held] = machine
         self.seen["granted"] += 1
         self.log(machine.name, f"holds {held.ticket.id} of {held.vm}")
         epoch = self.net.epoch
         longest = 4 * self.ttl if self.net.stalled else 2 * self.ttl  # a lost grant is held on
-        yield from ask(Wait(rng.choice((0.1, 0.5, longest)) * rng.random()))
-        self.seen["survived"] += epoch != self.net.epoch and held.holds(me.clock.monotonic())
-        if held.long and rng.random() < 0.5:
-            step = Wish("step", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=held.ticket.id)
+        yield from perform(Wait(rng.choice((0.1, 0.5, longest)) * rng.random()))
+        self.seen["survived"] += epoch != self.net.epoch and held.is_valid(state.clock.monotonic())
+        if held.is_async and rng.random() < 0.5:
+            step = JobSpec(
+                "step", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=held.ticket.id
+            )
             with suppress(DistjobError):
-                yield from self._hold(machine, (yield from begin(me, held.vm, step, 1.0)))
+                yield from self._hold(machine, (yield from begin(state, held.vm, step, 1.0)))
         del self._leases[held]
-        yield from (give_up if held.long and rng.random() < 0.2 else holding.end)(me, held)
+        yield from (detach_job if held.is_async and rng.random() < 0.2 else holding.end)(
+            state, held
+        )
 
     def _check_leases(self) -> bool:
         """Run after every step."""
-        valid = [h for h, m in self._leases.items() if m.up and h.holds(m.clock.monotonic())]
+        valid = [h for h, m in self._leases.items() if m.up and h.is_valid(m.clock.monotonic())]
         for one, other in combinations(valid, 2):
             if one.vm == other.vm and set(one.fence.own) & set(other.fence.own):
                 both = f"{one.ticket.id} and {other.ticket.id}"
@@ -249,7 +262,7 @@ class FailoverWorld(World):
             for ticket in due(decode(vm, found.version, found.value))
             if primary.alive(ticket.session)
             # A fail-over can bring back a ticket that has left. The next commit removes it.
-            and (vm, ticket.id) in self.watch.homes[ticket.session].me.asking
+            and (vm, ticket.id) in self.watch.homes[ticket.session].state.cleanup.in_flight
         ]
         self._due_since = {t.id: self._due_since.get(t.id, self.now) for t in waiting}
         self.seen["due"] += len(waiting)
@@ -261,12 +274,12 @@ class FailoverWorld(World):
 
 _LONG: dict[str, Any] = {"job": Job.ASYNC, "kind": AsyncJob.BACKUP}
 _WISHES = (
-    *(Wish("sync", job=job) for job in (Job.MODIFY, Job.QUERY, Job.QUERY)),
-    Wish("agent", agent=AgentJob.QUERY),
-    Wish("both", job=Job.QUERY, agent=AgentJob.QUERY),
-    Wish("async", **_LONG),
-    Wish("orphaning", on_owner_loss=OnOwnerLoss.ORPHAN, **_LONG),
-    Wish("adopt", adopts=True, **_LONG),
+    *(JobSpec("sync", job=job) for job in (Job.MODIFY, Job.QUERY, Job.QUERY)),
+    JobSpec("agent", agent=AgentJob.QUERY),
+    JobSpec("both", job=Job.QUERY, agent=AgentJob.QUERY),
+    JobSpec("async", **_LONG),
+    JobSpec("orphaning", on_owner_loss=OnOwnerLoss.ORPHAN, **_LONG),
+    JobSpec("adopt", adopts=True, **_LONG),
 )
 
 if __name__ == "__main__":

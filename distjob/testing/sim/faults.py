@@ -36,7 +36,7 @@ def strike(world: World, errands: Iterator[int]) -> None:
 
 
 def _befall(world: World, errands: Iterator[int], name: str, hit: _Hit) -> None:
-    up = [machine for machine in world.machines if machine.up and not machine.me.closing]
+    up = [machine for machine in world.machines if machine.up and not machine.state.closing]
     if up and world.net.faulty:
         machine = world.rng.choice(up)
         world.seen[name] += 1

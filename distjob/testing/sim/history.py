@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from distjob.protocol.parts import HeldJob, Wish
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.state import HeldJob
 from distjob.protocol.update import GRACE
 from distjob.rules.ticket import Progress
 from distjob.testing.sim.checkers.model import PlainTicket, slots_of
@@ -51,11 +52,17 @@ class Call(Asking):
     """One begin call, from its user's side; an adoption is one."""
 
     def __init__(
-        self, machine: Machine, name: str, vm: str, wish: Wish, wait: float | None, started: float
+        self,
+        machine: Machine,
+        name: str,
+        vm: str,
+        wish: JobSpec,
+        wait: float | None,
+        started: float,
     ) -> None:
         super().__init__(machine, name, vm, started)
         self.wish = replace(wish, api=name)
-        self.meant = wish.last
+        self.meant = wish.last_ticket
         self.wait = wait
         self.ending = False
         """The end of its job is under way."""
@@ -166,11 +173,11 @@ class Lease:
     def believed(self) -> bool:
         """Whether its user, knowing what its client does, acts on it."""
         machine, session = self.call.machine, self.held.session
-        if self.over or not machine.up or machine.asleep or not session.alive or self.held.taken:
+        if self.over or not machine.up or machine.asleep or not session.alive or self.held.evicted:
             return False
         return machine.clock.monotonic() < self.held.deadline
 
     @property
     def timed_out(self) -> bool:
         """Whether it was held for as long as its begin allowed."""
-        return self.call.machine.clock.monotonic() >= self.held.until
+        return self.call.machine.clock.monotonic() >= self.held.hold_until

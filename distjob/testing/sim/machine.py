@@ -110,7 +110,7 @@ class Machine:
         self.name = name
         drift = world.profile.drift
         self.clock = SimClock(world, 1.0 + world.rng.uniform(-drift, drift))
-        self.me = ClientState(
+        self.state = ClientState(
             Owner(name, f"host-{name}", 1),
             ttl=world.ttl,
             wait=30.0,
@@ -118,7 +118,7 @@ class Machine:
             pushed=world.rng.random() < 0.7,
             clock=self.clock,
             signal=lambda: SimSignal(world),
-            told=world.net.tells_ends,
+            reports_ends=world.net.tells_ends,
         )
         self.tasks: list[Task] = []
         self.crashed = False

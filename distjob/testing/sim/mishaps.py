@@ -44,7 +44,7 @@ def near(machine: Machine, chance: float) -> None:
 def _befall(machine: Machine, name: str, hit: Callable[[World, Machine], None]) -> None:
     world = machine.world
     others = [other for other in world.machines if other.up and other is not machine]
-    if machine.up and others and world.net.faulty and not machine.me.closing:
+    if machine.up and others and world.net.faulty and not machine.state.closing:
         world.seen[f"{name} of an owner"] += 1
         world.log(machine.name, f"{name} of an owner")
         hit(world, machine)

@@ -167,7 +167,7 @@ class Network:
                 self.world.watch.homes[session] = machine
                 return session
             case CloseSession(session):
-                if not (self.tells_ends or machine.me.closing):
+                if not (self.tells_ends or machine.state.closing):
                     # It was lost, and ends early: whoever waits for that knows the usual moment.
                     self.world.disturb(server.remaining([session])[session])
                 server.close_session(session)
@@ -247,7 +247,7 @@ class Network:
         """Exact; or, from a store that tells, a moment that is not too early."""
         if not self.tells_ends:
             return self.server.remaining(sessions)
-        watcher = machine.me.session.id if machine.me.session else ""
+        watcher = machine.state.session.id if machine.state.session else ""
         left = self.server.remaining(sessions, watcher)
         if watcher:
             self._tell(watcher)

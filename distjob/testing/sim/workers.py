@@ -14,10 +14,9 @@ from msgspec.structs import replace
 
 from distjob.errors import ClientClosed, DistjobError, LeaseLost, NotOwner, OutcomeUnknown
 from distjob.protocol import lease as holding
-from distjob.protocol.begin import adopt, begin, begin_now
-from distjob.protocol.effects import Op, Wait, ask
-from distjob.protocol.parts import HeldJob, Wish
-from distjob.protocol.state import ClientState
+from distjob.protocol.begin import JobSpec, adopt, begin, begin_now
+from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.state import ClientState, HeldJob
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, OnOwnerLoss, mask_of
 from distjob.testing.sim.history import Call
 from distjob.testing.sim.machine import Machine, Task
@@ -32,13 +31,13 @@ class Cancelled(BaseException):
     """What a cancellation throws into an operation (KeyboardInterrupt, asyncio's)."""
 
 
-def begins(me: ClientState, vm: str, wish: Wish, wait: float | None) -> Op[HeldJob | None]:
+def begins(state: ClientState, vm: str, wish: JobSpec, wait: float | None) -> Op[HeldJob | None]:
     """The operation that a client runs for this wish; it waits, unless ``wait`` is None."""
     if wish.adopts:
-        return (yield from adopt(me, vm, wish))
+        return (yield from adopt(state, vm, wish))
     if wait is None:
-        return (yield from begin_now(me, vm, wish))
-    return (yield from begin(me, vm, wish, wait))
+        return (yield from begin_now(state, vm, wish))
+    return (yield from begin(state, vm, wish, wait))
 
 
 class Worker:
@@ -46,7 +45,7 @@ class Worker:
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
-        self.me = machine.me
+        self.state = machine.state
         self.world = machine.world
         self.rng = machine.world.rng
         self.watch = machine.world.watch
@@ -54,11 +53,11 @@ class Worker:
 
     def work(self, errands: Iterator[int]) -> Op[None]:
         """Job after job, while there are some."""
-        while self.me.session is None:  # a user has no client before it is connected
-            yield from ask(Wait(0.05))
+        while self.state.session is None:  # a user has no client before it is connected
+            yield from perform(Wait(0.05))
         for _ in errands:
             yield from self.pause(0.4)
-            if self.me.closing:
+            if self.state.closing:
                 return
             yield from self.errand(self.rng.choice(self.world.vms))
 
@@ -69,18 +68,18 @@ class Worker:
             yield from self.hold(lease)
             yield from self.end(lease)
 
-    def wish(self) -> Wish:
+    def wish(self) -> JobSpec:
         rng, dice = self.rng, self.rng.random()
         if dice < 0.25:
             policy = rng.choice(list(OnOwnerLoss))
             mask = rng.choice((None, None, mask_of(rng.sample(PLAIN_JOBS, rng.randrange(4)))))
             kind = rng.choice(_KINDS)
-            return Wish("", job=Job.ASYNC, kind=kind, mask=mask, on_owner_loss=policy)
+            return JobSpec("", job=Job.ASYNC, kind=kind, mask=mask, on_owner_loss=policy)
         agent = rng.choice(list(AgentJob))
         if dice < 0.35:
-            return Wish("", agent=agent)
+            return JobSpec("", agent=agent)
         job = rng.choice(PLAIN_JOBS)
-        return Wish("", job=job, agent=agent if dice < 0.45 else None)
+        return JobSpec("", job=job, agent=agent if dice < 0.45 else None)
 
     def patience(self) -> float | None:
         dice = self.rng.random()
@@ -88,14 +87,14 @@ class Worker:
             return None
         return self.rng.uniform(0.0, 1.5) if dice < 0.45 else self.rng.uniform(2.0, 25.0)
 
-    def begin(self, vm: str, wish: Wish, wait: float | None) -> Op[Lease | None]:
+    def begin(self, vm: str, wish: JobSpec, wait: float | None) -> Op[Lease | None]:
         holds = self.world.profile.holds
         if holds and not wish.adopts and self.rng.random() < holds:
             wish = replace(wish, hold=self.rng.uniform(0.1, 3.0))
         call = self.watch.calls_begin(self.machine, vm, wish, wait)
         self.may_be_cancelled(call)
         try:
-            held = yield from begins(self.me, vm, call.wish, wait)
+            held = yield from begins(self.state, vm, call.wish, wait)
         except (DistjobError, Cancelled, GeneratorExit) as error:
             self.watch.raised(call, error)
             return None
@@ -124,7 +123,7 @@ class Worker:
         """Use what the job is for."""
         if self.rng.random() < 0.3:
             yield from self.listen(lease)
-        for _ in range(self.rng.randint(0, 7 if lease.held.long else 4)):
+        for _ in range(self.rng.randint(0, 7 if lease.held.is_async else 4)):
             if not self.use(lease) or not (yield from self.tend(lease)):
                 return
             yield from self.pause(self.rng.choice((0.1, 0.3, 0.3, self.world.ttl)))
@@ -139,7 +138,7 @@ class Worker:
         """Write to the guarded resource; False if the holder has found that it is lost."""
         if self.world.polite:
             try:
-                holding.check(self.me, lease.held)
+                holding.check(self.state, lease.held)
             except LeaseLost:
                 self.watch.told_lost(lease)
                 return False
@@ -150,7 +149,7 @@ class Worker:
         def told() -> None:
             lease.told += 1
 
-        lease.listens = yield from holding.on_lost(self.me, lease.held, told)
+        lease.listens = yield from holding.on_lost(self.state, lease.held, told)
 
     def end(self, lease: Lease) -> Op[None]:
         if not lease.over:
@@ -163,11 +162,11 @@ class Worker:
         call.ended = not call.leaving
         self.may_be_cancelled(call)
         forced = lease.held.ticket.id in self.watch.force.taken
-        begun = call.ended and lease.held.holds(self.me.clock.monotonic())
+        begun = call.ended and lease.held.is_valid(self.state.clock.monotonic())
         try:
-            yield from how(self.me, lease.held)
+            yield from how(self.state, lease.held)
         except LeaseLost:
-            if lease.held.taken and call.vm in self.world.net.resent:
+            if lease.held.evicted and call.vm in self.world.net.resent:
                 lease.listens = False  # its own commit, sent twice, looks like another's hand
             else:
                 self.watch.told_lost(lease)
@@ -185,4 +184,4 @@ class Worker:
         call.ending = False
 
     def pause(self, most: float) -> Op[None]:
-        yield from ask(Wait(self.rng.random() ** 2 * most))
+        yield from perform(Wait(self.rng.random() ** 2 * most))

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.protocol import admin
 from distjob.protocol import lease as holding
-from distjob.protocol.coalesce import FAILURES
-from distjob.protocol.effects import Op, Wait, ask
-from distjob.protocol.housekeeping import call_users, make_calls, work
-from distjob.protocol.keepalive import beat, open_session
-from distjob.protocol.parts import Wish
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.coalesce import SHARED_ERRORS
+from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.housekeeping import callback_loop, housekeeping_loop, run_callbacks
+from distjob.protocol.keepalive import keepalive_loop, open_session
 from distjob.protocol.shutdown import close
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import orphans
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from distjob.testing.sim.world import World
 
 
-_IN_ALL_WAYS = Wish("", job=Job.ASYNC, kind=AsyncJob.START, agent=AgentJob.QUERY)
+_IN_ALL_WAYS = JobSpec("", job=Job.ASYNC, kind=AsyncJob.START, agent=AgentJob.QUERY)
 """What any other job of the VM keeps out."""
 
 
@@ -67,7 +67,7 @@ def janitor(world: World) -> Machine:
 def _machine(world: World) -> Machine:
     machine = Machine(world, chr(ord("a") + len(world.machines)))
     world.machines.append(machine)
-    for name, op in (("heart", _beating), ("hands", work), ("calls", call_users)):
+    for name, op in (("heart", _beating), ("hands", housekeeping_loop), ("calls", callback_loop)):
         machine.run(name, _in_the_background(machine, op))
     return machine
 
@@ -85,67 +85,67 @@ def start(world: World, errands: Iterator[int], workers: int) -> None:
 
 
 def _sweeping(machine: Machine) -> Op[None]:
-    me, world = machine.me, machine.world
-    while world.now < 2 * SPAN and not me.closing:
-        yield from ask(Wait(me.ttl / 4))
-        with suppress(*FAILURES):
-            world.seen["swept"] += len((yield from sweep(me)))
+    state, world = machine.state, machine.world
+    while world.now < 2 * SPAN and not state.closing:
+        yield from perform(Wait(state.ttl / 4))
+        with suppress(*SHARED_ERRORS):
+            world.seen["swept"] += len((yield from sweep(state)))
 
 
 def _in_the_background(machine: Machine, op: Callable[[ClientState], Op[None]]) -> Op[None]:
-    yield from op(machine.me)
+    yield from op(machine.state)
     machine.running -= 1
     if not machine.running:
         machine.stopped.set()
 
 
-def _beating(me: ClientState) -> Op[None]:
-    while me.session is None and not me.closing:
+def _beating(state: ClientState) -> Op[None]:
+    while state.session is None and not state.closing:
         try:
-            yield from open_session(me)
+            yield from open_session(state)
         except BackendUnavailable:
-            yield from ask(Wait(0.1))
-    yield from beat(me)
+            yield from perform(Wait(0.1))
+    yield from keepalive_loop(state)
 
 
 def _closing(machine: Machine) -> Op[None]:
-    me, world = machine.me, machine.world
+    state, world = machine.state, machine.world
     if machine.pending:  # what is on its way may be applied between the last look and the end
         world.unclean = True
-    me.close()
+    state.close()
     machine.interrupted = True
     machine.rouse()
-    yield from ask(Wait(60.0, machine.stopped))
+    yield from perform(Wait(60.0, machine.stopped))
     try:
-        yield from close(me)
+        yield from close(state)
     except (BackendUnavailable, OutcomeUnknown):
         world.unclean = True
-    yield from make_calls(me)
+    yield from run_callbacks(state)
     machine.closed = True
 
 
 def _tidying(machine: Machine) -> Op[None]:
     """Adopt and end, or discard, what was left; then a job of each VM shows that nothing is."""
-    me, watch = machine.me, machine.world.watch
-    while me.session is None:
-        yield from ask(Wait(0.05))
-    for found in (yield from orphans(me)):
+    state, watch = machine.state, machine.world.watch
+    while state.session is None:
+        yield from perform(Wait(0.05))
+    for found in (yield from orphans(state)):
         if machine.world.rng.random() < 0.5:
             hand = watch.force.lays_hand_on(machine, found.vm, None)
-            watch.force.returned(hand, {(yield from admin.discard(me, found.vm)).ticket})
+            watch.force.returned(hand, {(yield from admin.discard(state, found.vm)).ticket})
         elif found.long is not None:
-            wish = Wish("", job=Job.ASYNC, kind=kind_of(found.long), adopts=True)
+            wish = JobSpec("", job=Job.ASYNC, kind=kind_of(found.long), adopts=True)
             yield from _begin_and_end(machine, found.vm, wish)
     for vm in machine.world.vms:
         yield from _begin_and_end(machine, vm, _IN_ALL_WAYS)
     yield from _closing(machine)
 
 
-def _begin_and_end(machine: Machine, vm: str, wish: Wish) -> Op[None]:
+def _begin_and_end(machine: Machine, vm: str, wish: JobSpec) -> Op[None]:
     wait = None if wish.adopts else 20.0
     call = machine.world.watch.calls_begin(machine, vm, wish, wait)
-    held = yield from begins(machine.me, vm, call.wish, wait)
+    held = yield from begins(machine.state, vm, call.wish, wait)
     lease = machine.world.watch.returned(call, held)
     if held is not None and lease is not None:
         lease.over = call.ended = True
-        yield from holding.end(machine.me, held)
+        yield from holding.end(machine.state, held)

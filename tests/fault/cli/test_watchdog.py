@@ -18,7 +18,7 @@ import pytest
 
 from distjob import clock
 from distjob.cli.run import supervise, watchdog
-from distjob.protocol.parts import MARGIN
+from distjob.protocol.state import MARGIN
 
 TTL = 10_000.0
 PATIENCE = 20.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from distjob import Client, Job
-from distjob.protocol.state import HANDS
+from distjob.protocol.state import HOUSEKEEPING
 from distjob.store import Committed, Missed, Store, Woken
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis.client import blocking
@@ -87,10 +87,10 @@ def test_a_forged_farewell_is_a_question(
     """That a session has ended is said without its secret, which has ended with it."""
     jobs = Client(connect(), ttl=TTL)
     with jobs.begin("vm", Job.MODIFY) as lease:
-        session = jobs._me.session
+        session = jobs._state.session
         assert session is not None
         deadline = session.deadline
-        until(lambda: jobs._me.receiver is HANDS)
+        until(lambda: jobs._state.waiting.receiver is HOUSEKEEPING)
         number = session.id.rpartition(".")[2].encode()
         admin.publish(channel_of(fresh_namespace, session.id), b"ended:" + number)
         until(lambda: session.deadline > deadline)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from distjob.protocol import admin, begin, housekeeping, shutdown, tries, update, withdraw
+from distjob.protocol import admin, begin, housekeeping, shutdown, update, withdraw
 from distjob.protocol import async_job as owner
 from distjob.protocol import lease as holding
 from distjob.protocol.state import ClientState
@@ -57,13 +57,13 @@ def orphans_of_waiters(patch: Patch) -> None:
 
 def orphans_forgotten(patch: Patch) -> None:
     """With the session goes what was to be taken out, also what outlives it."""
-    honest = ClientState.lose
+    honest = ClientState.lose_session
 
     def lose(self: ClientState, *args: str) -> None:
         honest(self, *args)
-        self.leftovers.clear()
+        self.cleanup.pending.clear()
 
-    patch.setattr(ClientState, "lose", lose)
+    patch.setattr(ClientState, "lose_session", lose)
 
 
 def adopted_from_the_living(patch: Patch) -> None:
@@ -123,25 +123,25 @@ def never_adopted(patch: Patch) -> None:
 
 
 def cancelled_adoptions_end_the_job(patch: Patch) -> None:
-    honest = update.dropping
+    honest = update.removal_edit
 
-    def dropping(me, ticket_id, *, gives_back):
-        return honest(me, ticket_id, gives_back=False)
+    def dropping(state, ticket_id, *, detaches):
+        return honest(state, ticket_id, detaches=False)
 
-    patch.setattr(update, "dropping", dropping)
-    patch.setattr(withdraw, "dropping", dropping)
-    patch.setattr(shutdown, "dropping", dropping)
+    patch.setattr(update, "removal_edit", dropping)
+    patch.setattr(withdraw, "removal_edit", dropping)
+    patch.setattr(shutdown, "removal_edit", dropping)
 
 
 def detached_and_kept(patch: Patch) -> None:
     """Acknowledged, and not made."""
 
-    def give_up(me, held):
+    def give_up(state, held):
         yield from ()
         held.ended = True
-        me.holdings.part(held)
+        state.holdings.remove(held)
 
-    patch.setattr(owner, "give_up", give_up)
+    patch.setattr(owner, "detach_job", give_up)
 
 
 def phases_not_written(patch: Patch) -> None:
@@ -192,13 +192,13 @@ def masks_of_orphans_ignored(patch: Patch) -> None:
 
 
 def aborts_not_told(patch: Patch) -> None:
-    honest = tries.woken
+    honest = update.woken
 
     def woken(old, new, author):
         asked = new.async_ and new.async_.abort and old.async_ and not old.async_.abort
         return frozenset() if asked else honest(old, new, author)
 
-    patch.setattr(tries, "woken", woken)
+    patch.setattr(update, "woken", woken)
 
 
 def aborts_not_written(patch: Patch) -> None:
@@ -255,24 +255,24 @@ def evictions_never_forgotten(patch: Patch) -> None:
 
 def held_for_ever(patch: Patch) -> None:
     """Who may hold a job for a short time only is told that it is lost, and keeps it."""
-    patch.setattr(housekeeping, "expire", lambda me: 1e9)
+    patch.setattr(housekeeping, "expire_hold_limits", lambda state: 1e9)
 
 
 def late_ends_succeed(patch: Patch) -> None:
-    patch.setattr(holding, "check", lambda me, held: None)
-    patch.setattr(holding, "_confirm", lambda me, held, changed: iter(()))
+    patch.setattr(holding, "check", lambda state, held: None)
+    patch.setattr(holding, "_confirm_release", lambda state, held, changed: iter(()))
 
 
 def discarded_from_the_living(patch: Patch) -> None:
     honest = admin.discard
 
-    def discard(me, vm, ticket=""):
+    def discard(state, vm, ticket=""):
         def edit(record):
             running = record.async_
             new = record.remove([running.ticket.id], wall=0.0) if running else record
             return new, None
 
-        yield from admin.by_hand(me, vm, edit, update.NOBODY)
-        return (yield from honest(me, vm, ticket))
+        yield from admin.update_with_any_session(state, vm, edit, update.NO_SESSIONS)
+        return (yield from honest(state, vm, ticket))
 
     patch.setattr(admin, "discard", discard)

@@ -8,11 +8,10 @@ import msgspec
 import pytest
 
 from distjob.errors import RecordError
-from distjob.protocol import begin, hearing, sweep, tries, update, wait
-from distjob.protocol.effects import ask
-from distjob.protocol.holdings import Holdings
-from distjob.protocol.parts import IDLE, Session
-from distjob.protocol.state import ClientState
+from distjob.protocol import begin, sweep, update, wait
+from distjob.protocol.effects import perform
+from distjob.protocol.state import IDLE, ClientState, Session
+from distjob.protocol.state.holdings import Holdings
 from distjob.rules.codec import decode, encode
 from distjob.rules.fence import Fence, fence_of
 from distjob.rules.jobs import Slot
@@ -30,9 +29,9 @@ def deadline_too_late(patch: Patch) -> None:
 
     def renewed(self: Session, sent: float) -> None:
         self.deadline = sent + 1.3 * self.ttl
-        self.next_beat = sent + self.ttl / 3
+        self.next_renewal = sent + self.ttl / 3
 
-    patch.setattr(Session, "renewed", renewed)
+    patch.setattr(Session, "mark_renewed", renewed)
 
 
 def stale_commits_applied(patch: Patch) -> None:
@@ -140,17 +139,17 @@ def one_too_many(patch: Patch) -> None:
 
 
 def the_living_evicted(patch: Patch) -> None:
-    def probe(me: ClientState, sessions: frozenset[str]) -> Iterator[object]:
-        left = yield from ask(wait.Remaining(sessions))
-        return frozenset(s for s in sessions if left[s] < me.ttl), me.ttl
+    def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
+        left = yield from perform(wait.Remaining(sessions))
+        return frozenset(s for s in sessions if left[s] < state.ttl), state.ttl
 
     patch.setattr(wait, "probe", probe)
 
 
 def the_dead_believed(patch: Patch) -> None:
-    def probe(me: ClientState, sessions: frozenset[str]) -> Iterator[object]:
+    def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
         yield from ()
-        return frozenset(), me.ttl
+        return frozenset(), state.ttl
 
     patch.setattr(begin, "probe", probe)
 
@@ -159,10 +158,10 @@ def impatience(patch: Patch) -> None:
     """Waiters that time out without having been let in, before their time."""
     honest = begin.wait_in_line
 
-    def wait_in_line(me, session, vm, ticket_id, view, *, until):
-        return honest(me, session, vm, ticket_id, view, until=until - 1.0)
+    def wait_in_line(state, session, vm, ticket_id, view, *, until):
+        return honest(state, session, vm, ticket_id, view, until=until - 1.0)
 
-    patch.setattr(begin, "wait_in_line", wait_in_line)
+    patch.setattr(begin, "wait_in_queue", wait_in_line)
 
 
 def nobody_is_woken(patch: Patch) -> None:
@@ -171,20 +170,20 @@ def nobody_is_woken(patch: Patch) -> None:
     def nobody(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
         return frozenset()
 
-    def look(me: ClientState, vm: str) -> Iterator[object]:
+    def look(state: ClientState, vm: str) -> Iterator[object]:
         yield from ()
-        return me.views.get(vm, IDLE)
+        return state.cache.snapshots.get(vm, IDLE)
 
-    patch.setattr(tries, "woken", nobody)
-    patch.setattr(wait, "look", look)
+    patch.setattr(update, "woken", nobody)
+    patch.setattr(wait, "read_record", look)
 
 
 def the_living_swept(patch: Patch) -> None:
-    patch.setattr(sweep, "_is_dead", lambda job: not job.left)
+    patch.setattr(sweep, "_is_expired", lambda job: not job.left)
 
 
 def the_dead_never_evicted(patch: Patch) -> None:
-    def probe(me: ClientState, sessions: frozenset[str]) -> Iterator[object]:
+    def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
         yield from ()
         return frozenset(), 1e6
 
@@ -200,16 +199,16 @@ def ends_forgotten(patch: Patch) -> None:
 
 
 def sessions_left_open(patch: Patch) -> None:
-    def close(me: ClientState) -> Iterator[object]:
+    def close(state: ClientState) -> Iterator[object]:
         yield from ()
 
     patch.setattr(workload, "close", close)
 
 
 def idle_records_kept(patch: Patch) -> None:
-    patch.setattr(tries, "encode", lambda record: encode(record) or b"distjob/2 a3e3e2f1 {}")
+    patch.setattr(update, "encode", lambda record: encode(record) or b"distjob/2 a3e3e2f1 {}")
     patch.setattr(update, "decode", _lenient)
-    patch.setattr(hearing, "decode", _lenient)
+    patch.setattr(wait, "decode", _lenient)
 
 
 def _lenient(vm: str, version: int, value: bytes | None) -> JobRecord:
@@ -219,9 +218,9 @@ def _lenient(vm: str, version: int, value: bytes | None) -> JobRecord:
 def lost_at_once(patch: Patch) -> None:
     def renewed(self: Session, sent: float) -> None:
         self.deadline = sent + self.ttl / 6
-        self.next_beat = sent + self.ttl / 3
+        self.next_renewal = sent + self.ttl / 3
 
-    patch.setattr(Session, "renewed", renewed)
+    patch.setattr(Session, "mark_renewed", renewed)
 
 
 def losses_told_twice(patch: Patch) -> None:
@@ -229,7 +228,7 @@ def losses_told_twice(patch: Patch) -> None:
 
     def lose_all(self: Holdings, *why: str) -> None:
         for held in self.jobs():
-            held.callbacks *= 2
+            held.loss_callbacks *= 2
         honest(self, *why)
 
     patch.setattr(Holdings, "lose_all", lose_all)
@@ -240,7 +239,7 @@ def losses_not_told(patch: Patch) -> None:
 
     def lose_all(self: Holdings, *why: str) -> None:
         for held in self.jobs():
-            held.callbacks = ()
+            held.loss_callbacks = ()
         honest(self, *why)
 
     patch.setattr(Holdings, "lose_all", lose_all)
@@ -265,4 +264,4 @@ def wake_ups_to_the_wrong(patch: Patch) -> None:
     def broken(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
         return frozenset((new.queue[0].session, author))  # there need not be one
 
-    patch.setattr(tries, "woken", broken)
+    patch.setattr(update, "woken", broken)

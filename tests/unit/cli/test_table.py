@@ -14,7 +14,7 @@ from distjob.cli.demo.processes import beside
 from distjob.cli.rows import COLUMNS, rows_of
 from distjob.cli.table import Jobs, Screenful
 from distjob.errors import RecordError
-from distjob.protocol.status import unreadable
+from distjob.protocol.status import unreadable_status
 
 
 def _row(vm: str, **facts: str) -> dict[str, str]:
@@ -84,7 +84,7 @@ def test_nothing_of_a_job_is_cut(width: int, length: int) -> None:
 
 @pytest.mark.parametrize("width", [60, 140])
 def test_why_a_record_can_not_be_read_stands_below_the_vm(width: int) -> None:
-    rows = rows_of([unreadable("vm-7", RecordError("it is broken: delete it"))])
+    rows = rows_of([unreadable_status("vm-7", RecordError("it is broken: delete it"))])
     drawn = _drawn(Jobs(rows), width)
     assert drawn[1].split() == ["vm-7", "?", "unreadable"]
     assert drawn[2].strip() == "it is broken: delete it"

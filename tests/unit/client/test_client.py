@@ -84,7 +84,7 @@ def test_a_loss_is_told_once_by_state_error_and_callback(server, store):
 
 
 def server_session(client):
-    return client._me.session.id
+    return client._state.session.id
 
 
 def test_a_callback_that_fails_is_logged_and_harms_nobody(server, store, caplog):

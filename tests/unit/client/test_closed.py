@@ -273,7 +273,7 @@ def test_a_loss_is_told_by_a_client_that_closes_before_its_threads_woke(
     lease = client.begin("vm", "modify", hold=60)
     one = over(lease._held)
     setattr(one, "deadline" if how == "session" else "until", clock.monotonic())
-    client._me.holdings.next_limit = clock.monotonic()
+    client._state.holdings.next_limit = clock.monotonic()
     client.close()
     lost = [(event.how, event.why) for event in told if isinstance(event, Lost)]
     assert lost == [(how, why)]
@@ -327,10 +327,10 @@ def test_so_does_a_wait_for_an_abort(client: Any) -> None:
 
 def test_it_waits_for_no_sweep(client: Any, server: MemoryServer) -> None:
     """A sweep of a slow store may take minutes, in which nobody would renew what is held."""
-    me, store = getattr(client, "_thing", client)._me, store_of(client)
+    state, store = getattr(client, "_thing", client)._state, store_of(client)
     lease = client.begin("vm", "modify")
     let_sweep(client)
-    until(lambda: 0.0 < me.sweep_at < inf)
+    until(lambda: 0.0 < state.cleanup.sweep_at < inf)
     store.hangs = "not made"
     let_sweep(client)
     assert store.hanging.wait(PATIENCE)
@@ -343,8 +343,8 @@ def let_sweep(client: Any) -> None:
     thing = getattr(client, "_thing", client)
 
     async def now() -> None:
-        thing._me.sweep_at = 0.0
-        thing._me.stir.set()
+        thing._state.cleanup.sweep_at = 0.0
+        thing._state.cleanup.housekeeping_wakeup.set()
         thing._store.interrupt()
 
     if isinstance(client, ProxyClient):

@@ -17,7 +17,7 @@ import pytest
 from distjob import Client, Job, connect
 from distjob.aio import AsyncClient
 from distjob.drivers.blocking import Runner
-from distjob.protocol.parts import HeldJob
+from distjob.protocol.state import HeldJob
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.wait import until
 

@@ -21,12 +21,11 @@ from distjob import (
 )
 from distjob.aio import AsyncClient
 from distjob.hooks import Lost
+from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Call, CloseSession, Commit, Interrupt, Op, Within
-from distjob.protocol.housekeeping import call_users, work
-from distjob.protocol.lease import ask_whether_held, leave
-from distjob.protocol.limits import expire, limit
-from distjob.protocol.parts import MARGIN, HeldJob, Wish
-from distjob.protocol.state import HANDS
+from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
+from distjob.protocol.lease import check_in_store, end_later, expire_hold_limits
+from distjob.protocol.state import HOUSEKEEPING, MARGIN, HeldJob
 from distjob.rules.jobs import Job, OnOwnerLoss
 from distjob.rules.ticket import Left
 from distjob.store import Committed
@@ -74,7 +73,7 @@ def test_a_hung_body_loses_its_job_and_the_next_is_let_in(
 
 def test_who_ends_in_time_hears_nothing_of_it(jobs: Client) -> None:
     with jobs.begin("vm", "modify", hold=60) as lease:
-        assert lease.remaining <= jobs._me.ttl  # of its session
+        assert lease.remaining <= jobs._state.ttl  # of its session
     with pytest.raises(NotOwner, match="ended already"):
         lease.end()
 
@@ -152,11 +151,11 @@ class Hung:
 
     def __init__(self, loss: OnOwnerLoss = OnOwnerLoss.RELEASE) -> None:
         self.now = 100.0
-        self.me = client_state(clock=self)
-        self.me.opened("s", self.now)
+        self.state = client_state(clock=self)
+        self.state.start_session("s", self.now)
         from distjob.protocol.begin import begin
 
-        op = begin(self.me, "vm", Wish("api", job=Job.MODIFY, hold=3.0), 1.0)
+        op = begin(self.state, "vm", JobSpec("api", job=Job.MODIFY, hold=3.0), 1.0)
         next(op)  # how long it waits
         next(op)
         self.held: HeldJob = self.last(op, Committed(5))
@@ -176,12 +175,12 @@ class Hung:
 
 def test_the_holder_is_told_before_the_store() -> None:
     hung = Hung()
-    calls = call_users(hung.me)
+    calls = callback_loop(hung.state)
     assert next(calls).seconds == 3.0  # type: ignore[attr-defined]
     hung.now += 3.0
     calls.send(None)
-    assert (hung.held.how, hung.held.holds(hung.now)) == ("hold", False)
-    hands = work(hung.me)
+    assert (hung.held.loss_cause, hung.held.is_valid(hung.now)) == ("hold", False)
+    hands = housekeeping_loop(hung.state)
     assert next(hands).timeout == MARGIN * 10.0  # type: ignore[attr-defined]
     hung.now += MARGIN * 10.0
     sent = hands.send([])
@@ -193,10 +192,10 @@ def test_so_it_is_when_the_session_was_lost() -> None:
     """The store answers again at the deadline: what the holder was about to write comes first."""
     hung = Hung()
     hung.now += 9.0
-    assert hung.me.session is not None
-    hung.me.lose(hung.me.session, "it could not be renewed in time")
-    hung.me.opened("next", hung.now)
-    hands = work(hung.me)
+    assert hung.state.session is not None
+    hung.state.lose_session(hung.state.session, "it could not be renewed in time")
+    hung.state.start_session("next", hung.now)
+    hands = housekeeping_loop(hung.state)
     assert next(hands).timeout == pytest.approx(MARGIN * 10.0)  # type: ignore[attr-defined]
     hung.now += MARGIN * 10.0
     assert hands.send([]) == CloseSession("s")
@@ -205,19 +204,19 @@ def test_so_it_is_when_the_session_was_lost() -> None:
 def test_hands_whose_calls_hang_see_to_it_too() -> None:
     """A user's callback never returns, so that nobody but the hands finds out."""
     hung = Hung()
-    hands = work(hung.me)
+    hands = housekeeping_loop(hung.state)
     assert next(hands).timeout == 3.0  # type: ignore[attr-defined]
     hung.now += 3.0
     hands.send([])
-    assert hung.held.how == "hold"
+    assert hung.held.loss_cause == "hold"
 
 
 def test_hands_that_listen_are_told_before_a_callback_may_hang() -> None:
     """The job was begun after they had begun to listen: they know of no limit."""
     hung = Hung()
-    hung.held.callbacks = (hung.monotonic,)  # type: ignore[assignment]
-    hung.me.receiver = HANDS
-    calls = call_users(hung.me)
+    hung.held.loss_callbacks = (hung.monotonic,)  # type: ignore[assignment]
+    hung.state.waiting.receiver = HOUSEKEEPING
+    calls = callback_loop(hung.state)
     next(calls)
     hung.now += 3.0
     assert isinstance(calls.send(None), Interrupt)
@@ -226,19 +225,19 @@ def test_hands_that_listen_are_told_before_a_callback_may_hang() -> None:
 
 def test_a_job_that_has_ended_is_not_lost_later() -> None:
     hung = Hung()
-    leave(hung.me, hung.held)
+    end_later(hung.state, hung.held)
     hung.now += 3.0
-    assert expire(hung.me) == math.inf
-    assert hung.held.how is None
+    assert expire_hold_limits(hung.state) == math.inf
+    assert hung.held.loss_cause is None
 
 
 def test_the_clock_is_looked_at_once_for_all_that_is_not_due() -> None:
     hung = Hung()
-    assert expire(hung.me) == 3.0
-    limit(hung.me, hung.held, hung.now + 9.0)  # never later
-    assert expire(hung.me) == 3.0
-    limit(hung.me, hung.held, hung.now + 1.0)
-    assert expire(hung.me) == 1.0
+    assert expire_hold_limits(hung.state) == 3.0
+    hung.state.holdings.set_hold_limit(hung.held, hung.now + 9.0)  # never later
+    assert expire_hold_limits(hung.state) == 3.0
+    hung.state.holdings.set_hold_limit(hung.held, hung.now + 1.0)
+    assert expire_hold_limits(hung.state) == 1.0
 
 
 # -- cancel ----------------------------------------------------------------------------------------
@@ -319,7 +318,7 @@ def test_check_may_ask_the_store(server: MemoryServer) -> None:
         with pytest.raises(LeaseLost):
             lease.check()
         lease = jobs.begin("vm", "modify")
-        limit = next(ask_whether_held(jobs._me, lease._held))
+        limit = next(check_in_store(jobs._state, lease._held))
         assert isinstance(limit, Within), "not for as long as a store's time-out is"
         server._sessions.clear()
         with pytest.raises(LeaseLost, match="its session has ended"):

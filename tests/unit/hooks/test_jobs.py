@@ -134,9 +134,9 @@ def test_a_session_is_lost_while_its_job_is_being_ended(house: House) -> None:
 
     def made(commit: Callable[[], Reply]) -> Reply:
         reply = commit()
-        session = a._me.session
+        session = a._state.session
         assert session
-        a._me.lose(session, "the keeper was quicker")
+        a._state.lose_session(session, "the keeper was quicker")
         return reply
 
     lease = a.begin("vm", "modify")
@@ -145,9 +145,9 @@ def test_a_session_is_lost_while_its_job_is_being_ended(house: House) -> None:
     assert told.kinds == [Begun, Ended]
 
     def not_made(_commit: Callable[[], Reply]) -> Reply:
-        session = a._me.session
+        session = a._state.session
         assert session
-        a._me.lose(session, "the keeper was quicker")
+        a._state.lose_session(session, "the keeper was quicker")
         return Gone(frozenset((session.id,)))
 
     lease = a.begin("vm", "modify")

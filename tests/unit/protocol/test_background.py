@@ -22,7 +22,7 @@ from distjob import Client, Job, clock
 from distjob.aio import AsyncClient
 from distjob.config import load, open_backend, open_backend_async
 from distjob.protocol import status
-from distjob.protocol.holdings import Holdings
+from distjob.protocol.state.holdings import Holdings
 from distjob.store import AsyncStore, Committed, Reply, Store
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.leases import keep
@@ -111,7 +111,7 @@ def test_a_chore_that_hangs_does_not_stop_renewal(connect: Connect) -> None:
     with Client(store, ttl=TTL) as jobs:
         lease, left = jobs.begin("vm", Job.MODIFY), jobs.begin("left", Job.MODIFY)
         store.commit = commit
-        jobs._me.leave("left", left._held.ticket.id)
+        jobs._state.schedule_cleanup("left", left._held.ticket.id)
         assert hangs.wait(PATIENCE)
         beats.wait(7)
         lease.check()
@@ -130,7 +130,7 @@ def test_a_value_that_is_too_deep_does_not_end_the_background(connect: Connect) 
     store, hand = connect(), connect()
     beats, heard = Beats(store), threading.Event()
     with Client(store, ttl=TTL) as jobs, Client(connect(), ttl=TTL) as other:
-        long, session = jobs.begin_async("vm", "backup"), jobs._me.session
+        long, session = jobs.begin_async("vm", "backup"), jobs._state.session
         assert session is not None
         keep(jobs.begin("poisoned", Job.MODIFY))
         long.on_abort(lambda _: heard.set())
@@ -150,7 +150,7 @@ def test_a_value_that_is_too_deep_does_not_end_the_background(connect: Connect) 
 def test_the_hands_outlive_any_error(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    honest, broken = Holdings.judge, threading.Event()
+    honest, broken = Holdings.apply_record, threading.Event()
 
     def judge(self: Holdings, *given: Any) -> None:
         if threading.current_thread().name == "distjob-chores" and not broken.is_set():
@@ -163,10 +163,10 @@ def test_the_hands_outlive_any_error(
         keep(jobs.begin("vm", Job.MODIFY))
         long = jobs.begin_async("long", "backup")
         long.on_abort(lambda _: heard.set())
-        monkeypatch.setattr(Holdings, "judge", judge)
+        monkeypatch.setattr(Holdings, "apply_record", judge)
         with caplog.at_level(logging.ERROR, "distjob"):
             with jobs._runner.lock:
-                jobs._me.holdings.suspect("vm")
+                jobs._state.holdings.request_read("vm")
             other.abort("long")
             assert broken.wait(PATIENCE)
             assert heard.wait(PATIENCE)
@@ -203,7 +203,7 @@ def test_on_asyncio_a_chore_that_hangs_does_not_stop_renewal(connect_async: Conn
         async with AsyncClient(opened, ttl=TTL) as jobs:
             lease, left = await jobs.begin("vm", Job.MODIFY), await jobs.begin("left", Job.MODIFY)
             store.hangs, goal = True, store.beats + 7
-            jobs._me.leave("left", left._held.ticket.id)
+            jobs._state.schedule_cleanup("left", left._held.ticket.id)
             async with asyncio.timeout(PATIENCE):
                 while store.beats < goal:
                     await asyncio.sleep(0.01)

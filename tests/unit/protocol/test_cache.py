@@ -6,20 +6,18 @@ from typing import Any
 
 import pytest
 
+from distjob.protocol.begin import JobSpec, new_ticket
 from distjob.protocol.effects import Commit, Receive, Remaining
-from distjob.protocol.hearing import hear
-from distjob.protocol.lately import MOMENT, MOST, Lately
-from distjob.protocol.parts import IDLE, Session, View, Wish
-from distjob.protocol.state import ClientState
-from distjob.protocol.tries import LONG
-from distjob.protocol.update import change
-from distjob.protocol.wait import FRESH, wait_in_line
+from distjob.protocol.state import IDLE, ClientState, Session, Snapshot
+from distjob.protocol.state.cache import MAX_ENTRIES, MAX_RECORD_AGE, LivenessCache, RecordCache
+from distjob.protocol.update import LONG_QUEUE, update_record
+from distjob.protocol.wait import TRUST_PERIOD, dispatch, wait_in_queue
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 from distjob.store import ABSENT, Ended, Event, Missed
 from support.state import client_state
 
-WISH = Wish("x", job=Job.MODIFY)
+WISH = JobSpec("x", job=Job.MODIFY)
 
 
 class Clock:
@@ -37,44 +35,54 @@ def clock() -> Clock:
     return Clock()
 
 
-def client(clock: Clock, *, told: bool = True) -> tuple[ClientState, Session, View]:
+def client(clock: Clock, *, told: bool = True) -> tuple[ClientState, Session, Snapshot]:
     """A client, its session, and a VM that another holds."""
-    me = client_state(clock=clock, told=told)
-    other = me.opened("other", clock.now)
-    held = JobRecord().request(me.ticket(other, WISH), wall=0.0)[1]
-    return me, me.opened("mine", clock.now), View(7, held.at(7))
+    state = client_state(clock=clock, reports_ends=told)
+    other = state.start_session("other", clock.now)
+    held = JobRecord().request(new_ticket(state, other, WISH), wall=0.0)[1]
+    return state, state.start_session("mine", clock.now), Snapshot(7, held.at(7))
 
 
-@pytest.mark.parametrize(("after", "expected"), [(MOMENT / 2, 7), (2 * MOMENT, ABSENT)])
+@pytest.mark.parametrize(
+    ("after", "expected"), [(MAX_RECORD_AGE / 2, 7), (2 * MAX_RECORD_AGE, ABSENT)]
+)
 def test_who_goes_on_at_once_begins_from_the_record_that_it_has_left(
     clock: Clock, after: float, expected: int
 ) -> None:
-    me, session, busy = client(clock)
-    me.saw("vm", busy)
+    state, session, busy = client(clock)
+    state.observe("vm", busy)
     clock.now += after
-    ticket = me.ticket(session, WISH)
+    ticket = new_ticket(state, session, WISH)
     first: Any = next(
-        change(me, session, "vm", lambda r: r.request(ticket, wall=0.0)[::-1], until=clock.now + 30)
+        update_record(
+            state,
+            session,
+            "vm",
+            lambda r: r.request(ticket, wall=0.0)[::-1],
+            deadline=clock.now + 30,
+        )
     )
     assert isinstance(first, Commit)
     assert first.expected == expected
 
 
 def test_a_vm_that_was_left_idle_is_begun_as_one_that_was_never_seen(clock: Clock) -> None:
-    me, _, busy = client(clock)
-    me.saw("vm", busy)
-    me.saw("vm", IDLE, 8)
-    assert me.lately.seen("vm") is IDLE
+    state, _, busy = client(clock)
+    state.observe("vm", busy)
+    state.observe("vm", IDLE, 8)
+    assert state.cache.pop_recent("vm") is IDLE
 
 
-def asks(me: ClientState, session: Session, busy: View) -> bool:
+def asks(state: ClientState, session: Session, busy: Snapshot) -> bool:
     """Whether who gets in line asks for the session before it; the store says that it lives."""
-    ticket = me.ticket(session, WISH)
+    ticket = new_ticket(state, session, WISH)
     record = busy.record.request(ticket, wall=0.0)[1]
-    version = max((busy.version, *(view.version for view in me.views.values()))) + 1
-    view = View(version, record.at(version))
-    me.saw("vm", view)
-    waiting = wait_in_line(me, session, "vm", ticket.id, view, until=me.clock.monotonic() + 30)
+    version = max((busy.version, *(view.version for view in state.cache.snapshots.values()))) + 1
+    view = Snapshot(version, record.at(version))
+    state.observe("vm", view)
+    waiting = wait_in_queue(
+        state, session, "vm", ticket.id, view, deadline=state.clock.monotonic() + 30
+    )
     asked: Any = next(waiting)
     found = isinstance(asked, Remaining)
     if found:
@@ -82,7 +90,7 @@ def asks(me: ClientState, session: Session, busy: View) -> bool:
         asked = waiting.send({"other": 5.0})
     assert isinstance(asked, Receive)
     waiting.close()
-    me.dismiss("vm", ticket.id)
+    state.finish_begin("vm", ticket.id)
     return found
 
 
@@ -91,56 +99,58 @@ def test_who_waits_behind_the_same_session_again_need_not_ask_for_it(
     clock: Clock, told: bool, again: bool
 ) -> None:
     """Only if the store tells of its end; else it may have ended before its time."""
-    me, session, busy = client(clock, told=told)
-    assert asks(me, session, busy)
-    assert asks(me, session, busy) is again
+    state, session, busy = client(clock, told=told)
+    assert asks(state, session, busy)
+    assert asks(state, session, busy) is again
     clock.now += 5.1
-    session.renewed(clock.now)
-    assert asks(me, session, busy)
+    session.mark_renewed(clock.now)
+    assert asks(state, session, busy)
 
 
 @pytest.mark.parametrize("event", [Ended("other"), Missed()])
 def test_it_asks_once_the_session_may_have_ended(clock: Clock, event: Event) -> None:
-    me, session, busy = client(clock)
-    assert asks(me, session, busy)
-    hear(me, event)
-    assert asks(me, session, busy)
+    state, session, busy = client(clock)
+    assert asks(state, session, busy)
+    dispatch(state, event)
+    assert asks(state, session, busy)
 
 
 @pytest.mark.parametrize(
-    ("ahead", "ago", "at_once"), [(LONG, 0.1, False), (LONG - 1, 0.1, True), (LONG, 1.0, True)]
+    ("ahead", "ago", "at_once"),
+    [(LONG_QUEUE, 0.1, False), (LONG_QUEUE - 1, 0.1, True), (LONG_QUEUE, 1.0, True)],
 )
 def test_far_back_in_a_line_one_who_has_just_come_is_asked_for_later(
     clock: Clock, ahead: int, ago: float, at_once: bool
 ) -> None:
-    me, session, busy = client(clock)
-    record, mine = busy.record, me.ticket(session, WISH)
-    others = Session("before", me.ttl, clock.now)
-    for ticket in (*(WISH.ticket(others, me.owner, -ago) for _ in range(ahead)), mine):
+    state, session, busy = client(clock)
+    record, mine = busy.record, new_ticket(state, session, WISH)
+    others = Session("before", state.ttl, clock.now)
+    for ticket in (*(WISH.ticket(others, state.owner, -ago) for _ in range(ahead)), mine):
         record = record.request(ticket, wall=0.0)[1]
-    me.saw("vm", view := View(8, record))
-    waiting = wait_in_line(me, session, "vm", mine.id, view, until=clock.now + 30)
+    state.observe("vm", view := Snapshot(8, record))
+    waiting = wait_in_queue(state, session, "vm", mine.id, view, deadline=clock.now + 30)
     asked = next(waiting)
     if not at_once:
-        assert asked == Receive("mine", FRESH)
-        clock.now += FRESH
+        assert asked == Receive("mine", TRUST_PERIOD)
+        clock.now += TRUST_PERIOD
         asked = waiting.send([])
     assert asked == Remaining(frozenset({"before"}))
 
 
 def test_an_end_that_is_told_before_the_answer_is_not_forgotten(clock: Clock) -> None:
-    lately = Lately(clock, told=True)
-    lately.asks({"other"})
-    lately.ended("other")
-    lately.lives({"other"}, 5.0)  # as was answered before
-    assert lately.surely({"other"}) <= 0
+    liveness = LivenessCache(clock, reports_ends=True)
+    liveness.start_probe({"other"})
+    liveness.discard("other")
+    liveness.mark_alive({"other"}, 5.0)  # as was answered before
+    assert liveness.alive_for({"other"}) <= 0
 
 
 def test_it_does_not_grow_for_ever(clock: Clock) -> None:
-    lately = Lately(clock, told=True)
+    liveness = LivenessCache(clock, reports_ends=True)
+    records = RecordCache(clock)
     _, _, busy = client(clock)
-    for number in range(2 * MOST + 1):
-        lately.left(f"vm{number}", busy)
-        lately.asks({f"session{number}"})
-    assert len(lately._records) <= MOST
-    assert len(lately._alive) <= MOST
+    for number in range(2 * MAX_ENTRIES + 1):
+        records.put_recent(f"vm{number}", busy, ABSENT)
+        liveness.start_probe({f"session{number}"})
+    assert len(records._recent) <= MAX_ENTRIES
+    assert len(liveness._alive_until) <= MAX_ENTRIES

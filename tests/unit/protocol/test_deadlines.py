@@ -7,11 +7,11 @@ import pytest
 from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, LeaseLost
 from distjob.protocol import lease as holding
-from distjob.protocol.begin import begin
+from distjob.protocol.begin import JobSpec, begin, new_ticket
 from distjob.protocol.effects import CloseSession, Commit, Interrupt, KeepAlive, Wait, Within
-from distjob.protocol.keepalive import beat, open_session
-from distjob.protocol.parts import Session, Wish
-from distjob.protocol.shutdown import end_lost
+from distjob.protocol.keepalive import keepalive_loop, open_session
+from distjob.protocol.shutdown import close_lost_sessions
+from distjob.protocol.state import Session
 from distjob.protocol.wait import probe
 from distjob.rules.async_job import confirm
 from distjob.rules.codec import encode
@@ -23,7 +23,7 @@ from support.state import client_state
 
 TTL = 10.0
 ALIVE = True
-MODIFY = Wish("x", job=Job.MODIFY)
+MODIFY = JobSpec("x", job=Job.MODIFY)
 
 
 class Clock:
@@ -48,14 +48,14 @@ def state(clock):
 
 @pytest.fixture
 def session(state, clock):
-    return state.opened("mine", clock.now)
+    return state.start_session("mine", clock.now)
 
 
 @pytest.fixture
 def renewing(state, session, clock):
     """The keep-alive loop, which has just sent its first renewal."""
-    clock.now = session.next_beat
-    loop = beat(state)
+    clock.now = session.next_renewal
+    loop = keepalive_loop(state)
     assert next(loop) == KeepAlive("mine")
     return loop
 
@@ -116,7 +116,7 @@ def test_a_renewal_is_not_retried_if_it_could_hang_past_the_deadline(renewing, s
 
 
 def test_a_session_is_renewed_after_a_third_of_its_ttl(state, session):
-    assert next(beat(state)).seconds == pytest.approx(TTL / 3)
+    assert next(keepalive_loop(state)).seconds == pytest.approx(TTL / 3)
 
 
 def test_a_lease_is_lost_at_its_deadline_even_if_no_background_task_runs(state, held, clock):
@@ -128,7 +128,7 @@ def test_a_lease_is_lost_at_its_deadline_even_if_no_background_task_runs(state, 
 
 
 def test_a_lease_is_lost_at_its_hold_limit_even_if_no_background_task_runs(state, session, clock):
-    limited = Wish("x", job=Job.MODIFY, hold=1.0)
+    limited = JobSpec("x", job=Job.MODIFY, hold=1.0)
     held = result(up_to_commit(begin(state, "vm", limited, 30.0)), Committed(5))
     assert held.deadline == clock.now + 1.0
     clock.now += 1.0
@@ -138,9 +138,9 @@ def test_a_lease_is_lost_at_its_hold_limit_even_if_no_background_task_runs(state
 
 def test_a_lost_session_is_closed_only_after_the_safety_margin(state, session, clock):
     clock.now = session.deadline
-    state.lose(session, "it could not be renewed")
-    assert list(end_lost(state, clock.now + 0.09 * TTL)) == []
-    assert list(end_lost(state, clock.now + 0.11 * TTL)) == [CloseSession("mine")]
+    state.lose_session(session, "it could not be renewed")
+    assert list(close_lost_sessions(state, clock.now + 0.09 * TTL)) == []
+    assert list(close_lost_sessions(state, clock.now + 0.11 * TTL)) == [CloseSession("mine")]
 
 
 def test_a_grant_that_arrives_after_the_deadline_is_not_returned(state, session, clock):
@@ -159,26 +159,26 @@ def test_a_session_with_any_time_left_is_not_evicted(state):
 
 
 def test_a_record_older_than_the_grant_does_not_evict_the_holder(state, held):
-    state.holdings.judge("vm", JobRecord(), held.token - 1)
+    state.holdings.apply_record("vm", JobRecord(), held.token - 1)
     holding.check(state, held)
-    state.holdings.judge("vm", JobRecord(), held.token + 1)
+    state.holdings.apply_record("vm", JobRecord(), held.token + 1)
     with pytest.raises(LeaseLost):
         holding.check(state, held)
 
 
 def test_only_a_confirmed_job_outlives_its_expired_owner(state, session):
-    wish = Wish("x", job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
-    ticket = state.ticket(session, wish)
+    wish = JobSpec("x", job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
+    ticket = new_ticket(state, session, wish)
     granted = JobRecord().request(ticket, wall=0.0)[1].at(1)
     assert granted.evict({"mine"}, wall=0.0).idle
     assert confirm(granted, ticket.id).evict({"mine"}, wall=0.0).async_.owner_gone
 
 
 def test_evicting_an_async_job_removes_its_running_and_waiting_steps(state, session):
-    backup = state.ticket(session, Wish("x", job=Job.ASYNC, kind=AsyncJob.BACKUP))
-    step = Wish("x", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=backup.id)
+    backup = new_ticket(state, session, JobSpec("x", job=Job.ASYNC, kind=AsyncJob.BACKUP))
+    step = JobSpec("x", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=backup.id)
     record = JobRecord()
-    for ticket in (backup, state.ticket(session, step), state.ticket(session, step)):
+    for ticket in (backup, new_ticket(state, session, step), new_ticket(state, session, step)):
         record = record.request(ticket, wall=0.0)[1]
     assert record.count() == 3
     assert record.at(1).remove([backup.id], wall=0.0).idle
@@ -186,9 +186,9 @@ def test_evicting_an_async_job_removes_its_running_and_waiting_steps(state, sess
 
 def test_end_of_an_evicted_job_raises_even_if_its_commit_grants_another_job(state, held, clock):
     other = Session("other", TTL, clock.now)
-    agent = state.ticket(other, Wish("x", agent=AgentJob.QUERY))
+    agent = new_ticket(state, other, JobSpec("x", agent=AgentJob.QUERY))
     record = JobRecord().request(agent, wall=0.0)[1]
-    joins = line_of(JobRecord(), JobRecord(queue=(state.ticket(other, MODIFY),)), "other")
+    joins = line_of(JobRecord(), JobRecord(queue=(new_ticket(state, other, MODIFY),)), "other")
     ending = up_to_commit(holding.end(state, held))
     assert isinstance(ending.send(Stale(8, appended(encode(record), 7, joins))), Commit)
     assert ending.send(Committed(9)) == KeepAlive("mine")

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from distjob import clock
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.protocol.admin import evict
-from distjob.protocol.begin import begin
+from distjob.protocol.begin import JobSpec, begin, new_ticket
 from distjob.protocol.effects import (
     CloseSession,
     Commit,
@@ -25,15 +25,13 @@ from distjob.protocol.effects import (
     Wait,
     Within,
 )
-from distjob.protocol.keepalive import open_first
+from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.lease import end
-from distjob.protocol.parts import HeldJob, Session, View, Wish
-from distjob.protocol.shutdown import FEW, close
-from distjob.protocol.state import ClientState
+from distjob.protocol.shutdown import MAX_SERIAL_RECORDS, close
+from distjob.protocol.state import ClientState, HeldJob, Session, Snapshot
 from distjob.protocol.status import status
-from distjob.protocol.tries import ELECTION
-from distjob.protocol.update import Changed, SessionEnded, change
-from distjob.protocol.withdraw import take_out
+from distjob.protocol.update import RETRY_PERIOD, SessionEnded, UpdateResult, update_record
+from distjob.protocol.withdraw import withdraw_tickets
 from distjob.rules.codec import encode
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
 from distjob.rules.record import JobRecord
@@ -43,7 +41,7 @@ from support.state import client_state
 
 UNANSWERED = BackendUnavailable("no answer", unanswered=True)
 REFUSED = BackendUnavailable("connection refused")
-WISH = Wish("x", job=Job.MODIFY)
+WISH = JobSpec("x", job=Job.MODIFY)
 
 
 class Cancelled(BaseException):
@@ -51,13 +49,13 @@ class Cancelled(BaseException):
 
 
 @pytest.fixture
-def me() -> ClientState:
+def state() -> ClientState:
     return client_state()
 
 
 @pytest.fixture
-def session(me: ClientState) -> Session:
-    return me.opened("mine", clock.monotonic())
+def session(state: ClientState) -> Session:
+    return state.start_session("mine", clock.monotonic())
 
 
 class Asking:
@@ -83,54 +81,56 @@ class Asking:
         return self.asked
 
 
-def asks(me: ClientState, session: Session, patience: float = 5.0) -> tuple[Asking, JobRecord]:
+def asks(state: ClientState, session: Session, patience: float = 5.0) -> tuple[Asking, JobRecord]:
     """A change that asks for a job, and the record that its commit makes."""
-    ticket = me.ticket(session, WISH)
+    ticket = new_ticket(state, session, WISH)
 
     def edit(record: JobRecord) -> tuple[JobRecord, Verdict]:
         verdict, new = record.request(ticket, wall=0.0)
         return new, verdict
 
     until = clock.monotonic() + patience
-    return Asking(change(me, session, "vm", edit, until=until)), edit(JobRecord())[0]
+    return Asking(update_record(state, session, "vm", edit, deadline=until)), edit(JobRecord())[0]
 
 
-def test_nothing_is_settled_where_all_is_answered(me: ClientState, session: Session) -> None:
-    asking = Asking(begin(me, "vm", WISH, 5.0))
+def test_nothing_is_settled_where_all_is_answered(state: ClientState, session: Session) -> None:
+    asking = Asking(begin(state, "vm", WISH, 5.0))
     assert isinstance(asking.asked, Commit)
     assert asking.answer(Committed(1)) is None
-    ending = Asking(end(me, asking.result))
+    ending = Asking(end(state, asking.result))
     assert isinstance(ending.asked, Commit)
     assert ending.answer(Committed(2)) is None
-    assert not session.doubts
+    assert not session.in_doubt
 
 
 def test_a_lost_reply_is_settled_then_read_and_what_was_made_is_found(
-    me: ClientState, session: Session
+    state: ClientState, session: Session
 ) -> None:
-    asking, made = asks(me, session)
+    asking, made = asks(state, session)
     assert asking.answer(UNANSWERED) == Settle("mine")
-    assert session.doubts
+    assert session.in_doubt
     assert asking.answer(None) == Read("vm")
-    assert not session.doubts
+    assert not session.in_doubt
     assert asking.answer(Versioned(7, encode(made))) is None
-    changed: Changed[Verdict] = asking.result
-    assert (changed.found, changed.made) == (Verdict.GRANTED, False)
-    assert changed.unheard == (Verdict.GRANTED,)
+    changed: UpdateResult[Verdict] = asking.result
+    assert (changed.result, changed.committed) == (Verdict.GRANTED, False)
+    assert changed.maybe_applied == (Verdict.GRANTED,)
 
 
-def test_what_was_not_made_is_sent_again(me: ClientState, session: Session) -> None:
-    asking, _ = asks(me, session)
+def test_what_was_not_made_is_sent_again(state: ClientState, session: Session) -> None:
+    asking, _ = asks(state, session)
     asking.answer(UNANSWERED)
     asking.answer(None)
     assert isinstance(asking.answer(Versioned(0, None)), Commit)
     assert asking.answer(Committed(9)) is None
-    assert asking.result.made
-    assert asking.result.unheard == ()
+    assert asking.result.committed
+    assert asking.result.maybe_applied == ()
 
 
-def test_settling_is_tried_again_and_nothing_else_before(me: ClientState, session: Session) -> None:
-    asking, _ = asks(me, session)
+def test_settling_is_tried_again_and_nothing_else_before(
+    state: ClientState, session: Session
+) -> None:
+    asking, _ = asks(state, session)
     assert asking.answer(UNANSWERED) == Settle("mine")
     for failure in (UNANSWERED, REFUSED, UNANSWERED):
         assert isinstance(asking.answer(failure), Wait)
@@ -141,26 +141,26 @@ def test_settling_is_tried_again_and_nothing_else_before(me: ClientState, sessio
     assert isinstance(asking.answer(Versioned(0, None)), Commit)
 
 
-def test_a_doubt_that_stays_is_said(me: ClientState, session: Session) -> None:
-    asking, _ = asks(me, session, patience=0.0)
+def test_a_doubt_that_stays_is_said(state: ClientState, session: Session) -> None:
+    asking, _ = asks(state, session, patience=0.0)
     assert asking.answer(UNANSWERED) == Settle("mine")
     with pytest.raises(OutcomeUnknown):
         asking.answer(REFUSED)
-    assert session.doubts
+    assert session.in_doubt
 
 
 def test_after_a_settling_without_a_look_the_outcome_is_unknown(
-    me: ClientState, session: Session
+    state: ClientState, session: Session
 ) -> None:
-    asking, _ = asks(me, session, patience=0.0)
+    asking, _ = asks(state, session, patience=0.0)
     asking.answer(UNANSWERED)
     asking.answer(None)
     with pytest.raises(OutcomeUnknown):
         asking.answer(REFUSED)
 
 
-def test_what_a_settling_overtook_is_sent_again(me: ClientState, session: Session) -> None:
-    asking, _ = asks(me, session)
+def test_what_a_settling_overtook_is_sent_again(state: ClientState, session: Session) -> None:
+    asking, _ = asks(state, session)
     first = asking.asked
     assert asking.answer(Settled()) == first
     assert asking.answer(Committed(1)) is None
@@ -168,16 +168,16 @@ def test_what_a_settling_overtook_is_sent_again(me: ClientState, session: Sessio
 
 @pytest.mark.parametrize("cut", [Cancelled(), GeneratorExit()], ids=["cancelled", "dropped"])
 def test_whoever_withdraws_a_commit_under_way_settles_first(
-    me: ClientState, session: Session, cut: BaseException
+    state: ClientState, session: Session, cut: BaseException
 ) -> None:
-    asking, made = asks(me, session)
+    asking, made = asks(state, session)
     with pytest.raises(type(cut)):
         asking.answer(cut)
     ticket = made.sync.ticket.id if made.sync else ""
     drop = Asking(
-        change(
-            me, session, "vm", lambda r: (r.drop(ticket, wall=0.0), None),
-            until=clock.monotonic() + 5,
+        update_record(
+            state, session, "vm", lambda r: (r.drop(ticket, wall=0.0), None),
+            deadline=clock.monotonic() + 5,
         )
     )  # fmt: skip
     assert drop.asked == Settle("mine")
@@ -188,89 +188,91 @@ def test_whoever_withdraws_a_commit_under_way_settles_first(
 
 
 def test_a_begin_that_is_cancelled_while_it_waits_for_its_turn_settles_nothing(
-    me: ClientState, session: Session
+    state: ClientState, session: Session
 ) -> None:
     """Nothing was sent: there is no doubt."""
-    before, _ = asks(me, session)
-    asking = Asking(begin(me, "vm", WISH, 5.0))
+    before, _ = asks(state, session)
+    asking = Asking(begin(state, "vm", WISH, 5.0))
     assert isinstance(asking.asked, Wait)
     asking.answer(Cancelled())
-    assert not session.doubts
+    assert not session.in_doubt
     assert isinstance(before.asked, Commit)
 
 
 def test_a_look_of_before_a_commit_was_given_up_says_nothing_of_it(
-    me: ClientState, session: Session
+    state: ClientState, session: Session
 ) -> None:
     """Else a ticket would be taken for gone that comes with that commit."""
-    me.leave("vm", "nobody's")
-    leaving = Asking(take_out(me, session, "vm", clock.monotonic() + 5.0, 5.0))
+    state.schedule_cleanup("vm", "nobody's")
+    leaving = Asking(withdraw_tickets(state, session, "vm", clock.monotonic() + 5.0, 5.0))
     assert leaving.asked == Read("vm")
-    session.doubt("vm")
+    session.mark_in_doubt("vm")
     assert leaving.answer(Versioned(0, None)) == Settle("mine")
     assert leaving.answer(None) == Read("vm")
     assert leaving.answer(Versioned(0, None)) is None
-    assert not me.leftovers
+    assert not state.cleanup.pending
 
 
-def test_a_settling_ends_only_the_doubts_that_were_there(me: ClientState, session: Session) -> None:
-    asking, _ = asks(me, session)
+def test_a_settling_ends_only_the_doubts_that_were_there(
+    state: ClientState, session: Session
+) -> None:
+    asking, _ = asks(state, session)
     asking.answer(UNANSWERED)
-    session.doubt("other")  # while the settling is under way
+    session.mark_in_doubt("other")  # while the settling is under way
     asking.answer(None)
-    assert list(session.doubts) == ["other"]
+    assert list(session.in_doubt) == ["other"]
 
 
 def test_a_session_that_ended_says_what_may_have_been_made(
-    me: ClientState, session: Session
+    state: ClientState, session: Session
 ) -> None:
-    asking, _ = asks(me, session)
+    asking, _ = asks(state, session)
     asking.answer(UNANSWERED)
     asking.answer(None)
     asking.answer(Versioned(8, None))
     with pytest.raises(SessionEnded) as caught:
         asking.answer(Gone(frozenset({"mine"})))
-    assert caught.value.unheard == (Verdict.GRANTED,)
+    assert caught.value.maybe_applied == (Verdict.GRANTED,)
 
 
-def test_close_settles_what_is_in_doubt(me: ClientState, session: Session) -> None:
-    session.doubt("vm")
-    closing = Asking(close(me))
+def test_close_settles_what_is_in_doubt(state: ClientState, session: Session) -> None:
+    session.mark_in_doubt("vm")
+    closing = Asking(close(state))
     assert closing.asked == Settle("mine")
     assert closing.answer(None) == Read("vm")
     assert closing.answer(Versioned(0, None)) == CloseSession("mine")
 
 
-def test_whoever_has_many_frees_them_all_at_once(me: ClientState, session: Session) -> None:
+def test_whoever_has_many_frees_them_all_at_once(state: ClientState, session: Session) -> None:
     """Before it takes itself out of their records."""
-    for number in range(FEW + 1):
-        record = JobRecord().request(me.ticket(session, WISH), wall=0.0)[1]
-        me.views[f"vm-{number}"] = View(1, record.at(1))
-    assert Asking(close(me)).asked == CloseSession("mine")
+    for number in range(MAX_SERIAL_RECORDS + 1):
+        record = JobRecord().request(new_ticket(state, session, WISH), wall=0.0)[1]
+        state.cache.snapshots[f"vm-{number}"] = Snapshot(1, record.at(1))
+    assert Asking(close(state)).asked == CloseSession("mine")
 
 
-def held_one(me: ClientState) -> HeldJob:
-    asking = Asking(begin(me, "vm", WISH, 5.0))
+def held_one(state: ClientState) -> HeldJob:
+    asking = Asking(begin(state, "vm", WISH, 5.0))
     asking.answer(Committed(1))
     held: HeldJob = asking.result
     return held
 
 
-def test_an_end_whose_reply_was_lost_has_ended_it(me: ClientState, session: Session) -> None:
-    ending = Asking(end(me, held_one(me)))
+def test_an_end_whose_reply_was_lost_has_ended_it(state: ClientState, session: Session) -> None:
+    ending = Asking(end(state, held_one(state)))
     ending.answer(UNANSWERED)
     ending.answer(None)
     assert ending.answer(Versioned(5, None)) is None  # whatever became of the session since
 
 
 def test_one_that_may_outlive_its_session_may_have_been_left(
-    me: ClientState, session: Session
+    state: ClientState, session: Session
 ) -> None:
     long = replace(WISH, job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
-    asking = Asking(begin(me, "vm", long, 5.0))
+    asking = Asking(begin(state, "vm", long, 5.0))
     asking.answer(Committed(1))
     asking.answer(Committed(2))
-    ending = Asking(end(me, asking.result))
+    ending = Asking(end(state, asking.result))
     ending.answer(UNANSWERED)
     ending.answer(None)
     assert ending.answer(Versioned(5, None)) == KeepAlive(session.id)
@@ -283,18 +285,18 @@ def test_one_that_may_outlive_its_session_may_have_been_left(
     ids=["refused", "unanswered"],
 )
 def test_an_end_says_what_is_known_of_it(
-    me: ClientState, session: Session, sent: BackendUnavailable, said: str
+    state: ClientState, session: Session, sent: BackendUnavailable, said: str
 ) -> None:
-    ending = Asking(end(me, held_one(me)))
+    ending = Asking(end(state, held_one(state)))
     ending.answer(sent)
-    me.clock = Later()
+    state.clock = Later()
     with pytest.raises(OutcomeUnknown, match=re.escape(said)):
         ending.answer(sent)
 
 
-def test_a_store_may_be_away_for_as_long_as_one_waits(me: ClientState, session: Session) -> None:
+def test_a_store_may_be_away_for_as_long_as_one_waits(state: ClientState, session: Session) -> None:
     """At two tries a second that is thousands of them."""
-    asking = Asking(begin(me, "vm", WISH, 3600.0))
+    asking = Asking(begin(state, "vm", WISH, 3600.0))
     for _ in range(5000):
         asking.answer(None if isinstance(asking.asked, Wait) else REFUSED)
     if isinstance(asking.asked, Wait):
@@ -302,18 +304,20 @@ def test_a_store_may_be_away_for_as_long_as_one_waits(me: ClientState, session: 
     assert asking.answer(Committed(1)) is None
 
 
-def test_what_a_lost_session_may_have_done_is_not_denied(me: ClientState, session: Session) -> None:
+def test_what_a_lost_session_may_have_done_is_not_denied(
+    state: ClientState, session: Session
+) -> None:
     """No other is opened in time; but the first try may have been made."""
-    record = asks(me, session)[1]
-    me.session = session
-    evicts = Asking(evict(me, "other", [record.sync.ticket.id]))  # type: ignore[union-attr]
+    record = asks(state, session)[1]
+    state.sessions.current = session
+    evicts = Asking(evict(state, "other", [record.sync.ticket.id]))  # type: ignore[union-attr]
     assert evicts.answer(Versioned(4, encode(record))) is not None
     evicts.answer(UNANSWERED)
     evicts.answer(None)
     evicts.answer(Versioned(5, encode(record)))  # another has changed it
     assert isinstance(evicts.answer(Gone(frozenset({"mine"}))), Interrupt)
     assert isinstance(evicts.answer(None), Wait)
-    me.clock = Later()
+    state.clock = Later()
     with pytest.raises(OutcomeUnknown, match="has not opened another yet"):
         evicts.answer(None)
 
@@ -325,17 +329,17 @@ class Later:
     wall = staticmethod(clock.wall)
 
 
-def test_a_stale_end_has_nothing_to_settle(me: ClientState, session: Session) -> None:
-    held = held_one(me)
-    value = encode(me.views["vm"].record)
-    ending = Asking(end(me, held))
+def test_a_stale_end_has_nothing_to_settle(state: ClientState, session: Session) -> None:
+    held = held_one(state)
+    value = encode(state.cache.snapshots["vm"].record)
+    ending = Asking(end(state, held))
     assert isinstance(ending.answer(Stale(4, value)), Commit)
     assert ending.answer(Committed(5)) is None
-    assert not session.doubts
+    assert not session.in_doubt
 
 
-def test_a_question_is_asked_anew_while_there_is_no_leader(me: ClientState) -> None:
-    asking = Asking(status(me, "vm"))
+def test_a_question_is_asked_anew_while_there_is_no_leader(state: ClientState) -> None:
+    asking = Asking(status(state, "vm"))
     for _ in range(3):
         assert asking.asked == Read("vm")
         assert isinstance(asking.answer(REFUSED), Wait)
@@ -344,18 +348,20 @@ def test_a_question_is_asked_anew_while_there_is_no_leader(me: ClientState) -> N
     assert asking.result.idle
 
 
-def test_a_question_is_not_asked_for_ever(me: ClientState, monkeypatch: pytest.MonkeyPatch) -> None:
-    asking = Asking(status(me, "vm"))
-    later = clock.monotonic() + ELECTION
+def test_a_question_is_not_asked_for_ever(
+    state: ClientState, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asking = Asking(status(state, "vm"))
+    later = clock.monotonic() + RETRY_PERIOD
     monkeypatch.setattr(clock, "monotonic", lambda: later)
     with pytest.raises(BackendUnavailable, match="refused"):
         asking.answer(REFUSED)
 
 
-def test_a_client_begins_though_its_first_session_was_refused_once(me: ClientState) -> None:
-    asking = Asking(open_first(me))
+def test_a_client_begins_though_its_first_session_was_refused_once(state: ClientState) -> None:
+    asking = Asking(open_first_session(state))
     assert isinstance(asking.asked, OpenSession)
     assert isinstance(asking.answer(UNANSWERED), Wait)
     assert isinstance(asking.answer(None), OpenSession)
     assert asking.answer("mine") is None
-    assert me.session is asking.result
+    assert state.session is asking.result

@@ -29,7 +29,7 @@ from distjob import Client, Job, JobTimeout, Lease
 from distjob.aio import AsyncClient
 from distjob.config import load, open_backend
 from distjob.hooks import Event, Waiting
-from distjob.protocol.state import HANDS
+from distjob.protocol.state import HOUSEKEEPING
 from distjob.store import ABSENT, Missed
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.wait import until
@@ -137,9 +137,15 @@ def other(server: MemoryServer) -> Iterator[Client]:
 
 def at_rest(jobs: Client | AsyncClient) -> bool:
     """Whether nothing is left of a begin or an end in the client, and somebody listens."""
-    me = jobs._me
-    left = me.turns.taken(), me.waiters, me.asking, me.leftovers, me.shared
-    return not any(left) and me.receiver is HANDS
+    state = jobs._state
+    left = (
+        state.locks.locked_vms(),
+        state.waiting.by_vm,
+        state.cleanup.in_flight,
+        state.cleanup.pending,
+        state.coalesced.by_key,
+    )
+    return not any(left) and state.waiting.receiver is HOUSEKEEPING
 
 
 def check_rest(jobs: Client | AsyncClient, other: Client, place: str) -> None:
@@ -147,7 +153,7 @@ def check_rest(jobs: Client | AsyncClient, other: Client, place: str) -> None:
     try:
         until(lambda: not other.list() and at_rest(jobs), 5)
     except AssertionError:
-        pytest.fail(f"{place}: {other.list()}, {vars(jobs._me)}")
+        pytest.fail(f"{place}: {other.list()}, {vars(jobs._state)}")
 
 
 def begin_and_end(jobs: Client, kind: str) -> None:
@@ -186,7 +192,7 @@ def test_wherever_one_who_waits_is_interrupted_nobody_waits_nor_holds(
 
     def let_in(lease: Lease) -> None:
         in_line.wait()
-        until(lambda: over.is_set() or jobs._me.receiver not in (HANDS, None))
+        until(lambda: over.is_set() or jobs._state.waiting.receiver not in (HOUSEKEEPING, None))
         lease.end()
 
     with (

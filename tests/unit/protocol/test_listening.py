@@ -10,13 +10,12 @@ import pytest
 
 from distjob import Client, Job, clock
 from distjob.errors import BackendUnavailable, JobTimeout, RecordError
-from distjob.protocol.begin import begin
-from distjob.protocol.coalesce import TooLate, shared
-from distjob.protocol.effects import Commit, Op, Read, Receive, Remaining, Wait, Within, ask
-from distjob.protocol.parts import View, Wish
-from distjob.protocol.state import ClientState
+from distjob.protocol.begin import JobSpec, begin, new_ticket
+from distjob.protocol.coalesce import CoalesceTimeout, coalesce
+from distjob.protocol.effects import Commit, Op, Read, Receive, Remaining, Wait, Within, perform
+from distjob.protocol.state import ClientState, Snapshot
 from distjob.protocol.update import GRACE
-from distjob.protocol.wait import wait_in_line
+from distjob.protocol.wait import wait_in_queue
 from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket
@@ -52,7 +51,7 @@ def test_an_abort_is_heard_while_another_waits_for_a_vm_that_can_not_be_reached(
         until(lambda: other.status("far").waiters)
         store.read = read
         with jobs._runner.lock:
-            jobs._me.look_again("far")
+            jobs._state.waiting.request_read("far")
         assert tried.wait(PATIENCE)
         other.abort("vm")
         assert heard.wait(PATIENCE)
@@ -65,7 +64,7 @@ def test_an_abort_is_heard_while_another_waits_for_a_vm_that_can_not_be_reached(
 
 
 @pytest.fixture
-def me() -> ClientState:
+def state() -> ClientState:
     return client_state()
 
 
@@ -76,16 +75,16 @@ def ticket_of(session: str) -> Ticket:
     )
 
 
-def test_a_doubt_stays_until_it_is_answered(me: ClientState) -> None:
+def test_a_doubt_stays_until_it_is_answered(state: ClientState) -> None:
     """That the holder has ended is said once: what was not answered then is asked again."""
-    session = me.opened("mine", clock.monotonic())
+    session = state.start_session("mine", clock.monotonic())
     holder = ticket_of("theirs")
-    mine = me.ticket(session, Wish("x", job=Job.MODIFY))
+    mine = new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
     record = JobRecord().request(holder, wall=0.0)[1].request(mine, wall=0.0)[1].at(1)
-    view = View(1, record)
-    me.saw("vm", view)
-    me.enroll("vm", mine.id)
-    line = wait_in_line(me, session, "vm", mine.id, view, until=clock.monotonic() + 60.0)
+    view = Snapshot(1, record)
+    state.observe("vm", view)
+    state.waiting.register("vm", mine.id)
+    line = wait_in_queue(state, session, "vm", mine.id, view, deadline=clock.monotonic() + 60.0)
     assert next(line) == Remaining(frozenset({"theirs"}))
     assert isinstance(line.send({"theirs": 9.0}), Receive)
     assert line.send([Ended("theirs")]) == Remaining(frozenset({"theirs"}))
@@ -109,20 +108,20 @@ class ByHand:
 def test_after_half_a_ttl_of_silence_one_asks_for_all() -> None:
     """The holder has died, and the one who watches it lives, but is stuck."""
     hand = ByHand()
-    me = client_state(clock=hand)
-    session = me.opened("mine", hand.now)
+    state = client_state(clock=hand)
+    session = state.start_session("mine", hand.now)
     dead, stuck = ticket_of("dead"), ticket_of("stuck")
-    mine = me.ticket(session, Wish("x", job=Job.MODIFY))
+    mine = new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
     record = JobRecord()
     for ticket in (dead, stuck, mine):
         record = record.request(ticket, wall=0.0)[1]
-    view = View(1, record.at(1))
-    me.saw("vm", view)
-    line = wait_in_line(me, session, "vm", mine.id, view, until=hand.now + 60.0)
+    view = Snapshot(1, record.at(1))
+    state.observe("vm", view)
+    line = wait_in_queue(state, session, "vm", mine.id, view, deadline=hand.now + 60.0)
     assert next(line) == Remaining(frozenset({"stuck"}))
     assert line.send({"stuck": 9.0}) == Receive("mine", 5.0)
     hand.now += 5.0
-    session.renewed(hand.now)
+    session.mark_renewed(hand.now)
     assert line.send([]) == Read("vm")
     assert line.send(Versioned(1, encode(view.record))) == Remaining(frozenset({"dead"}))
     assert line.send({"dead": 0.0}) == Remaining(frozenset({"dead", "stuck", "mine"}))
@@ -138,16 +137,16 @@ def test_after_half_a_ttl_of_silence_one_asks_for_all() -> None:
 
 
 def reads(found: list[int]) -> Op[int]:
-    version = (yield from ask(Read("vm"))).version
+    version = (yield from perform(Read("vm"))).version
     found.append(version)
     return version
 
 
-def test_those_who_come_meanwhile_share_the_next_one(me: ClientState) -> None:
+def test_those_who_come_meanwhile_share_the_next_one(state: ClientState) -> None:
     found: list[int] = []
 
     def begin() -> Op[int]:
-        return shared(me, "key", lambda: reads(found), clock.monotonic() + 60.0)
+        return coalesce(state, "key", lambda: reads(found), clock.monotonic() + 60.0)
 
     first, second, third = begin(), begin(), begin()
     assert next(first) == Read("vm")
@@ -164,11 +163,11 @@ def test_those_who_come_meanwhile_share_the_next_one(me: ClientState) -> None:
         third.send(None)
     assert done.value.value == 2
     assert found == [1, 2]
-    assert not me.shared
+    assert not state.coalesced.by_key
 
 
-def test_a_failure_is_that_of_all_but_one_that_is_cancelled_is_followed(me: ClientState) -> None:
-    begins = [shared(me, "key", lambda: reads([]), clock.monotonic() + 60.0) for _ in range(5)]
+def test_a_failure_is_that_of_all_but_one_that_is_cancelled_is_followed(state: ClientState) -> None:
+    begins = [coalesce(state, "key", lambda: reads([]), clock.monotonic() + 60.0) for _ in range(5)]
     for one in begins:
         next(one)
     begins[0].close()
@@ -185,12 +184,12 @@ def test_a_failure_is_that_of_all_but_one_that_is_cancelled_is_followed(me: Clie
 def test_a_timeout_is_told_though_the_store_is_silent() -> None:
     """Another of this client takes out all who leave, and has no answer: the hands do the rest."""
     hand = ByHand()
-    me = client_state(clock=hand)
-    me.opened("mine", hand.now)
+    state = client_state(clock=hand)
+    state.start_session("mine", hand.now)
     held = encode(JobRecord().request(ticket_of("theirs"), wall=0.0)[1])
-    other = shared(me, ("out of", "vm", "mine"), lambda: reads([]), hand.now)
+    other = coalesce(state, ("out of", "vm", "mine"), lambda: reads([]), hand.now)
     assert next(other) == Read("vm")
-    one = begin(me, "vm", Wish("x", job=Job.MODIFY), 5.0)
+    one = begin(state, "vm", JobSpec("x", job=Job.MODIFY), 5.0)
     assert isinstance(next(one), Within)
     assert isinstance(one.send(None), Commit)
     assert isinstance(one.send(Stale(1, held)), Commit)
@@ -203,15 +202,15 @@ def test_a_timeout_is_told_though_the_store_is_silent() -> None:
     with pytest.raises(JobTimeout) as told:
         one.send(None)
     assert [holder.ticket.session for holder in told.value.blockers] == ["theirs"]
-    assert [vm for vm, _ in me.leftovers] == ["vm"]
+    assert [vm for vm, _ in state.cleanup.pending] == ["vm"]
 
 
-def test_nobody_waits_for_others_for_longer_than_he_wants(me: ClientState) -> None:
-    first = shared(me, "key", lambda: reads([]), clock.monotonic() + 60.0)
-    second = shared(me, "key", lambda: reads([]), clock.monotonic() - 1.0)
+def test_nobody_waits_for_others_for_longer_than_he_wants(state: ClientState) -> None:
+    first = coalesce(state, "key", lambda: reads([]), clock.monotonic() + 60.0)
+    second = coalesce(state, "key", lambda: reads([]), clock.monotonic() - 1.0)
     next(first)
-    with pytest.raises(TooLate):
+    with pytest.raises(CoalesceTimeout):
         next(second)
-    me.shared["key"].doer = lambda: None  # broken off, without a chance to say so
-    third = shared(me, "key", lambda: reads([]), clock.monotonic() - 1.0)
+    state.coalesced.by_key["key"].leader = lambda: None  # broken off, without a chance to say so
+    third = coalesce(state, "key", lambda: reads([]), clock.monotonic() - 1.0)
     assert next(third) == Read("vm")

@@ -35,6 +35,6 @@ def test_waiter_takes_over_when_the_holders_session_is_ended_early(pool):
         lease = holder.begin("vm", "modify")
         waiting = pool.submit(waiter.begin, "vm", "modify", wait=TTL / 10)
         assert store.probed.wait(30)
-        store.close_session(holder._me.session.id)
+        store.close_session(holder._state.session.id)
         with waiting.result(timeout=TTL / 20) as granted:
             assert granted.token > lease.token

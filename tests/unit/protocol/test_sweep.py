@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from distjob import BackendUnavailable, Client, deadline
-from distjob.protocol import lately
 from distjob.protocol.effects import Clock, Scan, Within
-from distjob.protocol.sweep import PERIOD, next_sweep, sweep_in_turn
+from distjob.protocol.state import cache
+from distjob.protocol.sweep import PERIOD, next_sweep, periodic_sweep
 from distjob.rules.codec import encode
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Eviction, Owner
@@ -44,12 +44,12 @@ for _verb in ("read", "commit", "append", "settle", "remaining", "scan"):
 
 def cost_of_a_turn(jobs: Client, store: CountingStore) -> dict[str, int]:
     store.asked.clear()
-    jobs._runner.run(sweep_in_turn(jobs._me))
+    jobs._runner.run(periodic_sweep(jobs._state))
     return dict(store.asked)
 
 
 def test_an_idle_store_is_asked_little(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lately, "MOMENT", 0.0)  # there are minutes between two turns
+    monkeypatch.setattr(cache, "MAX_RECORD_AGE", 0.0)  # there are minutes between two turns
     server = MemoryServer()
     stores = CountingStore(server), CountingStore(server)
     with Client(stores[0]) as sweeper, Client(stores[1]) as other:
@@ -96,20 +96,20 @@ def test_where_nobody_may_wait_the_others_are_refused_in_silence() -> None:
     with Client(stores[0]) as sweeper, Client(stores[1], max_queued=1) as other:
         cost_of_a_turn(sweeper, stores[0])
         assert "scan" not in cost_of_a_turn(other, stores[1])
-        assert other._me.sweep_at > other._me.clock.monotonic()
+        assert other._state.cleanup.sweep_at > other._state.clock.monotonic()
 
 
 def test_so_does_one_that_fails_after_long() -> None:
     with Client(MemoryStore(MemoryServer())) as jobs:
-        jobs._runner.run(sweep_in_turn(jobs._me))
-        me = jobs._me
-        steps = sweep_in_turn(me)
+        jobs._runner.run(periodic_sweep(jobs._state))
+        state = jobs._state
+        steps = periodic_sweep(state)
         assert isinstance(next(steps), Within)
         assert isinstance(next(steps), Scan)
-        me.clock = Later(me.clock, 10.0)
+        state.clock = Later(state.clock, 10.0)
         with pytest.raises(StopIteration):
             steps.throw(BackendUnavailable("no answer in 10 seconds"))
-        assert me.sweep_at - me.clock.monotonic() >= 900.0
+        assert state.cleanup.sweep_at - state.clock.monotonic() >= 900.0
 
 
 class Later(NamedTuple):
@@ -127,9 +127,9 @@ class Later(NamedTuple):
 
 def test_a_sweep_takes_a_hundredth_of_the_time() -> None:
     with Client(MemoryStore(MemoryServer()), ttl=5.0) as jobs:
-        me = jobs._me
-        now = me.clock.monotonic()
-        assert PERIOD <= next_sweep(me) - now <= 3.1 * PERIOD
-        assert next_sweep(me, took=10.0) - now >= 1000.0
-        jobs._runner.run(sweep_in_turn(me))
-        assert next_sweep(me) - me.clock.monotonic() <= PERIOD, "the sweeper keeps to it"
+        state = jobs._state
+        now = state.clock.monotonic()
+        assert PERIOD <= next_sweep(state) - now <= 3.1 * PERIOD
+        assert next_sweep(state, took=10.0) - now >= 1000.0
+        jobs._runner.run(periodic_sweep(state))
+        assert next_sweep(state) - state.clock.monotonic() <= PERIOD, "the sweeper keeps to it"

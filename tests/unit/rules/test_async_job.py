@@ -8,11 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distjob import clock
-from distjob.protocol.begin import begin
+from distjob.protocol.begin import JobSpec, begin
 from distjob.protocol.effects import Read
-from distjob.protocol.hearing import hear
-from distjob.protocol.housekeeping import work
-from distjob.protocol.parts import Wish
+from distjob.protocol.housekeeping import housekeeping_loop
+from distjob.protocol.wait import dispatch
 from distjob.rules.async_job import (
     adopt,
     amend,
@@ -326,22 +325,22 @@ def test_nobody_is_bereft_by_what_lets_one_in():
 @pytest.mark.parametrize("taken", [True, False])
 def test_what_overtakes_the_reply_to_begin_is_looked_for(taken):
     """A wake-up comes by another connection: it may be there before the job is."""
-    me = client_state(owner=OWNER)
-    me.opened("s1", clock.monotonic())
-    op = begin(me, "vm", Wish("api", job=Job.ASYNC, kind=AsyncJob.BACKUP), 1.0)
+    state = client_state(owner=OWNER)
+    state.start_session("s1", clock.monotonic())
+    op = begin(state, "vm", JobSpec("api", job=Job.ASYNC, kind=AsyncJob.BACKUP), 1.0)
     next(op)  # how long it waits
     granted = decode("vm", 5, next(op).value)
     asked = to_abort(granted)
-    hear(me, Woken(vm="vm", version=6, value=None if taken else encode(asked)))
+    dispatch(state, Woken(vm="vm", version=6, value=None if taken else encode(asked)))
     with pytest.raises(StopIteration) as done:
         op.send(Committed(version=5))
     held = done.value.value
     assert held.abort is None
-    hands = work(me)
+    hands = housekeeping_loop(state)
     assert next(hands) == Read("vm")
     found = Versioned(0, None) if taken else Versioned(6, encode(asked))
     hands.send(found)
-    assert (held.taken, held.abort) == (taken, None if taken else ABORT)
+    assert (held.evicted, held.abort) == (taken, None if taken else ABORT)
 
 
 STEPS = st.lists(

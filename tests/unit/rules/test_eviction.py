@@ -11,9 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distjob import Client, JobEvicted, JobTimeout, clock
-from distjob.protocol.begin import begin
+from distjob.protocol.begin import JobSpec, begin
 from distjob.protocol.effects import Commit, Effect, Op, Within
-from distjob.protocol.parts import Wish
 from distjob.protocol.state import ClientState
 from distjob.rules.async_job import clear
 from distjob.rules.codec import decode, encode
@@ -125,9 +124,9 @@ def test_whatever_happens_nobody_who_lives_misses_it_and_nothing_stays(
 
 
 def controller() -> ClientState:
-    me = client_state(owner=OPERATOR)
-    me.opened("mine", clock.monotonic())
-    return me
+    state = client_state(owner=OPERATOR)
+    state.start_session("mine", clock.monotonic())
+    return state
 
 
 def asked(op: Op[Any]) -> Effect[Any]:
@@ -140,7 +139,7 @@ def asked(op: Op[Any]) -> Effect[Any]:
 
 def test_the_dead_who_were_to_be_told_go_with_the_next_commit() -> None:
     told = expel(line("a", "b"), ["b"], OPERATOR, "", wall=2.0).end("a", wall=3.0)
-    op = begin(controller(), "vm", Wish("api", job=Job.MODIFY), 1.0)
+    op = begin(controller(), "vm", JobSpec("api", job=Job.MODIFY), 1.0)
     assert isinstance(asked(op), Commit)
     sent = op.send(Stale(7, encode(told)))
     assert isinstance(sent, Commit)
@@ -152,23 +151,23 @@ def test_the_dead_who_were_to_be_told_go_with_the_next_commit() -> None:
 
 
 def test_one_whose_session_ended_before_it_heard_does_not_come_back() -> None:
-    me = controller()
-    op = begin(me, "vm", Wish("api", job=Job.MODIFY), 5.0)
+    state = controller()
+    op = begin(state, "vm", JobSpec("api", job=Job.MODIFY), 5.0)
     held = line("a")
     assert isinstance(asked(op), Commit)
     waits = op.send(Stale(5, encode(held)))
     mine = decode("vm", 6, waits.value)
     [waiter] = mine.queue
     op.send(Committed(6))
-    me.lose(me.session, "cut off")  # type: ignore[arg-type]
-    me.opened("next", clock.monotonic())
+    state.lose_session(state.session, "cut off")  # type: ignore[arg-type]
+    state.start_session("next", clock.monotonic())
     effect = op.send({"of a": 9.0})
     while not isinstance(effect, Commit):
         effect = op.send(None)
     evicted = expel(mine, [waiter.id], OPERATOR, "enough", wall=2.0)
     with pytest.raises(JobEvicted, match=r"evicted by eve \(desk, pid 1\): enough"):
         op.send(Stale(7, encode(evicted)))
-    assert (("vm", waiter.id)) in me.leftovers
+    assert (("vm", waiter.id)) in state.cleanup.pending
 
 
 def test_the_error_says_by_whom_and_survives_pickling() -> None:

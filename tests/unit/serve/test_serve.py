@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from distjob.cli.json_output import status_json
 from distjob.config import load
 from distjob.errors import ConfigError, RecordError
-from distjob.protocol.status import JobStatus, VMStatus, unreadable
+from distjob.protocol.status import JobStatus, VMStatus, unreadable_status
 from distjob.rules.jobs import Slot
 from distjob.serve import snapshot as pictures
 from distjob.serve.auth import People
@@ -189,7 +189,7 @@ def test_prometheus_can_read_it() -> None:
 
 def test_a_vm_that_can_not_be_read_says_why() -> None:
     watcher = Watcher(load({}), 0.5)
-    broken = unreadable("b", RecordError("it is broken"))
+    broken = unreadable_status("b", RecordError("it is broken"))
     watcher.picture.see([vm("a"), vm("b")], TODAY)
     revision = watcher.picture.revision
     watcher.picture.see([vm("a"), broken], TODAY + 1)
@@ -197,5 +197,5 @@ def test_a_vm_that_can_not_be_read_says_why() -> None:
     assert (told["vm"], told["unreadable"], told["holders"]) == ("b", "it is broken", [])
     assert told["strip"][-1] == [TODAY + 1, "unreadable"]
     assert "\ndistjob_serve_unreadable 1\n" in exposition(watcher)
-    watcher.picture.see([vm("a"), unreadable("b", RecordError("it is too new"))], TODAY + 2)
+    watcher.picture.see([vm("a"), unreadable_status("b", RecordError("it is too new"))], TODAY + 2)
     assert cut(watcher.picture, revision)["vms"][0]["unreadable"] == "it is too new"

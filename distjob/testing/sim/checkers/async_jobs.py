@@ -83,7 +83,7 @@ class LongWatch:
         if "left" not in changed:
             return
         lives = watch.world.server.alive(running["session"])
-        closes = home is parts.here and home.me.closing
+        closes = home is parts.here and home.state.closing
         late = call.ended and not call.ending and running["session"] == parts.author
         given_back = call.wish.adopts and (call.lease is None or call.lease.over)
         given_back = given_back or (call.lease is not None and call.lease.timed_out)

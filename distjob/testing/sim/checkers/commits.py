@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from distjob.protocol.parts import SWEEPER
+from distjob.protocol.state import SWEEPER
 from distjob.testing.sim.checkers.model import Plain, PlainTicket
 from distjob.testing.sim.history import Asking, Call, Hand, Plea
 
@@ -179,7 +179,7 @@ class Commits:
         cleared = old.copy()
         cleared.void(dead | either)
         cleared.let_in()
-        if came and cleared.full(came[0], parts.here.me.max_queued):
+        if came and cleared.full(came[0], parts.here.state.max_queued):
             watch.fail("let in", f"{vm}: {came[0]['id']} is more than max_queued")
         for ticket in came:
             self._count += 1

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from distjob.protocol.parts import SWEEPER
+from distjob.protocol.state import SWEEPER
 from distjob.testing.sim.checkers.model import Plain
 from distjob.testing.sim.history import Lease
 
@@ -41,12 +41,17 @@ class Aftermath:
             if living or not (world.unclean or state.left):
                 self.watch.fail("nothing left", f"{vm}: {state}, of which alive: {living}")
         for machine in world.machines:
-            me = machine.me
-            held = me.holdings.by_vm.keys() - {SWEEPER}
-            if machine.up and (me.waiters or me.leftovers or held or me.holdings.unsaid):
-                left = f"{me.waiters} {me.leftovers} {held} {me.holdings.unsaid}"
+            client = machine.state
+            held = client.holdings.by_vm.keys() - {SWEEPER}
+            if machine.up and (
+                client.waiting.by_vm
+                or client.cleanup.pending
+                or held
+                or client.holdings.with_pending_progress
+            ):
+                left = f"{client.waiting.by_vm} {client.cleanup.pending} {held} {client.holdings.with_pending_progress}"
                 self.watch.fail("nothing left", f"controller {machine.name}: {left}")
-            world.seen["old view kept"] += len(me.views) if machine.up else 0
+            world.seen["old view kept"] += len(client.cache.snapshots) if machine.up else 0
         for lease in self.watch.leases.values():
             self._check_told(lease)
 

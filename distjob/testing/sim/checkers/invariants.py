@@ -44,7 +44,8 @@ from distjob.errors import (
     QueueFull,
     WrongJob,
 )
-from distjob.protocol.parts import HeldJob, Wish
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.state import HeldJob
 from distjob.testing.sim.checkers.aborts import PleaWatch
 from distjob.testing.sim.checkers.async_jobs import LongWatch
 from distjob.testing.sim.checkers.commits import Commits
@@ -91,7 +92,7 @@ class Watch:
 
     # -- what users are told -------------------------------------------------------------------
 
-    def calls_begin(self, machine: Machine, vm: str, wish: Wish, wait: float | None) -> Call:
+    def calls_begin(self, machine: Machine, vm: str, wish: JobSpec, wait: float | None) -> Call:
         """A user calls begin, or what begins a job."""
         call = Call(machine, f"job{len(self.calls) + 1}", vm, wish, wait, self.world.now)
         self.calls[call.name] = call
@@ -200,7 +201,7 @@ class Watch:
     def excused_error(self, asking: Asking, error: DistjobError) -> None:
         """Trouble that may be reported only where there is some."""
         machine = asking.machine
-        right = machine.me.closing if isinstance(error, ClientClosed) else machine.excused
+        right = machine.state.closing if isinstance(error, ClientClosed) else machine.excused
         lease = None
         if isinstance(asking, Call):  # no step begins of a job whose time is over
             lease = asking.lease or self.leases.get(asking.wish.parent)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from distjob.protocol.async_job import PACE
+from distjob.protocol.async_job import PROGRESS_INTERVAL
 from distjob.testing.sim.checkers.model import Plain, PlainTicket
 from distjob.testing.sim.history import Lease
 
@@ -83,7 +83,7 @@ class Overdue:
             return None
         if not call.open and (call.lease is None or not call.lease.believed()):
             return nobodys
-        mine = call.machine.me.session
+        mine = call.machine.state.session
         if mine is None or mine.id != ticket["session"]:
             return nobodys
         seated = any(seat["id"] == ticket["id"] for seat in state.seats.values())
@@ -103,7 +103,7 @@ class Overdue:
         if world.profile.deaf:
             return
         late = world.ttl if world.profile.slow else 0.0
-        if taken is not None and (lease.held.long or machine.disturbed < taken):
+        if taken is not None and (lease.held.is_async or machine.disturbed < taken):
             yield f"{mine} taken", _Stuck("force told", f"{lease.call.name} was not told", late)
         state = watch.states.get(vm) or Plain()
         running = state.running
@@ -115,4 +115,4 @@ class Overdue:
         said = lease.progress
         if said is not None and (state.long["progress"] or {}).get("done") != said.done:
             why = f"{lease.call.name} has come to {said}, {vm} has {state.long['progress']}"
-            yield f"{mine} {said}", _Stuck("phase kept", why, PACE + world.ttl)
+            yield f"{mine} {said}", _Stuck("phase kept", why, PROGRESS_INTERVAL + world.ttl)

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from distjob.protocol.effects import Op, Spawn, Wait, ask
+from distjob.protocol.effects import Op, Spawn, Wait, perform
 from distjob.protocol.state import ClientState
 
 AT_ONCE = 16
 """Operations at a time: so many connections has a blocking client on Redis for them."""
 
 
-def all_of(me: ClientState, ops: Iterable[Op[None]], until: float) -> Op[None]:
+def run_concurrently(state: ClientState, ops: Iterable[Op[None]], until: float) -> Op[None]:
     """Run ``ops``, which raise nothing, and return when all are done, or at ``until``.
 
     Those that have not begun by then never do.
     """
     rest = iter(ops)
-    done = me.new_signal()
+    done = state.new_signal()
     working = AT_ONCE
 
     def work() -> Op[None]:
         nonlocal working
         try:
             for op in rest:  # the steps of all workers are taken one by one
-                if me.clock.monotonic() >= until:
+                if state.clock.monotonic() >= until:
                     return
                 yield from op
         finally:
@@ -33,5 +33,5 @@ def all_of(me: ClientState, ops: Iterable[Op[None]], until: float) -> Op[None]:
                 done.set()
 
     for _ in range(AT_ONCE):
-        yield from ask(Spawn(work()))
-    yield from ask(Wait(max(0.0, until - me.clock.monotonic()), done))
+        yield from perform(Spawn(work()))
+    yield from perform(Wait(max(0.0, until - state.clock.monotonic()), done))

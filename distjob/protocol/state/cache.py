@@ -1,0 +1,161 @@
+"""Caches of VM records and of the liveness of other sessions.
+
+They save round trips. A stale record is harmless, because the store checks its version at the next
+commit. A client that uses a busy VM repeatedly can usually join the queue with a single commit, and
+usually waits behind the same session, whose liveness it then need not request again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container
+from typing import Any
+
+import msgspec
+
+from distjob.protocol.effects import Clock
+from distjob.rules.record import JobRecord
+from distjob.store import ABSENT
+
+MAX_RECORD_AGE = 0.1
+"""Seconds for which a record without this client's session is assumed to be unchanged.
+
+If the VM has become idle meanwhile, a begin takes two round trips instead of one. So the time is
+only long enough for a caller that begins its next job at once.
+"""
+MAX_ENTRIES = 1000
+"""Maximum number of recent records, and of sessions, to keep."""
+MAX_STALE_MARKS = 1000
+"""Maximum size of `RecordCache.stale_up_to`. Replies in flight concern only the latest VMs."""
+
+
+class Snapshot(msgspec.Struct, frozen=True, gc=False):
+    """A VM's record at one version."""
+
+    version: int
+    record: JobRecord
+    value: bytes | None = None
+    """The stored bytes, including appended log entries.
+
+    None after this client's own commit, which leaves no log entries.
+    """
+
+
+IDLE = Snapshot(ABSENT, JobRecord())
+"""The snapshot of a VM that has no record."""
+
+
+class RecordCache:
+    """The last known record of each VM. The next commit for a VM starts from it."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.snapshots: dict[str, Snapshot] = {}
+        """By VM, the records that contain the current session."""
+        self.stale_up_to: dict[str, int] = {}
+        """By VM, a version at which the record no longer contained the current session.
+
+        A reply or wake-up with this version or an older one has arrived out of order.
+        """
+        self.early_wakeups: dict[str, int] = {}
+        """By VM, the version of a wake-up that arrived while a commit awaited its reply."""
+        self._recent: dict[str, tuple[Snapshot, float]] = {}
+        """By VM, a record without the current session, and when it was seen."""
+
+    def put(self, vm: str, snapshot: Snapshot) -> None:
+        """Store a record that contains the current session."""
+        self.snapshots[vm] = snapshot
+
+    def put_recent(self, vm: str, snapshot: Snapshot, stale_up_to: int) -> None:
+        """Store, for `MAX_RECORD_AGE`, a record that does not contain the current session."""
+        self.snapshots.pop(vm, None)
+        self.stale_up_to.pop(vm, None)  # reinserted, so that the dict stays ordered by age
+        if stale_up_to > ABSENT:
+            self.stale_up_to[vm] = stale_up_to
+        if len(self.stale_up_to) > MAX_STALE_MARKS:
+            del self.stale_up_to[next(iter(self.stale_up_to))]
+        if snapshot.version == ABSENT:
+            self._recent.pop(vm, None)
+            return
+        _clear_if_full(self._recent)
+        self._recent[vm] = snapshot, self._clock.monotonic()
+
+    def pop_recent(self, vm: str) -> Snapshot:
+        """Remove and return the record from `put_recent`; `IDLE` if there is no fresh one."""
+        snapshot, seen_at = self._recent.pop(vm, (IDLE, 0.0))
+        return snapshot if self._clock.monotonic() - seen_at < MAX_RECORD_AGE else IDLE
+
+    def discard(self, vm: str) -> None:
+        """Drop the snapshot of ``vm``, so that a record with a lower version can replace it."""
+        self.snapshots.pop(vm, None)
+
+    def reset(self, vm: str) -> None:
+        """Drop both the snapshot of ``vm`` and its `stale_up_to` version."""
+        self.stale_up_to.pop(vm, None)
+        self.snapshots.pop(vm, None)
+
+    def clear(self) -> None:
+        """Drop the entries that refer to the current session."""
+        self.snapshots.clear()
+        self.stale_up_to.clear()
+
+    def restore(self, snapshots: dict[str, Snapshot]) -> None:
+        """Put back snapshots that were copied before `clear`."""
+        self.snapshots.update(snapshots)
+
+    def note_early_wakeup(self, vm: str, version: int) -> None:
+        """Remember a wake-up that arrived during an update of ``vm``."""
+        self.early_wakeups[vm] = version
+
+    def pop_early_wakeup(self, vm: str) -> int:
+        """Remove and return the version from `note_early_wakeup`; `ABSENT` if there is none."""
+        return self.early_wakeups.pop(vm, ABSENT)
+
+    def prune_early_wakeups(self, keep: Container[str]) -> None:
+        """Drop the early wakeups of all VMs that are not in ``keep``."""
+        self.early_wakeups = {
+            vm: version for vm, version in self.early_wakeups.items() if vm in keep
+        }
+
+
+class LivenessCache:
+    """Other clients' sessions that are known to be alive.
+
+    The cache stays empty unless the store reports the end of every session that was probed.
+    Otherwise a session could be closed before its expected expiry without this client noticing.
+    """
+
+    def __init__(self, clock: Clock, *, reports_ends: bool) -> None:
+        self._clock = clock
+        self._reports_ends = reports_ends
+        self._alive_until: dict[str, float] = {}
+
+    def start_probe(self, sessions: Collection[str]) -> None:
+        """Add empty entries before a probe, so that an end reported during the probe is noticed."""
+        if self._reports_ends:
+            _clear_if_full(self._alive_until)
+            for session in sessions:
+                self._alive_until.setdefault(session, 0.0)
+
+    def mark_alive(self, sessions: Collection[str], seconds: float) -> None:
+        """Cache ``sessions`` as alive for ``seconds``, except those dropped since `start_probe`."""
+        alive_until = self._clock.monotonic() + seconds
+        for session in self._alive_until.keys() & sessions:
+            self._alive_until[session] = alive_until
+
+    def alive_for(self, sessions: Collection[str]) -> float:
+        """Return for how many seconds all ``sessions`` are known to be alive; <= 0 if unknown."""
+        soonest = min((self._alive_until.get(session, 0.0) for session in sessions), default=0.0)
+        return soonest - self._clock.monotonic()
+
+    def discard(self, session: str) -> None:
+        """Drop a session that the store has reported as ended."""
+        self._alive_until.pop(session, None)
+
+    def clear(self) -> None:
+        """Drop all entries, because reports may have been lost or sent to an earlier session."""
+        self._alive_until.clear()
+
+
+def _clear_if_full(entries: dict[str, Any]) -> None:
+    if len(entries) >= MAX_ENTRIES:
+        entries.clear()

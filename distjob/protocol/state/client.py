@@ -1,0 +1,231 @@
+"""`ClientState`: a client's settings, its components, and the transitions that span them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from distjob.errors import ClientClosed
+from distjob.hooks import How, SessionLost, SessionOpened
+from distjob.protocol.effects import Clock, Signal
+from distjob.protocol.state.cache import IDLE, LivenessCache, RecordCache, Snapshot
+from distjob.protocol.state.cleanup import Cleanup
+from distjob.protocol.state.holdings import HeldJob, Holdings
+from distjob.protocol.state.locks import SharedRuns, VMLocks
+from distjob.protocol.state.outbox import Outbox
+from distjob.protocol.state.session import Session, Sessions
+from distjob.protocol.state.waiters import Waiter, Waiters
+from distjob.rules.pause import due
+from distjob.rules.record import JobRecord
+from distjob.rules.ticket import Owner
+from distjob.rules.wakeups import stirred
+from distjob.store import ABSENT
+
+CLOSED = "this client is closed: connect anew"
+
+
+class ClientState:
+    """The state that all operations of one client share. It does no I/O.
+
+    Args:
+        owner: The controller name, host and pid that go into each ticket.
+        ttl: The session TTL in seconds.
+        wait: The default timeout of a begin in seconds.
+        max_queued: The limit on the jobs and waiters of one VM; 0 means no limit.
+        pushed: The store pushes wake-ups, so receiving costs no requests.
+        clock: The source of monotonic and wall-clock time.
+        signal: Creates an event of the driver's kind.
+        callback_signal: Creates the event that wakes the callback loop; defaults to ``signal``.
+        has_hooks: The user has installed hooks, so all events must be queued.
+        reports_ends: The store reports the end of every session that this client has probed.
+        pauses: The store pauses grants after it may have lost writes; see rules/pause.py.
+        max_record_size: The store's limit for a value, in bytes.
+    """
+
+    def __init__(
+        self,
+        owner: Owner,
+        *,
+        ttl: float,
+        wait: float,
+        max_queued: int,
+        pushed: bool,
+        clock: Clock,
+        signal: Callable[[], Signal],
+        callback_signal: Callable[[], Signal] | None = None,
+        has_hooks: bool = False,
+        reports_ends: bool = False,
+        pauses: bool = False,
+        max_record_size: float = inf,
+    ) -> None:
+        self.owner = owner
+        self.ttl = ttl
+        self.wait = wait
+        self.max_queued = max_queued
+        self.max_record_size = max_record_size
+        self.pushed = pushed
+        self.pauses = pauses
+        self.clock = clock
+        self.new_signal = signal
+
+        self.closing = False
+        """`close` has been called."""
+        self.dropped = False
+        """The client was garbage-collected and must close itself. Set by a finalizer, unlocked."""
+        self.store_closed = False
+        """The driver has closed the store, so further store errors are not an outage."""
+        self.paused_until = -inf
+        """When the last known pause of grants ends, on the local clock."""
+        self.pause_reason = ""
+
+        self.sessions = Sessions(ready=signal(), keepalive_wakeup=signal())
+        self.cleanup = Cleanup(housekeeping_wakeup=signal())
+        self.outbox = Outbox(clock, (callback_signal or signal)(), has_hooks=has_hooks)
+        self.cache = RecordCache(clock)
+        self.liveness = LivenessCache(clock, reports_ends=reports_ends)
+        self.waiting = Waiters(clock, signal, self.cleanup.housekeeping_wakeup)
+        self.holdings = Holdings(clock, self.cleanup.housekeeping_wakeup, self.outbox)
+        self.locks = VMLocks(signal)
+        self.coalesced = SharedRuns(signal)
+
+    # -- session and client lifecycle ----------------------------------------------------------
+
+    @property
+    def session(self) -> Session | None:
+        """The current session, or None while there is none."""
+        return self.sessions.current
+
+    def start_session(self, session_id: str, sent_at: float) -> Session:
+        """Make a new session the current one. ``sent_at`` is when the open request was sent."""
+        session = self.sessions.current = Session(session_id, self.ttl, sent_at)
+        seconds = session.deadline - self.clock.monotonic()
+        self.outbox.emit(SessionOpened(session=session_id, ttl=self.ttl, seconds=seconds))
+        self.sessions.ready.set()
+        self.cleanup.housekeeping_wakeup.set()
+        return session
+
+    def lose_session(self, session: Session, reason: str, cause: How = "session") -> None:
+        """Give up a session that has ended or passed its deadline, and report its jobs as lost."""
+        if not session.alive:
+            return
+        if cause == "closed" and self.clock.monotonic() >= session.deadline:
+            # The session expired before the close, but the keep-alive loop has not run since.
+            reason, cause = session.timeout_reason, "session"
+        session.mark_ended(self.clock.monotonic(), reason, cause)
+        if self.sessions.current is session:
+            self.sessions.retire(session)
+            self.holdings.lose_all(reason, cause)
+            self.outbox.emit(SessionLost(session=session.id, why=reason, how=cause))
+            self.cache.clear()
+            self.liveness.clear()
+            self.cleanup.keep_only_orphans()
+            if not self.closing:
+                self.sessions.ready.clear()
+        self.waiting.wake_all()
+        self.sessions.keepalive_wakeup.set()
+        self.cleanup.housekeeping_wakeup.set()
+
+    def note_pause(self, seconds: float, reason: str) -> None:
+        """Record that the store refuses grants for the next ``seconds``."""
+        self.paused_until, self.pause_reason = self.clock.monotonic() + seconds, reason
+
+    def paused(self) -> bool:
+        """Return whether the store is known to refuse grants now."""
+        return self.clock.monotonic() < self.paused_until
+
+    def check_open(self) -> None:
+        """Raise `ClientClosed` if `close` has been called."""
+        if self.closing:
+            raise ClientClosed(CLOSED)
+
+    def close(self) -> None:
+        """Mark the client as closing, and wake all loops and waiters so that they notice."""
+        self.closing = True
+        self.sessions.ready.set()
+        self.sessions.keepalive_wakeup.set()
+        self.cleanup.housekeeping_wakeup.set()
+        self.outbox.callback_wakeup.set()
+        self.waiting.wake_all()
+
+    # -- tickets -------------------------------------------------------------------------------
+
+    def drop(self, held: HeldJob) -> bool:
+        """Queue the end of a job whose lease was garbage-collected. Return whether it was held.
+
+        Finalizers call this between any two bytecodes of any thread, outside the atomic steps.
+        """
+        if self.closing or not held.is_valid(self.clock.monotonic()):
+            return False
+        self.holdings.dropped.append(held)
+        return True
+
+    def schedule_cleanup(
+        self, vm: str, ticket_id: str, *, detaches: bool = False, may_orphan: bool = False
+    ) -> None:
+        """Make housekeeping remove a ticket from the record in its next round.
+
+        With ``detaches``, the ticket's async job stays, without an owner. With ``may_orphan``, the
+        removal is still attempted after the session has ended.
+        """
+        session = self.sessions.current
+        if detaches and session is not None:
+            session.detached_tickets.append(ticket_id)
+        self.cleanup.schedule(vm, ticket_id, detaches=detaches, may_orphan=may_orphan)
+
+    def finish_begin(self, vm: str, ticket_id: str, *, retry: bool = False) -> None:
+        """Forget a begin call that is returning. ``retry``: an earlier call was interrupted."""
+        self.cleanup.finish_begin(vm, ticket_id)
+        self.waiting.unregister(vm, ticket_id, retry=retry)
+
+    # -- records -------------------------------------------------------------------------------
+
+    def observe(self, vm: str, snapshot: Snapshot, version: int = ABSENT) -> None:
+        """Process a record from the store: cache it, check held jobs, and wake affected waiters.
+
+        If a commit has deleted the record, ``snapshot`` is `IDLE`, which has no version, and
+        ``version`` is the version of that commit.
+        """
+        old = self.cache.snapshots.get(vm, IDLE)
+        stale_up_to = self.cache.stale_up_to.get(vm, ABSENT) if vm in self.waiting.by_vm else ABSENT
+        if ABSENT < snapshot.version <= max(old.version, stale_up_to):
+            return  # it arrived out of order
+        version = max(version, snapshot.version)
+        session = self.sessions.current
+        if session is not None and snapshot.record.names(session.id):
+            self.cache.put(vm, snapshot)
+            self.reconcile(vm, snapshot.record)
+        else:
+            self.cache.put_recent(vm, snapshot, stale_up_to=max(version, old.version))
+        if vm in self.holdings.by_vm and version:
+            self.holdings.apply_record(vm, snapshot.record, version)
+        if waiters := self.waiting.by_vm.get(vm):
+            self._wake_affected(waiters, old.record, snapshot.record)
+
+    def _wake_affected(self, waiters: dict[str, Waiter], old: JobRecord, new: JobRecord) -> None:
+        """Wake the waiters that have left the queue, or that must act on the new record."""
+        queued = {ticket.id for ticket in new.queue}
+        tickets = () if queued.isdisjoint(waiters) else stirred(old, new)
+        affected = {ticket.id for ticket in tickets}
+        if self.pauses:
+            affected.update(ticket.id for ticket in due(new))
+        for waiter in waiters.values():
+            if waiter.ticket_id in affected or waiter.ticket_id not in queued:
+                waiter.wake()
+
+    def reconcile(self, vm: str, record: JobRecord) -> None:
+        """Schedule the removal of this session's entries in ``record`` that no caller owns.
+
+        A ticket can reappear if the store loses an acknowledged end, or receives a commit twice.
+        """
+        session = self.sessions.current
+        if session is None:
+            return
+        for ticket in record.of(session.id):
+            if not (self.cleanup.is_tracked(vm, ticket.id) or self.holdings.find(vm, ticket.id)):
+                detaches = ticket.id in session.detached_tickets
+                self.schedule_cleanup(vm, ticket.id, detaches=detaches, may_orphan=ticket.stays)
+                self.cleanup.request_interrupt()
+        for notice in record.evicted:
+            if notice.session == session.id and not self.cleanup.is_tracked(vm, notice.ticket):
+                self.schedule_cleanup(vm, notice.ticket)
+                self.cleanup.request_interrupt()

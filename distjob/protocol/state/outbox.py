@@ -1,0 +1,64 @@
+"""Hook events and user callbacks that await delivery.
+
+User code must not run inside an atomic step of an operation, so operations only queue it here.
+Drivers deliver the events after the step, and the callback loop runs the callbacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from distjob.hooks import Event, Evicted, Fate
+from distjob.protocol.effects import Clock, Signal
+from distjob.protocol.state.cleanup import SWEEPER
+from distjob.rules.messages import job_name
+from distjob.rules.ticket import Ticket
+
+
+class Outbox:
+    """The queues of events and callbacks."""
+
+    def __init__(self, clock: Clock, callback_wakeup: Signal, *, has_hooks: bool) -> None:
+        self._clock = clock
+        self.has_hooks = has_hooks
+        self.events: list[Event] = []
+        """Events for the hooks and the log. The driver takes them by swapping the list."""
+        self.callbacks: list[Callable[[], None]] = []
+        self.callback_wakeup = callback_wakeup
+        """Set when the callback loop has work."""
+
+    def emit(self, event: Event) -> None:
+        """Queue an event. Without hooks, queue only grave events, which are logged.
+
+        Events about the sweeper's job are dropped, because no user has begun that job.
+        """
+        if (self.has_hooks or event.grave) and getattr(event, "vm", "") != SWEEPER:
+            self.events.append(event)
+
+    def emit_evicted(self, vm: str, ticket: Ticket, since: float, token: int, how: Fate) -> None:
+        """Queue the event that this client has removed or orphaned another client's job.
+
+        ``since`` is the wall-clock time of the grant. For a waiter it is the time of the request,
+        and ``token`` is 0.
+        """
+        seconds = max(0.0, self._clock.wall() - since)
+        self.emit(
+            Evicted(
+                vm=vm,
+                job=job_name(ticket),
+                token=token,
+                ticket=ticket.id,
+                owner=ticket.owner,
+                seconds=seconds,
+                how=how,
+            )
+        )
+
+    def add_callbacks(self, callbacks: Iterable[Callable[[], None]]) -> None:
+        """Queue user callbacks. The caller sets `callback_wakeup` afterwards."""
+        self.callbacks += callbacks
+
+    def take_callbacks(self) -> tuple[Callable[[], None], ...]:
+        """Remove and return the queued callbacks."""
+        callbacks, self.callbacks = tuple(self.callbacks), []
+        return callbacks

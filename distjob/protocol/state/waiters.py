@@ -1,0 +1,129 @@
+"""The begin calls of one client that wait in a queue, and which of them receives wake-ups.
+
+Only one operation of a client receives the session's messages at a time, and it dispatches them for
+all. The receiver is normally a waiter; if there is none, it is the housekeeping loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from distjob.protocol.effects import Clock, Signal
+
+HOUSEKEEPING = object()
+"""The value of `Waiters.receiver` while the housekeeping loop receives."""
+
+
+class Waiter:
+    """The local state of one begin call that waits."""
+
+    __slots__ = (
+        "needs_probe",
+        "needs_read",
+        "poll_at",
+        "signal",
+        "ticket_id",
+        "timed_out",
+        "woken",
+    )
+
+    def __init__(self, ticket_id: str, signal: Signal) -> None:
+        self.ticket_id = ticket_id
+        self.signal = signal
+        self.woken = False
+        self.needs_read = False
+        """The record must be read, because a wake-up may have been lost."""
+        self.needs_probe = False
+        """The liveness of the sessions ahead must be checked, because one may have ended."""
+        self.poll_at = inf
+        """When to read the record even if no message has arrived, on the local clock."""
+        self.timed_out = False
+        """The waiter is leaving the queue. It keeps a job that is granted at the last moment."""
+
+    def wake(self) -> None:
+        """Make the waiter check its state."""
+        self.woken = True
+        self.signal.set()
+
+    def clear_wakeup(self) -> None:
+        """Undo `wake`, so that the waiter can sleep again."""
+        self.woken = False
+        self.signal.clear()
+
+    def request_read(self) -> None:
+        """Wake the waiter and make it read the record."""
+        self.needs_read = True
+        self.wake()
+
+    def request_probe(self) -> None:
+        """Wake the waiter and make it check the sessions that it watches."""
+        self.needs_probe = True
+        self.wake()
+
+
+class Waiters:
+    """All waiters of one client."""
+
+    def __init__(
+        self, clock: Clock, new_signal: Callable[[], Signal], housekeeping_wakeup: Signal
+    ) -> None:
+        self._new_signal = new_signal
+        self._housekeeping_wakeup = housekeeping_wakeup
+        self.by_vm: dict[str, dict[str, Waiter]] = {}
+        """The waiters by VM and ticket id."""
+        self.receiver: Waiter | object | None = None
+        """The current receiver: a waiter, `HOUSEKEEPING` or None. The receiver sets it itself."""
+        self.receive_stopped_at = clock.monotonic()
+        """When the last receiver stopped.
+
+        A waiter that cannot reach its VM does not receive, so housekeeping takes over after a time.
+        """
+
+    def register(self, vm: str, ticket_id: str) -> Waiter:
+        """Return the waiter of a ticket, creating it if necessary.
+
+        Register before the commit that joins the queue: a wake-up can arrive before the reply.
+        """
+        waiters = self.by_vm.setdefault(vm, {})
+        if ticket_id not in waiters:
+            waiters[ticket_id] = Waiter(ticket_id, self._new_signal())
+        return waiters[ticket_id]
+
+    def unregister(self, vm: str, ticket_id: str, *, retry: bool = False) -> None:
+        """Remove a waiter, and pass its pending read and its receiver role to another one.
+
+        ``retry`` means that an earlier call was interrupted at an unknown point.
+        """
+        waiters = self.by_vm.get(vm)
+        if waiters is None and not retry:
+            return
+        removed = waiters and waiters.pop(ticket_id, None)
+        if not waiters:
+            self.by_vm.pop(vm, None)
+        elif removed.needs_read if removed else retry:
+            self.request_read(vm)
+        self.ensure_receiver()
+
+    def request_read(self, vm: str) -> None:
+        """Make one waiter for ``vm`` read the record on behalf of all of them."""
+        for waiter in self.by_vm.get(vm, {}).values():
+            waiter.request_read()
+            return
+
+    def wake_all(self) -> None:
+        """Wake every waiter and make it read its record."""
+        for waiter in self._all():
+            waiter.request_read()
+
+    def ensure_receiver(self) -> None:
+        """If there is no receiver, wake a waiter to take over, or else the housekeeping loop."""
+        if self.receiver is not None:
+            return
+        if self.by_vm:
+            self._all()[0].wake()
+        else:
+            self._housekeeping_wakeup.set()
+
+    def _all(self) -> list[Waiter]:
+        return [waiter for waiters in self.by_vm.values() for waiter in waiters.values()]
