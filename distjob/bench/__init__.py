@@ -1,14 +1,8 @@
-"""What distjob costs on a store, beside yardsticks that are measured in the same run.
+"""The implementation of ``distjob bench``, which measures what distjob costs on a store.
 
-``distjob bench`` runs it; docs/explanation/benchmarks.md says how to read what it prints.
+Each measure (a benchmark in `measures`) compares distjob with a baseline from the same run, usually
+plain writes to the store (`baselines`). Some measures also include the locks of other libraries
+(`locks`). The entry point is `distjob.bench.run.run`.
 
-    run.py         a run: begin here
-    measures/      what is measured, one file each; yardsticks/  beside what, by store
-    locks/         distjob's jobs and the locks of others, all used in one way
-    contest.py     several who take turns; figures.py  what comes of it, as data
-    bench.py       what the measures of a run share
-    crew.py        processes that take part, and their end; loops.py  an event loop in a thread
-    line.py        sessions that wait for one VM; counting.py  what they ask of the store
-    turns.py       who had a job when, and how fair that was
-    tables.py plot.py here.py    how it is shown, and where it was
+docs/explanation/benchmarks.md explains the method and the output.
 """

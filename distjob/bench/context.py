@@ -1,4 +1,4 @@
-"""What all measures of one run share: the store, how much of everything, and who takes part."""
+"""The context that all measures of a benchmark run share: settings, baseline and open clients."""
 
 from __future__ import annotations
 
@@ -9,92 +9,100 @@ from typing import TypeVar
 
 import msgspec
 
-from distjob.bench.baselines import Yardstick
+from distjob.bench.baselines import Baseline
 from distjob.bench.locks.lock import AsyncLock, Lock
-from distjob.bench.locks.registry import JOBS, PEERS, Known, find
-from distjob.bench.loops import Loop
+from distjob.bench.locks.registry import DISTJOB_LOCKS, PEERS, LockSpec, find_lock
+from distjob.bench.loops import BackgroundLoop
 from distjob.config import SessionSettings, Settings
 
 T = TypeVar("T")
 
 
-class Bench:
-    """One run."""
+class BenchContext:
+    """The shared settings and resources of one benchmark run.
 
-    def __init__(self, settings: Settings, yard: Yardstick, *, quick: bool, peers: bool) -> None:
+    Args:
+        settings: The store's settings, with a namespace that only this run uses.
+        baseline: A plain client of the same store.
+        quick: Whether to use tiny sizes, only to check that the benchmark works.
+        peers: Whether to measure the locks of other libraries too.
+    """
+
+    def __init__(self, settings: Settings, baseline: Baseline, *, quick: bool, peers: bool) -> None:
         self.settings = settings
-        """Of the store, with a namespace that is the bench's own."""
-        self.yard = yard
+        self.baseline = baseline
         self._quick = quick
         self._peers = peers
-        self._names = itertools.count(1)
+        self._vm_numbers = itertools.count(1)
         self._stack = ExitStack()
-        self.loop = self.once(Loop)
-        """Where asyncio clients live."""
+        self.loop = self.lazy(BackgroundLoop)
+        """Returns the event loop for asyncio clients, and starts it on first use."""
 
-    def less(self, full: T, quick: T) -> T:
-        """How much of something: ``quick`` for a run whose figures are worth nothing."""
+    def full_or_quick(self, full: T, quick: T) -> T:
+        """Return ``quick`` in a ``--quick`` run, and ``full`` otherwise."""
         return quick if self._quick else full
 
-    def names(self, count: int) -> list[str]:
-        """Of VMs that nobody else uses; others' locks may have them, too."""
-        return [f"{self.settings.namespace}-{next(self._names)}" for _ in range(count)]
+    def new_vm_names(self, count: int) -> list[str]:
+        """Return ``count`` unused VM names. They also serve as names for other libraries' locks."""
+        return [f"{self.settings.namespace}-{next(self._vm_numbers)}" for _ in range(count)]
 
     @property
-    def locks(self) -> Mapping[str, Known]:
-        """All that are to be measured, by name; distjob's own come first."""
-        return {**JOBS, **(PEERS[self.settings.backend] if self._peers else {})}
+    def locks(self) -> Mapping[str, LockSpec]:
+        """The locks to measure, by name, with distjob's first."""
+        return {**DISTJOB_LOCKS, **(PEERS[self.settings.backend] if self._peers else {})}
 
     @property
-    def patient(self) -> Settings:
-        """Settings for clients that share a process where each would have a host of its own.
+    def relaxed_settings(self) -> Settings:
+        """Settings with a request timeout and a session TTL of 30 s.
 
-        Half a minute passes before an answer is late, or a session over.
+        They are for many clients that share a process, where normally each would have its own host.
         """
         section = self.settings.section
         if hasattr(section, "timeout"):
             section = msgspec.structs.replace(section, timeout=30.0)
         return with_ttl(msgspec.structs.replace(self.settings, section=section), 30.0)
 
-    def once(self, make: Callable[[], AbstractContextManager[T]]) -> Callable[[], T]:
-        """What ``make`` makes, entered when it is first asked for, left by `close`."""
-        made: list[T] = []
+    def lazy(self, factory: Callable[[], AbstractContextManager[T]]) -> Callable[[], T]:
+        """Return a getter that enters ``factory()`` on first use. `close` exits it."""
+        cache: list[T] = []
 
         def get() -> T:
-            if not made:
-                made.append(self._stack.enter_context(make()))
-                self._stack.callback(made.clear)
-            return made[0]
+            if not cache:
+                cache.append(self._stack.enter_context(factory()))
+                self._stack.callback(cache.clear)
+            return cache[0]
 
         return get
 
-    def opened(self, who: str, names: Sequence[str]) -> Callable[[], Sequence[Lock]]:
-        """The locks of that kind with these names, of one client, connected when first needed."""
+    def lazy_locks(self, subject: str, names: Sequence[str]) -> Callable[[], Sequence[Lock]]:
+        """Return a getter for locks of type ``subject`` that connects one client on first use."""
 
-        def opened() -> AbstractContextManager[Sequence[Lock]]:
-            opens = find(who, self.settings).opens
-            assert opens is not None
-            return opens(self.settings, names)
+        def connect() -> AbstractContextManager[Sequence[Lock]]:
+            factory = find_lock(subject, self.settings).factory
+            assert factory is not None
+            return factory(self.settings, names)
 
-        return self.once(opened)
+        return self.lazy(connect)
 
-    def opened_async(self, who: str, names: Sequence[str]) -> Callable[[], Sequence[AsyncLock]]:
-        """The same in the `loop`."""
+    def lazy_async_locks(
+        self, subject: str, names: Sequence[str]
+    ) -> Callable[[], Sequence[AsyncLock]]:
+        """Return a getter like `lazy_locks`, for asyncio locks that run on `loop`."""
 
-        def opened() -> AbstractContextManager[Sequence[AsyncLock]]:
-            opens = find(who, self.settings).opens_async
-            assert opens is not None
-            return self.loop().opened(opens(self.settings, names))
+        def connect() -> AbstractContextManager[Sequence[AsyncLock]]:
+            factory = find_lock(subject, self.settings).async_factory
+            assert factory is not None
+            return self.loop().enter(factory(self.settings, names))
 
-        return self.once(opened)
+        return self.lazy(connect)
 
     def close(self) -> None:
-        """Let go of all that was asked for `once`, which may be asked for anew."""
+        """Close all resources opened through `lazy`. Their getters open them again if called."""
         self._stack.close()
 
 
 def with_ttl(settings: Settings, ttl: float) -> Settings:
-    """The same for sessions of another TTL, in seconds."""
+    """Return ``settings`` with a session TTL of ``ttl`` seconds and a timeout of at most that."""
     section = settings.section
     if hasattr(section, "timeout"):
         section = msgspec.structs.replace(section, timeout=min(section.timeout, ttl))

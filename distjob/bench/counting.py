@@ -1,4 +1,4 @@
-"""A store that counts what it is asked for: commits, and the bytes that they carry."""
+"""A store wrapper that counts requests, writes and bytes written."""
 
 from __future__ import annotations
 
@@ -15,60 +15,63 @@ from distjob.rules.shards import shard_of
 from distjob.sharded import options_of
 from distjob.store import AsyncStore
 
-_WRITES = frozenset(("commit", "append"))
-_PLAIN = frozenset(("guarantees", "interrupt", "scan", "receive", "close"))
-"""What is no request, or is one for as long as nothing happens."""
+_WRITE_METHODS = frozenset(("commit", "append"))
+_UNCOUNTED = frozenset(("guarantees", "interrupt", "scan", "receive", "close"))
+"""Store members that are not counted: they send no request, or wait like ``receive``."""
 
 
 class Counts(msgspec.Struct):
-    """By one client or by many."""
+    """Request counters of one or more clients."""
 
     writes: int = 0
-    """Commits, and lines that were appended."""
+    """The number of commits and appended log entries."""
     sent: int = 0
-    """Bytes of these."""
+    """The bytes in those writes."""
     requests: int = 0
-    """Of any kind."""
+    """The number of requests of any kind."""
 
     def __add__(self, other: Counts) -> Counts:
         return Counts(
             self.writes + other.writes, self.sent + other.sent, self.requests + other.requests
         )
 
-    def taken(self) -> Counts:
-        """What it holds; it begins anew."""
-        found = Counts(self.writes, self.sent, self.requests)
+    def take(self) -> Counts:
+        """Return a copy of the counters, and reset them to zero."""
+        snapshot = Counts(self.writes, self.sent, self.requests)
         self.writes = self.sent = self.requests = 0
-        return found
+        return snapshot
 
 
-class _Counted:
-    """An `AsyncStore` in whose way the counting stands."""
+class _CountingStore:
+    """Wraps an `AsyncStore` and counts the calls of its methods."""
 
     def __init__(self, store: AsyncStore, counts: Counts) -> None:
         self._store = store
         self._counts = counts
 
-    def __getattr__(self, verb: str) -> Any:
-        found = getattr(self._store, verb)
-        return found if verb in _PLAIN else self._counting(verb, found)
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self._store, name)
+        return member if name in _UNCOUNTED else self._wrap(name, member)
 
-    def _counting(
-        self, verb: str, call: Callable[..., Awaitable[Any]]
+    def _wrap(
+        self, name: str, call: Callable[..., Awaitable[Any]]
     ) -> Callable[..., Awaitable[Any]]:
         @wraps(call)
-        async def counted(*given: Any) -> Any:
+        async def counted(*args: Any) -> Any:
             self._counts.requests += 1
-            if verb in _WRITES:
+            if name in _WRITE_METHODS:
                 self._counts.writes += 1
-                self._counts.sent += sum(len(one) for one in given if isinstance(one, bytes))
-            return await call(*given)
+                self._counts.sent += sum(len(arg) for arg in args if isinstance(arg, bytes))
+            return await call(*args)
 
         return counted
 
 
 async def counted_client(settings: Settings, vm: str, counts: Counts, *hooks: Hook) -> AsyncClient:
-    """A client for this one VM, to be entered, whose requests are counted."""
+    """Return a client for the shard of ``vm`` that adds its requests to ``counts``.
+
+    The caller must enter the client with ``async with``.
+    """
     shard = shard_of(vm, shards_of(settings))
-    store = _Counted(await open_backend_async(settings, shard), counts)
+    store = _CountingStore(await open_backend_async(settings, shard), counts)
     return AsyncClient(cast("AsyncStore", store), **options_of(settings, hooks))

@@ -1,4 +1,4 @@
-"""Where a run was: the machine, and the versions of what was measured."""
+"""Describe the machine and the library versions of a benchmark run."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from pathlib import Path
 
 
 def machine() -> str:
-    """In one line."""
-    facts = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
-    model = re.search(r"^model name\s*: (.+)$", facts, re.MULTILINE)
+    """Return one line with the CPU, the kernel version and the Python version."""
+    cpuinfo = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
+    model = re.search(r"^model name\s*: (.+)$", cpuinfo, re.MULTILINE)
     cores = len(os.sched_getaffinity(0))
     return (
         f"{cores} cores of {model[1] if model else platform.machine()}, Linux {platform.release()},"
@@ -21,8 +21,8 @@ def machine() -> str:
 
 
 def versions(*modules: str) -> dict[str, str]:
-    """Of distjob, and of the packages that these modules are from."""
+    """Return the versions of distjob and of the distributions that provide ``modules``."""
     packages = metadata.packages_distributions()
-    tops = {module.partition(".")[0] for module in modules}
-    names = {name for top in tops for name in packages.get(top, ())}
+    top_level_modules = {module.partition(".")[0] for module in modules}
+    names = {name for top in top_level_modules for name in packages.get(top, ())}
     return {name: metadata.version(name) for name in ("distjob-vm", *sorted(names))}

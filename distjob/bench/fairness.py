@@ -1,6 +1,6 @@
-"""Who had a job when, and what that says: how fast it changes hands, and how fair it is.
+"""Compute hand-over latency, throughput and fairness from a log of grants.
 
-Pure. Moments are seconds on one clock, that of whoever took the log.
+All times in one log are seconds on the same clock.
 """
 
 from __future__ import annotations
@@ -10,36 +10,45 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from distjob.bench.comparison import Failed
+from distjob.bench.comparison import MeasurementFailed
 from distjob.bench.results import quantile
 
 
-class Turn(NamedTuple):
-    """A player had the job once."""
+class Grant(NamedTuple):
+    """One request for the lock, and the time for which the lock was held."""
 
-    held: float
-    asked: float
-    ended: float
-    """When it called end. Infinite if it never had the job: ``held`` is when it was given up."""
-    player: int
+    granted_at: float
+    """When the lock was granted. If it never was, when the benchmark stopped waiting."""
+    requested_at: float
+    released_at: float
+    """When the holder started to release the lock. Infinite if it was never granted."""
+    contender: int
+    """The number of the process or session that made the request."""
 
 
-def judged(turns: Sequence[Turn], players: int) -> dict[str, float]:
-    """The figures of a log, whatever its order. Raises `Failed` if there are none.
+def contention_metrics(grants: Sequence[Grant], contenders: int) -> dict[str, float]:
+    """Return the metrics of a log of grants, which may be in any order.
 
-    A *fair turn* is the time in which each of ``players`` has the job once. The longest wait is
-    told in these: 1 is perfect order, on a slow machine, too.
+    The longest wait is given in *fair turns*. One fair turn is the time in which each of the
+    ``contenders`` gets the lock once, so 1 means perfect order on a machine of any speed.
+
+    Raises:
+        MeasurementFailed: The log has fewer than two grants.
     """
-    order = sorted(turn for turn in turns if turn.ended < math.inf)
-    if len(order) < 2:
-        raise Failed("the job has not changed hands")
-    cycle = (order[-1].held - order[0].held) / (len(order) - 1)
-    longest = max(turn.held - turn.asked for turn in turns)
-    # Who asked after the end did not wait for it.
-    trips = [new.held - old.ended for old, new in pairwise(order) if new.asked < old.ended]
+    completed = sorted(grant for grant in grants if grant.released_at < math.inf)
+    if len(completed) < 2:
+        raise MeasurementFailed("the lock was granted fewer than two times")
+    mean_interval = (completed[-1].granted_at - completed[0].granted_at) / (len(completed) - 1)
+    longest_wait = max(grant.granted_at - grant.requested_at for grant in grants)
+    # A grant is a hand-over only if it was requested before the previous holder's release.
+    handovers = [
+        current.granted_at - previous.released_at
+        for previous, current in pairwise(completed)
+        if current.requested_at < previous.released_at
+    ]
     return {
-        "p50 ms": 1000 * quantile(trips, 0.5),
-        "p99 ms": 1000 * quantile(trips, 0.99),
-        "longest wait, fair turns": longest / (cycle * players),
-        "grants/s": 1 / cycle,
+        "p50 ms": 1000 * quantile(handovers, 0.5),
+        "p99 ms": 1000 * quantile(handovers, 0.99),
+        "longest wait, fair turns": longest_wait / (mean_interval * contenders),
+        "grants/s": 1 / mean_interval,
     }

@@ -1,4 +1,7 @@
-"""An event loop in a thread: sessions of asyncio clients live on while others have their turn."""
+"""An event loop in a background thread.
+
+It keeps the sessions of asyncio clients alive while the main thread measures other locks.
+"""
 
 from __future__ import annotations
 
@@ -12,39 +15,39 @@ from distjob.testing.sync_adapter import LoopThread
 T = TypeVar("T")
 
 
-class Loop:
-    """Leaving its block stops it."""
+class BackgroundLoop:
+    """A context manager for a background event loop. Leaving the block stops the loop."""
 
     def __init__(self) -> None:
         self._thread = LoopThread()
 
-    def run(self, steps: Coroutine[Any, Any, T]) -> T:
-        """Run ``steps`` there, and wait for them."""
-        return self._thread.run(steps)
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run ``coroutine`` on the loop, wait for it, and return its result."""
+        return self._thread.run(coroutine)
 
     @contextmanager
-    def opened(self, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
-        """Enter ``manager`` there, and leave it there in the end."""
+    def enter(self, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
+        """Use an async context manager from blocking code, by running it on the loop."""
 
-        async def enter() -> T:
+        async def aenter() -> T:
             return await manager.__aenter__()
 
-        async def leave() -> None:
+        async def aexit() -> None:
             await manager.__aexit__(None, None, None)
 
-        value = self.run(enter())
+        value = self.run(aenter())
         try:
             yield value
         finally:
-            self.run(leave())
+            self.run(aexit())
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
         self._thread.close()

@@ -1,4 +1,4 @@
-"""What a run of the bench has found, as data: lines of figures, each with its spread."""
+"""The results of a benchmark run. The field names are the keys of ``distjob bench --json``."""
 
 from __future__ import annotations
 
@@ -9,55 +9,57 @@ from typing import Self
 import msgspec
 
 FORMAT = 1
-"""Of a `Report`'s file. Raised when a reader of an older one would take it for something else."""
+"""The version of the JSON format. Increase it when an older reader would misread a new file."""
 
 
-def quantile(values: Iterable[float], share: float) -> float:
-    """The value below which that ``share`` of them is; not a number if there are none."""
+def quantile(values: Iterable[float], fraction: float) -> float:
+    """Return the ``fraction`` quantile of ``values``, or NaN if there are none."""
     ordered = sorted(values)
-    return ordered[min(int(share * len(ordered)), len(ordered) - 1)] if ordered else float("nan")
+    return ordered[min(int(fraction * len(ordered)), len(ordered) - 1)] if ordered else float("nan")
 
 
 class Spread(msgspec.Struct, frozen=True):
-    """One figure of several blocks."""
+    """The median, minimum and maximum of one metric over several rounds."""
 
     median: float
     least: float
     most: float
     blocks: int
+    """The number of rounds."""
 
     @classmethod
     def of(cls, values: Iterable[float]) -> Self:
-        """At least one value."""
-        found = list(values)
-        return cls(statistics.median(found), min(found), max(found), len(found))
+        """Summarize ``values``, which must not be empty."""
+        samples = list(values)
+        return cls(statistics.median(samples), min(samples), max(samples), len(samples))
 
 
-class Line(msgspec.Struct, frozen=True):
-    """One who was measured, in one case of a measure."""
+class ResultRow(msgspec.Struct, frozen=True):
+    """The result of one subject (a lock or the baseline) in one case of a measure."""
 
     measure: str
     case: str
     size: int
-    """The number that the case is about: players, leases, waiters. A plot has it as its x."""
+    """The number of processes, sessions or jobs in this case. Plots use it as the x value."""
     who: str
+    """The name of the subject."""
     figures: Mapping[str, Spread] = {}
-    """By name, which ends with the unit."""
+    """The metrics by name, such as "p50 ms". The names are JSON keys and must not change."""
     reason: str = ""
-    """Why there are none."""
+    """The error message if the subject could not be measured."""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """A whole run, as ``distjob bench --json`` writes it."""
+    """The results of a whole run, as ``distjob bench --json`` writes them."""
 
     format: int = FORMAT
     made: str
-    """The day."""
+    """The date of the run, in ISO format."""
     quick: bool
-    """Then no figure is worth anything."""
+    """Whether the run used ``--quick``, which makes its numbers meaningless."""
     server: str
-    """What the store is: "Redis 7.0.15"."""
+    """The store's name and version, such as "Redis 7.0.15"."""
     machine: str
     versions: Mapping[str, str]
-    """Of distjob and of the libraries that were measured, by the names of their packages."""
-    lines: Sequence[Line]
+    """The versions of distjob and of the measured libraries, by distribution name."""
+    lines: Sequence[ResultRow]

@@ -1,4 +1,4 @@
-"""One run: the measures that were chosen, in turn, in a namespace that is left empty."""
+"""Run the selected measures in a temporary namespace, and clean up the store afterwards."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import signal
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from math import inf
 from typing import NamedTuple
 
@@ -14,9 +15,9 @@ import msgspec
 
 from distjob import clock
 from distjob.bench import workers
-from distjob.bench.baselines import yardstick
-from distjob.bench.comparison import Contest, hold
-from distjob.bench.context import Bench
+from distjob.bench.baselines import open_baseline
+from distjob.bench.comparison import Comparison, run_comparison
+from distjob.bench.context import BenchContext
 from distjob.bench.environment import machine, versions
 from distjob.bench.locks.registry import PEERS, importable
 from distjob.bench.measures import (
@@ -30,122 +31,143 @@ from distjob.bench.measures import (
     together,
     waiters,
 )
-from distjob.bench.results import Line, Report
+from distjob.bench.results import Report, ResultRow
 from distjob.config import Settings
 from distjob.errors import BadRequest
 from distjob.sharded import connect
 
 
 class Measure(NamedTuple):
-    """What can be asked for by name."""
+    """A benchmark that can be selected by name on the command line."""
 
-    about: str
-    contests: Callable[[Bench], Sequence[Contest]]
+    description: str
+    comparisons: Callable[[BenchContext], Sequence[Comparison]]
 
 
 MEASURES: Mapping[str, Measure] = {
-    "pair": Measure("begin and end a job on a VM that nobody else wants", pair.contests),
-    "play": Measure("processes compete for one VM", play.contests),
-    "rate": Measure("jobs per second of one client", rate.contests),
-    "herd": Measure("many sessions ask for one VM at the same moment", herd.contests),
-    "waiters": Measure("a line of sessions, each gets the job once", waiters.contests),
-    "together": Measure("many calls of one client give up at the same moment", together.contests),
-    "held": Measure("one client holds many jobs", held.contests),
-    "idle": Measure("a process waits, and nothing happens", idle.contests),
-    "kill": Measure("a process is killed while it holds a job", kill.contests),
+    "pair": Measure("begin and end a job without contention", pair.comparisons),
+    "play": Measure("processes compete for one VM", play.comparisons),
+    "rate": Measure("jobs per second of one client", rate.comparisons),
+    "herd": Measure("many sessions request one VM at the same time", herd.comparisons),
+    "waiters": Measure("queued sessions get the job one after another", waiters.comparisons),
+    "together": Measure("many calls time out or are cancelled at once", together.comparisons),
+    "held": Measure("one client holds many jobs", held.comparisons),
+    "idle": Measure("CPU use of a process that waits for a job", idle.comparisons),
+    "kill": Measure("a process is killed while it holds a job", kill.comparisons),
 }
 
 
-class Watcher(NamedTuple):
-    """Who follows a run."""
+class Observer(NamedTuple):
+    """Callbacks that report the progress of a run."""
 
-    next: Callable[[str, int, int], None]
-    """What is under way, how many turns are over, and how many there are."""
-    done: Callable[[Sequence[Line]], None]
-    """What a measure has found."""
+    on_progress: Callable[[str, int, int], None]
+    """Called before each sample with its description, the number completed and the total."""
+    on_results: Callable[[Sequence[ResultRow]], None]
+    """Called with the results of each measure when it has finished."""
 
 
 def run(
     settings: Settings,
     names: Sequence[str],
-    watcher: Watcher,
+    observer: Observer,
     *,
     quick: bool,
     peers: bool,
     rounds: int | None = None,
     sizes: Collection[int] = (),
 ) -> Report:
-    """Take these measures. ``peers``: of the locks of others, too.
+    """Run benchmarks and return their results. The run's data is removed even after an error.
 
-    ``rounds``: how often, however long it takes; None: as often as each measure thinks right.
-    ``sizes``: only the cases with so many processes, sessions or jobs; none: all cases.
+    Args:
+        settings: The store to measure. The run uses a new namespace in it.
+        names: The keys in `MEASURES` of the measures to run.
+        observer: Receives progress and results.
+        quick: Use tiny sizes, only to check that the benchmark works.
+        peers: Measure the locks of other libraries too.
+        rounds: Run exactly this many rounds, without a time limit. By default, each measure sets
+            its own number.
+        sizes: Run only the cases with these numbers of processes, sessions or jobs. By default, all
+            cases run.
 
-    Raises what connecting raises, and `ConfigError` for a backend without a yardstick;
-    `BadRequest` for a measure without any of these sizes. Whatever ends it, nothing of it is left
-    in the store.
+    Raises:
+        BackendUnavailable: The store cannot be reached.
+        ConfigError: The settings are invalid, or the backend has no baseline.
+        BadRequest: A measure has no case with any of ``sizes``.
     """
-    namespace = f"bench-{secrets.token_hex(4)}"  # a new one, which cannot have the pinned identity
-    own = msgspec.structs.replace(settings, namespace=namespace, store_id="")
-    connect(own).close()  # what is wrong is told now, and the client library is imported
-    others = [known for known in PEERS.get(own.backend, {}).values() if peers]
-    workers.prepare(*filter(importable, (known.module for known in others if known.opens)))
-    yard = yardstick(own)
-    bench = Bench(own, yard, quick=quick, peers=peers)
+    namespace = f"bench-{secrets.token_hex(4)}"
+    # A new namespace has a new identity, so a pinned store_id would not match.
+    settings = msgspec.structs.replace(settings, namespace=namespace, store_id="")
+    connect(settings).close()  # Fail early, and import the client library before workers fork.
+    peer_locks = [spec for spec in PEERS.get(settings.backend, {}).values() if peers]
+    workers.preload(*filter(importable, (spec.module for spec in peer_locks if spec.factory)))
+    baseline = open_baseline(settings)
+    bench = BenchContext(settings, baseline, quick=quick, peers=peers)
     try:
-        todo = {name: _chosen(bench, name, rounds, sizes) for name in names}
-        lines = _taken(bench, todo, watcher)
+        plan = {name: _select_cases(bench, name, rounds, sizes) for name in names}
+        rows = _run_measures(bench, plan, observer)
         return Report(
             made=datetime.fromtimestamp(clock.wall(), UTC).date().isoformat(),
             quick=quick,
-            server=yard.server,
+            server=baseline.server,
             machine=machine(),
-            versions=versions(yard.library, *(known.module for known in others)),
-            lines=lines,
+            versions=versions(baseline.library, *(spec.module for spec in peer_locks)),
+            lines=rows,
         )
     finally:
-        with _undisturbed(), closing(yard):
+        with _signals_ignored(), closing(baseline):
             try:
                 bench.close()
             finally:
-                yard.empty()
+                baseline.clear_namespace()
 
 
-def _chosen(bench: Bench, name: str, rounds: int | None, sizes: Collection[int]) -> list[Contest]:
-    """The cases of a measure, as `run` was asked for them."""
-    cases = MEASURES[name].contests(bench)
-    chosen = [case for case in cases if not sizes or case.size in sizes]
-    if not chosen:
-        known = ", ".join(map(str, sorted({case.size for case in cases})))
-        raise BadRequest(f"the measure {name} has no case of that size; it has {known}")
-    return [case._replace(blocks=rounds, limit=inf) for case in chosen] if rounds else chosen
+def _select_cases(
+    bench: BenchContext, name: str, rounds: int | None, sizes: Collection[int]
+) -> list[Comparison]:
+    """Return the cases of the measure ``name``, filtered by ``sizes`` and with ``rounds`` set."""
+    cases = MEASURES[name].comparisons(bench)
+    selected = [case for case in cases if not sizes or case.size in sizes]
+    if not selected:
+        requested = ", ".join(map(str, sizes))
+        available = ", ".join(map(str, sorted({case.size for case in cases})))
+        raise BadRequest(f"measure {name} has no case of size {requested}; use one of {available}")
+    if rounds:
+        return [case._replace(rounds=rounds, time_limit=inf) for case in selected]
+    return selected
 
 
-def _taken(bench: Bench, todo: Mapping[str, Sequence[Contest]], watcher: Watcher) -> list[Line]:
-    turns = sum(contest.turns for contests in todo.values() for contest in contests)
-    over = 0
-    lines: list[Line] = []
-    for name, contests in todo.items():
-        found: list[Line] = []
-        for contest in contests:
+def _run_measures(
+    bench: BenchContext, plan: Mapping[str, Sequence[Comparison]], observer: Observer
+) -> list[ResultRow]:
+    """Run the cases of each measure in ``plan``, and close the clients after each measure."""
+    total = sum(
+        comparison.total_samples for comparisons in plan.values() for comparison in comparisons
+    )
 
-            def told(who: str, turn: int, case: str = contest.case, over: int = over) -> None:
-                watcher.next(f"{name}, {case}: {who}", over + turn, turns)  # noqa: B023  called here
+    def report_progress(label: str, offset: int, subject: str, index: int) -> None:
+        observer.on_progress(f"{label}: {subject}", offset + index, total)
 
-            found += hold(contest, name, told)
-            over += contest.turns
+    completed = 0
+    all_rows: list[ResultRow] = []
+    for name, comparisons in plan.items():
+        rows: list[ResultRow] = []
+        for comparison in comparisons:
+            on_progress = partial(report_progress, f"{name}, {comparison.case}", completed)
+            rows += run_comparison(comparison, name, on_progress)
+            completed += comparison.total_samples
         bench.close()
-        watcher.done(found)
-        lines += found
-    return lines
+        observer.on_results(rows)
+        all_rows += rows
+    return all_rows
 
 
 @contextmanager
-def _undisturbed() -> Iterator[None]:
-    """Who presses Ctrl-C a second time would leave behind what is being removed."""
+def _signals_ignored() -> Iterator[None]:
+    """Ignore SIGINT and SIGTERM in the block, so that a second Ctrl-C cannot stop the cleanup."""
     signals = (signal.SIGINT, signal.SIGTERM)
-    before = [signal.signal(number, signal.SIG_IGN) for number in signals]
+    previous_handlers = [signal.signal(number, signal.SIG_IGN) for number in signals]
     try:
         yield
     finally:
-        for number, handler in zip(signals, before, strict=True):
+        for number, handler in zip(signals, previous_handlers, strict=True):
             signal.signal(number, handler)

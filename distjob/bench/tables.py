@@ -1,4 +1,4 @@
-"""The lines of a run as tables, for a terminal and for a page."""
+"""Format benchmark results as tables, for a terminal or as Markdown."""
 
 from __future__ import annotations
 
@@ -8,63 +8,63 @@ from itertools import groupby
 from rich.markup import escape
 from rich.table import Table
 
-from distjob.bench.results import Line, Report, Spread
+from distjob.bench.results import Report, ResultRow, Spread
 
 
-def table(lines: Sequence[Line], title: str) -> Table:
-    """Of one measure, for a terminal. Who failed is there, but for the reason."""
-    names = _names(lines)
-    made = Table(title=escape(title), title_justify="left", title_style="bold")
-    made.add_column()
+def terminal_table(rows: Sequence[ResultRow], title: str) -> Table:
+    """Return a terminal table for one measure. A failed subject gets a dash, not its error."""
+    names = _metric_names(rows)
+    table = Table(title=escape(title), title_justify="left", title_style="bold")
+    table.add_column()
     for name in names:
-        made.add_column(name, justify="right")
-    for case, group in groupby(lines, lambda line: line.case):
-        made.add_section()
-        made.add_row(f"[bold]{escape(case)}")
-        for line in group:
-            cells = [_shown(line.figures.get(name)) for name in names]
-            made.add_row(escape(f"  {line.who}"), *(["-"] if line.reason else cells))
-    return made
+        table.add_column(name, justify="right")
+    for case, group in groupby(rows, lambda row: row.case):
+        table.add_section()
+        table.add_row(f"[bold]{escape(case)}")
+        for row in group:
+            cells = [_format_spread(row.figures.get(name)) for name in names]
+            table.add_row(escape(f"  {row.who}"), *(["-"] if row.reason else cells))
+    return table
 
 
 def markdown(report: Report, titles: dict[str, str]) -> Iterator[str]:
-    """The lines of a page's section. ``titles``: of the measures, by name."""
+    """Yield the report as lines of Markdown. ``titles`` has the title of each measure by name."""
     versions = ", ".join(f"{name} {version}" for name, version in report.versions.items())
     yield f"{report.server} on {report.machine}; {report.made}; {versions}."
     if report.quick:
-        yield "\n**Made with `--quick`: the figures mean nothing.**"
-    for measure, group in groupby(report.lines, lambda line: line.measure):
-        lines = list(group)
-        names = _names(lines)
+        yield "\n**Measured with `--quick`: the numbers are not meaningful.**"
+    for measure, group in groupby(report.lines, lambda row: row.measure):
+        rows = list(group)
+        names = _metric_names(rows)
         yield f"\n**{measure}**: {titles[measure]}\n"
         yield f"| | {' | '.join(names)} |"
         yield f"|---|{'---:|' * len(names)}"
-        for case, some in groupby(lines, lambda line: line.case):
+        for case, case_rows in groupby(rows, lambda row: row.case):
             yield f"| **{case}** |{' |' * len(names)}"
-            for line in some:
-                cells = [_shown(line.figures.get(name)) for name in names]
-                if line.reason:
-                    cells[0] = line.reason.replace("|", "\\|")
-                yield f"| {line.who} | {' | '.join(cells)} |"
+            for row in case_rows:
+                cells = [_format_spread(row.figures.get(name)) for name in names]
+                if row.reason:
+                    cells[0] = row.reason.replace("|", "\\|")
+                yield f"| {row.who} | {' | '.join(cells)} |"
 
 
-def _names(lines: Sequence[Line]) -> list[str]:
-    """Of the figures, in the order in which they are first met."""
-    return list(dict.fromkeys(name for line in lines for name in line.figures))
+def _metric_names(rows: Sequence[ResultRow]) -> list[str]:
+    """Return the names of all metrics, in order of first appearance."""
+    return list(dict.fromkeys(name for row in rows for name in row.figures))
 
 
-def _shown(spread: Spread | None) -> str:
-    """Median, and from where to where the blocks went."""
+def _format_spread(spread: Spread | None) -> str:
+    """Format a metric as "median (minimum–maximum)", or as one number after a single round."""
     if spread is None:
         return ""
-    median = number(spread.median)
+    median = _format_number(spread.median)
     if spread.blocks == 1:
         return median
-    return f"{median} ({number(spread.least)}–{number(spread.most)})"
+    return f"{median} ({_format_number(spread.least)}–{_format_number(spread.most)})"
 
 
-def number(value: float) -> str:
-    """Two or three digits that count."""
+def _format_number(value: float) -> str:
+    """Format a number with two or three significant digits, keeping all integer digits."""
     if value >= 1000 or value == int(value):
         return f"{value:,.0f}"
     digits = 0 if value >= 100 else 1 if value >= 10 else 2 if value >= 0.1 else 4

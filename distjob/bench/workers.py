@@ -1,8 +1,8 @@
-"""Processes that take part in a measure together, and their end, whatever happens.
+"""Start the worker processes of a measurement, and make sure that they exit.
 
-They are forked by a server of Python's own that has imported what they need: a hundred are there
-within a second. Ctrl-C is not for them: it reaches the bench, which ends them. One whose bench was
-killed ends itself.
+Workers are forked by multiprocessing's fork server, which has already imported their modules, so
+they start quickly. They block SIGINT: Ctrl-C reaches only the parent, which then stops them. A
+worker exits by itself if its parent is killed.
 """
 
 from __future__ import annotations
@@ -21,148 +21,166 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from distjob import clock
-from distjob.bench.comparison import Failed
+from distjob.bench.comparison import MeasurementFailed
 
-PATIENCE = 120.0
-"""Seconds in which each member must have said what is awaited."""
-_LEAVING = 10.0
-"""Seconds that members have to tidy up after themselves."""
+REPLY_TIMEOUT = 120.0
+"""The default number of seconds to wait for a message from every worker."""
+_EXIT_TIMEOUT = 10.0
+"""Seconds that workers get to clean up before they are killed."""
 
 
 class _Failure(NamedTuple):
+    """The message that a worker sends instead of a result when it has raised an exception."""
+
     text: str
 
 
-class Crew:
-    """A process for each of ``parts``, which runs ``work(link, *part)``.
+class WorkerPool:
+    """One process for each item of ``worker_args``, running ``target(pipe, *args)``.
 
-    Leaving its block ends all of them. A member says what it has to say by ``link.send``, and hears
-    the bench by ``link.recv``.
+    A worker communicates with the parent through ``pipe.send`` and ``pipe.recv``. Leaving the
+    ``with`` block stops all workers.
     """
 
-    def __init__(self, work: Callable[..., None], parts: Iterable[Sequence[Any]]) -> None:
+    def __init__(self, target: Callable[..., None], worker_args: Iterable[Sequence[Any]]) -> None:
         context = multiprocessing.get_context("forkserver")
-        self._links: list[Connection] = []
-        self._members: list[Any] = []
-        with _for_members():
+        self._pipes: list[Connection] = []
+        self._processes: list[Any] = []
+        with _worker_environment():
             try:
-                for part in parts:
-                    link, theirs = context.Pipe()
-                    self._links.append(link)
-                    given = (work, theirs, part)
-                    member = context.Process(target=_take_part, args=given, daemon=True)
-                    member.start()
-                    theirs.close()
-                    self._members.append(member)
+                for args in worker_args:
+                    pipe, child_pipe = context.Pipe()
+                    self._pipes.append(pipe)
+                    process = context.Process(
+                        target=_worker_main, args=(target, child_pipe, args), daemon=True
+                    )
+                    process.start()
+                    child_pipe.close()
+                    self._processes.append(process)
             except BaseException:
                 self.__exit__(None, None, None)
                 raise
 
-    def hear(self, patience: float = PATIENCE) -> list[Any]:
-        """What each says next, in the order of the parts. Raises `Failed` if one fails."""
-        deadline = clock.monotonic() + patience
-        heard: dict[Connection, Any] = {}
-        while len(heard) < len(self._links):
-            silent = [link for link in self._links if link not in heard]
-            ready = wait(silent, max(0.0, deadline - clock.monotonic()))
+    def receive_all(self, timeout: float = REPLY_TIMEOUT) -> list[Any]:
+        """Return the next message from each worker, in the order of the workers.
+
+        Raises:
+            MeasurementFailed: A worker failed, died, or sent nothing within ``timeout`` seconds.
+        """
+        deadline = clock.monotonic() + timeout
+        replies: dict[Connection, Any] = {}
+        while len(replies) < len(self._pipes):
+            pending = [pipe for pipe in self._pipes if pipe not in replies]
+            ready = wait(pending, max(0.0, deadline - clock.monotonic()))
             if not ready:
-                raise Failed(f"{len(silent)} of {len(self._links)} were not done in {patience:g} s")
-            for link in ready:
-                assert isinstance(link, Connection)
-                heard[link] = _received(link)
-        return [heard[link] for link in self._links]
+                raise MeasurementFailed(
+                    f"{len(pending)} of {len(self._pipes)} workers did not reply in {timeout:g} s"
+                )
+            for pipe in ready:
+                assert isinstance(pipe, Connection)
+                replies[pipe] = _receive(pipe)
+        return [replies[pipe] for pipe in self._pipes]
 
-    def tell(self, what: object) -> None:
-        """Say the same to all."""
-        for link in self._links:
-            link.send(what)
+    def broadcast(self, message: object) -> None:
+        """Send ``message`` to every worker."""
+        for pipe in self._pipes:
+            pipe.send(message)
 
-    def ask_each(self, what: object, patience: float) -> list[Any]:
-        """Tell each when the one before has answered; the answers. Raises `Failed`, as `hear`."""
-        deadline = clock.monotonic() + patience
-        heard: list[Any] = []
-        for link in self._links:
-            link.send(what)
-            if not link.poll(max(0.0, deadline - clock.monotonic())):
-                raise Failed(f"only {len(heard)} of {len(self._links)} were done in {patience:g} s")
-            heard.append(_received(link))
-        return heard
+    def request_each(self, message: object, timeout: float) -> list[Any]:
+        """Send ``message`` to one worker at a time, waiting for each reply. Return the replies.
 
-    def kill(self, number: int) -> None:
-        """SIGKILL to the member of that part."""
-        self._members[number].kill()
+        Raises:
+            MeasurementFailed: A worker failed or died, or all this took over ``timeout`` seconds.
+        """
+        deadline = clock.monotonic() + timeout
+        replies: list[Any] = []
+        for pipe in self._pipes:
+            pipe.send(message)
+            if not pipe.poll(max(0.0, deadline - clock.monotonic())):
+                raise MeasurementFailed(
+                    f"only {len(replies)} of {len(self._pipes)} workers replied in {timeout:g} s"
+                )
+            replies.append(_receive(pipe))
+        return replies
+
+    def kill(self, index: int) -> None:
+        """Send SIGKILL to the worker with this index."""
+        self._processes[index].kill()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
-        """Whoever waits for a word finds its link closed, and leaves; others are killed."""
-        for link in self._links:
-            link.close()
-        deadline = clock.monotonic() + _LEAVING
-        for member in self._members:
-            member.join(max(0.0, deadline - clock.monotonic()))
-        for member in self._members:
-            if member.exitcode is None:
-                member.kill()
-        for member in self._members:
-            member.join()
+        """Close the pipes, which ends the workers that wait for a message, and kill the rest."""
+        for pipe in self._pipes:
+            pipe.close()
+        deadline = clock.monotonic() + _EXIT_TIMEOUT
+        for process in self._processes:
+            process.join(max(0.0, deadline - clock.monotonic()))
+        for process in self._processes:
+            if process.exitcode is None:
+                process.kill()
+        for process in self._processes:
+            process.join()
 
 
-def prepare(*modules: str) -> None:
-    """Have these imported for all crews of this process to come, and what it has of distjob now.
+def preload(*modules: str) -> None:
+    """Make the fork server import ``modules`` and all distjob modules that are loaded now.
 
-    Only what is said before the first crew is heeded.
+    This has no effect after the first `WorkerPool` has started.
     """
-    ours = [name for name in sys.modules if name.partition(".")[0].startswith("distjob")]
-    multiprocessing.set_forkserver_preload([*ours, *modules])
+    distjob_modules = [name for name in sys.modules if name.partition(".")[0].startswith("distjob")]
+    multiprocessing.set_forkserver_preload([*distjob_modules, *modules])
 
 
 @contextmanager
-def _for_members() -> Iterator[None]:
-    """What is so while members are started stays so in them, and in the server of their forks."""
-    resource_tracker.ensure_running()  # which would unblock the signal again
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    options = sys.warnoptions[:]
-    sys.warnoptions[:] = ["ignore"]  # what a stranger's library is warned of
+def _worker_environment() -> Iterator[None]:
+    """Block SIGINT and disable warnings, for the workers and fork server started in the block."""
+    resource_tracker.ensure_running()  # Start it first, because starting it unblocks SIGINT.
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    previous_options = sys.warnoptions[:]
+    sys.warnoptions[:] = ["ignore"]  # Hide warnings from third-party libraries.
     try:
         yield
     finally:
-        sys.warnoptions[:] = options
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+        sys.warnoptions[:] = previous_options
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def _received(link: Connection) -> Any:
+def _receive(pipe: Connection) -> Any:
+    """Return a worker's next message. Raise `MeasurementFailed` if it failed or died."""
     try:
-        said = link.recv()
+        message = pipe.recv()
     except EOFError:
-        raise Failed("a process of the bench has died") from None
-    if isinstance(said, _Failure):
-        raise Failed(said.text)
-    return said
+        raise MeasurementFailed("a benchmark worker process died") from None
+    if isinstance(message, _Failure):
+        raise MeasurementFailed(message.text)
+    return message
 
 
-def _take_part(work: Callable[..., None], link: Connection, part: Sequence[Any]) -> None:
-    """In the member's process."""
-    threading.Thread(target=_leave_with_the_bench, daemon=True).start()
+def _worker_main(target: Callable[..., None], pipe: Connection, args: Sequence[Any]) -> None:
+    """Run ``target`` in a worker process, and report any exception to the parent."""
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
     if logging.lastResort:
-        logging.lastResort.setLevel(logging.ERROR)  # a crowd is late now and then: it is measured
-    with suppress(EOFError, BrokenPipeError):  # the bench has closed it: it needs nobody any more
+        # Warnings about delays are expected under contention.
+        logging.lastResort.setLevel(logging.ERROR)
+    with suppress(EOFError, BrokenPipeError):  # The parent closed the pipe to stop this worker.
         try:
-            work(link, *part)
+            target(pipe, *args)
         except (EOFError, BrokenPipeError):
             raise
-        except Exception as error:  # noqa: BLE001  a stranger's library may raise anything
-            link.send(_Failure(f"{type(error).__name__}: {error}"))
+        except Exception as error:  # noqa: BLE001  a third-party library may raise anything
+            pipe.send(_Failure(f"{type(error).__name__}: {error}"))
 
 
-def _leave_with_the_bench() -> None:
-    bench = multiprocessing.parent_process()
-    if bench is not None:
-        bench.join()
+def _exit_with_parent() -> None:
+    """Wait until the parent process has exited, then exit immediately."""
+    parent = multiprocessing.parent_process()
+    if parent is not None:
+        parent.join()
         os._exit(1)

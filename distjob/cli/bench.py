@@ -1,4 +1,4 @@
-"""``distjob bench``: what the store, distjob on it, and the locks of others cost here."""
+"""The ``distjob bench`` command: measure distjob, the store and other libraries' locks."""
 
 from __future__ import annotations
 
@@ -14,40 +14,43 @@ import msgspec
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-from distjob.bench.locks.registry import JOBS
+from distjob.bench.locks.registry import DISTJOB_LOCKS
 from distjob.bench.plot import plot
-from distjob.bench.results import FORMAT, Line, Report
-from distjob.bench.run import MEASURES, Watcher, run
-from distjob.bench.tables import markdown, table
+from distjob.bench.results import FORMAT, Report, ResultRow
+from distjob.bench.run import MEASURES, Observer, run
+from distjob.bench.tables import markdown, terminal_table
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import EX_DATAERR, EX_USAGE, fail, mute_for_readers, printable, terminable
 from distjob.config import load
 
 _File = click.Path(path_type=Path)
-_TITLES = {name: measure.about for name, measure in MEASURES.items()}
+_TITLES = {name: measure.description for name, measure in MEASURES.items()}
 
 
-def _read(file: Path) -> Report:
-    """What ``--json`` has written there."""
+def _read_report(file: Path) -> Report:
+    """Read a report written by ``--json``. Exit with an error message if it is not valid."""
     try:
         report = msgspec.json.decode(file.read_bytes(), type=Report)
     except OSError as error:
-        fail(f"{file} can't be read: {error.strerror}", EX_DATAERR)
+        fail(f"cannot read {file}: {error.strerror}", EX_DATAERR)
     except msgspec.DecodeError as error:
         fail(f"{file} was not written by distjob bench --json: {error}", EX_DATAERR)
     if report.format != FORMAT:
-        fail(f"{file} has format {report.format}, this distjob reads {FORMAT}", EX_DATAERR)
+        fail(f"{file} has format {report.format}; this version reads format {FORMAT}", EX_DATAERR)
     return report
 
 
-@click.command(epilog="\b\nMeasures:\n" + "\n".join(f"  {n:<10}{a}" for n, a in _TITLES.items()))
+_EPILOG = "\b\nMeasures:\n" + "\n".join(f"  {name:<10}{title}" for name, title in _TITLES.items())
+
+
+@click.command(epilog=_EPILOG)
 @click.argument("measures", nargs=-1, type=click.Choice(list(MEASURES)), metavar="[MEASURE]...")
-@click.option("--peers", is_flag=True, help="Measure the locks of other libraries, too.")
+@click.option("--peers", is_flag=True, help="Also measure the locks of other libraries.")
 @click.option(
     "--rounds",
     type=click.IntRange(1, 1000),
     default=None,
-    help="Measure everything so many times. Without it: as often as fits into a minute or so.",
+    help="Number of rounds for each case. Default: a preset number, limited to about a minute.",
 )
 @click.option(
     "--size",
@@ -55,84 +58,88 @@ def _read(file: Path) -> Report:
     type=click.IntRange(0),
     multiple=True,
     metavar="N",
-    help="Only the case with N processes, sessions or jobs. May be repeated.",
+    help="Run only the case with N processes, sessions or jobs. Can be repeated.",
 )
-@click.option("--quick", is_flag=True, help="Only check that it works: the figures mean nothing.")
-@click.option("--json", "data", type=_File, metavar="FILE", help="Write all figures to FILE.")
 @click.option(
-    "--plot", "pictures", type=_File, metavar="DIR", help="Draw them, as SVG files in DIR."
+    "--quick", is_flag=True, help="Only check that the benchmark works; ignore the numbers."
 )
+@click.option("--json", "json_file", type=_File, metavar="FILE", help="Write the results to FILE.")
+@click.option("--plot", "plot_dir", type=_File, metavar="DIR", help="Write SVG plots to DIR.")
 @click.option(
     "--markdown",
-    "page",
+    "report_file",
     type=_File,
     metavar="FILE",
-    help="Only print the tables of a FILE that --json wrote.",
+    help="Print the results in FILE (written by --json) as Markdown, without measuring.",
 )
 @store_options
 def bench(
     measures: tuple[str, ...],
     source: Source,
-    data: Path | None,
-    pictures: Path | None,
-    page: Path | None,
+    json_file: Path | None,
+    plot_dir: Path | None,
+    report_file: Path | None,
     *,
     rounds: int | None,
     sizes: tuple[int, ...],
     peers: bool,
     quick: bool,
 ) -> None:
-    """Measure what jobs cost on the store, and compare that with plain writes to it.
+    """Measure the cost of jobs on the store, compared with plain writes.
 
     \b
         distjob bench --store redis://localhost pair play
-        distjob bench --config distjob.yaml --peers --json redis.json --plot pictures
+        distjob bench --config distjob.yaml --peers --json redis.json --plot plots
         distjob bench --markdown redis.json
 
-    Without a MEASURE it takes all of them, in about ten minutes. Nothing else should run on this
-    machine or on the server. It works in a namespace of its own, and leaves nothing behind.
-    docs/explanation/benchmarks.md explains the figures.
+    Without a MEASURE, all measures run, which takes about ten minutes. This machine and the server
+    should otherwise be idle. The benchmark uses a temporary namespace and removes its data
+    afterwards. docs/explanation/benchmarks.md explains the results.
 
-    Exit code 1: distjob could not be measured; the output says why.
+    The exit code is 1 if distjob could not be measured. The output gives the reason.
     """
-    if page is not None:
-        click.echo("\n".join(markdown(_read(page), _TITLES)))
+    if report_file is not None:
+        click.echo("\n".join(markdown(_read_report(report_file), _TITLES)))
         return
-    if pictures is not None and find_spec("matplotlib") is None:  # told now, and not in the end
+    if plot_dir is not None and find_spec("matplotlib") is None:  # Fail now, not after the run.
         fail('--plot needs matplotlib: pip install "distjob-vm[bench]"', 1)
-    if data is not None and not data.parent.is_dir():
-        fail(f"there is no folder {data.parent} for --json", EX_USAGE)
+    if json_file is not None and not json_file.parent.is_dir():
+        fail(f"--json: directory {json_file.parent} does not exist; create it first", EX_USAGE)
     mute_for_readers()
-    warnings.simplefilter("ignore")  # what other libraries are warned of
-    with terminable(), _watcher() as watcher:
+    warnings.simplefilter("ignore")  # Hide warnings from third-party libraries.
+    with terminable(), _console_observer() as observer:
         settings, names = load(source), measures or [*MEASURES]
-        report = run(settings, names, watcher, rounds=rounds, sizes=sizes, quick=quick, peers=peers)
-    if data is not None:
-        data.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n")
-    if pictures is not None:
-        plot(report.lines, _TITLES, pictures)
-    sys.exit(any(line.reason for line in report.lines if line.who in JOBS))
+        report = run(
+            settings, names, observer, rounds=rounds, sizes=sizes, quick=quick, peers=peers
+        )
+    if json_file is not None:
+        json_file.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n")
+    if plot_dir is not None:
+        plot(report.lines, _TITLES, plot_dir)
+    sys.exit(any(row.reason for row in report.lines if row.who in DISTJOB_LOCKS))
 
 
 @contextmanager
-def _watcher() -> Iterator[Watcher]:
-    """Prints each measure's table, and shows on a terminal what is under way."""
+def _console_observer() -> Iterator[Observer]:
+    """Yield an observer that prints each measure's table, and a progress bar on a terminal."""
     out, err = Console(), Console(stderr=True)
     columns = BarColumn(), TimeElapsedColumn(), TextColumn("{task.description}")
-    # The bar moves between measurements only: a thread of its own would disturb them.
+    # Redraw only between measurements, because a refresh thread would disturb them.
     with Progress(
         *columns, console=err, transient=True, auto_refresh=False, disable=not err.is_terminal
     ) as bar:
         task = bar.add_task("connecting", total=None)
 
-        def follow(what: str, over: int, turns: int) -> None:
-            bar.update(task, description=what, completed=over, total=turns, refresh=True)
+        def on_progress(description: str, completed: int, total: int) -> None:
+            bar.update(
+                task, description=description, completed=completed, total=total, refresh=True
+            )
 
-        def done(lines: Sequence[Line]) -> None:
-            out.print(table(lines, f"{lines[0].measure}: {_TITLES[lines[0].measure]}"))
-            for line in lines:
-                if line.reason:
-                    click.echo(printable(f"{line.case}: {line.who}: {line.reason}"))
+        def on_results(rows: Sequence[ResultRow]) -> None:
+            out.print(terminal_table(rows, f"{rows[0].measure}: {_TITLES[rows[0].measure]}"))
+            for row in rows:
+                if row.reason:
+                    click.echo(printable(f"{row.case}: {row.who}: {row.reason}"))
             click.echo()
 
-        yield Watcher(follow, done)
+        yield Observer(on_progress, on_results)

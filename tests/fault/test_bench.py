@@ -1,4 +1,4 @@
-"""`distjob bench` on real servers: each measure runs, and whatever ends it, nothing is left."""
+"""Run `distjob bench` on real servers: every measure works, and no data is left behind."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ import pytest
 from kazoo.client import KazooClient
 
 from distjob import clock
-from distjob.bench.baselines.on_redis import client_of
-from distjob.bench.baselines.on_sqlite import SqliteYardstick
-from distjob.bench.locks.registry import JOBS, PEERS
+from distjob.bench.baselines.on_redis import create_client
+from distjob.bench.baselines.on_sqlite import SqliteBaseline
+from distjob.bench.locks.registry import DISTJOB_LOCKS, PEERS
 from distjob.bench.run import MEASURES
 from distjob.config import Settings, load, open_backend
 from distjob.store import ABSENT
@@ -30,34 +30,38 @@ from support.fixtures.stores import settings_of
 from support.wait import until
 
 COMMAND = (sys.executable, "-m", "distjob", "bench")
-ONE_OF_EACH = ("sqlite", "redis", "etcd", "zookeeper")
+BACKENDS = ("sqlite", "redis", "etcd", "zookeeper")
 
 
-@pytest.fixture(params=ONE_OF_EACH)
+@pytest.fixture(params=BACKENDS)
 def config(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     file = tmp_path / "distjob.yaml"
     file.write_text(json.dumps(settings_of(request.param, request, tmp_path, "unused")))
     return file
 
 
-def left(settings: Settings) -> Collection[str]:
-    """Whatever there is in the store with the name of a bench's namespace."""
+def leftovers(settings: Settings) -> Collection[str]:
+    """Return the keys, nodes or files in the store that belong to a benchmark namespace."""
     match settings.backend:
         case "sqlite":
             folder = Path(settings.section.path).parent
-            return [file.name for file in folder.glob("jobs.db-*") if file.name[8:] not in WAL]
+            return [
+                file.name
+                for file in folder.glob("jobs.db-*")
+                if file.name not in ("jobs.db-wal", "jobs.db-shm")
+            ]
         case "redis":
-            with client_of(settings.section) as client:
+            with create_client(settings.section) as client:
                 return [str(key) for key in client.scan_iter("*bench-*", count=1000)]
         case "etcd":
             with grpc.insecure_channel(settings.section.names[0]) as channel:
-                ask = channel.unary_unary(
+                range_call = channel.unary_unary(
                     "/etcdserverpb.KV/Range",
                     rpc.RangeRequest.SerializeToString,
                     rpc.RangeResponse.FromString,
                 )
-                found = ask(rpc.RangeRequest(key=b"\0", range_end=b"\0"))
-            return [str(kv.key) for kv in found.kvs if b"bench-" in kv.key]
+                response = range_call(rpc.RangeRequest(key=b"\0", range_end=b"\0"))
+            return [str(kv.key) for kv in response.kvs if b"bench-" in kv.key]
     client = KazooClient(hosts=settings.section.hosts)
     client.start()
     try:
@@ -69,78 +73,77 @@ def left(settings: Settings) -> Collection[str]:
     return [name for name in names if "bench-" in name]
 
 
-WAL = ("wal", "shm")
-
-
 @pytest.mark.timeout(600)
-def test_each_measure_runs_beside_all_others(config: Path, tmp_path: Path) -> None:
-    """What is not installed here, a Go or a Java, is there with its reason."""
-    data, pictures = tmp_path / "found" / "bench.json", tmp_path / "pictures"
-    data.parent.mkdir()
-    words = ("--quick", "--peers", "--json", data, "--plot", pictures, "--config", config)
-    done = subprocess.run([*COMMAND, *words], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_all_measures_run_with_all_peer_locks(config: Path, tmp_path: Path) -> None:
+    """A Go or Java lock whose toolchain is missing is reported with the reason."""
+    json_file, plot_dir = tmp_path / "results" / "bench.json", tmp_path / "plots"
+    json_file.parent.mkdir()
+    args = ("--quick", "--peers", "--json", json_file, "--plot", plot_dir, "--config", config)
+    result = subprocess.run([*COMMAND, *args], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
     settings = load(config)
-    lines: list[dict[str, Any]] = json.loads(data.read_text())["lines"]
-    assert {line["measure"] for line in lines} == {*MEASURES}
-    known = PEERS[settings.backend]
-    for line in lines:
-        program = line["who"] in known and known[line["who"]].program
-        assert line.get("figures") or (program and line["reason"]), line
-    assert {line["who"] for line in lines} >= {*JOBS, *known}
-    assert {file.name for file in pictures.iterdir()} >= {"play.svg", "waiters.svg", "held.svg"}
-    assert left(settings) == []
+    rows: list[dict[str, Any]] = json.loads(json_file.read_text())["lines"]
+    assert {row["measure"] for row in rows} == {*MEASURES}
+    peers = PEERS[settings.backend]
+    for row in rows:
+        program = row["who"] in peers and peers[row["who"]].program
+        assert row.get("figures") or (program and row["reason"]), row
+    assert {row["who"] for row in rows} >= {*DISTJOB_LOCKS, *peers}
+    assert {file.name for file in plot_dir.iterdir()} >= {"play.svg", "waiters.svg", "held.svg"}
+    assert leftovers(settings) == []
 
 
-def test_so_many_rounds_as_were_asked_for(tmp_path: Path) -> None:
-    data = tmp_path / "bench.json"
+def test_rounds_option_sets_number_of_rounds(tmp_path: Path) -> None:
+    json_file = tmp_path / "bench.json"
     store = f"sqlite://{tmp_path / 'jobs.db'}"
-    words = ("pair", "--quick", "--rounds", "3", "--json", data, "--store", store)
-    subprocess.run([*COMMAND, *words], capture_output=True, text=True, check=True)
-    found: list[dict[str, Any]] = json.loads(data.read_text())["lines"]
-    assert {figure["blocks"] for line in found for figure in line["figures"].values()} == {3}
+    args = ("pair", "--quick", "--rounds", "3", "--json", json_file, "--store", store)
+    subprocess.run([*COMMAND, *args], capture_output=True, text=True, check=True)
+    rows: list[dict[str, Any]] = json.loads(json_file.read_text())["lines"]
+    assert {figure["blocks"] for row in rows for figure in row["figures"].values()} == {3}
 
 
-def test_only_the_sizes_that_were_asked_for(tmp_path: Path) -> None:
-    data = tmp_path / "bench.json"
-    words = [*COMMAND, "waiters", "--quick", "--store", f"sqlite://{tmp_path / 'jobs.db'}"]
-    subprocess.run([*words, "--size", "10", "--json", data], capture_output=True, check=True)
-    assert {line["size"] for line in json.loads(data.read_text())["lines"]} == {10}
-    done = subprocess.run([*words, "--size", "7"], capture_output=True, text=True, check=False)
-    assert done.returncode == 2
-    assert "waiters has no case of that size; it has 1, 10" in done.stderr
+def test_size_option_selects_cases_and_rejects_unknown_size(tmp_path: Path) -> None:
+    json_file = tmp_path / "bench.json"
+    args = [*COMMAND, "waiters", "--quick", "--store", f"sqlite://{tmp_path / 'jobs.db'}"]
+    subprocess.run([*args, "--size", "10", "--json", json_file], capture_output=True, check=True)
+    assert {row["size"] for row in json.loads(json_file.read_text())["lines"]} == {10}
+    result = subprocess.run([*args, "--size", "7"], capture_output=True, text=True, check=False)
+    assert result.returncode == 2
+    assert "waiters has no case of size 7; use one of 1, 10" in result.stderr
 
 
-def test_tidying_up_may_take_longer_than_a_ttl(
+def test_cleanup_succeeds_when_it_takes_longer_than_the_ttl(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = load(f"sqlite://{tmp_path / 'jobs.db'}")
-    with closing(open_backend(settings)) as store, closing(SqliteYardstick(settings)) as yard:
-        me = store.open_session(600.0, "me")
+    with closing(open_backend(settings)) as store, closing(SqliteBaseline(settings)) as baseline:
+        session = store.open_session(600.0, "test")
         for number in range(200):
-            store.commit(f"vm-{number}", ABSENT, b"x", me, ())
+            store.commit(f"vm-{number}", ABSENT, b"x", session, ())
         with monkeypatch.context() as slow:
             slow.setattr(clock, "monotonic", count(clock.monotonic(), 0.1).__next__)
-            yard.empty()
+            baseline.clear_namespace()
         assert list(store.scan()) == []
 
 
-def in_session(number: int) -> Collection[int]:
-    """The processes that have their terminal's session from this one."""
-    found = []
+def processes_in_session(session_id: int) -> Collection[int]:
+    """Return the pids of the live processes in a Unix session."""
+    pids = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
-            facts = stat.read_text().rpartition(")")[2].split()
+            state, _parent, _group, session, *_ = stat.read_text().rpartition(")")[2].split()
         except (FileNotFoundError, ProcessLookupError):
             continue
-        if int(facts[3]) == number and facts[0] != "Z":
-            found.append(int(stat.parent.name))
-    return found
+        if int(session) == session_id and state != "Z":
+            pids.append(int(stat.parent.name))
+    return pids
 
 
 @pytest.mark.timeout(600)
-def test_ctrl_c_leaves_nothing(config: Path, start: Callable[..., subprocess.Popen[Any]]) -> None:
-    """While processes play: as a terminal does it, to the whole group."""
+def test_ctrl_c_leaves_no_processes_or_data(
+    config: Path, start: Callable[..., subprocess.Popen[Any]]
+) -> None:
+    """Send SIGINT to the whole process group, as a terminal does, while workers are running."""
     settings = load(config)
     bench = start(
         [*COMMAND, "play", "--config", config],
@@ -149,13 +152,15 @@ def test_ctrl_c_leaves_nothing(config: Path, start: Callable[..., subprocess.Pop
         text=True,
     )
     try:
-        until(lambda: len(in_session(bench.pid)) > 4, 240)  # with the server of forks, and Python's
+        # Wait for two workers, in addition to the command, the fork server and the resource
+        # tracker.
+        until(lambda: len(processes_in_session(bench.pid)) > 4, 240)
         os.killpg(bench.pid, signal.SIGINT)
         assert bench.stderr
         assert re.fullmatch(r"(distjob: .*\n)*distjob: interrupted\n", bench.stderr.read())
         assert bench.wait(60) == 130
-        until(lambda: not in_session(bench.pid), 30)
-        assert left(settings) == []
+        until(lambda: not processes_in_session(bench.pid), 30)
+        assert leftovers(settings) == []
     finally:
-        for process in in_session(bench.pid):
+        for process in processes_in_session(bench.pid):
             os.kill(process, signal.SIGKILL)

@@ -10,8 +10,8 @@ import pytest
 import redis
 
 from distjob import Job, JobTimeout, clock
-from distjob.bench.locks.registry import OURS
-from distjob.bench.measures.play import Game, play
+from distjob.bench.locks.registry import DISTJOB
+from distjob.bench.measures.play import Workload, run_contention
 from distjob.config import load, open_backend
 from distjob.protocol import wait as waiting
 from support.fixtures.stores import settings_of
@@ -123,12 +123,14 @@ def test_a_crowd_that_gives_up_leaves_nothing(clients, team, crowd):
 def test_none_of_ten_processes_starves(kind, request, tmp_path, fresh_namespace):
     """When the first of them has had all its turns, each other has had half of its own."""
     settings = load(settings_of(kind, request, tmp_path, fresh_namespace))
-    turns = play(OURS, settings, "vm", 10, Game(hold=0.005, seconds=100.0, rounds=30))
-    assert Counter(turn.player for turn in turns) == dict.fromkeys(range(10), 30)
+    turns = run_contention(
+        DISTJOB, settings, "vm", 10, Workload(hold=0.005, seconds=100.0, max_grants=30)
+    )
+    assert Counter(turn.contender for turn in turns) == dict.fromkeys(range(10), 30)
     had = Counter()
     for turn in turns:
-        had[turn.player] += 1
-        if had[turn.player] == 30:
+        had[turn.contender] += 1
+        if had[turn.contender] == 30:
             break
     assert min(had[player] for player in range(10)) >= 15, had
     store = open_backend(settings)

@@ -1,6 +1,6 @@
-"""A client of the store's own library, asked for less than distjob asks it for: bare writes.
+"""Baselines for the benchmark: plain writes with each store's own client library.
 
-It also tidies up, since it knows how to remove much at once.
+A baseline also cleans up after a run, because its client can delete many keys at once.
 """
 
 from __future__ import annotations
@@ -13,58 +13,61 @@ from distjob.config import Settings
 from distjob.errors import ConfigError
 
 VALUE = b"x" * 250
-"""As long as a record with one job is."""
+"""A value of about the size of a record with one job."""
 
 
-class Yardstick(Protocol):
-    """With the settings that distjob uses."""
+class Baseline(Protocol):
+    """A plain client of the store, configured with the same settings as distjob."""
 
     library: str
-    """The module that it asks by."""
+    """The module name of the client library."""
 
     @property
     def server(self) -> str:
-        """What is measured, with its version."""
+        """The server's name and version."""
 
     def write(self) -> object:
-        """One round trip that writes `VALUE`."""
+        """Write `VALUE` in one round trip."""
 
-    def empty(self) -> None:
-        """Remove all that bears the name of the bench's namespace."""
+    def clear_namespace(self) -> None:
+        """Delete all data in the benchmark's namespace, including other libraries' locks."""
 
     def close(self) -> None:
-        """Let go of the client, and of what only the yardstick has made."""
+        """Close the client, and remove any files that only the benchmark created."""
 
 
-def yardstick(settings: Settings) -> Yardstick:
-    """That of the backend that ``settings`` name. Raises `ConfigError` if it has none."""
+def open_baseline(settings: Settings) -> Baseline:
+    """Connect the baseline for the backend in ``settings``. Raise `ConfigError` if it has none."""
     match settings.backend:
         case "sqlite":
-            from distjob.bench.baselines.on_sqlite import SqliteYardstick
+            from distjob.bench.baselines.on_sqlite import SqliteBaseline
 
-            return SqliteYardstick(settings)
+            return SqliteBaseline(settings)
         case "redis":
-            from distjob.bench.baselines.on_redis import RedisYardstick
+            from distjob.bench.baselines.on_redis import RedisBaseline
 
-            return RedisYardstick(settings)
+            return RedisBaseline(settings)
         case "etcd":
-            from distjob.bench.baselines.on_etcd import EtcdYardstick
+            from distjob.bench.baselines.on_etcd import EtcdBaseline
 
-            return EtcdYardstick(settings)
+            return EtcdBaseline(settings)
         case "zookeeper":
-            from distjob.bench.baselines.on_zookeeper import ZookeeperYardstick
+            from distjob.bench.baselines.on_zookeeper import ZookeeperBaseline
 
-            return ZookeeperYardstick(settings)
-    raise ConfigError(f"the bench has no yardstick for the backend {settings.backend!r}")
+            return ZookeeperBaseline(settings)
+    raise ConfigError(
+        f"distjob bench does not support the backend {settings.backend!r};"
+        " use sqlite, redis, etcd or zookeeper"
+    )
 
 
-def trips(yard: Yardstick, times: int, *, writes: int = 1) -> dict[str, float]:
-    """The figures of a block: so many bare writes, or as many times ``writes`` of them."""
-    yard.write()
-    found = []
+def time_writes(baseline: Baseline, times: int, *, writes: int = 1) -> dict[str, float]:
+    """Time ``times`` groups of ``writes`` plain writes, and return the p50 and p99 latency."""
+    baseline.write()  # Warm up.
+    durations = []
     for _ in range(times):
-        before = perf_counter()
+        start = perf_counter()
         for _ in range(writes):
-            yard.write()
-        found.append(perf_counter() - before)
-    return {"p50 ms": 1000 * quantile(found, 0.5), "p99 ms": 1000 * quantile(found, 0.99)}
+            baseline.write()
+        durations.append(perf_counter() - start)
+    return {"p50 ms": 1000 * quantile(durations, 0.5), "p99 ms": 1000 * quantile(durations, 0.99)}

@@ -1,4 +1,4 @@
-"""On etcd: a Txn that puts, by a channel made as distjob makes its own."""
+"""The etcd baseline: a transaction with one put, on a gRPC channel configured like distjob's."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.members import AUTHENTICATE, STATUS, TXN, members_of
 
 _PREFIXES = ("", "/", "distjob/", "/locks/", "/tooz/locks")
-"""What may stand before the namespace in a key: distjob's own, or that of another's lock."""
+"""The key prefixes that distjob and the other libraries put before the namespace."""
 
 
-class EtcdYardstick:
-    """See `distjob.bench.baselines.Yardstick`."""
+class EtcdBaseline:
+    """The `distjob.bench.baselines.Baseline` for etcd."""
 
     library = "grpc"
 
@@ -34,24 +34,24 @@ class EtcdYardstick:
 
     @property
     def server(self) -> str:
-        """By Status."""
-        answer = self._member.calls[STATUS](rpc.StatusRequest(), metadata=self._metadata)
-        return f"etcd {answer.version}"
+        """The server's name and version, from the Status call."""
+        status = self._member.calls[STATUS](rpc.StatusRequest(), metadata=self._metadata)
+        return f"etcd {status.version}"
 
     def write(self) -> object:
-        """One Txn with one put."""
+        """Run one transaction with one put."""
         return self._member.calls[TXN](self._write, metadata=self._metadata)
 
-    def empty(self) -> None:
-        """One Txn that deletes whole ranges."""
+    def clear_namespace(self) -> None:
+        """Delete the namespace under every known prefix, in one transaction."""
         deletes = []
         for prefix in _PREFIXES:
             key = f"{prefix}{self._namespace}".encode()
-            after = key[:-1] + bytes([key[-1] + 1])
-            delete = rpc.DeleteRangeRequest(key=key, range_end=after)
+            range_end = key[:-1] + bytes([key[-1] + 1])
+            delete = rpc.DeleteRangeRequest(key=key, range_end=range_end)
             deletes.append(rpc.RequestOp(request_delete_range=delete))
         self._member.calls[TXN](rpc.TxnRequest(success=deletes), metadata=self._metadata)
 
     def close(self) -> None:
-        """Let go of the channel."""
+        """Close the channel."""
         self._member.channel.close()

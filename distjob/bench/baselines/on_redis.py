@@ -1,4 +1,4 @@
-"""On Redis: SET."""
+"""The Redis baseline: a plain SET."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from distjob_redis.client.factory import Maker
 from distjob_redis.settings import address
 
 
-class RedisYardstick:
-    """See `distjob.bench.baselines.Yardstick`."""
+class RedisBaseline:
+    """The `distjob.bench.baselines.Baseline` for Redis."""
 
     library = "redis"
 
     def __init__(self, settings: Settings) -> None:
         self._namespace = settings.namespace
-        self._client = client_of(settings.section)
+        self._client = create_client(settings.section)
         self._key = f"{settings.namespace}-bare"
 
     @property
     def server(self) -> str:
-        """By INFO, of any one server."""
+        """The server's name and version, from INFO. In a cluster, any one node is used."""
         section = self._client.info("server")
-        found = section if "redis_version" in section else next(iter(section.values()))
-        if "valkey_version" in found:
-            return f"Valkey {found['valkey_version']}"
-        return f"Redis {found['redis_version']}"
+        info = section if "redis_version" in section else next(iter(section.values()))
+        if "valkey_version" in info:
+            return f"Valkey {info['valkey_version']}"
+        return f"Redis {info['redis_version']}"
 
     def write(self) -> object:
-        """One SET."""
+        """Run one SET."""
         return self._client.set(self._key, VALUE)
 
-    def empty(self) -> None:
-        """What others' locks leave has the namespace somewhere in its name."""
+    def clear_namespace(self) -> None:
+        """Delete every key that contains the namespace, which includes other libraries' locks."""
         with self._client.pipeline(transaction=False) as pipeline:
             for key in self._client.scan_iter(f"*{self._namespace}*", count=1000):
                 pipeline.delete(key)
@@ -48,24 +48,24 @@ class RedisYardstick:
             pipeline.execute()
 
     def close(self) -> None:
-        """Let go of the connections."""
+        """Close the connections."""
         self._client.close()
 
 
-def client_of(section: RedisSettings) -> Any:
-    """A client of redis-py, made as distjob makes its own where that is one server."""
+def create_client(section: RedisSettings) -> Any:
+    """Return a redis-py client. For a single server, it is configured like distjob's own."""
     if section.cluster is not None:
         node: Any = ClusterNode
         nodes = [node(*address(host, 6379)) for host in section.cluster.hosts]
-        return redis.RedisCluster(startup_nodes=nodes, protocol=2, **_login(section))
+        return redis.RedisCluster(startup_nodes=nodes, protocol=2, **_credentials(section))
     if section.sentinel is not None:
         hosts = [address(host, 26379) for host in section.sentinel.hosts]
         sentinel: Any = redis.Sentinel
         login = {"password": section.sentinel.password or None}
-        watchers = sentinel(hosts, protocol=2, sentinel_kwargs=login)
-        return watchers.master_for(section.sentinel.name, protocol=2, **_login(section))
+        sentinels = sentinel(hosts, protocol=2, sentinel_kwargs=login)
+        return sentinels.master_for(section.sentinel.name, protocol=2, **_credentials(section))
     return Maker(section, Threads()).single().client
 
 
-def _login(section: RedisSettings) -> dict[str, Any]:
+def _credentials(section: RedisSettings) -> dict[str, Any]:
     return {"username": section.user or None, "password": section.password or None}

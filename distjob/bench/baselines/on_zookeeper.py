@@ -1,4 +1,4 @@
-"""On ZooKeeper: a multi that sets data, by a client made as distjob makes its own."""
+"""The ZooKeeper baseline: a multi with one setData, on a client configured like distjob's."""
 
 from __future__ import annotations
 
@@ -10,66 +10,66 @@ from distjob.bench.baselines import VALUE
 from distjob.config import Settings
 from distjob_zookeeper.client.factory import recipe
 
-_AT_ONCE = 1000
+_BATCH_SIZE = 1000
 
 
-class ZookeeperYardstick:
-    """See `distjob.bench.baselines.Yardstick`."""
+class ZookeeperBaseline:
+    """The `distjob.bench.baselines.Baseline` for ZooKeeper."""
 
     library = "kazoo"
 
     def __init__(self, settings: Settings) -> None:
-        made, chroot = recipe(settings.section, 30.0)
-        self._client = made()
+        new_client, chroot = recipe(settings.section, 30.0)
+        self._client = new_client()
         self._client.start(timeout=30.0)
         self._roots = (f"{chroot}/distjob/{settings.namespace}", f"/{settings.namespace}")
         self._path = f"{self._roots[1]}/bare"
-        self._made = False
+        self._path_exists = False
 
     @property
     def server(self) -> str:
-        """By the command "srvr", which every ZooKeeper answers unless it was told not to."""
-        said = str(self._client.command(b"srvr"))
-        found = re.search(r"^Zookeeper version: ([\d.]+)", said)
-        return f"ZooKeeper {found[1]}" if found else "ZooKeeper"
+        """The server's name and version, from the "srvr" command, which is enabled by default."""
+        reply = str(self._client.command(b"srvr"))
+        version = re.search(r"^Zookeeper version: ([\d.]+)", reply)
+        return f"ZooKeeper {version[1]}" if version else "ZooKeeper"
 
     def write(self) -> object:
-        """One multi with one setData."""
-        if not self._made:
+        """Run one multi with one setData."""
+        if not self._path_exists:
             self._client.ensure_path(self._path)
-            self._made = True
+            self._path_exists = True
         transaction = self._client.transaction()
         transaction.set_data(self._path, VALUE)
         return transaction.commit()
 
-    def empty(self) -> None:
-        """All below the namespace, and what others' locks have made beside."""
-        self._made = False
+    def clear_namespace(self) -> None:
+        """Delete distjob's nodes for the namespace, and those of other libraries' locks."""
+        self._path_exists = False
         for root in self._roots:
-            self._remove(root)
+            self._delete_tree(root)
 
-    def _remove(self, root: str) -> None:
-        """Many requests at a time: there may be 100,000 nodes."""
+    def _delete_tree(self, root: str) -> None:
+        """Delete ``root`` recursively. Requests are pipelined, as there may be 100,000 nodes."""
         paths = [root]
-        at = 0
-        while at < len(paths):
-            some = paths[at : at + _AT_ONCE]
-            asked = [self._client.get_children_async(path) for path in some]
-            for path, answer in zip(some, asked, strict=True):
+        visited = 0
+        while visited < len(paths):
+            batch = paths[visited : visited + _BATCH_SIZE]
+            requests = [self._client.get_children_async(path) for path in batch]
+            for path, request in zip(batch, requests, strict=True):
                 try:
-                    paths += [f"{path}/{name}" for name in answer.get(timeout=30.0)]
-                except NoNodeError:  # that of a session which has just ended
+                    paths += [f"{path}/{name}" for name in request.get(timeout=30.0)]
+                except NoNodeError:  # An ephemeral node whose session has just ended.
                     continue
-            at += len(some)
+            visited += len(batch)
         while paths:
-            some, paths = paths[-_AT_ONCE:][::-1], paths[:-_AT_ONCE]
-            for answer in [self._client.delete_async(path) for path in some]:
+            batch, paths = paths[-_BATCH_SIZE:][::-1], paths[:-_BATCH_SIZE]
+            for request in [self._client.delete_async(path) for path in batch]:
                 try:
-                    answer.get(timeout=30.0)
+                    request.get(timeout=30.0)
                 except NoNodeError:
                     continue
 
     def close(self) -> None:
-        """Let go of the client."""
+        """Close the client."""
         self._client.stop()
         self._client.close()

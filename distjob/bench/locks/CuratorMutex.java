@@ -1,8 +1,8 @@
-// Players who take turns by Curator's InterProcessMutex, each in a session of its own.
+// Benchmark helper: contenders compete for Curator's InterProcessMutex, each in its own session.
 //
 //     CuratorMutex HOSTS PATH SESSIONS TTL
 //
-// What it is told on stdin, and answers in one line of JSON, is in programs.py.
+// programs.py describes the commands on standard input and the JSON replies.
 
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
@@ -19,38 +19,40 @@ import org.apache.curator.framework.recipes.locks.InterProcessMutex;
 import org.apache.curator.retry.RetryOneTime;
 
 class CuratorMutex {
-    /** Seconds, on a clock of this process: all players are in it. */
+    /** Returns the time in seconds. The clock is per process; all contenders run in this one. */
     static double now() {
         return System.nanoTime() / 1e9;
     }
 
-    static List<List<Double>> play(InterProcessMutex mutex, double hold, double until) throws Exception {
-        List<List<Double>> turns = new ArrayList<>();
-        for (double asked = now(); asked < until; asked = now()) {
+    /** Takes the lock repeatedly until the deadline. Returns [granted, requested, released] times. */
+    static List<List<Double>> contend(InterProcessMutex mutex, double hold, double deadline) throws Exception {
+        List<List<Double>> grants = new ArrayList<>();
+        for (double requested = now(); requested < deadline; requested = now()) {
             mutex.acquire();
-            double held = now();
+            double granted = now();
             TimeUnit.NANOSECONDS.sleep((long) (hold * 1e9));
-            turns.add(List.of(held, asked, now()));
+            grants.add(List.of(granted, requested, now()));
             mutex.release();
         }
-        return turns;
+        return grants;
     }
 
-    static List<Double> pairs(InterProcessMutex mutex, int times) throws Exception {
-        List<Double> found = new ArrayList<>();
-        while (found.size() < times) {
-            double before = now();
+    /** Returns the seconds that each acquire and release took. */
+    static List<Double> timePairs(InterProcessMutex mutex, int times) throws Exception {
+        List<Double> durations = new ArrayList<>();
+        while (durations.size() < times) {
+            double start = now();
             mutex.acquire();
             mutex.release();
-            found.add(now() - before);
+            durations.add(now() - start);
         }
-        return found;
+        return durations;
     }
 
     public static void main(String[] arguments) throws Exception {
         List<InterProcessMutex> mutexes = new ArrayList<>();
         int ttl = (int) (1000 * Double.parseDouble(arguments[3]));
-        for (int place = 0; place < Integer.parseInt(arguments[2]); place++) {
+        for (int index = 0; index < Integer.parseInt(arguments[2]); index++) {
             CuratorFramework client =
                 CuratorFrameworkFactory.newClient(arguments[0], ttl, 10_000, new RetryOneTime(100));
             client.start();
@@ -58,24 +60,24 @@ class CuratorMutex {
             mutexes.add(new InterProcessMutex(client, arguments[1]));
         }
         System.out.println("\"ready\"");
-        ExecutorService players = Executors.newFixedThreadPool(mutexes.size());
-        BufferedReader orders = new BufferedReader(new InputStreamReader(System.in));
-        for (String line = orders.readLine(); line != null; line = orders.readLine()) {
-            String[] words = line.split(" ");
-            if (words[0].equals("pairs")) {
-                System.out.println(pairs(mutexes.get(0), Integer.parseInt(words[1])));
+        ExecutorService executor = Executors.newFixedThreadPool(mutexes.size());
+        BufferedReader commands = new BufferedReader(new InputStreamReader(System.in));
+        for (String line = commands.readLine(); line != null; line = commands.readLine()) {
+            String[] fields = line.split(" ");
+            if (fields[0].equals("pairs")) {
+                System.out.println(timePairs(mutexes.get(0), Integer.parseInt(fields[1])));
                 continue;
             }
-            double until = now() + Double.parseDouble(words[2]);
-            List<Callable<List<List<Double>>>> parts = new ArrayList<>();
+            double deadline = now() + Double.parseDouble(fields[2]);
+            List<Callable<List<List<Double>>>> tasks = new ArrayList<>();
             for (InterProcessMutex mutex : mutexes) {
-                parts.add(() -> play(mutex, Double.parseDouble(words[1]), until));
+                tasks.add(() -> contend(mutex, Double.parseDouble(fields[1]), deadline));
             }
-            List<List<List<Double>>> all = new ArrayList<>();
-            for (Future<List<List<Double>>> part : players.invokeAll(parts)) {
-                all.add(part.get());
+            List<List<List<Double>>> results = new ArrayList<>();
+            for (Future<List<List<Double>>> future : executor.invokeAll(tasks)) {
+                results.add(future.get());
             }
-            System.out.println(all);
+            System.out.println(results);
         }
         System.exit(0);
     }

@@ -1,8 +1,8 @@
-// Players who take turns by etcd's own concurrency.Mutex, each in a session of its own.
+// Benchmark helper: contenders compete for etcd's concurrency.Mutex, each in its own session.
 //
 //	etcd_mutex ENDPOINTS KEY SESSIONS TTL
 //
-// What it is told on stdin, and answers in one line of JSON, is in programs.py.
+// programs.py describes the commands on standard input and the JSON replies.
 package main
 
 import (
@@ -22,7 +22,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// now is in seconds, on the clock that the processes of this host share.
+// now returns the time in seconds, on a clock that all processes of this host share.
 func now() float64 {
 	var at unix.Timespec
 	check(unix.ClockGettime(unix.CLOCK_BOOTTIME, &at))
@@ -35,14 +35,14 @@ func check(err error) {
 	}
 }
 
-func number(text string) float64 {
-	found, err := strconv.ParseFloat(text, 64)
+func parseFloat(text string) float64 {
+	value, err := strconv.ParseFloat(text, 64)
 	check(err)
-	return found
+	return value
 }
 
-func tell(answer interface{}) {
-	line, err := json.Marshal(answer)
+func reply(value interface{}) {
+	line, err := json.Marshal(value)
 	check(err)
 	fmt.Println(string(line))
 }
@@ -55,53 +55,55 @@ func connect(endpoints string, key string, ttl int) *concurrency.Mutex {
 	return concurrency.NewMutex(session, key)
 }
 
-func play(mutex *concurrency.Mutex, hold float64, until float64) [][3]float64 {
-	turns := [][3]float64{}
-	for asked := now(); asked < until; asked = now() {
+// contend takes the lock repeatedly until the deadline. It returns [granted, requested, released] times.
+func contend(mutex *concurrency.Mutex, hold float64, deadline float64) [][3]float64 {
+	grants := [][3]float64{}
+	for requested := now(); requested < deadline; requested = now() {
 		check(mutex.Lock(context.Background()))
-		held := now()
+		granted := now()
 		time.Sleep(time.Duration(hold * 1e9))
-		turns = append(turns, [3]float64{held, asked, now()})
+		grants = append(grants, [3]float64{granted, requested, now()})
 		check(mutex.Unlock(context.Background()))
 	}
-	return turns
+	return grants
 }
 
-func pairs(mutex *concurrency.Mutex, times int) []float64 {
-	found := []float64{}
-	for len(found) < times {
-		before := now()
+// timePairs returns the seconds that each lock and unlock took.
+func timePairs(mutex *concurrency.Mutex, times int) []float64 {
+	durations := []float64{}
+	for len(durations) < times {
+		start := now()
 		check(mutex.Lock(context.Background()))
 		check(mutex.Unlock(context.Background()))
-		found = append(found, now()-before)
+		durations = append(durations, now()-start)
 	}
-	return found
+	return durations
 }
 
 func main() {
-	mutexes := make([]*concurrency.Mutex, int(number(os.Args[3])))
-	for place := range mutexes {
-		mutexes[place] = connect(os.Args[1], os.Args[2], int(number(os.Args[4])))
+	mutexes := make([]*concurrency.Mutex, int(parseFloat(os.Args[3])))
+	for index := range mutexes {
+		mutexes[index] = connect(os.Args[1], os.Args[2], int(parseFloat(os.Args[4])))
 	}
-	tell("ready")
-	orders := bufio.NewScanner(os.Stdin)
-	for orders.Scan() {
-		words := strings.Fields(orders.Text())
-		if words[0] == "pairs" {
-			tell(pairs(mutexes[0], int(number(words[1]))))
+	reply("ready")
+	commands := bufio.NewScanner(os.Stdin)
+	for commands.Scan() {
+		fields := strings.Fields(commands.Text())
+		if fields[0] == "pairs" {
+			reply(timePairs(mutexes[0], int(parseFloat(fields[1]))))
 			continue
 		}
-		until := now() + number(words[2])
-		all := make([][][3]float64, len(mutexes))
+		deadline := now() + parseFloat(fields[2])
+		results := make([][][3]float64, len(mutexes))
 		var group sync.WaitGroup
-		for place, mutex := range mutexes {
+		for index, mutex := range mutexes {
 			group.Add(1)
-			go func(place int, mutex *concurrency.Mutex) {
+			go func(index int, mutex *concurrency.Mutex) {
 				defer group.Done()
-				all[place] = play(mutex, number(words[1]), until)
-			}(place, mutex)
+				results[index] = contend(mutex, parseFloat(fields[1]), deadline)
+			}(index, mutex)
 		}
 		group.Wait()
-		tell(all)
+		reply(results)
 	}
 }

@@ -1,4 +1,4 @@
-"""distjob's begin and end, as locks."""
+"""Adapt distjob's begin and end to the benchmark's lock interface."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from distjob.lease import Lease
 from distjob.rules.jobs import Job
 from distjob.sharded import connect
 
-PATIENCE = 100.0
-"""Seconds that a begin waits."""
+ACQUIRE_TIMEOUT = 100.0
+"""Seconds that an acquire waits for the lock."""
 
 
 @contextmanager
-def jobs(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[Lock]]:
-    """A VM for each name, a modify job for each time."""
+def blocking_locks(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[Lock]]:
+    """Connect a blocking client, and yield a lock for each name: a modify job on that VM."""
     with connect(settings) as client:
         yield [_lock(client, name) for name in names]
 
@@ -29,16 +29,16 @@ def _lock(client: Client, vm: str) -> Lock:
     held: list[Lease] = []
 
     def acquire() -> None:
-        held.append(client.begin(vm, Job.MODIFY, wait=PATIENCE))
+        held.append(client.begin(vm, Job.MODIFY, wait=ACQUIRE_TIMEOUT))
 
     return Lock(acquire, lambda: held.pop().end())
 
 
 @asynccontextmanager
-async def async_jobs(
+async def async_locks(
     settings: Settings, names: Sequence[str]
 ) -> AsyncIterator[Sequence[AsyncLock]]:
-    """The same by the asyncio client."""
+    """Connect an asyncio client, and yield a lock for each name: a modify job on that VM."""
     async with aio.connect(settings) as client:
         yield [_async_lock(client, name) for name in names]
 
@@ -47,6 +47,6 @@ def _async_lock(client: AsyncClient, vm: str) -> AsyncLock:
     held: list[aio.Lease] = []
 
     async def acquire() -> None:
-        held.append(await client.begin(vm, Job.MODIFY, wait=PATIENCE))
+        held.append(await client.begin(vm, Job.MODIFY, wait=ACQUIRE_TIMEOUT))
 
     return AsyncLock(acquire, lambda: held.pop().end())

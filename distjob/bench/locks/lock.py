@@ -1,4 +1,4 @@
-"""What a lock is here, whatever it is elsewhere."""
+"""The common interface of all locks that the benchmark measures."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from typing import NamedTuple, TypeAlias
 from distjob.config import Settings
 
 TTL = 30
-"""Seconds after which a lock of others is free if its holder has died, where one can choose."""
+"""Seconds after which another library's lock expires if its holder dies, where configurable."""
 
 
 class Lock(NamedTuple):
-    """``acquire`` waits until it is held; one that gives up returns False, or raises."""
+    """A blocking lock. ``acquire`` waits for the lock; on a timeout it returns False or raises."""
 
     acquire: Callable[[], object]
     release: Callable[[], object]
 
 
 class AsyncLock(NamedTuple):
-    """The same on asyncio."""
+    """An asyncio lock. ``acquire`` waits for the lock; on a timeout it returns False or raises."""
 
     acquire: Callable[[], Awaitable[object]]
     release: Callable[[], Awaitable[object]]
 
 
-Opens: TypeAlias = Callable[[Settings, Sequence[str]], AbstractContextManager[Sequence[Lock]]]
-"""Connects one client, which has a lock for each of these names; leaving it lets go of all.
+LockFactory: TypeAlias = Callable[[Settings, Sequence[str]], AbstractContextManager[Sequence[Lock]]]
+"""Connects one client and yields a lock for each name. Leaving the block closes the client.
 
-What it leaves in the store has the namespace in its name, so that it is found and removed.
+Every key that the locks create must contain the namespace, so that the cleanup finds it.
 """
-OpensAsync: TypeAlias = Callable[
+AsyncLockFactory: TypeAlias = Callable[
     [Settings, Sequence[str]], AbstractAsyncContextManager[Sequence[AsyncLock]]
 ]

@@ -1,4 +1,4 @@
-"""Locks of others for the processes of one host, which lock a file beside distjob's."""
+"""The file locks of other libraries, for comparison with the SQLite backend."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from distjob.bench.locks.lock import Lock
 from distjob.config import Settings
 
 
-def beside(settings: Settings, name: str) -> Path:
-    """A file of the bench's own; ``name`` has the namespace in it."""
+def sibling_path(settings: Settings, name: str) -> Path:
+    """Return a path next to the SQLite database. ``name`` must contain the namespace."""
     file = Path(settings.section.path)
     return file.with_name(f"{file.name}-{name}")
 
 
 @contextmanager
 def filelock(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[Lock]]:
-    """Its FileLock."""
+    """Yield ``FileLock`` locks of the filelock library."""
     from filelock import FileLock
 
-    locks = [FileLock(beside(settings, name)) for name in names]
+    locks = [FileLock(sibling_path(settings, name)) for name in names]
     yield [Lock(lock.acquire, lock.release) for lock in locks]
 
 
 @contextmanager
 def fasteners(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[Lock]]:
-    """Its InterProcessLock."""
+    """Yield ``InterProcessLock`` locks of the fasteners library."""
     from fasteners import InterProcessLock
 
-    locks = [InterProcessLock(beside(settings, name)) for name in names]
+    locks = [InterProcessLock(sibling_path(settings, name)) for name in names]
     yield [Lock(lock.acquire, lock.release) for lock in locks]

@@ -1,4 +1,4 @@
-"""Locks of others on Redis. Each has one client, made as distjob makes its own."""
+"""The Redis locks of other libraries. The locks of one factory call share one client."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
-from distjob.bench.comparison import Failed
-from distjob.bench.locks.lock import TTL, AsyncLock, Lock, Opens, OpensAsync
+from distjob.bench.comparison import MeasurementFailed
+from distjob.bench.locks.lock import TTL, AsyncLock, AsyncLockFactory, Lock, LockFactory
 from distjob.config import Settings
 
 
-def _locks(make: Callable[[Any, str], Any]) -> Opens:
-    """Of what has ``acquire`` and ``release``, made of a client of redis-py and a name."""
+def _lock_factory(create_lock: Callable[[Any, str], Any]) -> LockFactory:
+    """Return a lock factory that calls ``create_lock`` with a redis-py client and each name."""
 
     @contextmanager
-    def opened(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[Lock]]:
-        from distjob.bench.baselines.on_redis import client_of
+    def factory(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[Lock]]:
+        from distjob.bench.baselines.on_redis import create_client
 
-        with client_of(settings.section) as client:
-            locks = [make(client, name) for name in names]
+        with create_client(settings.section) as client:
+            locks = [create_lock(client, name) for name in names]
             yield [Lock(lock.acquire, lock.release) for lock in locks]
 
-    return opened
+    return factory
 
 
 def _redlock(client: Any, name: str) -> Any:
@@ -38,25 +38,27 @@ def _redis_lock(client: Any, name: str) -> Any:
     return redis_lock.Lock(client, name, expire=TTL)
 
 
-redis_py = _locks(lambda client, name: client.lock(name, timeout=TTL))
-redis_py_fast = _locks(lambda client, name: client.lock(name, timeout=TTL, sleep=0.01))
-python_redis_lock = _locks(_redis_lock)
-pottery = _locks(_redlock)
+redis_py = _lock_factory(lambda client, name: client.lock(name, timeout=TTL))
+redis_py_fast = _lock_factory(lambda client, name: client.lock(name, timeout=TTL, sleep=0.01))
+python_redis_lock = _lock_factory(_redis_lock)
+pottery = _lock_factory(_redlock)
 
 
 @contextmanager
 def tooz(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[Lock]]:
-    """Its driver for Redis."""
+    """Yield locks of tooz's Redis driver."""
     from tooz import coordination
 
     from distjob_redis.url import taken_apart
 
     url = taken_apart(settings.section.url)
     if url.path or url.tls or url.user or settings.section.sentinel or settings.section.cluster:
-        raise Failed("is measured on one server only, by TCP, without TLS and user")
+        raise MeasurementFailed(
+            "this lock can only be measured on a single TCP server without TLS or a user"
+        )
     login = f":{url.password}@" if url.password else ""
-    place = f"redis://{login}{url.host}:{url.port}?db={url.db}&namespace={settings.namespace}"
-    client = coordination.get_coordinator(place, uuid.uuid4().hex.encode())
+    tooz_url = f"redis://{login}{url.host}:{url.port}?db={url.db}&namespace={settings.namespace}"
+    client = coordination.get_coordinator(tooz_url, uuid.uuid4().hex.encode())
     client.start()
     try:
         locks = [client.get_lock(name.encode()) for name in names]
@@ -65,16 +67,18 @@ def tooz(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[Lock]]:
         client.stop()
 
 
-def _asyncio(connections: int | None) -> OpensAsync:
+def _async_lock_factory(connections: int | None) -> AsyncLockFactory:
+    """Return a factory for redis.asyncio locks, with at most ``connections`` connections if set."""
+
     @asynccontextmanager
-    async def opened(
+    async def factory(
         settings: Settings, names: Sequence[str]
     ) -> AsyncIterator[Sequence[AsyncLock]]:
         from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis
 
         url = settings.section.url
         if settings.section.sentinel or settings.section.cluster:
-            raise Failed("is measured on one server only")
+            raise MeasurementFailed("this lock can only be measured on a single server")
         pool: Any = ConnectionPool.from_url(url, max_connections=len(names) + 10)
         if connections:
             pool = BlockingConnectionPool.from_url(url, max_connections=connections, timeout=600)
@@ -82,10 +86,10 @@ def _asyncio(connections: int | None) -> OpensAsync:
             locks = [client.lock(name, timeout=TTL) for name in names]
             yield [AsyncLock(lock.acquire, lock.release) for lock in locks]
 
-    return opened
+    return factory
 
 
-asyncio_lock = _asyncio(None)
-"""It needs a connection for each command that is under way."""
-asyncio_lock_few = _asyncio(50)
-"""Its commands queue for these."""
+asyncio_lock = _async_lock_factory(None)
+"""Uses one connection for each command in flight."""
+asyncio_lock_pooled = _async_lock_factory(50)
+"""Commands wait for one of 50 connections."""

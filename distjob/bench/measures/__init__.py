@@ -1,4 +1,5 @@
-"""What can be measured, one file each: a function of the bench that gives its contests.
+"""The measures of ``distjob bench``, one in each module.
 
-A contest is given when the one before is over, so that what it needs can be made in between.
+Each module has a function ``comparisons(bench)`` that returns one `Comparison` for each case. That
+function only builds samplers. Clients and processes are created when a sampler first runs.
 """

@@ -1,7 +1,8 @@
-"""Many sessions ask for one VM at the same moment, while somebody holds it.
+"""Measure a thundering herd: many sessions request one held VM at the same time.
 
-It says what getting in line costs each of them, how long it takes until all are there, and then how
-long until each has had the job. They are clients of their own, some in each process.
+The metrics are the cost of joining the queue for each session, the time until all are queued, and
+then the time until all have had the job. Each session is a separate client, and several clients
+share a process.
 """
 
 from __future__ import annotations
@@ -9,39 +10,41 @@ from __future__ import annotations
 import os
 from functools import partial
 
-from distjob.bench.baselines import trips
-from distjob.bench.comparison import Contest
-from distjob.bench.context import Bench
-from distjob.bench.locks.registry import OURS
-from distjob.bench.waiters import queue, shares_of
+from distjob.bench.baselines import time_writes
+from distjob.bench.comparison import Comparison
+from distjob.bench.context import BenchContext
+from distjob.bench.locks.registry import DISTJOB
+from distjob.bench.waiters import fill_and_drain, split_sessions
 
-YARDSTICK = "a bare write for each"
+BASELINE = "a bare write for each"
 
 
-def contests(bench: Bench) -> list[Contest]:
-    """By the number of sessions."""
-    found = []
-    for sessions in bench.less((300, 1000), (10, 30)):
-        entrants = {
-            YARDSTICK: partial(_writes, bench, sessions),
-            OURS: partial(_herd, bench, sessions),
+def comparisons(bench: BenchContext) -> list[Comparison]:
+    """Return one case for each number of sessions."""
+    cases = []
+    for sessions in bench.full_or_quick((300, 1000), (10, 30)):
+        subjects = {
+            BASELINE: partial(_sample_baseline, bench, sessions),
+            DISTJOB: partial(_sample_distjob, bench, sessions),
         }
-        blocks = bench.less(3 if sessions < 1000 else 2, 1)
-        found.append(Contest(f"{sessions:,} sessions", sessions, entrants, blocks, YARDSTICK))
-    return found
+        rounds = bench.full_or_quick(3 if sessions < 1000 else 2, 1)
+        cases.append(Comparison(f"{sessions:,} sessions", sessions, subjects, rounds, BASELINE))
+    return cases
 
 
-def _writes(bench: Bench, count: int) -> dict[str, float]:
-    """One after the other."""
-    return {"all in line, s": count * trips(bench.yard, min(count, 300))["p50 ms"] / 1000}
+def _sample_baseline(bench: BenchContext, count: int) -> dict[str, float]:
+    """Estimate the time of ``count`` plain writes in sequence."""
+    return {"all in line, s": count * time_writes(bench.baseline, min(count, 300))["p50 ms"] / 1000}
 
 
-def _herd(bench: Bench, sessions: int) -> dict[str, float]:
-    shares = shares_of(sessions, 2 * (os.cpu_count() or 1))
-    found = queue(bench.patient, bench.names(1)[0], shares, at_once=True)
+def _sample_distjob(bench: BenchContext, sessions: int) -> dict[str, float]:
+    sessions_per_process = split_sessions(sessions, 2 * (os.cpu_count() or 1))
+    result = fill_and_drain(
+        bench.relaxed_settings, bench.new_vm_names(1)[0], sessions_per_process, at_once=True
+    )
     return {
-        "all in line, s": found.seconds,
-        "writes each": found.asked.writes / sessions,
-        "kB sent by each": found.asked.sent / sessions / 1000,
-        "all had it, s": found.turns[-1].held - found.freed,
+        "all in line, s": result.enqueue_seconds,
+        "writes each": result.enqueue_counts.writes / sessions,
+        "kB sent by each": result.enqueue_counts.sent / sessions / 1000,
+        "all had it, s": result.grants[-1].granted_at - result.released_at,
     }

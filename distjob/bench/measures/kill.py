@@ -1,4 +1,4 @@
-"""A holder is killed: how long until who waits for its VM has the job."""
+"""Measure the time from killing a job's holder until the next waiter is granted the job."""
 
 from __future__ import annotations
 
@@ -7,64 +7,67 @@ from functools import partial
 from multiprocessing.connection import Connection
 
 from distjob import clock
-from distjob.bench.comparison import Block, Contest
-from distjob.bench.context import Bench, with_ttl
-from distjob.bench.locks.registry import OURS
+from distjob.bench.comparison import Comparison, Sampler
+from distjob.bench.context import BenchContext, with_ttl
+from distjob.bench.locks.registry import DISTJOB
 from distjob.bench.results import quantile
-from distjob.bench.workers import Crew
+from distjob.bench.workers import WorkerPool
 from distjob.config import Settings
 from distjob.rules.jobs import Job
 from distjob.sharded import connect
 
-YARDSTICK = "the TTL"
+BASELINE = "the TTL"
 TTL = 3.0
 HOLDERS = 8
-"""Each of a VM of its own. They die at various moments between two renewals."""
+"""Each holder has its own VM. The kills are spread over one keep-alive interval."""
 
 
-def contests(bench: Bench) -> list[Contest]:
-    """There is but one."""
-    holders = bench.less(HOLDERS, 2)
-    entrants: dict[str, Block] = {
-        YARDSTICK: lambda: {"p50 s": TTL, "longest, s": TTL},
-        OURS: partial(_succeeded, bench, holders),
+def comparisons(bench: BenchContext) -> list[Comparison]:
+    """Return the only case."""
+    holders = bench.full_or_quick(HOLDERS, 2)
+    subjects: dict[str, Sampler] = {
+        BASELINE: lambda: {"p50 s": TTL, "longest, s": TTL},
+        DISTJOB: partial(_sample_takeover, bench, holders),
     }
-    return [Contest("SIGKILL to the next grant", 1, entrants, bench.less(2, 1), YARDSTICK)]
+    return [
+        Comparison("SIGKILL to the next grant", 1, subjects, bench.full_or_quick(2, 1), BASELINE)
+    ]
 
 
-def _succeeded(bench: Bench, holders: int) -> dict[str, float]:
+def _sample_takeover(bench: BenchContext, holders: int) -> dict[str, float]:
+    """Kill ``holders`` processes, and measure how long each one's waiter takes to get the job."""
     settings = with_ttl(bench.settings, TTL)
-    vms = bench.names(holders)
+    vms = bench.new_vm_names(holders)
     pause = threading.Event()
     with (
-        Crew(_hold, [(settings, vm) for vm in vms]) as dying,
-        Crew(_succeed, [(settings, vm) for vm in vms]) as heirs,
+        WorkerPool(_holder_main, [(settings, vm) for vm in vms]) as holder_pool,
+        WorkerPool(_waiter_main, [(settings, vm) for vm in vms]) as waiter_pool,
     ):
-        dying.hear()
-        heirs.tell("begin")
+        holder_pool.receive_all()
+        waiter_pool.broadcast("begin")
         with connect(settings) as client:
             while not all(client.status(vm).waiters for vm in vms):
                 pause.wait(0.02)
-        killed = []
+        kill_times = []
         for number in range(holders):
-            killed.append(clock.monotonic())
-            dying.kill(number)
+            kill_times.append(clock.monotonic())
+            holder_pool.kill(number)
             pause.wait(TTL / 3 / holders)
-        held = heirs.hear()
-    seconds = [new - old for old, new in zip(killed, held, strict=True)]
+        grant_times = waiter_pool.receive_all()
+    seconds = [granted - killed for killed, granted in zip(kill_times, grant_times, strict=True)]
     return {"p50 s": quantile(seconds, 0.5), "longest, s": max(seconds)}
 
 
-def _hold(link: Connection, settings: Settings, vm: str) -> None:
-    """In each holder."""
+def _holder_main(pipe: Connection, settings: Settings, vm: str) -> None:
+    """Hold a job on ``vm`` until this process is killed."""
     with connect(settings) as jobs, jobs.begin(vm, Job.MODIFY):
-        link.send("held")
-        link.recv()
+        pipe.send("held")
+        pipe.recv()
 
 
-def _succeed(link: Connection, settings: Settings, vm: str) -> None:
-    """In each heir."""
+def _waiter_main(pipe: Connection, settings: Settings, vm: str) -> None:
+    """Request the job on ``vm`` when signalled, and send the time of the grant."""
     with connect(settings) as jobs:
-        link.recv()
+        pipe.recv()
         with jobs.begin(vm, Job.MODIFY, wait=60.0):
-            link.send(clock.monotonic())
+            pipe.send(clock.monotonic())

@@ -1,6 +1,6 @@
-"""Processes play for one VM. Each begins, holds the job for a moment, ends, and again.
+"""Measure contention: processes repeatedly acquire one lock, hold it briefly and release it.
 
-It says how fast the job changes hands, and how long the unluckiest waited.
+The metrics are the hand-over latency, the throughput and the longest wait.
 """
 
 from __future__ import annotations
@@ -18,151 +18,177 @@ from typing import NamedTuple
 import msgspec
 
 from distjob import clock
-from distjob.bench.baselines import trips
-from distjob.bench.comparison import Block, Contest, Failed
-from distjob.bench.context import Bench
-from distjob.bench.fairness import Turn, judged
+from distjob.bench.baselines import time_writes
+from distjob.bench.comparison import Comparison, MeasurementFailed, Sampler
+from distjob.bench.context import BenchContext
+from distjob.bench.fairness import Grant, contention_metrics
 from distjob.bench.locks.lock import Lock
-from distjob.bench.locks.programs import built, started
-from distjob.bench.locks.registry import find
-from distjob.bench.workers import Crew
+from distjob.bench.locks.programs import build_once, start_program
+from distjob.bench.locks.registry import find_lock
+from distjob.bench.workers import WorkerPool
 from distjob.config import Settings
 
-YARDSTICK = "one bare write"
-_WARM_UP = 3
-"""So often each takes a lock before the game begins."""
-_GRACE = 5.0
-"""Seconds, and as many as a game has, until who is still waiting has lost it."""
+BASELINE = "one bare write"
+_WARM_UP_PAIRS = 3
+"""The number of times that each process acquires a private lock before the measurement."""
+_STARVATION_GRACE = 5.0
+"""A process that still waits this many seconds after twice the duration counts as starved."""
 
 
-class Game(NamedTuple):
-    """How long it is played."""
+class Workload(NamedTuple):
+    """How long each contender holds the lock, and when it stops."""
 
     hold: float
-    """Seconds that each holds the job."""
+    """Seconds for which the lock is held each time."""
     seconds: float
-    """Nobody begins anew after these."""
-    rounds: int = 1_000_000
-    """Nor after so many turns of its own."""
+    """The duration after which no new request starts."""
+    max_grants: int = 1_000_000
+    """The number of grants after which a contender stops."""
 
 
-def hold_of(players: int) -> float:
-    """Seconds that each holds the job, so that some wait at any time: 20 ms for two, 2 for many."""
-    return min(0.02, max(0.002, 0.05 / players))
+def hold_time(contenders: int) -> float:
+    """Return a hold time in seconds that keeps the queue non-empty: from 20 ms down to 2 ms."""
+    return min(0.02, max(0.002, 0.05 / contenders))
 
 
-def contests(bench: Bench) -> list[Contest]:
-    """By the number of players."""
-    names = [name for name, known in bench.locks.items() if not known.opens_async]
-    found = []
-    for players in bench.less((2, 10, 40, 100), (2, 4)):
-        game = Game(hold_of(players), bench.less(2.0, 0.3))
-        entrants: dict[str, Block] = {YARDSTICK: partial(trips, bench.yard, bench.less(200, 10))}
+def comparisons(bench: BenchContext) -> list[Comparison]:
+    """Return one case for each number of processes."""
+    names = [name for name, spec in bench.locks.items() if not spec.async_factory]
+    cases = []
+    for contenders in bench.full_or_quick((2, 10, 40, 100), (2, 4)):
+        workload = Workload(hold_time(contenders), bench.full_or_quick(2.0, 0.3))
+        subjects: dict[str, Sampler] = {
+            BASELINE: partial(time_writes, bench.baseline, bench.full_or_quick(200, 10))
+        }
         for name in names:
-            entrants[name] = partial(_judged, bench, name, players, game)
-        blocks = bench.less(3 if players < 40 else 2, 1)
-        found.append(Contest(f"{players} processes", players, entrants, blocks, YARDSTICK))
-    return found
+            subjects[name] = partial(_sample, bench, name, contenders, workload)
+        rounds = bench.full_or_quick(3 if contenders < 40 else 2, 1)
+        cases.append(Comparison(f"{contenders} processes", contenders, subjects, rounds, BASELINE))
+    return cases
 
 
-def _judged(bench: Bench, who: str, players: int, game: Game) -> dict[str, float]:
-    return judged(play(who, bench.settings, bench.names(1)[0], players, game), players)
+def _sample(
+    bench: BenchContext, subject: str, contenders: int, workload: Workload
+) -> dict[str, float]:
+    grants = run_contention(subject, bench.settings, bench.new_vm_names(1)[0], contenders, workload)
+    return contention_metrics(grants, contenders)
 
 
-def play(who: str, settings: Settings, vm: str, players: int, game: Game) -> list[Turn]:
-    """Let so many processes play for ``vm`` by the lock of that name; all turns, in their order."""
-    work: Callable[..., None] = _by_python
-    members, each = players, 1
-    if program := find(who, settings).program:
-        built(program)  # once, and not by each
-        work = _by_program
-        if program.together:
-            members, each = 1, players
-    parts = [(who, settings, vm, game, number, each) for number in range(members)]
-    with Crew(work, parts) as crew:
-        crew.hear()
-        crew.tell(clock.monotonic() + 0.02)
-        turns = crew.hear()
-        # Nobody leaves before all have played: a process that does takes the others' processor.
-        crew.tell("leave")
-    return sorted(turn for some in turns for turn in some)
+def run_contention(
+    subject: str, settings: Settings, vm: str, contenders: int, workload: Workload
+) -> list[Grant]:
+    """Let processes compete for ``vm`` using the lock ``subject``. Return the sorted grants."""
+    target: Callable[..., None] = _python_worker
+    processes, per_process = contenders, 1
+    if program := find_lock(subject, settings).program:
+        build_once(program)  # Build it here, so that the workers do not all build it.
+        target = _program_worker
+        if program.single_process:
+            processes, per_process = 1, contenders
+    args = [(subject, settings, vm, workload, number, per_process) for number in range(processes)]
+    with WorkerPool(target, args) as pool:
+        pool.receive_all()
+        pool.broadcast(clock.monotonic() + 0.02)
+        replies = pool.receive_all()
+        # Workers exit only when all have finished, because exiting takes CPU time from the others.
+        pool.broadcast("exit")
+    return sorted(grant for grants in replies for grant in grants)
 
 
-def _by_python(
-    link: Connection, who: str, settings: Settings, vm: str, game: Game, number: int, _: int
+def _python_worker(
+    pipe: Connection,
+    subject: str,
+    settings: Settings,
+    vm: str,
+    workload: Workload,
+    number: int,
+    _per_process: int,
 ) -> None:
-    """In each process."""
-    opens = find(who, settings).opens
-    assert opens is not None
-    named = msgspec.structs.replace(settings, controller=f"player-{number}")
-    # The lock's client is closed first: that calls back who waits, if the bench is interrupted.
-    with ThreadPoolExecutor(1) as thread, opens(named, [vm, f"{vm}-{number}"]) as (lock, own):
-        thread.submit(_warm_up, own).result()
-        link.send("ready")
-        player = _Player(lock, number, link.recv())
-        playing = thread.submit(player.play, game)
-        over, end = Pipe(duplex=False)
-        playing.add_done_callback(lambda _: end.send("over"))
-        patience = player.start + 2 * game.seconds + _GRACE - clock.monotonic()
-        late = over not in wait([over, link], patience)
-        if not late:
-            playing.result()
-        link.send(player.turns + ([player.still_waiting()] if late else []))
-        link.recv()
-        if late:
-            os._exit(0)  # nobody can call it back
+    """Run one contender that uses a Python lock, and send its grants to the parent."""
+    factory = find_lock(subject, settings).factory
+    assert factory is not None
+    settings = msgspec.structs.replace(settings, controller=f"contender-{number}")
+    # The client closes before the thread is joined. After Ctrl-C, that ends a blocked acquire.
+    with (
+        ThreadPoolExecutor(1) as executor,
+        factory(settings, [vm, f"{vm}-{number}"]) as (lock, private_lock),
+    ):
+        executor.submit(_warm_up, private_lock).result()
+        pipe.send("ready")
+        contender = _Contender(lock, number, pipe.recv())
+        future = executor.submit(contender.run, workload)
+        done_reader, done_writer = Pipe(duplex=False)
+        future.add_done_callback(lambda _: done_writer.send("done"))
+        timeout = contender.start + 2 * workload.seconds + _STARVATION_GRACE - clock.monotonic()
+        starved = done_reader not in wait([done_reader, pipe], timeout)
+        if not starved:
+            future.result()
+        pipe.send(contender.grants + ([contender.pending_request()] if starved else []))
+        pipe.recv()
+        if starved:
+            os._exit(0)  # The blocked acquire cannot be cancelled.
 
 
-def _warm_up(own: Lock) -> None:
-    """A process that was just forked copies each page that it touches: that is no lock's doing."""
-    for _ in range(_WARM_UP):
-        own.acquire()
-        own.release()
+def _warm_up(lock: Lock) -> None:
+    """Use ``lock`` a few times, so that copy-on-write faults after the fork are not measured."""
+    for _ in range(_WARM_UP_PAIRS):
+        lock.acquire()
+        lock.release()
 
 
-class _Player:
+class _Contender:
+    """Acquires and releases one lock in a loop from the time ``start``, and logs each grant."""
+
     def __init__(self, lock: Lock, number: int, start: float) -> None:
         self._lock = lock
         self._number = number
         self.start = start
-        self._asked = start
-        self.turns: list[Turn] = []
+        self._requested_at = start
+        self.grants: list[Grant] = []
 
-    def play(self, game: Game) -> None:
+    def run(self, workload: Workload) -> None:
         pause = threading.Event()
         pause.wait(self.start - clock.monotonic())
-        while len(self.turns) < game.rounds:
-            self._asked = clock.monotonic()
-            if self._asked > self.start + game.seconds:
+        while len(self.grants) < workload.max_grants:
+            self._requested_at = clock.monotonic()
+            if self._requested_at > self.start + workload.seconds:
                 break
             if self._lock.acquire() is False:
-                raise Failed("a player has given up")
-            held = clock.monotonic()
-            pause.wait(game.hold)
-            self.turns.append(Turn(held, self._asked, clock.monotonic(), self._number))
+                raise MeasurementFailed("a process timed out while waiting for the lock")
+            granted_at = clock.monotonic()
+            pause.wait(workload.hold)
+            self.grants.append(
+                Grant(granted_at, self._requested_at, clock.monotonic(), self._number)
+            )
             self._lock.release()
 
-    def still_waiting(self) -> Turn:
-        """What is to be said of one who has not had it long after the end of the game."""
-        return Turn(clock.monotonic(), self._asked, math.inf, self._number)
+    def pending_request(self) -> Grant:
+        """Return the log entry for the current request, which was never granted."""
+        return Grant(clock.monotonic(), self._requested_at, math.inf, self._number)
 
 
-def _by_program(
-    link: Connection, who: str, settings: Settings, vm: str, game: Game, number: int, each: int
+def _program_worker(
+    pipe: Connection,
+    subject: str,
+    settings: Settings,
+    vm: str,
+    workload: Workload,
+    number: int,
+    per_process: int,
 ) -> None:
-    """In each process, which has started one that plays, or all that do."""
-    program = find(who, settings).program
+    """Run ``per_process`` contenders in a Go or Java program, and send their grants."""
+    program = find_lock(subject, settings).program
     assert program is not None
-    with started(program, settings, vm, each) as playing:
-        playing.ask(f"pairs {_WARM_UP}")
-        link.send("ready")
-        link.recv()
-        found = playing.ask(f"play {game.hold} {game.seconds}")
-        link.send(
+    with start_program(program, settings, vm, per_process) as process:
+        process.request(f"pairs {_WARM_UP_PAIRS}")
+        pipe.send("ready")
+        pipe.recv()
+        logs = process.request(f"play {workload.hold} {workload.seconds}")
+        pipe.send(
             [
-                Turn(held, asked, ended, number + place)
-                for place, turns in enumerate(found)
-                for held, asked, ended in turns
+                Grant(granted_at, requested_at, released_at, number + index)
+                for index, log in enumerate(logs)
+                for granted_at, requested_at, released_at in log
             ]
         )
-        link.recv()
+        pipe.recv()

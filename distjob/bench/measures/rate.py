@@ -1,6 +1,6 @@
-"""Begins and ends a second of one client, by several threads, or by many tasks of one event loop.
+"""Measure the throughput of one client, in pairs of begin and end per second.
 
-Each thread or task has a VM of its own.
+The client is shared by several threads, or by many asyncio tasks. Each has its own VM.
 """
 
 from __future__ import annotations
@@ -11,82 +11,89 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from time import perf_counter
 
-from distjob.bench.comparison import Block, Contest
-from distjob.bench.context import Bench
+from distjob.bench.comparison import Comparison, Sampler
+from distjob.bench.context import BenchContext
 from distjob.bench.locks.lock import AsyncLock, Lock
 
-YARDSTICK = "two bare writes, again and again"
+BASELINE = "two bare writes, again and again"
 
 
-def contests(bench: Bench) -> list[Contest]:
-    """By the number of threads, and of tasks."""
-    seconds = bench.less(0.6, 0.1)
-    found = []
-    for threads in bench.less((1, 8), (2,)):
-        names = [n for n, known in bench.locks.items() if known.opens]
-        entrants = {name: _threads(bench, name, threads, seconds) for name in names}
-        found.append(_contest(bench, f"{threads} threads", threads, entrants, seconds))
-    for tasks in bench.less((1, 100, 1000), (10,)):
-        names = [n for n, known in bench.locks.items() if known.opens_async]
-        entrants = {name: _tasks(bench, name, tasks, seconds) for name in names}
-        found.append(_contest(bench, f"{tasks:,} tasks", tasks, entrants, seconds))
-    return found
+def comparisons(bench: BenchContext) -> list[Comparison]:
+    """Return one case for each number of threads and each number of tasks."""
+    seconds = bench.full_or_quick(0.6, 0.1)
+    cases = []
+    for threads in bench.full_or_quick((1, 8), (2,)):
+        names = [name for name, spec in bench.locks.items() if spec.factory]
+        subjects = {name: _thread_sampler(bench, name, threads, seconds) for name in names}
+        cases.append(_comparison(bench, f"{threads} threads", threads, subjects, seconds))
+    for tasks in bench.full_or_quick((1, 100, 1000), (10,)):
+        names = [name for name, spec in bench.locks.items() if spec.async_factory]
+        subjects = {name: _task_sampler(bench, name, tasks, seconds) for name in names}
+        cases.append(_comparison(bench, f"{tasks:,} tasks", tasks, subjects, seconds))
+    return cases
 
 
-def _contest(
-    bench: Bench, case: str, size: int, entrants: dict[str, Block], seconds: float
-) -> Contest:
-    yardstick = partial(_writes, bench, seconds / 4)
+def _comparison(
+    bench: BenchContext, case: str, size: int, subjects: dict[str, Sampler], seconds: float
+) -> Comparison:
+    """Add the baseline to ``subjects``, and return the comparison."""
+    baseline = partial(_sample_baseline, bench, seconds / 4)
     case = case.removesuffix("s") if size == 1 else case
-    return Contest(case, size, {YARDSTICK: yardstick, **entrants}, bench.less(5, 1), YARDSTICK)
+    return Comparison(
+        case, size, {BASELINE: baseline, **subjects}, bench.full_or_quick(5, 1), BASELINE
+    )
 
 
-def _writes(bench: Bench, seconds: float) -> dict[str, float]:
+def _sample_baseline(bench: BenchContext, seconds: float) -> dict[str, float]:
     def pair() -> None:
-        bench.yard.write()
-        bench.yard.write()
+        bench.baseline.write()
+        bench.baseline.write()
 
-    return _rate([_repeated(pair, seconds)])
+    return _throughput([_repeat(pair, seconds)])
 
 
-def _repeated(pair: Callable[[], object], seconds: float) -> tuple[int, float]:
-    """How many in how many seconds."""
-    start, pairs, passed = perf_counter(), 0, 0.0
-    while passed < seconds:
+def _repeat(pair: Callable[[], object], seconds: float) -> tuple[int, float]:
+    """Call ``pair`` repeatedly for ``seconds``. Return the number of calls and the elapsed time."""
+    start, pairs, elapsed = perf_counter(), 0, 0.0
+    while elapsed < seconds:
         pair()
         pairs += 1
-        passed = perf_counter() - start
-    return pairs, passed
+        elapsed = perf_counter() - start
+    return pairs, elapsed
 
 
-def _threads(bench: Bench, who: str, count: int, seconds: float) -> Block:
-    locks = bench.opened(who, bench.names(count))
-    pool = bench.once(lambda: ThreadPoolExecutor(count))
+def _thread_sampler(bench: BenchContext, subject: str, count: int, seconds: float) -> Sampler:
+    """Return a sampler that uses the lock named ``subject`` from ``count`` threads."""
+    locks = bench.lazy_locks(subject, bench.new_vm_names(count))
+    pool = bench.lazy(lambda: ThreadPoolExecutor(count))
 
-    def work(lock: Lock) -> tuple[int, float]:
-        return _repeated(lambda: (lock.acquire(), lock.release()), seconds)
+    def repeat_pairs(lock: Lock) -> tuple[int, float]:
+        return _repeat(lambda: (lock.acquire(), lock.release()), seconds)
 
-    return lambda: _rate(list(pool().map(work, locks())))
+    return lambda: _throughput(list(pool().map(repeat_pairs, locks())))
 
 
-def _tasks(bench: Bench, who: str, count: int, seconds: float) -> Block:
-    locks = bench.opened_async(who, bench.names(count))
+def _task_sampler(bench: BenchContext, subject: str, count: int, seconds: float) -> Sampler:
+    """Return a sampler that uses the lock named ``subject`` from ``count`` asyncio tasks."""
+    locks = bench.lazy_async_locks(subject, bench.new_vm_names(count))
 
-    async def work(lock: AsyncLock, seconds: float) -> tuple[int, float]:
-        start, pairs, passed = perf_counter(), 0, 0.0
-        while not pairs or passed < seconds:
+    async def repeat_pairs(lock: AsyncLock, seconds: float) -> tuple[int, float]:
+        start, pairs, elapsed = perf_counter(), 0, 0.0
+        while not pairs or elapsed < seconds:
             await lock.acquire()
             await lock.release()
             pairs += 1
-            passed = perf_counter() - start
-        return pairs, passed
+            elapsed = perf_counter() - start
+        return pairs, elapsed
 
-    async def block(locks: Sequence[AsyncLock]) -> dict[str, float]:
-        await asyncio.gather(*(work(lock, 0.0) for lock in locks))  # connections are made
-        return _rate(await asyncio.gather(*(work(lock, seconds) for lock in locks)))
+    async def sample(locks: Sequence[AsyncLock]) -> dict[str, float]:
+        # Warm up, so that opening the connections is not measured.
+        await asyncio.gather(*(repeat_pairs(lock, 0.0) for lock in locks))
+        return _throughput(await asyncio.gather(*(repeat_pairs(lock, seconds) for lock in locks)))
 
-    return lambda: bench.loop().run(block(locks()))
+    return lambda: bench.loop().run(sample(locks()))
 
 
-def _rate(found: Sequence[tuple[int, float]]) -> dict[str, float]:
-    return {"pairs/s": sum(pairs for pairs, _ in found) / max(passed for _, passed in found)}
+def _throughput(results: Sequence[tuple[int, float]]) -> dict[str, float]:
+    """Return the total throughput, given the pairs and elapsed time of each thread or task."""
+    return {"pairs/s": sum(pairs for pairs, _ in results) / max(elapsed for _, elapsed in results)}

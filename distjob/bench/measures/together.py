@@ -1,4 +1,4 @@
-"""Very many begins of one client for one VM, which all give up at the same moment."""
+"""Measure many begins of one client on one VM that all time out or are cancelled at once."""
 
 from __future__ import annotations
 
@@ -7,84 +7,92 @@ from functools import partial
 
 from distjob import clock
 from distjob.aio import AsyncClient
-from distjob.bench.baselines import trips
-from distjob.bench.comparison import Contest
-from distjob.bench.context import Bench
+from distjob.bench.baselines import time_writes
+from distjob.bench.comparison import Comparison
+from distjob.bench.context import BenchContext
 from distjob.bench.counting import Counts, counted_client
-from distjob.bench.locks.registry import OURS
-from distjob.bench.waiters import PATIENCE
+from distjob.bench.locks.registry import DISTJOB
+from distjob.bench.waiters import QUEUE_TIMEOUT
 from distjob.errors import JobTimeout
 from distjob.hooks import Event, Waiting
 from distjob.rules.jobs import Job
 from distjob.sharded import connect
 
-YARDSTICK = "one bare write"
+BASELINE = "one bare write"
 
 
-def contests(bench: Bench) -> list[Contest]:
-    """Their time is up; or they are cancelled."""
-    begins = bench.less(1000, 20)
-    waits = {"time out": bench.less(10.0, 1.0), "are cancelled": 2 * PATIENCE}
+def comparisons(bench: BenchContext) -> list[Comparison]:
+    """Return two cases: the calls time out, or they are cancelled."""
+    begins = bench.full_or_quick(1000, 20)
+    waits = {"time out": bench.full_or_quick(10.0, 1.0), "are cancelled": 2 * QUEUE_TIMEOUT}
     return [
-        Contest(
-            f"{begins:,} {how}",
+        Comparison(
+            f"{begins:,} {ending}",
             begins,
-            {YARDSTICK: partial(_write, bench), OURS: partial(_given_up, bench, begins, wait)},
-            bench.less(2, 1),
-            YARDSTICK,
+            {
+                BASELINE: partial(_sample_baseline, bench),
+                DISTJOB: partial(_sample_distjob, bench, begins, wait),
+            },
+            bench.full_or_quick(2, 1),
+            BASELINE,
         )
-        for how, wait in waits.items()
+        for ending, wait in waits.items()
     ]
 
 
-def _write(bench: Bench) -> dict[str, float]:
-    return {"all answered, ms": trips(bench.yard, bench.less(200, 10))["p50 ms"]}
+def _sample_baseline(bench: BenchContext) -> dict[str, float]:
+    return {"all answered, ms": time_writes(bench.baseline, bench.full_or_quick(200, 10))["p50 ms"]}
 
 
-def _given_up(bench: Bench, begins: int, wait: float) -> dict[str, float]:
-    """By a client of its own, while another holds the VM."""
-    (vm,) = bench.names(1)
+def _sample_distjob(bench: BenchContext, begins: int, wait: float) -> dict[str, float]:
+    """Hold a VM with one client, and measure the abandoned begins of another client."""
+    (vm,) = bench.new_vm_names(1)
     with connect(bench.settings) as holder, holder.begin(vm, Job.MODIFY):
-        return bench.loop().run(_Crowd(vm, begins, wait).play(bench))
+        return bench.loop().run(_AbandonedBegins(vm, begins, wait).run(bench))
 
 
-class _Crowd:
-    """Begins that wait for longer than `PATIENCE` are cancelled when all are in line."""
+class _AbandonedBegins:
+    """Many concurrent begins for a VM that is held by another client.
+
+    If ``wait`` exceeds `QUEUE_TIMEOUT`, the begins are cancelled once all are queued. Otherwise
+    they time out.
+    """
 
     def __init__(self, vm: str, begins: int, wait: float) -> None:
         self._vm = vm
         self._begins = begins
         self._wait = wait
-        self._in_line = 0
-        self._all_in_line = asyncio.Event()
+        self._queued = 0
+        self._all_queued = asyncio.Event()
 
-    def _told(self, event: Event) -> None:
-        """A hook."""
-        self._in_line += isinstance(event, Waiting)
-        if self._in_line == self._begins:
-            self._all_in_line.set()
+    def _on_event(self, event: Event) -> None:
+        """Count the begins that have joined the queue. This is the client's hook."""
+        self._queued += isinstance(event, Waiting)
+        if self._queued == self._begins:
+            self._all_queued.set()
 
-    async def play(self, bench: Bench) -> dict[str, float]:
+    async def run(self, bench: BenchContext) -> dict[str, float]:
+        """Start the begins, and measure from their timeout or cancellation until all return."""
         counts = Counts()
-        async with await counted_client(bench.settings, self._vm, counts, self._told) as jobs:
-            moment = clock.monotonic() + self._wait
+        async with await counted_client(bench.settings, self._vm, counts, self._on_event) as jobs:
+            abandoned_at = clock.monotonic() + self._wait
             tasks = [asyncio.create_task(self._begin(jobs)) for _ in range(self._begins)]
-            if self._wait > PATIENCE:
-                async with asyncio.timeout(PATIENCE):
-                    await self._all_in_line.wait()
-                moment = clock.monotonic()
+            if self._wait > QUEUE_TIMEOUT:
+                async with asyncio.timeout(QUEUE_TIMEOUT):
+                    await self._all_queued.wait()
+                abandoned_at = clock.monotonic()
                 for task in tasks:
                     task.cancel()
             else:
-                await asyncio.sleep(moment - clock.monotonic())
-            in_line = self._in_line
-            counts.taken()
+                await asyncio.sleep(abandoned_at - clock.monotonic())
+            queued = self._queued
+            counts.take()
             await asyncio.gather(*tasks, return_exceptions=True)
             return {
-                "all answered, ms": 1000 * (clock.monotonic() - moment),
+                "all answered, ms": 1000 * (clock.monotonic() - abandoned_at),
                 "writes, all together": counts.writes,
                 "kB sent, all together": counts.sent / 1000,
-                "were in line": in_line,
+                "were in line": queued,
             }
 
     async def _begin(self, jobs: AsyncClient) -> None:
@@ -92,4 +100,4 @@ class _Crowd:
             await jobs.begin(self._vm, Job.MODIFY, wait=self._wait)
         except JobTimeout:
             return
-        raise AssertionError("two hold one VM")
+        raise AssertionError("a job was granted while another client held the VM")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 
 from kazoo.hosts import collect_hosts
 
-from distjob.bench.baselines.on_redis import client_of
+from distjob.bench.baselines.on_redis import create_client
 from distjob.config import Settings
 
 _RPCS = re.compile(r'^grpc_server_started_total\{grpc_method="(\w+)".*\} (\d+)$', re.MULTILINE)
@@ -23,7 +23,7 @@ def counter(settings: Settings) -> Callable[[], Mapping[str, int]]:
 
 
 def _commands(settings: Settings) -> Callable[[], Mapping[str, int]]:
-    client = client_of(settings.section)
+    client = create_client(settings.section)
 
     def asked() -> Mapping[str, int]:
         everywhere = {"target_nodes": "primaries"} if settings.section.cluster else {}

@@ -1,4 +1,4 @@
-"""What the bench makes of its measurements, from logs and figures that are made up."""
+"""Tests of the benchmark's metrics, comparisons and output, mostly with synthetic data."""
 
 from __future__ import annotations
 
@@ -8,117 +8,126 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from distjob.bench.comparison import BESIDE, Contest, Failed, hold
-from distjob.bench.fairness import Turn, judged
+from distjob.bench.comparison import BASELINE_RATIO, Comparison, MeasurementFailed, run_comparison
+from distjob.bench.fairness import Grant, contention_metrics
 from distjob.bench.locks import registry
 from distjob.bench.plot import plot
-from distjob.bench.results import Line, Report, Spread
+from distjob.bench.results import Report, ResultRow, Spread
 from distjob.cli.bench import bench
 
 
-def test_perfect_order_is_one_fair_turn():
-    """Three players, each asks again at once: a wait is the two turns of the others, and a hair."""
-    turns = [
-        Turn(held=n, asked=max(0.0, n - 3 + 0.999), ended=n + 0.999, player=n % 3)
+def test_round_robin_order_has_longest_wait_below_one_fair_turn():
+    """Three contenders each request again at once, so each waits for just over two grants."""
+    grants = [
+        Grant(
+            granted_at=n,
+            requested_at=max(0.0, n - 3 + 0.999),
+            released_at=n + 0.999,
+            contender=n % 3,
+        )
         for n in range(30)
     ]
-    found = judged(turns, players=3)
-    assert found["longest wait, fair turns"] == pytest.approx(2.001 / 3)
-    assert found["grants/s"] == pytest.approx(1.0)
-    assert found["p50 ms"] == pytest.approx(1.0)
+    metrics = contention_metrics(grants, contenders=3)
+    assert metrics["longest wait, fair turns"] == pytest.approx(2.001 / 3)
+    assert metrics["grants/s"] == pytest.approx(1.0)
+    assert metrics["p50 ms"] == pytest.approx(1.0)
 
 
-def test_who_starves_is_seen():
-    """Two of three pass the job to and fro, and the third waits for all of it, ten cycles."""
-    turns = [Turn(float(n), n - 0.5, n + 0.9, n % 2) for n in range(29)]
-    turns.append(Turn(held=29.0, asked=-1.0, ended=29.9, player=2))
-    assert judged(turns[::-1], players=3)["longest wait, fair turns"] == pytest.approx(10.0)
+def test_starved_contender_determines_longest_wait():
+    """Two contenders alternate, while the third waits for 30 grants, which is ten fair turns."""
+    grants = [Grant(float(n), n - 0.5, n + 0.9, n % 2) for n in range(29)]
+    grants.append(Grant(granted_at=29.0, requested_at=-1.0, released_at=29.9, contender=2))
+    metrics = contention_metrics(grants[::-1], contenders=3)
+    assert metrics["longest wait, fair turns"] == pytest.approx(10.0)
 
 
-def test_nobody_waited_for_an_end_that_was_before_he_asked():
-    turns = [Turn(0.0, 0.0, 1.0, 0), Turn(5.0, 4.0, 6.0, 1), Turn(6.002, 5.0, 7.0, 0)]
-    assert judged(turns, players=2)["p99 ms"] == pytest.approx(2.0)
+def test_request_after_release_is_not_a_handover():
+    grants = [Grant(0.0, 0.0, 1.0, 0), Grant(5.0, 4.0, 6.0, 1), Grant(6.002, 5.0, 7.0, 0)]
+    assert contention_metrics(grants, contenders=2)["p99 ms"] == pytest.approx(2.0)
 
 
-def test_each_has_its_turn_and_who_fails_is_named():
+def test_subjects_are_interleaved_and_a_failed_one_is_reported():
     order = []
 
-    def block(who, *values):
-        left = list(values)
+    def sampler(name, *values):
+        """Return a sampler that returns ``values`` one by one, and then fails."""
+        remaining = list(values)
 
-        def run():
-            order.append(who)
-            if not left:
-                raise Failed("no server of that kind")
-            return {"p50 ms": left.pop(0)}
+        def sample():
+            order.append(name)
+            if not remaining:
+                raise MeasurementFailed("no server of that kind")
+            return {"p50 ms": remaining.pop(0)}
 
-        return run
+        return sample
 
-    entrants = {
-        "stick": block("stick", 1.0, 2.0, 4.0),
-        "ours": block("ours", 2.0, 6.0, 8.0),
-        "theirs": block("theirs", 9.0),
+    subjects = {
+        "base": sampler("base", 1.0, 2.0, 4.0),
+        "working": sampler("working", 2.0, 6.0, 8.0),
+        "failing": sampler("failing", 9.0),
     }
-    told = []
-    stick, ours, theirs = hold(
-        Contest("2 of them", 2, entrants, 3, "stick"),
+    progress = []
+    base, working, failing = run_comparison(
+        Comparison("2 processes", 2, subjects, 3, "base"),
         "pair",
-        lambda who, turn: told.append((turn, who)),
+        lambda name, index: progress.append((index, name)),
     )
-    assert order == ["stick", "ours", "theirs", "stick", "ours", "theirs", "stick", "ours"]
-    assert told == list(enumerate(["stick", "ours", "theirs"] * 3))
-    assert BESIDE not in stick.figures
-    assert ours.figures["p50 ms"].median == 6.0
-    beside = ours.figures[BESIDE]  # each beside the yardstick of its own block
-    assert (beside.median, beside.least, beside.most, beside.blocks) == (2.0, 2.0, 3.0, 3)
-    assert theirs.figures == {}
-    assert theirs.reason == "no server of that kind"
+    assert order == ["base", "working", "failing", "base", "working", "failing", "base", "working"]
+    assert progress == list(enumerate(["base", "working", "failing"] * 3))
+    assert BASELINE_RATIO not in base.figures
+    assert working.figures["p50 ms"].median == 6.0
+    ratio = working.figures[
+        BASELINE_RATIO
+    ]  # Each sample is divided by the baseline of the same round.
+    assert (ratio.median, ratio.least, ratio.most, ratio.blocks) == (2.0, 2.0, 3.0, 3)
+    assert failing.figures == {}
+    assert failing.reason == "no server of that kind"
 
 
-def test_who_has_never_had_it_is_no_grant():
-    turns = [Turn(float(n), n - 0.5, n + 0.9, n % 2) for n in range(11)]
-    turns.append(Turn(held=20.0, asked=0.0, ended=math.inf, player=2))
-    found = judged(turns, players=2)
-    assert found["grants/s"] == pytest.approx(1.0)
-    assert found["longest wait, fair turns"] == pytest.approx(10.0)
+def test_ungranted_request_counts_for_longest_wait_but_not_throughput():
+    grants = [Grant(float(n), n - 0.5, n + 0.9, n % 2) for n in range(11)]
+    grants.append(Grant(granted_at=20.0, requested_at=0.0, released_at=math.inf, contender=2))
+    metrics = contention_metrics(grants, contenders=2)
+    assert metrics["grants/s"] == pytest.approx(1.0)
+    assert metrics["longest wait, fair turns"] == pytest.approx(10.0)
 
 
-def test_a_job_that_has_not_changed_hands():
-    with pytest.raises(Failed, match="has not changed hands"):
-        judged([Turn(1.0, 0.0, 2.0, 0), Turn(9.0, 0.0, math.inf, 1)], players=2)
+def test_single_grant_fails_the_measurement():
+    with pytest.raises(MeasurementFailed, match="granted fewer than two times"):
+        contention_metrics([Grant(1.0, 0.0, 2.0, 0), Grant(9.0, 0.0, math.inf, 1)], contenders=2)
 
 
 @pytest.fixture
 def report(tmp_path):
-    """As a run writes it: two sizes, a spread, and one who failed."""
-    lines = [
-        Line("play", f"{n} processes", n, "distjob", {"p50 ms": Spread(n / 10, 0.1, 2000, 3)})
+    """Write a JSON report with two sizes and one failed subject, and return its path."""
+    rows = [
+        ResultRow("play", f"{n} processes", n, "distjob", {"p50 ms": Spread(n / 10, 0.1, 2000, 3)})
         for n in (2, 40)
     ]
-    lines.append(Line("play", "40 processes", 40, "pottery", {}, "not installed: pip | brew"))
-    made = Report(
+    rows.append(ResultRow("play", "40 processes", 40, "pottery", {}, "not installed: pip | brew"))
+    contents = Report(
         made="2026-01-02",
         quick=True,
         server="Redis 7.0.15",
         machine="2 cores",
         versions={"distjob-vm": "1.0"},
-        lines=lines,
+        lines=rows,
     )
     file = tmp_path / "bench.json"
-    file.write_bytes(msgspec.json.encode(made))
+    file.write_bytes(msgspec.json.encode(contents))
     return file
 
 
 @pytest.mark.second_tier
-def test_a_report_becomes_a_page(report):
-    done = CliRunner().invoke(bench, ["--markdown", str(report)])
-    assert done.exit_code == 0
+def test_markdown_option_prints_report_as_tables(report):
+    result = CliRunner().invoke(bench, ["--markdown", str(report)])
+    assert result.exit_code == 0
     assert (
-        done.output
+        result.output
         == """\
 Redis 7.0.15 on 2 cores; 2026-01-02; distjob-vm 1.0.
 
-**Made with `--quick`: the figures mean nothing.**
+**Measured with `--quick`: the numbers are not meaningful.**
 
 **play**: processes compete for one VM
 
@@ -134,46 +143,49 @@ Redis 7.0.15 on 2 cores; 2026-01-02; distjob-vm 1.0.
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
-    [("{}", "was not written by distjob bench"), (None, "can't be read"), ("f", "has format 2")],
+    ("text", "message"),
+    [
+        ("{}", "was not written by distjob bench"),
+        (None, "cannot read"),
+        ("newer format", "has format 2"),
+    ],
 )
-def test_what_is_no_report_is_refused(text, said, report, tmp_path):
+def test_markdown_option_rejects_invalid_report(text, message, report, tmp_path):
     file = tmp_path / "other.json"
-    if text == "f":
+    if text == "newer format":
         text = report.read_text().replace('"format":1', '"format":2')
     if text is not None:
         file.write_text(text)
-    done = CliRunner().invoke(bench, ["--markdown", str(file)])
-    assert done.exit_code == 65
-    assert said in done.output
+    result = CliRunner().invoke(bench, ["--markdown", str(file)])
+    assert result.exit_code == 65
+    assert message in result.output
 
 
 @pytest.mark.long
 @pytest.mark.second_tier
-def test_a_report_becomes_a_picture(report, tmp_path):
+def test_plot_shows_measured_subjects_only(report, tmp_path):
     pytest.importorskip("matplotlib")
-    lines = msgspec.json.decode(report.read_bytes(), type=Report).lines
-    (picture,) = plot(lines, {"play": "processes play"}, tmp_path / "new")
-    drawn = picture.read_text()
-    assert picture.name == "play.svg"
+    rows = msgspec.json.decode(report.read_bytes(), type=Report).lines
+    (svg_file,) = plot(rows, {"play": "processes play"}, tmp_path / "new")
+    svg = svg_file.read_text()
+    assert svg_file.name == "play.svg"
     for text in ("processes play", "p50 ms", "distjob"):
-        assert text in drawn
-    assert "not installed" not in drawn
+        assert text in svg
+    assert "not installed" not in svg
 
 
-def test_a_library_that_is_missing_is_named(tmp_path, monkeypatch):
-    """It costs nobody else anything."""
-    there = registry.find_spec
+def test_missing_library_is_reported_and_other_locks_are_measured(tmp_path, monkeypatch):
+    real_find_spec = registry.find_spec
     monkeypatch.setattr(
-        registry, "find_spec", lambda name: None if name == "filelock" else there(name)
+        registry, "find_spec", lambda name: None if name == "filelock" else real_find_spec(name)
     )
-    data = tmp_path / "bench.json"
-    words = ["pair", "--quick", "--peers", "--json", str(data), "--store"]
-    done = CliRunner().invoke(bench, [*words, f"sqlite://{tmp_path}/jobs.db"])
-    assert done.exit_code == 0, done.output
-    lines = {line.who: line for line in msgspec.json.decode(data.read_bytes(), type=Report).lines}
-    assert lines["filelock"].reason == 'not installed: pip install "distjob-vm[bench]"'
-    assert 'not installed: pip install "distjob-vm[bench]"' in done.output
-    assert lines["fasteners InterProcessLock"].figures
-    assert lines["distjob"].figures
+    json_file = tmp_path / "bench.json"
+    args = ["pair", "--quick", "--peers", "--json", str(json_file), "--store"]
+    result = CliRunner().invoke(bench, [*args, f"sqlite://{tmp_path}/jobs.db"])
+    assert result.exit_code == 0, result.output
+    rows = {row.who: row for row in msgspec.json.decode(json_file.read_bytes(), type=Report).lines}
+    assert rows["filelock"].reason == 'not installed: pip install "distjob-vm[bench]"'
+    assert 'not installed: pip install "distjob-vm[bench]"' in result.output
+    assert rows["fasteners InterProcessLock"].figures
+    assert rows["distjob"].figures
     assert [file.name for file in tmp_path.glob("jobs.db?*")] == []
