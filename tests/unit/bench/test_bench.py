@@ -76,9 +76,8 @@ def test_subjects_are_interleaved_and_a_failed_one_is_reported():
     assert progress == list(enumerate(["base", "working", "failing"] * 3))
     assert BASELINE_RATIO not in base.figures
     assert working.figures["p50 ms"].median == 6.0
-    ratio = working.figures[
-        BASELINE_RATIO
-    ]  # Each sample is divided by the baseline of the same round.
+    # Each sample is divided by the baseline of the same round.
+    ratio = working.figures[BASELINE_RATIO]
     assert (ratio.median, ratio.least, ratio.most, ratio.blocks) == (2.0, 2.0, 3.0, 3)
     assert failing.figures == {}
     assert failing.reason == "no server of that kind"
