@@ -23,7 +23,7 @@ Compose = Callable[..., "subprocess.CompletedProcess[str]"]
 def compose() -> Iterator[Compose]:
     """Runs compose on the example; in the end nothing is left of it."""
     redis = prepared("redis")
-    if redis.way != "docker":
+    if redis.origin != "docker":
         lacking(f"the example runs in Docker, and here it would be {redis}")
     if run("docker", "image", "inspect", IMAGE) is None:
         lacking_libvirt(f"no image {IMAGE}: deploy/build-images.sh libvirt")
@@ -33,7 +33,7 @@ def compose() -> Iterator[Compose]:
         lacking_libvirt(f"run the tests with the image's Python, {version}")
     project = f"{name_of_this_run()}-{secrets.token_hex(4)}"
     environment = os.environ | {
-        "DISTJOB_REDIS_IMAGE": redis.what,
+        "DISTJOB_REDIS_IMAGE": redis.target,
         "DISTJOB_LIBVIRT_IMAGE": IMAGE,
         "CONTROL_PLANE_SITE": sysconfig.get_path("purelib"),
     }

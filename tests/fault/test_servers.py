@@ -1,4 +1,4 @@
-"""The tests' own servers do what fault tests ask of them, and are healed after each."""
+"""The test servers can be killed, paused and disconnected, and are restored afterwards."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from support.servers import (
     wait_for,
 )
 
-# -- what can be done to one ----------------------------------------------------------------------
+# -- single servers -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ from support.servers import (
         ("zookeeper_server", "create /kept yes", "get /kept"),
     ],
 )
-def test_a_killed_server_comes_back_with_its_data(
+def test_killed_server_restarts_with_its_data(
     request: pytest.FixtureRequest, name: str, write: str, read: str
 ) -> None:
     server: RedisServer | EtcdNode | ZookeeperNode = request.getfixturevalue(name)
@@ -48,27 +48,27 @@ def test_a_killed_server_comes_back_with_its_data(
 
 
 @pytest.mark.parametrize("harm", [Node.kill, Node.stop, Node.pause])
-def test_what_a_test_leaves_broken_is_healed(
-    redis_server: RedisServer, harm: Callable[[Node], None]
+def test_heal_undoes_a_fault(
+    redis_server: RedisServer, fault: Callable[[Node], None]
 ) -> None:
-    harm(redis_server)
+    fault(redis_server)
     assert not redis_server.answers()
     redis_server.heal()
     assert redis_server.answers()
     assert not redis_server.touched
 
 
-def test_one_that_was_spawned_has_its_flags(spawn_etcd: Callable[..., EtcdNode]) -> None:
+def test_spawned_etcd_uses_the_given_flags(spawn_etcd: Callable[..., EtcdNode]) -> None:
     node = spawn_etcd("--max-request-bytes=1000")
     node.cli("put", "key", 500 * "x")
     with pytest.raises(RuntimeError, match="request is too large"):
         node.cli("put", "key", 5000 * "x")
 
 
-# -- and to several -------------------------------------------------------------------------------
+# -- clusters -------------------------------------------------------------------------------------
 
 
-def test_etcd_goes_on_without_its_leader(etcd_cluster: EtcdCluster) -> None:
+def test_etcd_elects_a_new_leader(etcd_cluster: EtcdCluster) -> None:
     old = etcd_cluster.leader()
     new = etcd_cluster.fail_over()
     assert etcd_cluster.leader() is new
@@ -77,7 +77,7 @@ def test_etcd_goes_on_without_its_leader(etcd_cluster: EtcdCluster) -> None:
     assert etcd_cluster.leader() is not new
 
 
-def test_one_that_is_cut_off_hears_nothing_and_comes_back(etcd_cluster: EtcdCluster) -> None:
+def test_disconnected_node_is_unreachable_until_it_rejoins(etcd_cluster: EtcdCluster) -> None:
     old = etcd_cluster.leader()
     old.cut_off()
     with pytest.raises(TimeoutError), socket.create_connection((old.host, old.port), timeout=0.5):
@@ -87,13 +87,13 @@ def test_one_that_is_cut_off_hears_nothing_and_comes_back(etcd_cluster: EtcdClus
     etcd_cluster.wait_until_ready()
 
 
-def test_zookeeper_goes_on_without_its_leader(zookeeper_cluster: ZookeeperCluster) -> None:
+def test_zookeeper_elects_a_new_leader(zookeeper_cluster: ZookeeperCluster) -> None:
     old = zookeeper_cluster.leader()
     old.kill()
     assert zookeeper_cluster.leader() is not old
 
 
-def test_sentinel_finds_a_new_primary(redis_sentinel: RedisSentinel) -> None:
+def test_sentinel_promotes_the_replica(redis_sentinel: RedisSentinel) -> None:
     old = redis_sentinel.primary()
     new = redis_sentinel.fail_over()
     assert redis_sentinel.primary() is new
@@ -103,7 +103,7 @@ def test_sentinel_finds_a_new_primary(redis_sentinel: RedisSentinel) -> None:
     wait_for(lambda: redis_sentinel.primary() is old, "the failover after a death")
 
 
-def test_a_cluster_replaces_a_primary(redis_cluster: RedisCluster) -> None:
+def test_redis_cluster_promotes_a_replica(redis_cluster: RedisCluster) -> None:
     old = redis_cluster.owner(0)
     assert redis_cluster.fail_over(old) is redis_cluster.owner(0)
     redis_cluster.owner(0).kill()

@@ -1,14 +1,14 @@
-"""No test of this folder starts a server: whoever asks for one here is told where to go."""
+"""Unit tests start no server: requesting a server fixture here fails the test."""
 
 from __future__ import annotations
 
 import pytest
 
-_ELSEWHERE = "tests in tests/unit start no server: move it to tests/contract or tests/fault"
+_MESSAGE = "a unit test must not start a server: move it to tests/contract or tests/fault"
 
 
 def _refuse() -> None:
-    pytest.fail(_ELSEWHERE)
+    pytest.fail(_MESSAGE)
 
 
 @pytest.fixture(scope="session")

@@ -238,7 +238,7 @@ def secured(spawn_etcd: Spawn, certificates: Path) -> EtcdNode:
         "--trusted-ca-file={dir}/ca.crt",
         "--client-cert-auth",
         scheme="https",
-        give=[certificates / name for name in ("server.crt", "server.key", "ca.crt")],
+        files=[certificates / name for name in ("server.crt", "server.key", "ca.crt")],
     )
 
 

@@ -69,7 +69,7 @@ class TestEtcdFaults(FaultContract):
                 "--trusted-ca-file={dir}/ca.crt",
                 "--client-cert-auth",
                 scheme="https",
-                give=[certificates / name for name in CERTIFICATES],
+                files=[certificates / name for name in CERTIFICATES],
             )
             return node
 

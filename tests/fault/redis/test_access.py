@@ -107,9 +107,9 @@ def test_tls_with_certificates_of_both_sides(
     if not redis_server.tls:
         pytest.skip(f"redis of {redis_server.kind} was built without TLS")
     configured(
-        tls_cert_file=redis_server.give(certificates / "server.crt"),
-        tls_key_file=redis_server.give(certificates / "server.key"),
-        tls_ca_cert_file=redis_server.give(certificates / "ca.crt"),
+        tls_cert_file=redis_server.copy_in(certificates / "server.crt"),
+        tls_key_file=redis_server.copy_in(certificates / "server.key"),
+        tls_ca_cert_file=redis_server.copy_in(certificates / "ca.crt"),
         tls_port=redis_server.inner_tls_port,
     )
     url = f"rediss://{user}127.0.0.1:{redis_server.tls_port}/0"

@@ -49,9 +49,9 @@ class RedisHarness(Harness):
     def secured(self) -> Secured:
         server, given = self._server, self._files
         self._configure(
-            tls_cert_file=server.give(given / "server.crt"),
-            tls_key_file=server.give(given / "server.key"),
-            tls_ca_cert_file=server.give(given / "ca.crt"),
+            tls_cert_file=server.copy_in(given / "server.crt"),
+            tls_key_file=server.copy_in(given / "server.key"),
+            tls_ca_cert_file=server.copy_in(given / "ca.crt"),
             tls_port=server.inner_tls_port,
         )
         address = f"127.0.0.1:{server.tls_port}"

@@ -290,7 +290,7 @@ def test_a_lost_replica_is_no_longer_required_after_one_ttl(client, server, repl
 
 
 def test_a_consumer_of_the_replication_stream_need_not_confirm(client, server):
-    with server.link() as consumer:
+    with server.connect() as consumer:
         consumer.sendall(b"SYNC\r\n")
         wait_for(lambda: "state=online" in server.ask("INFO", "replication"), "a consumer")
         client(server.url).begin_async("vm", "backup", on_owner_loss="orphan").end()

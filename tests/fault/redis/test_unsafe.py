@@ -35,7 +35,7 @@ def test_a_clock_that_is_set_costs_the_leases_at_once(
     with Client(store, ttl=ttl) as jobs:
         lease, lost = jobs.begin("vm", Job.MODIFY), threading.Event()
         lease.on_lost(lost.set)
-        redis_clock.set_by(by)
+        redis_clock.set_offset(by)
         assert lost.wait(ttl), "it was not told within its TTL"
         with pytest.raises(LeaseLost, match=re.escape(f"was set by {by:+.1f}"[:-2])):
             lease.check()
@@ -48,10 +48,10 @@ def test_what_a_renewal_says_of_clocks(
     """A tenth of the TTL is a lease's margin; a step that ended the session is told, too."""
     store = connected(RedisSettings(url=redis_clock.url), fresh_namespace)
     me = store.open_session(TTL, "me")
-    redis_clock.set_by(0.8 * TTL / 10)
+    redis_clock.set_offset(0.8 * TTL / 10)
     assert store.keep_alive(me)
     for by in (TTL / 2, -TTL, 3 * TTL):
-        redis_clock.set_by(by)
+        redis_clock.set_offset(by)
         given_up = store.keep_alive(me)
         assert isinstance(given_up, Void)
         assert "clock" in given_up.why
@@ -68,7 +68,7 @@ def test_a_clock_that_was_set_back_keeps_no_dead_session(
     dead, store = (connected(RedisSettings(url=redis_clock.url), fresh_namespace) for _ in range(2))
     his = dead.open_session(TTL, "dead")
     with Client(store, ttl=TTL) as jobs:
-        redis_clock.set_by(-3600.0)
+        redis_clock.set_offset(-3600.0)
         assert 0 < store.remaining([his])[his] <= TTL
         until(lambda: not store.remaining([his])[his])
         assert not dead.keep_alive(his)
@@ -86,7 +86,7 @@ def test_only_a_session_that_is_not_renewed_for_its_ttl_is_overdue() -> None:
 def test_doctor_sees_a_clock_that_was_set(redis_clock: RedisClock, fresh_namespace: str) -> None:
     store = connected(RedisSettings(url=redis_clock.url), fresh_namespace)
     assert not [one for one in examined(store) if "clock" in one.what]
-    redis_clock.set_by(5.0)
+    redis_clock.set_offset(5.0)
     [found] = [one for one in examined(store) if "clock" in one.what]
     assert found.level == "warning"
     assert "never set them" in found.advice
@@ -184,9 +184,9 @@ def test_a_certificate_that_nobody_looks_at_is_warned_of(
     if not redis_server.tls:
         pytest.skip(f"redis of {redis_server.kind} was built without TLS")
     configured(
-        tls_cert_file=redis_server.give(certificates / "server.crt"),
-        tls_key_file=redis_server.give(certificates / "server.key"),
-        tls_ca_cert_file=redis_server.give(certificates / "ca.crt"),
+        tls_cert_file=redis_server.copy_in(certificates / "server.crt"),
+        tls_key_file=redis_server.copy_in(certificates / "server.key"),
+        tls_ca_cert_file=redis_server.copy_in(certificates / "ca.crt"),
         tls_auth_clients="no",
         tls_port=redis_server.inner_tls_port,
     )

@@ -96,7 +96,7 @@ def test_sasl(spawn_zookeeper: Spawn, opened: Open, tmp_path: Path) -> None:
     )
     node = spawn_zookeeper(
         {"authProvider.sasl": "org.apache.zookeeper.server.auth.SASLAuthenticationProvider"},
-        give=[jaas],
+        files=[jaas],
         jvm="-Djava.security.auth.login.config={dir}/jaas.conf -Dzookeeper.fips-mode=false",
     )
     store = opened(node.hosts, user="distjob", password=password, auth="sasl")
@@ -122,7 +122,7 @@ def test_names_answers_and_recipes_with_tls(
             "ssl.trustStore.location": "{dir}/ca.crt",
             "ssl.trustStore.type": "PEM",  # only those that end with .pem are known for it
         },
-        give=[certificates / "server.pem", certificates / "ca.crt"],
+        files=[certificates / "server.pem", certificates / "ca.crt"],
         tls=True,
     )
     hosts = f"127.0.0.1:{node.tls_port}"

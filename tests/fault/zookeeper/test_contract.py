@@ -64,7 +64,7 @@ class TestZookeeperFaults(FaultContract):
                     "ssl.trustStore.location": "{dir}/ca.crt",
                     "ssl.trustStore.type": "PEM",  # only those that end with .pem are known for it
                 },
-                give=[certificates / "server.pem", certificates / "ca.crt"],
+                files=[certificates / "server.pem", certificates / "ca.crt"],
                 tls=True,
             )
             return node

@@ -1,7 +1,7 @@
-"""What is imported is compiled once, and not by each of the many processes that a run starts.
+"""Cache bytecode for the many Python processes that a test run starts.
 
-Where the environment forbids to write that beside the sources, as containers' images often do, it
-is kept in pytest's own cache: a command would else take twice its time.
+Container images often set PYTHONDONTWRITEBYTECODE, which doubles the start-up time of each command.
+In that case the bytecode is written to pytest's cache directory.
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ if TYPE_CHECKING:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Before there are other processes, which inherit the environment."""
+    """Set up the cache before any child process starts; children inherit the environment."""
     if not sys.dont_write_bytecode or not (cache := getattr(config, "cache", None)):
         return
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    kept = cache.mkdir("compiled")
-    if not any(kept.iterdir()):
+    cache_dir = cache.mkdir("compiled")
+    if not any(cache_dir.iterdir()):
         for name in ("stdlib", "purelib"):
-            _link(sysconfig.get_path(name), kept)
-    sys.pycache_prefix = os.environ["PYTHONPYCACHEPREFIX"] = str(kept)
+            _link(sysconfig.get_path(name), cache_dir)
+    sys.pycache_prefix = os.environ["PYTHONPYCACHEPREFIX"] = str(cache_dir)
     sys.dont_write_bytecode = False
 
 
-def _link(library: str, kept: Path) -> None:
-    """Link the bytecode of ``library`` into ``kept``, the only folder in which Python will look.
+def _link(library: str, cache_dir: Path) -> None:
+    """Link the existing bytecode of ``library`` into ``cache_dir``, the only place Python looks.
 
-    Python replaces a link that is out of date, and never writes through one.
+    Python replaces an outdated link and never writes through it.
     """
-    ending = f".{sys.implementation.cache_tag}.pyc"
-    for folder, below, files in os.walk(library):
-        below[:] = set(below) - {"site-packages", "test", "tests"}
+    suffix = f".{sys.implementation.cache_tag}.pyc"
+    for folder, subfolders, files in os.walk(library):
+        subfolders[:] = set(subfolders) - {"site-packages", "test", "tests"}
         if folder.endswith("/__pycache__"):
-            there = Path(f"{kept}{folder}").parent
-            there.mkdir(parents=True, exist_ok=True)
+            target = Path(f"{cache_dir}{folder}").parent
+            target.mkdir(parents=True, exist_ok=True)
             for file in files:
-                if file.endswith(ending):
-                    with suppress(FileExistsError):  # another run began at the same time
-                        (there / file).symlink_to(f"{folder}/{file}")
+                if file.endswith(suffix):
+                    with suppress(FileExistsError):  # another test run started at the same time
+                        (target / file).symlink_to(f"{folder}/{file}")

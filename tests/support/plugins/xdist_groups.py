@@ -1,9 +1,9 @@
-"""Spreads the tests over processes: which of them stay together, and in which order they are dealt.
+"""Distribute the tests over xdist workers.
 
-Each process has servers of its own, so tests may kill them. Tests that use the same kind are kept
-together (`group_of`), lest each process starts one of each. Much of their time is waiting, for
-leases to end and servers to come back: hence two processes for each core. Run so is what is run
-whole, or by folders; single files, and what `-k` has chosen, stay in one process.
+Each worker has its own servers, so tests may kill them. Tests that use the same kind of server form
+a group (`group_of`) and run in one worker, so that each kind is started only once. These tests
+mostly wait for leases to expire and servers to restart, so there are two workers for each core.
+A run that selects single files or uses `-k` stays in one process.
 """
 
 from __future__ import annotations
@@ -23,32 +23,45 @@ if TYPE_CHECKING:
     from xdist.workermanage import WorkerController
 
 LAST = "etcd+asyncio"
-"""Where gRPC's asyncio was used, a forked child may crash: such a process is dealt no more groups,
-and every test that forks is in one, be it `FORKS`."""
+"""After grpc.aio has been used, a forked child may crash. A worker that ran this group therefore
+gets no further group, and every test that forks belongs to a group, `FORKS` if to no other.
+"""
 FORKS = "forks"
-ORDER = (  # the longest first
-    *("zookeeper_server", LAST, "etcd_server", "zookeeper_server+asyncio", "redis_server"),
-    *("redis_server+asyncio", "zookeeper_cluster", "redis_cluster", "redis_sentinel"),
-    *("etcd_cluster", "worlds", "house", "browser", "libvirt", FORKS),
+ORDER = (  # the longest group first
+    "zookeeper_server",
+    LAST,
+    "etcd_server",
+    "zookeeper_server+asyncio",
+    "redis_server",
+    "redis_server+asyncio",
+    "zookeeper_cluster",
+    "redis_cluster",
+    "redis_sentinel",
+    "etcd_cluster",
+    "worlds",
+    "house",
+    "browser",
+    "libvirt",
+    FORKS,
 )
 FOLDERS = ("fault", "sim", "compat", "unit", "contract")
-"""What uses no server is dealt in the end, test by test, the long ones of these first."""
+"""Tests without a group run last, one by one, in the order of these folders (slowest first)."""
 
 
 def names_used_by(item: pytest.Item) -> set[str]:
     """Return a test's fixtures, and the fixture names that its string parameters may stand for."""
-    given = getattr(item, "callspec", None)
-    words = {word for word in given.params.values() if isinstance(word, str)} if given else set()
-    names = {word.partition("+")[0].replace("-", "_") for word in words}
+    callspec = getattr(item, "callspec", None)
+    values = {value for value in callspec.params.values() if isinstance(value, str)} if callspec else set()
+    names = {value.partition("+")[0].replace("-", "_") for value in values}
     if "fault/redis/" in item.nodeid:
         names |= {f"redis_{name}" for name in names}
     return names | {f"{name}_server" for name in names} | set(getattr(item, "fixturenames", ()))
 
 
 def group_of(item: pytest.Item) -> str:
-    """The server that it names by a fixture or a parameter; "" if it may run anywhere."""
-    if found := item.get_closest_marker("xdist_group"):
-        return str(found.args[0])
+    """Return the test's group, from the server that it uses, or "" if it may run on any worker."""
+    if marker := item.get_closest_marker("xdist_group"):
+        return str(marker.args[0])
     used = sorted(FIXTURES & names_used_by(item))
     if not used:
         return FORKS if item.get_closest_marker("forks") else ""
@@ -58,17 +71,17 @@ def group_of(item: pytest.Item) -> str:
 
 
 def on_asyncio(item: pytest.Item) -> bool:
-    """Whether it is named so."""
+    """Return whether the test's id contains "aio" or "asyncio"."""
     return "aio" in item.nodeid.lower().replace("asyncio", "aio")
 
 
 def is_narrowed(config: pytest.Config) -> bool:
     """Return whether the command line selects files or keywords rather than whole folders."""
-    return bool(config.option.keyword) or any(not Path(word).is_dir() for word in config.args)
+    return bool(config.option.keyword) or any(not Path(value).is_dir() for value in config.args)
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """How many processes; 0 is this one, which shows output at once and can be debugged."""
+    """Return the number of workers. With 0, tests run in this process and can be debugged."""
     if is_narrowed(config) or config.option.capture == "no":
         return 0
     return 2 * len(os.sched_getaffinity(0))
@@ -76,16 +89,16 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Say what stays together, and sort."""
-    place = {group: number for number, group in enumerate(ORDER)}
+    """Assign each test to its group, and sort the tests."""
+    position = {group: number for number, group in enumerate(ORDER)}
     alone = "PYTEST_XDIST_WORKER" not in os.environ
 
     def rank(item: pytest.Item) -> tuple[bool, int, int]:
         group = group_of(item)
-        if alone:  # then the rest must come before
+        if alone:  # only move the grpc.aio tests to the end
             return group == LAST, 0, 0
         folder = item.path.relative_to(Path(__file__).parents[2]).parts[0]
-        return group == "", place.get(group, len(ORDER)), FOLDERS.index(folder)
+        return group == "", position.get(group, len(ORDER)), FOLDERS.index(folder)
 
     items.sort(key=rank)
     for item in items:
@@ -96,69 +109,73 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Each process keeps all tests and modules to its end: the collector need not look at them."""
+    """Exclude the collected tests and modules from garbage collection, to make it faster."""
     gc.collect()
     gc.freeze()
 
 
 def pytest_make_parametrize_id(val: object) -> str | None:
-    """A long text is named by its beginning: the name is in each report and child's environment."""
+    """Shorten long ids, which are copied into each report and each child's environment."""
     return f"{val[:60]!a}..." if isinstance(val, str | bytes) and len(val) > 200 else None
 
 
-class _Forks:
-    """Refuses a fork in a test that does not say that it forks: it could come after `LAST`."""
+class _ForkGuard:
+    """Refuses a fork in a test without the mark `forks`, which could run after `LAST`."""
 
     allowed = True
 
     def check(self) -> None:
         if not self.allowed:
             msg = "a test that forks needs the mark `forks`: see xdist_groups.py"
-            raise RuntimeError(msg)  # told as an exception that nobody can catch
+            raise RuntimeError(msg)  # Python reports it as an unraisable exception
 
 
-_forks = _Forks()
-os.register_at_fork(before=_forks.check)
+_fork_guard = _ForkGuard()
+os.register_at_fork(before=_fork_guard.check)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    _forks.allowed = item.get_closest_marker("forks") is not None
+    _fork_guard.allowed = item.get_closest_marker("forks") is not None
     try:
         return (yield)
     finally:
-        _forks.allowed = True
+        _fork_guard.allowed = True
 
 
-def dealt_next(waiting: Iterable[str], *, spoilt: bool, alone: bool) -> str | None:
-    """The unit of those ``waiting`` that a process is to have; None if none is fit for it.
+def next_unit(waiting: Iterable[str], *, used_grpc_aio: bool, alone: bool) -> str | None:
+    """Return the next group or test for a worker, or None if none is suitable.
 
-    ``spoilt``: it has had `LAST`. ``alone``: there is no other process, so `LAST` comes last.
+    Args:
+        waiting: The groups and single tests that have not been assigned yet.
+        used_grpc_aio: Whether the worker has run the group `LAST`.
+        alone: Whether this is the only worker; it then runs `LAST` at the end.
     """
     if alone:
         return min(waiting, key=LAST.__eq__, default=None)
-    return next((unit for unit in waiting if not spoilt or "::" in unit), None)  # a single test
+    # Only the id of a single test contains "::".
+    return next((unit for unit in waiting if not used_grpc_aio or "::" in unit), None)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Groups in our order, each to one process."""
+    """Return a scheduler that assigns whole groups to workers in the order of `ORDER`."""
     from xdist.scheduler import LoadGroupScheduling
 
-    class Dealer(LoadGroupScheduling):
+    class Scheduler(LoadGroupScheduling):
         def __init__(self) -> None:
             super().__init__(config, log)
-            self.spoilt: set[WorkerController] = set()
+            self.used_grpc_aio: set[WorkerController] = set()
 
         def _assign_work_unit(self, node: WorkerController) -> None:
             alone = len(self.nodes) == 1
-            unit = dealt_next(self.workqueue, spoilt=node in self.spoilt, alone=alone)
+            unit = next_unit(self.workqueue, used_grpc_aio=node in self.used_grpc_aio, alone=alone)
             if unit is None:
                 node.shutdown()
                 return
             if unit == LAST:
-                self.spoilt.add(node)
+                self.used_grpc_aio.add(node)
             self.workqueue.move_to_end(unit, last=False)
             super()._assign_work_unit(node)
 
     config.option.loadscopereorder = False
-    return Dealer()
+    return Scheduler()

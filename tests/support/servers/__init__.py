@@ -6,7 +6,7 @@ after each test. `spawn_etcd`, `spawn_newer_etcd` and `spawn_zookeeper` start a 
 own settings. `redis_socket` and `redis_clock` are always processes. `libvirtd` and `libvirt_pair`
 are libvirt daemons.
 
-`servers.plan` chooses where the servers come from; docs/howto/tests.md lists its settings.
+`support.servers.plan` chooses where the servers come from; docs/howto/tests.md lists its settings.
 """
 
 from __future__ import annotations
@@ -91,19 +91,21 @@ __all__ = [
 UNIT_TESTS = Path(__file__).parents[2] / "unit"
 DEPLOY = DEPLOYMENTS / "redis"
 FIXTURES = frozenset(
-    f"{kind}_{how}" for kind in ("redis", "etcd", "zookeeper") for how in ("server", "cluster")
+    f"{kind}_{topology}"
+    for kind in ("redis", "etcd", "zookeeper")
+    for topology in ("server", "cluster")
 ) | {"redis_sentinel"}
-"""Those of servers that a whole run shares."""
+"""The names of the server fixtures that a whole run shares."""
 
 
 def pytest_configure() -> None:
-    """Tidy up on SIGTERM, too, as on Ctrl-C: containers would outlive this process."""
-    ours = os.getpid()
+    """Handle SIGTERM like Ctrl-C, so that fixtures remove their containers."""
+    pytest_pid = os.getpid()
 
     def end(number: int, frame: FrameType | None) -> None:
-        if os.getpid() == ours:
+        if os.getpid() == pytest_pid:
             raise KeyboardInterrupt
-        # A child that a test forked has nothing to tidy up.
+        # A child that a test forked has nothing to clean up.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.raise_signal(signal.SIGTERM)
 
@@ -125,7 +127,7 @@ def _prepare(kinds: Sequence[Kind]) -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_setupnodes(config: pytest.Config) -> None:
     """Prepare the servers once, before xdist starts its workers."""
-    if not all(Path(word).resolve().is_relative_to(UNIT_TESTS) for word in config.args):
+    if not all(Path(argument).resolve().is_relative_to(UNIT_TESTS) for argument in config.args):
         _prepare(KINDS)
 
 
@@ -146,8 +148,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Genera
     yield
     if CHOSEN:
         terminalreporter.section("servers")
-    for _, plan in sorted(CHOSEN.items(), key=lambda item: (not item[1].way, item[0])):
-        if plan.way:
+    for _, plan in sorted(CHOSEN.items(), key=lambda item: (not item[1].origin, item[0])):
+        if plan.origin:
             terminalreporter.line(str(plan))
         else:
             terminalreporter.line(f"NOT TESTED: {plan}. To fix this, run: {plan.remedy}", red=True)
@@ -155,25 +157,25 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Genera
 
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Remove what a process that was killed has left."""
+    """Remove the containers and processes that a killed pytest worker left behind."""
     if "PYTEST_XDIST_WORKER" in os.environ:
         return
     folder = session.config._tmp_path_factory.getbasetemp()  # type: ignore[attr-defined]
-    if left := reap(folder):
-        print(f"\ndistjob: removed what was left: {', '.join(left)}")
+    if leftovers := reap(folder):
+        print(f"\ndistjob: cleaned up: {', '.join(leftovers)}")
 
 
 @pytest.fixture(autouse=True)
 def servers_are_healed(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Bring back to health, after a test, what it killed, froze or cut off."""
+    """After a test, restore the servers that it killed, paused or disconnected."""
     yield
     for fixture, servers in RUNNING.items():
-        # Who asks for servers by name may have upset them by a client of its own, too.
+        # A test that requests a server by name may also have changed it through its own client.
         if servers.touched or fixture in request.fixturenames:
             servers.heal()
 
 
 @pytest.fixture
 def fresh_namespace() -> str:
-    """A namespace that nobody used before."""
+    """Return a new, unique namespace."""
     return f"test-{secrets.token_hex(6)}"

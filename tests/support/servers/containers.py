@@ -1,6 +1,6 @@
-"""Servers in containers: those of a compose file in `deploy/`, or one made for a single test.
+"""Run servers in containers, from a compose file in `deploy/` or singly for one test.
 
-It must not know what kind of server that is, nor when it is ready.
+This module knows neither the kind of server nor how to check that it is ready.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from support.servers.plan import DEPLOYMENTS, compose_command
 from support.servers.reaper import name_of_this_run
 
 BUSY = ("Pool overlaps", "port is already allocated", "address already in use")
-"""What an engine says of a port or a network that somebody else took meanwhile."""
+"""Docker's error messages for a port or a subnet that is already in use."""
 
 
 class Container(Machine):
-    """A container that was made already; ``address`` is its own, if the network gave it one."""
+    """An existing container. ``address`` is its fixed IP address, if it has one."""
 
-    way = "docker"
+    origin = "docker"
 
     def __init__(self, name: str, address: str = "") -> None:
         self.name = name
@@ -52,14 +52,14 @@ class Container(Machine):
     def exec(self, *command: str) -> str:
         return self._docker("exec", *command)
 
-    def give(self, file: Path) -> str:
-        # As an archive: it makes the folder, too, and sets the mode in an image without a shell.
+    def copy_in(self, file: Path) -> str:
+        # A tar archive creates the folder and sets the mode even in an image without a shell.
         packed = io.BytesIO()
         with tarfile.open(fileobj=packed, mode="w") as archive:
             entry = tarfile.TarInfo(f"given/{file.name}")
             entry.size, entry.mode = file.stat().st_size, 0o644
             archive.addfile(entry, io.BytesIO(file.read_bytes()))
-        output(["docker", "cp", "-", f"{self.name}:/"], give=packed.getvalue())
+        output(["docker", "cp", "-", f"{self.name}:/"], stdin=packed.getvalue())
         return f"/given/{file.name}"
 
     def cut_off(self) -> None:
@@ -68,58 +68,63 @@ class Container(Machine):
         output(["docker", "network", "disconnect", self._network, self.name])
 
     def rejoin(self) -> None:
-        where = ["--ip", self.address] if self.address else []
-        output(["docker", "network", "connect", *where, self._network, self.name])
+        options = ["--ip", self.address] if self.address else []
+        output(["docker", "network", "connect", *options, self._network, self.name])
 
     def log(self) -> str:
-        done = subprocess.run(
+        result = subprocess.run(
             ["docker", "logs", "--tail", "30", self.name],
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
         )  # fmt: skip
-        return done.stdout.decode(errors="replace")[-2000:]
+        return result.stdout.decode(errors="replace")[-2000:]
 
-    def _docker(self, verb: str, *words: str) -> str:
-        return output(["docker", verb, self.name, *words])
+    def _docker(self, verb: str, *args: str) -> str:
+        return output(["docker", verb, self.name, *args])
 
 
 @contextmanager
 def composed(
     file: str, settings: Mapping[str, str], net: str = ""
 ) -> Iterator[dict[str, Container]]:
-    """The containers of ``deploy``'s ``file``, by service; removed at the end with all they made.
+    """Start the compose file ``deploy/<file>`` and yield its containers by service name.
 
-    ``net`` names the variable that takes a network's first three numbers: one nobody uses is found.
+    Containers, networks and volumes are removed on exit.
+
+    Args:
+        file: The compose file, relative to ``deploy/``.
+        settings: Environment variables for the compose file.
+        net: The variable that takes the first three octets of the subnet. A free subnet is chosen.
     """
     project = f"{name_of_this_run()}-{secrets.token_hex(4)}"
     command, path = compose_command(), str(DEPLOYMENTS / file)
     with get_docker_services(command, path, project, [], ["down -v -t 0"]):
         compose = DockerComposeExecutor(command, path, project)
-        for left in range(9, -1, -1):
-            chosen = (
+        for retries_left in range(9, -1, -1):
+            subnet = (
                 {net: f"198.{18 + secrets.randbelow(2)}.{secrets.randbelow(256)}"} if net else {}
             )
             with pytest.MonkeyPatch.context() as patch:
-                for name, value in {**settings, **chosen}.items():
+                for name, value in {**settings, **subnet}.items():
                     patch.setenv(name, value)
                 try:
                     compose.execute("up -d")
                     break
-                except Exception as error:  # pytest-docker raises nothing finer
-                    if not left or not any(words in str(error) for words in BUSY):
+                except Exception as error:  # pytest-docker raises plain Exception
+                    if not retries_left or not any(args in str(error) for args in BUSY):
                         raise
         yield _containers(project)
 
 
 def _containers(project: str) -> dict[str, Container]:
-    facts = (
+    template = (
         '{{index .Config.Labels "com.docker.compose.service"}} {{.Id}} '
         "{{range .NetworkSettings.Networks}}{{with .IPAMConfig}}{{.IPv4Address}}{{end}}{{end}}"
     )
     label = f"label=com.docker.compose.project={project}"
     ids = output(["docker", "ps", "-aq", "--filter", label]).split()
-    lines = output(["docker", "inspect", "-f", facts, *ids]).splitlines()
-    found = [line.split(" ") for line in lines]
-    return {service: Container(name, address) for service, name, address in found}
+    lines = output(["docker", "inspect", "-f", template, *ids]).splitlines()
+    rows = [line.split(" ") for line in lines]
+    return {service: Container(name, address) for service, name, address in rows}
 
 
 @contextmanager
@@ -127,21 +132,24 @@ def contained(
     image: str,
     command: Sequence[str],
     ports: Mapping[int, int],
-    give: Sequence[Path] = (),
+    files: Sequence[Path] = (),
     env: Mapping[str, str] | None = None,
 ) -> Iterator[Container]:
-    """One container that no compose file names, with ``ports`` of loopback led to its own.
+    """Create a container, without starting it, and remove it on exit.
 
-    It is made and has its files, but is not started; it is removed at the end.
+    ``ports`` maps loopback ports to container ports. ``files`` are copied to ``/given``.
     """
-    words = [f"--publish=127.0.0.1:{ours}:{theirs}" for ours, theirs in ports.items()]
-    words += [f"--env={name}={value}" for name, value in (env or {}).items()]
+    args = [
+        f"--publish=127.0.0.1:{host_port}:{container_port}"
+        for host_port, container_port in ports.items()
+    ]
+    args += [f"--env={name}={value}" for name, value in (env or {}).items()]
     name = f"{name_of_this_run()}-{secrets.token_hex(4)}"
-    output(["docker", "create", "--name", name, *words, image, *command])
+    output(["docker", "create", "--name", name, *args, image, *command])
     try:
         container = Container(name)
-        for file in give:
-            container.give(file)
+        for file in files:
+            container.copy_in(file)
         yield container
     finally:
         output(["docker", "rm", "--force", "--volumes", name])

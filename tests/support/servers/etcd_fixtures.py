@@ -1,7 +1,7 @@
-"""Starts etcd: the fixtures `etcd_server`, `etcd_cluster`, `spawn_etcd` and `spawn_newer_etcd`.
+"""The fixtures `etcd_server`, `etcd_cluster`, `spawn_etcd` and `spawn_newer_etcd`.
 
-Elections take the time that they take in earnest, a second or two: where several nodes share two
-cores, shorter ones come without anybody having failed.
+The election timeout keeps its default of one second. With a shorter one, nodes that share two cores
+hold elections although none has failed.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from support.servers.plan import Plan, prepared, prepared_newer_etcd, required
 
 
 def etcd_plan() -> Plan:
-    """How to get an etcd; skips the test if there is none."""
+    """Return the origin of the etcd servers; skip the test if there is none."""
     return required(prepared("etcd"))
 
 
-def _flags(folder: str, client: str, advertised: str, *more: str) -> list[str]:
+def _flags(folder: str, client: str, advertised: str, *extra: str) -> list[str]:
     return [
         f"--data-dir={folder}/data",
         f"--listen-client-urls={client}",
         f"--advertise-client-urls={advertised}",
-        *more,
+        *extra,
     ]
 
 
-def _process(found: Plan, folder: Path, scheme: str, give: Sequence[Path], *flags: str) -> EtcdNode:
+def _process(plan: Plan, folder: Path, scheme: str, files: Sequence[Path], *flags: str) -> EtcdNode:
     port, peer, health = free_port(), free_port(), free_port()
     url, peers = f"{scheme}://127.0.0.1:{port}", f"http://127.0.0.1:{peer}"
     argv = [
-        found.what,
+        plan.target,
         *_flags(str(folder), url, url),
         f"--listen-peer-urls={peers}",
         f"--initial-advertise-peer-urls={peers}",
@@ -45,24 +45,24 @@ def _process(found: Plan, folder: Path, scheme: str, give: Sequence[Path], *flag
         f"--listen-metrics-urls=http://127.0.0.1:{health}",
         *(flag.replace("{dir}", str(folder)) for flag in flags),
     ]
-    machine = Process(found, argv, folder)
-    for file in give:
-        machine.give(file)
+    machine = Process(plan, argv, folder)
+    for file in files:
+        machine.copy_in(file)
     return EtcdNode(machine, "127.0.0.1", port, health, scheme)
 
 
 @pytest.fixture(scope="session")
 def etcd_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdNode]:
-    """One node, shared by all tests of the run; after each it is healthy again."""
-    found = etcd_plan()
+    """Provide one node that the whole run shares. It is restored after each test."""
+    plan = etcd_plan()
     with ExitStack() as stack:
-        if found.way == "docker":
+        if plan.origin == "docker":
             port = free_port()
-            settings = {"DISTJOB_ETCD_IMAGE": found.what, "DISTJOB_ETCD_PORT": str(port)}
+            settings = {"DISTJOB_ETCD_IMAGE": plan.target, "DISTJOB_ETCD_PORT": str(port)}
             services = stack.enter_context(composed("etcd/compose.yaml", settings))
             node = EtcdNode(services["etcd"], "127.0.0.1", port)
         else:
-            node = _process(found, tmp_path_factory.mktemp("etcd"), "http", ())
+            node = _process(plan, tmp_path_factory.mktemp("etcd"), "http", ())
             stack.callback(node.kill)
             node.machine.start()
         node.wait_until_ready()
@@ -74,10 +74,11 @@ Spawn = Callable[..., EtcdNode]
 
 @pytest.fixture
 def spawn_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spawn]:
-    """Starts one more node with flags of the test's own: ``spawn(*flags, scheme=, give=)``.
+    """Provide ``spawn(*flags, scheme=, files=)``, which starts a node for this test alone.
 
-    ``give`` are files for it; ``{dir}`` in a flag is the folder where it has them. It returns when
-    the node is ready, and the node is gone after the test.
+    ``files`` are copied to the server, and ``{dir}`` in a flag is replaced by their folder.
+    ``spawn``
+    returns when the node is ready.
     """
     with _spawning(etcd_plan(), tmp_path_factory) as spawn:
         yield spawn
@@ -91,11 +92,11 @@ def spawn_newer_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spawn
 
 
 @contextmanager
-def _spawning(found: Plan, folders: pytest.TempPathFactory) -> Iterator[Spawn]:
+def _spawning(plan: Plan, folders: pytest.TempPathFactory) -> Iterator[Spawn]:
     with ExitStack() as stack:
 
-        def spawn(*flags: str, scheme: str = "http", give: Sequence[Path] = ()) -> EtcdNode:
-            if found.way == "docker":
+        def spawn(*flags: str, scheme: str = "http", files: Sequence[Path] = ()) -> EtcdNode:
+            if plan.origin == "docker":
                 port, health = free_port(), free_port()
                 client = f"{scheme}://0.0.0.0:2379"
                 argv = [
@@ -104,10 +105,10 @@ def _spawning(found: Plan, folders: pytest.TempPathFactory) -> Iterator[Spawn]:
                     "--listen-metrics-urls=http://0.0.0.0:2381",
                     *(flag.replace("{dir}", "/given") for flag in flags),
                 ]
-                machine = contained(found.what, argv, {port: 2379, health: 2381}, give)
+                machine = contained(plan.target, argv, {port: 2379, health: 2381}, files)
                 node = EtcdNode(stack.enter_context(machine), "127.0.0.1", port, health, scheme)
             else:
-                node = _process(found, folders.mktemp("etcd"), scheme, give, *flags)
+                node = _process(plan, folders.mktemp("etcd"), scheme, files, *flags)
                 stack.callback(node.kill)
             node.start()
             return node
@@ -115,23 +116,23 @@ def _spawning(found: Plan, folders: pytest.TempPathFactory) -> Iterator[Spawn]:
         yield spawn
 
 
-# -- three ----------------------------------------------------------------------------------------
+# -- cluster --------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="session")
 def etcd_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
-    """Three nodes, shared by all tests of the run; after each they are healthy again."""
-    found = etcd_plan()
+    """Provide three nodes that the whole run shares. They are restored after each test."""
+    plan = etcd_plan()
     with ExitStack() as stack:
-        if found.way == "docker":
-            settings = {"DISTJOB_ETCD_IMAGE": found.what}
-            up = composed("etcd/cluster.compose.yaml", settings, net="DISTJOB_ETCD_NET")
+        if plan.origin == "docker":
+            settings = {"DISTJOB_ETCD_IMAGE": plan.target}
+            compose = composed("etcd/cluster.compose.yaml", settings, net="DISTJOB_ETCD_NET")
             nodes = [
                 EtcdNode(machine, machine.address, 2379)
-                for _, machine in sorted(stack.enter_context(up).items())
+                for _, machine in sorted(stack.enter_context(compose).items())
             ]
         else:
-            nodes = _three_processes(found, tmp_path_factory)
+            nodes = _three_processes(plan, tmp_path_factory)
             for node in nodes:
                 stack.callback(node.kill)
                 node.machine.start()
@@ -140,7 +141,7 @@ def etcd_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdClust
         yield stack.enter_context(running("etcd_cluster", cluster))
 
 
-def _three_processes(found: Plan, folders: pytest.TempPathFactory) -> list[EtcdNode]:
+def _three_processes(plan: Plan, folders: pytest.TempPathFactory) -> list[EtcdNode]:
     peers = [f"http://127.0.0.1:{free_port()}" for _ in range(3)]
     members = ",".join(f"etcd{i}={peer}" for i, peer in enumerate(peers))
     nodes = []
@@ -148,12 +149,12 @@ def _three_processes(found: Plan, folders: pytest.TempPathFactory) -> list[EtcdN
         folder, port = folders.mktemp(f"etcd{i}"), free_port()
         url = f"http://127.0.0.1:{port}"
         argv = [
-            found.what,
+            plan.target,
             *_flags(str(folder), url, url),
             f"--name=etcd{i}",
             f"--listen-peer-urls={peer}",
             f"--initial-advertise-peer-urls={peer}",
             f"--initial-cluster={members}",
         ]
-        nodes.append(EtcdNode(Process(found, argv, folder), "127.0.0.1", port))
+        nodes.append(EtcdNode(Process(plan, argv, folder), "127.0.0.1", port))
     return nodes

@@ -1,7 +1,7 @@
-"""libvirt's own daemon, with its test driver or with real QEMU guests: `libvirtd`, `libvirt_pair`.
+"""The fixtures `libvirtd` (libvirt's test driver) and `libvirt_pair` (two hosts with QEMU).
 
-Each has a folder of its own and loads no driver but those that are wanted. As root would share the
-host's places with it, it is another user's then. It must not know what is done with its domains.
+Each daemon has its own folder and loads only the drivers that it needs. When the tests run as root,
+the daemon runs as the user nobody, because a root daemon would use the host's libvirt directories.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any
 
 import pytest
 
-from support.servers.machine import PATIENCE
+from support.servers.machine import TIMEOUT
 from support.servers.node import wait_for
 from support.servers.plan import lacking_libvirt
 from support.servers.reaper import name_of_this_run
@@ -30,21 +30,23 @@ from support.servers.reaper import name_of_this_run
 DRIVERS = "libvirt/connection-driver"
 QEMU = "libvirt_driver_qemu.so"
 PORTS, MORE_PORTS = range(49152, 49184), range(49184, 49216)
-"""For guests that come in: two hosts on one."""
-WANTED = """libvirt-python: pip install -e '.[libvirt]', with libvirt-dev, pkg-config and gcc"""
+"""Ports for incoming migrations. The two daemons share one host, so each has its own range."""
+INSTALL_HINT = (
+    """libvirt-python: pip install -e '.[libvirt]', with libvirt-dev, pkg-config and gcc"""
+)
 
 
 def libvirt_here() -> Any:
-    """The module; without it the test is skipped, or fails where servers are required."""
+    """Import and return the libvirt module; skip or fail the test if it is not installed."""
     if importlib.util.find_spec("libvirt") is None:
-        lacking_libvirt(f"no {WANTED}")
+        lacking_libvirt(f"no {INSTALL_HINT}")
     libvirt = importlib.import_module("libvirt")
-    libvirt.registerErrorHandler(lambda *_: None, None)  # it would print what it raises, too
+    libvirt.registerErrorHandler(lambda *_: None, None)  # by default, each error is printed too
     return libvirt
 
 
 class Libvirtd:
-    """A daemon; its files are in ``folder``, whose name is short, as a socket's must be."""
+    """A libvirt daemon. The path of its ``folder`` must be short enough for a socket."""
 
     def __init__(self, folder: Path, ports: range, *drivers: Path) -> None:
         self.folder = folder
@@ -54,7 +56,7 @@ class Libvirtd:
         self._process: subprocess.Popen[bytes] | None = None
 
     def uri(self, driver: str) -> str:
-        """What `libvirt.open` takes: ``test`` or ``qemu``."""
+        """Return the URI for `libvirt.open`. ``driver`` is ``test`` or ``qemu``."""
         path = {"test": "test+unix:///default", "qemu": "qemu:///session"}[driver]
         return f"{path}?socket={self.folder / 'libvirt-sock'}"
 
@@ -72,17 +74,17 @@ class Libvirtd:
             f"migration_port_min = {self._ports[0]}\nmigration_port_max = {self._ports[-1]}\n"
         )
         home = str(self.folder)
-        places = {f"XDG_{name.upper()}_HOME": f"{home}/{name}" for name in ("cache", "data")}
-        places |= {"XDG_CONFIG_HOME": f"{home}/config", "XDG_RUNTIME_DIR": home, "HOME": home}
+        xdg = {f"XDG_{name.upper()}_HOME": f"{home}/{name}" for name in ("cache", "data")}
+        xdg |= {"XDG_CONFIG_HOME": f"{home}/config", "XDG_RUNTIME_DIR": home, "HOME": home}
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
                 [_daemon(), "-f", f"{home}/libvirtd.conf", "-p", f"{home}/pid"],
-                env=os.environ | places | {"LIBVIRT_DRIVER_DIR": f"{home}/drivers"},
+                env=os.environ | xdg | {"LIBVIRT_DRIVER_DIR": f"{home}/drivers"},
                 cwd=home, stdout=log, stderr=log, **_as_nobody(self.folder),
             )  # fmt: skip
-        wait_for(self._answers, f"libvirtd answers: {self._log}")
+        wait_for(self._is_ready, f"libvirtd answers: {self._log}")
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         if self._process is None or self._process.poll() is not None:
             pytest.fail(f"libvirtd has ended: {self._log.read_text()[-2000:]}")
         libvirt = libvirt_here()
@@ -92,7 +94,7 @@ class Libvirtd:
         return False
 
     def stop(self) -> None:
-        """End it, and its guests, which would outlive it."""
+        """Destroy the guests, which would outlive the daemon, and then stop it."""
         if self._process is None:
             return
         libvirt = libvirt_here()
@@ -102,7 +104,7 @@ class Libvirtd:
                 domain.destroy()
             conn.close()
         self._process.send_signal(signal.SIGTERM)
-        self._process.wait(PATIENCE)
+        self._process.wait(TIMEOUT)
 
 
 def _daemon() -> str:
@@ -113,7 +115,7 @@ def _daemon() -> str:
 
 
 def _as_nobody(folder: Path) -> dict[str, Any]:
-    """How root runs it: by root, it would use the host's /run/libvirt and /var/lib/libvirt."""
+    """If running as root, hand ``folder`` to the user nobody and return Popen's options for it."""
     if os.geteuid():
         return {}
     nobody = pwd.getpwnam("nobody")
@@ -123,19 +125,19 @@ def _as_nobody(folder: Path) -> dict[str, Any]:
 
 
 def _qemu() -> Path:
-    """The driver for QEMU, where QEMU is, too."""
+    """Return the path of libvirt's QEMU driver; skip or fail the test if it or QEMU is missing."""
     if shutil.which("qemu-system-x86_64") is None:
         lacking_libvirt("no qemu-system-x86_64: install Debian's qemu-system-x86")
     for root in ("/usr/lib/x86_64-linux-gnu", "/usr/lib64", "/usr/lib"):
-        if (found := Path(root, DRIVERS, QEMU)).exists():
-            return found
+        if (path := Path(root, DRIVERS, QEMU)).exists():
+            return path
     return lacking_libvirt("no driver for QEMU: install Debian's libvirt-daemon-driver-qemu")
 
 
 @contextmanager
 def _started(ports: range, *drivers: Path) -> Iterator[Libvirtd]:
     libvirt_here()
-    prefix = f"{name_of_this_run()}-libvirt-"  # by which the reaper knows what is left
+    prefix = f"{name_of_this_run()}-libvirt-"  # the reaper finds leftovers by this name
     with tempfile.TemporaryDirectory(prefix=prefix, ignore_cleanup_errors=True) as folder:
         daemon = Libvirtd(Path(folder), ports, *drivers)
         try:
@@ -147,14 +149,14 @@ def _started(ports: range, *drivers: Path) -> Iterator[Libvirtd]:
 
 @pytest.fixture(scope="module")
 def libvirtd() -> Iterator[Libvirtd]:
-    """A daemon with libvirt's test driver: whoever is connected sees the same domain, ``test``."""
+    """Provide a daemon with the test driver. All connections see the same domain, ``test``."""
     with _started(PORTS) as daemon:
         yield daemon
 
 
 @pytest.fixture(scope="module")
 def libvirt_pair() -> Iterator[tuple[Libvirtd, Libvirtd]]:
-    """Two hosts with real QEMU guests, between which these can be migrated."""
+    """Provide two daemons with the QEMU driver, between which guests can be migrated."""
     driver = _qemu()
     with ExitStack() as stack:
         first = stack.enter_context(_started(PORTS, driver))

@@ -1,6 +1,6 @@
-"""What a server runs in, and how to end, freeze and cut it off; here, a process.
+"""The interface for stopping, pausing and disconnecting a server, and its process version.
 
-It must not know what kind of server that is, nor when it is ready. Containers are in `containers`.
+The container version is in `containers`. Neither knows the kind of server or when it is ready.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from pathlib import Path
 
 from support.servers.plan import Plan, lacking
 
-PATIENCE = 60.0
-"""Seconds for a server to come up, and for a command to end."""
+TIMEOUT = 60.0
+"""Seconds that a server may take to start, or a command to finish."""
 CLUSTER_BUS = 10_000
 """A Redis Cluster node also listens on its port plus this offset."""
 _PORTS = range(12_000, 22_000)
@@ -50,59 +50,61 @@ def free_port() -> int:
 
 
 class Machine(ABC):
-    """Something that runs one server. After `stop` or `kill`, `start` finds its files again."""
+    """A process or container that runs one server. Its files survive `stop` and `kill`."""
 
-    way: str
-    """docker, path or debian."""
+    origin: str
+    """The origin of the server: "docker", "path" or "debian"."""
 
     @abstractmethod
     def start(self) -> None:
-        """Start it, unless it runs; returns at once."""
+        """Start the server unless it is running. Do not wait until it is ready."""
 
     @abstractmethod
     def stop(self) -> None:
-        """End it in good order."""
+        """Stop the server gracefully."""
 
     @abstractmethod
     def kill(self) -> None:
-        """End it by SIGKILL."""
+        """Kill the server with SIGKILL."""
 
     @abstractmethod
     def pause(self) -> None:
-        """Stop it from running, with all connections left as they are."""
+        """Suspend the server, leaving its connections open."""
 
     @abstractmethod
     def resume(self) -> None:
-        """End `pause`."""
+        """Undo `pause`."""
 
     @abstractmethod
     def exec(self, *command: str) -> str:
-        """What ``command``, run beside the server, prints; raises RuntimeError if it fails."""
+        """Run ``command`` where the server runs and return its output; raise RuntimeError on
+        failure.
+        """
 
     @abstractmethod
-    def give(self, file: Path) -> str:
-        """Let the server have a copy of ``file``; its path over there."""
+    def copy_in(self, file: Path) -> str:
+        """Copy ``file`` to where the server can read it, and return that path."""
 
     @abstractmethod
     def cut_off(self) -> None:
-        """Take it from the network: what is sent to it is lost without a word."""
+        """Disconnect the server from the network, so that packets to it are silently dropped."""
 
     @abstractmethod
     def rejoin(self) -> None:
-        """End `cut_off`, at the same address."""
+        """Undo `cut_off`, keeping the same address."""
 
     @abstractmethod
     def log(self) -> str:
-        """The end of what the server printed."""
+        """Return the end of the server's output."""
 
 
 class Process(Machine):
-    """A process of ours, with its files in ``folder``."""
+    """A child process that keeps its files in ``folder``."""
 
     def __init__(
         self, plan: Plan, argv: Sequence[str], folder: Path, env: Mapping[str, str] | None = None
     ) -> None:
-        self.way = plan.way
+        self.origin = plan.origin
         self.argv = list(argv)
         self._folder = folder
         self._env = {**os.environ, **plan.env, **(env or {})}
@@ -139,13 +141,13 @@ class Process(Machine):
             raise RuntimeError(msg)
         return output([tool, *command[1:]], env=self._env)
 
-    def give(self, file: Path) -> str:
-        there = self._folder / file.name
-        shutil.copy(file, there)
-        return str(there)
+    def copy_in(self, file: Path) -> str:
+        target = self._folder / file.name
+        shutil.copy(file, target)
+        return str(target)
 
     def cut_off(self) -> None:
-        lacking("only a container can be taken from the network")
+        lacking("only a container can be disconnected from the network")
 
     def rejoin(self) -> None:
         pass
@@ -161,17 +163,19 @@ class Process(Machine):
         self._signal(number)
         self._signal(signal.SIGCONT)
         if self._process is not None:
-            self._process.wait(PATIENCE)
+            self._process.wait(TIMEOUT)
 
 
 def output(
-    command: Sequence[str], give: bytes | None = None, env: Mapping[str, str] | None = None
+    command: Sequence[str], stdin: bytes | None = None, env: Mapping[str, str] | None = None
 ) -> str:
-    """What ``command`` prints, with ``give`` as its input; raises RuntimeError if it fails."""
-    done = subprocess.run(
-        command, input=give, env=env, capture_output=True, check=False, timeout=PATIENCE
+    """Run ``command`` with the input ``stdin`` and return its output; raise RuntimeError on
+    failure.
+    """
+    result = subprocess.run(
+        command, input=stdin, env=env, capture_output=True, check=False, timeout=TIMEOUT
     )
-    if done.returncode:
-        msg = f"{' '.join(command)}: status {done.returncode}: {done.stderr.decode().strip()}"
+    if result.returncode:
+        msg = f"{' '.join(command)}: status {result.returncode}: {result.stderr.decode().strip()}"
         raise RuntimeError(msg)
-    return done.stdout.decode()
+    return result.stdout.decode()

@@ -1,6 +1,6 @@
-"""One server as the tests see it: where it is, and what can be done to it.
+"""Base classes for test servers: their address, and the faults that a test can cause.
 
-It must not know whether it is a process or a container: see `machine`.
+The difference between a process and a container is hidden in `machine`.
 """
 
 from __future__ import annotations
@@ -14,31 +14,33 @@ from pathlib import Path
 from typing import TypeVar
 
 from distjob import clock
-from support.servers.machine import PATIENCE, Machine
+from support.servers.machine import TIMEOUT, Machine
 
 
 class ServerNotReadyError(RuntimeError):
     """A server was late to start or to elect a leader. Only this error causes a rerun."""
 
 
-def wait_for(condition: Callable[[], bool], what: str, patience: float = PATIENCE) -> None:
-    """Poll until ``condition`` holds; raise RuntimeError after ``patience`` seconds."""
-    if not _poll(condition, patience):
-        msg = f"not within {patience:.0f} s: {what}"
+def wait_for(condition: Callable[[], bool], description: str, timeout: float = TIMEOUT) -> None:
+    """Poll until ``condition`` holds; raise RuntimeError after ``timeout`` seconds."""
+    if not _poll(condition, timeout):
+        msg = f"not within {timeout:.0f} s: {description}"
         raise RuntimeError(msg)
 
 
-def wait_for_server(condition: Callable[[], bool], what: str, patience: float = PATIENCE) -> None:
+def wait_for_server(
+    condition: Callable[[], bool], description: str, timeout: float = TIMEOUT
+) -> None:
     """Like `wait_for`, for a start or an election. ``condition`` must not depend on distjob."""
-    if not _poll(condition, patience):
+    if not _poll(condition, timeout):
         # In the `finally` block of a test that is failing, a rerun would hide that failure.
         error = RuntimeError if sys.exception() else ServerNotReadyError
-        msg = f"not within {patience:.0f} s: {what}"
+        msg = f"not within {timeout:.0f} s: {description}"
         raise error(msg)
 
 
-def _poll(condition: Callable[[], bool], patience: float) -> bool:
-    deadline, pause = clock.monotonic() + patience, threading.Event()
+def _poll(condition: Callable[[], bool], timeout: float) -> bool:
+    deadline, pause = clock.monotonic() + timeout, threading.Event()
     while not condition():
         if clock.monotonic() > deadline:
             return False
@@ -47,7 +49,7 @@ def _poll(condition: Callable[[], bool], patience: float) -> bool:
 
 
 class Node:
-    """A server of the tests' own. After `stop` or `kill`, `start` brings it back with its data."""
+    """One test server. After `stop` or `kill`, `start` restarts it with its data."""
 
     def __init__(self, machine: Machine, host: str, port: int) -> None:
         self.machine = machine
@@ -55,78 +57,80 @@ class Node:
         self.port = port
         self.version = ""
         self.touched = False
-        """Whether anything was done to it since `heal`."""
-        self._done: list[str] = []
-        """What was done to it and not undone."""
+        """Whether a test has disturbed the server since the last `heal`."""
+        self._faults: list[str] = []
+        """The faults that are in effect: "down", "paused" or "cut off"."""
 
     @property
     def kind(self) -> str:
-        """docker, path or debian."""
-        return self.machine.way
+        """The origin of the server: "docker", "path" or "debian"."""
+        return self.machine.origin
 
     @property
     def address(self) -> str:
-        """As host:port."""
+        """The address as host:port."""
         return f"{self.host}:{self.port}"
 
     def stop(self) -> None:
-        """End it in good order."""
-        self._note("down")
+        """Stop the server gracefully."""
+        self._record_fault("down")
         self.machine.stop()
 
     def kill(self) -> None:
-        """End it by SIGKILL."""
-        self._note("down")
+        """Kill the server with SIGKILL."""
+        self._record_fault("down")
         self.machine.kill()
 
     def start(self) -> None:
-        """Start it again; returns when it answers."""
+        """Start the server and, unless it is disconnected, wait until it is ready."""
         self.machine.start()
-        self._done = [word for word in self._done if word == "cut off"]
-        if not self._done:
+        self._faults = [fault for fault in self._faults if fault == "cut off"]
+        if not self._faults:
             self.wait_until_ready()
 
     def pause(self) -> None:
-        """Stop it from running, with all connections left as they are."""
-        self._note("paused")
+        """Suspend the server, leaving its connections open."""
+        self._record_fault("paused")
         self.machine.pause()
 
     def resume(self) -> None:
-        """End `pause`."""
+        """Undo `pause`."""
         self.machine.resume()
-        self._done.remove("paused")
+        self._faults.remove("paused")
 
     def cut_off(self) -> None:
-        """Take it from the network: what is sent to it is lost. Skips the test for a process."""
+        """Disconnect the server, so that packets are dropped. Skips the test for a process."""
         self.machine.cut_off()
-        self._note("cut off")
+        self._record_fault("cut off")
 
     def rejoin(self) -> None:
-        """End `cut_off`, at the same address."""
+        """Undo `cut_off`, keeping the same address."""
         self.machine.rejoin()
-        self._done.remove("cut off")
+        self._faults.remove("cut off")
 
     def exec(self, *command: str) -> str:
-        """What ``command``, run beside the server, prints; raises RuntimeError if it fails."""
+        """Run ``command`` where the server runs and return its output; raise RuntimeError on
+        failure.
+        """
         return self.machine.exec(*command)
 
-    def give(self, file: Path) -> str:
-        """Let the server have a copy of ``file``; its path over there."""
-        return self.machine.give(file)
+    def copy_in(self, file: Path) -> str:
+        """Copy ``file`` to where the server can read it, and return that path."""
+        return self.machine.copy_in(file)
 
     def heal(self) -> None:
-        """Undo what was done to it and not undone."""
-        done = list(self._done)
-        if "cut off" in done:
+        """Undo all faults that are in effect."""
+        faults = list(self._faults)
+        if "cut off" in faults:
             self.rejoin()
-        if "paused" in done and "down" not in done:
+        if "paused" in faults and "down" not in faults:
             self.resume()
-        if "down" in done:
+        if "down" in faults:
             self.start()
         self.touched = False
 
     def wait_until_ready(self) -> None:
-        """Return when it answers."""
+        """Wait until the server accepts requests."""
         try:
             wait_for_server(self.answers, f"an answer of {type(self).__name__} at {self.address}")
         except RuntimeError as error:
@@ -135,42 +139,42 @@ class Node:
 
     @abstractmethod
     def answers(self) -> bool:
-        """Whether it can be used now."""
+        """Return whether the server accepts requests now."""
 
-    def _note(self, what: str) -> None:
-        self._done.append(what)
+    def _record_fault(self, description: str) -> None:
+        self._faults.append(description)
         self.touched = True
 
 
 class Group:
-    """Several servers that are one."""
+    """Servers that form one cluster."""
 
     nodes: Sequence[Node]
 
     @property
     def touched(self) -> bool:
-        """Whether anything was done to a node since `heal`."""
+        """Whether a test has disturbed any node since the last `heal`."""
         return any(node.touched for node in self.nodes)
 
     def heal(self) -> None:
-        """Bring all nodes back, and wait until they are one again."""
+        """Undo all faults, and wait until the cluster has formed again."""
         for node in self.nodes:
             node.heal()
         self.wait_until_ready()
 
     @abstractmethod
     def wait_until_ready(self) -> None:
-        """Return when all nodes are up and agree."""
+        """Wait until all nodes are up and agree on their roles."""
 
 
 Servers = TypeVar("Servers", bound=Node | Group)
 RUNNING: dict[str, Node | Group] = {}
-"""What is to be healthy before each test, by the fixture's name."""
+"""The running shared servers, by fixture name. They are restored between tests."""
 
 
 @contextmanager
 def running(fixture: str, servers: Servers) -> Iterator[Servers]:
-    """Have ``servers`` healed after the tests that touched them, for as long as this lasts."""
+    """Register ``servers`` in `RUNNING` for the duration of the block."""
     RUNNING[fixture] = servers
     try:
         yield servers

@@ -47,21 +47,21 @@ class Plan:
     """The origin of one store's server."""
 
     server: Kind
-    way: str
+    origin: str
     """``docker``, ``path`` or ``debian``; empty if the server cannot be obtained."""
-    what: str = ""
-    """An image or a program."""
+    target: str
+    """The image name or the path of the program."""
     version: str = ""
     env: Mapping[str, str] = field(default_factory=dict)
     """Environment variables that the program needs."""
     failures: str = ""
-    """Why the preferred ways were not used."""
+    """Why the preferred origins were not used."""
 
     def __str__(self) -> str:
-        if not self.way:
+        if not self.origin:
             return f"no {self.server} server ({self.failures})"
-        where = {"docker": "in Docker", "path": "from the PATH", "debian": "from Debian packages"}
-        text = f"{self.server} {self.version} {where[self.way]}: {self.what}"
+        labels = {"docker": "in Docker", "path": "from the PATH", "debian": "from Debian packages"}
+        text = f"{self.server} {self.version} {labels[self.origin]}: {self.target}"
         return f"{text} ({self.failures})" if self.failures else text
 
     @property
@@ -80,13 +80,13 @@ class Plan:
 def run(*command: str, timeout: float = 60.0, env: Mapping[str, str] | None = None) -> str | None:
     """Return the output of ``command``, or None if it fails, hangs or does not exist."""
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, env={**os.environ, **(env or {})},
             capture_output=True, text=True, timeout=timeout, check=False,
         )  # fmt: skip
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return done.stdout.strip() if done.returncode == 0 else None
+    return result.stdout.strip() if result.returncode == 0 else None
 
 
 def lacking(reason: str) -> NoReturn:
@@ -118,7 +118,7 @@ def prepared(server: Kind) -> Plan:
 def prepared_process(server: Kind) -> Plan:
     """Like `prepared`, for tests that need a process even where containers are available."""
     usual = prepared(server)
-    if usual.way != "docker":
+    if usual.origin != "docker":
         return usual
     return _once(f"{server}_process", lambda: _first(server, "path", "debian"))
 
@@ -140,7 +140,7 @@ def prepared_newer_etcd() -> Plan:
 
 def required(plan: Plan) -> Plan:
     """Return ``plan``; skip or fail the test if it has no server."""
-    return plan if plan.way else lacking(str(plan))
+    return plan if plan.origin else lacking(str(plan))
 
 
 def process_plan(server: Kind) -> Plan:
@@ -162,21 +162,21 @@ def _overrides(server: Kind) -> tuple[str, ...]:
 
 
 def choose(server: Kind) -> Plan:
-    """Obtain a server in the first way that works. A way that the user selected is not replaced."""
+    """Obtain a server from the first origin that works, or only from the one the user selected."""
     forced = os.environ.get("DISTJOB_TEST_SERVERS")
-    if forced and forced not in _WAYS:
-        why = f"DISTJOB_TEST_SERVERS={forced} is none of {', '.join(_WAYS)}"
-        return Plan(server, "", failures=why)
+    if forced and forced not in _ORIGINS:
+        reason = f"DISTJOB_TEST_SERVERS={forced} is none of {', '.join(_ORIGINS)}"
+        return Plan(server, "", failures=reason)
     if any(map(os.environ.get, _overrides(server))):
         return _first(server, forced or "docker")
-    return _first(server, *_WAYS)
+    return _first(server, *_ORIGINS)
 
 
-def _first(server: Kind, *ways: str) -> Plan:
+def _first(server: Kind, *origins: str) -> Plan:
     failures: list[str] = []
-    for way in ways:
+    for origin in origins:
         try:
-            return replace(_WAYS[way](server), failures="; ".join(failures))
+            return replace(_ORIGINS[origin](server), failures="; ".join(failures))
         except UnavailableError as error:
             failures.append(str(error))
     return Plan(server, "", failures="; ".join(failures))
@@ -219,15 +219,15 @@ def _docker(server: Kind) -> Plan:
         raise UnavailableError("Docker has no compose command")
     allowed = images(server)
     for image in allowed:
-        if found := _local_image(server, image):
-            return found
+        if result := _local_image(server, image):
+            return result
     for image in allowed:
         if image == BUILT[server]:
             debian.script("build-images.sh", server, TAG="debian")
         else:
             run("docker", "pull", "--quiet", image, timeout=300.0)
-        if found := _local_image(server, image):
-            return found
+        if result := _local_image(server, image):
+            return result
     raise UnavailableError(f"cannot pull {allowed[0]}")
 
 
@@ -247,9 +247,9 @@ def _path(server: Kind) -> Plan:
     if server == "zookeeper" and ZOOKEEPER_JAR.exists() and shutil.which("java"):
         return _program(server, "path", ZOOKEEPER_SCRIPT, {})
     for names in PROGRAMS[server]:
-        found = [shutil.which(name) for name in names]
-        if all(found):
-            return _program(server, "path", Path(found[0]), {})
+        result = [shutil.which(name) for name in names]
+        if all(result):
+            return _program(server, "path", Path(result[0]), {})
     missing = next(name for name in PROGRAMS[server][0] if not shutil.which(name))
     raise UnavailableError(f"no {missing} on the PATH")
 
@@ -262,12 +262,12 @@ def _debian(server: Kind, suite: str = "") -> Plan:
     return _program(server, "debian", program, debian.environment(root))
 
 
-def _program(server: Kind, way: str, program: Path, env: Mapping[str, str]) -> Plan:
+def _program(server: Kind, origin: str, program: Path, env: Mapping[str, str]) -> Plan:
     option = "version" if server == "zookeeper" else "--version"
     version = re.search(r"\d+\.\d+\.\d+", run(str(program), option, env=env) or "")
     if not version:
         raise UnavailableError(f"`{program} {option}` fails")
-    return Plan(server, way, str(program), version[0], env)
+    return Plan(server, origin, str(program), version[0], env)
 
 
-_WAYS: dict[str, Callable[[Kind], Plan]] = {"docker": _docker, "path": _path, "debian": _debian}
+_ORIGINS: dict[str, Callable[[Kind], Plan]] = {"docker": _docker, "path": _path, "debian": _debian}

@@ -1,7 +1,7 @@
-"""Removes what a run has left: after a process of it that was killed, and could not tidy up.
+"""Clean up after a pytest worker that was killed before it could stop its servers.
 
-All that one run starts bears the run's name: its containers and networks by theirs, its processes
-by the folder that they work in, libvirt's by the folder that they are told of.
+Containers, networks and libvirt's folders carry the name of the test run. Other server processes
+are recognized by their working directory.
 """
 
 from __future__ import annotations
@@ -18,26 +18,29 @@ _VARIABLE = "DISTJOB_TEST_RUN"
 
 
 def name_of_this_run() -> str:
-    """The same in all processes of a run, and in no other: process ids repeat across containers."""
+    """Return a name that all processes of this run share. A pid alone repeats across containers."""
     return os.environ.setdefault(_VARIABLE, f"distjob-test-{os.getpid()}-{secrets.token_hex(4)}")
 
 
 def reap(folder: Path) -> list[str]:
-    """End and remove what is there yet of this run, whose processes work below ``folder``."""
-    found = []
+    """Remove this run's containers, networks and the processes working below ``folder``.
+
+    Returns a description of each thing that was removed.
+    """
+    removed = []
     name = name_of_this_run()
-    for what, listing, removal in (
+    for kind, listing, removal in (
         ("containers", ("ps", "-aq"), ("rm", "--force", "--volumes")),
         ("networks", ("network", "ls", "-q"), ("network", "rm")),
     ):
-        if left := (run("docker", *listing, "--filter", f"name={name}") or "").split():
-            found.append(f"{len(left)} {what}")
-            run("docker", *removal, *left)
+        if ids := (run("docker", *listing, "--filter", f"name={name}") or "").split():
+            removed.append(f"{len(ids)} {kind}")
+            run("docker", *removal, *ids)
     for process in Path("/proc").iterdir():
         if process.name.isdigit() and int(process.name) != os.getpid():
-            with suppress(OSError):  # it is gone, or another user's
-                ours = f"{name}-libvirt-".encode() in (process / "cmdline").read_bytes()
-                if ours or folder in (process / "cwd").readlink().parents:
+            with suppress(OSError):  # the process has exited, or belongs to another user
+                is_libvirt = f"{name}-libvirt-".encode() in (process / "cmdline").read_bytes()
+                if is_libvirt or folder in (process / "cwd").readlink().parents:
                     os.kill(int(process.name), signal.SIGKILL)
-                    found.append(f"process {process.name}")
-    return found
+                    removed.append(f"process {process.name}")
+    return removed

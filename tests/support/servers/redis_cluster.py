@@ -1,6 +1,6 @@
-"""A Redis Cluster, three primaries with a replica each: the fixture `redis_cluster`.
+"""The fixture `redis_cluster`: three primaries with one replica each.
 
-A node is given up after `NODE_TIMEOUT` seconds, so that a failover takes three or four.
+A node counts as failed after `NODE_TIMEOUT` seconds, so a fail-over takes three or four seconds.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from support.servers.plan import Plan
 from support.servers.redis_one import FSYNC, PERSISTENT, RedisServer, redis_plan, redis_process
 
 NODE_TIMEOUT = 2.0
-GIVEN_UP = 7.0
-"""Seconds; after five a replica gives up an orderly failover, as where its primary is busy."""
+FAILOVER_RETRY = 7.0
+"""Seconds before CLUSTER FAILOVER is repeated: a replica gives up after five."""
 
 
 @dataclass(frozen=True)
 class Member:
-    """A line of CLUSTER NODES."""
+    """One line of the reply to CLUSTER NODES."""
 
     id: str
     address: str
@@ -35,48 +35,56 @@ class Member:
 
     @property
     def leads(self) -> bool:
-        """Whether it is a primary, and well."""
+        """Whether the node is a healthy primary."""
         return "master" in self.flags and not self.flags & {"fail", "fail?"}
 
 
 class RedisCluster(Group):
-    """Six nodes, each a `RedisServer`."""
+    """A Redis Cluster of six nodes."""
 
     def __init__(self, nodes: list[RedisServer]) -> None:
         self.nodes: list[RedisServer] = nodes
 
     @property
     def startup(self) -> list[tuple[str, int]]:
-        """Where the nodes are."""
+        """The host and port of each node."""
         return [(node.host, node.port) for node in self.nodes]
 
     def primaries(self) -> list[RedisServer]:
-        """The nodes that have slots and are well, by the view of one that answers."""
-        return [self._at(one.address) for one in self._view() if one.leads and one.slots]
+        """Return the healthy primaries that serve slots, as seen by the first node that replies."""
+        return [
+            self._node_at(member.address)
+            for member in self._view()
+            if member.leads and member.slots
+        ]
 
     def owner(self, slot: int) -> RedisServer:
-        """The primary that has ``slot``; waits while there is none."""
-        found: list[str] = []
+        """Wait until a healthy primary serves ``slot``, and return it."""
+        matches: list[str] = []
 
-        def look() -> bool:
-            view = [one for one in self._view() if one.leads]
-            found[:] = [one.address for one in view if any(_holds(s, slot) for s in one.slots)]
-            return bool(found)
+        def find_owner() -> bool:
+            view = [member for member in self._view() if member.leads]
+            matches[:] = [
+                member.address for member in view if any(_contains(s, slot) for s in member.slots)
+            ]
+            return bool(matches)
 
-        wait_for_server(look, f"a primary of slot {slot}")
-        return self._at(found[0])
+        wait_for_server(find_owner, f"a primary of slot {slot}")
+        return self._node_at(matches[0])
 
     def replica_of(self, primary: RedisServer) -> RedisServer:
-        """A replica of ``primary``."""
+        """Return a healthy replica of ``primary``."""
         view = self._view()
-        wanted = next(one.id for one in view if one.address == primary.address)
-        found = (one for one in view if one.primary_id == wanted and "fail" not in one.flags)
-        return self._at(next(found).address)
+        wanted = next(member.id for member in view if member.address == primary.address)
+        matches = (
+            member for member in view if member.primary_id == wanted and "fail" not in member.flags
+        )
+        return self._node_at(next(matches).address)
 
     def fail_over(self, primary: RedisServer | None = None) -> RedisServer:
-        """Have ``primary``, default the first, and its replica change places, in good order.
+        """Promote the replica of ``primary`` (default: the first primary) gracefully.
 
-        Returns the new primary when every node knows.
+        Returns the new primary, once every node knows of it.
         """
         old = primary or self.primaries()[0]
         new = self.replica_of(old)
@@ -84,89 +92,92 @@ class RedisCluster(Group):
 
         def changed() -> bool:
             nonlocal due
-            if clock.monotonic() >= due and not self._sees(new, new, old):
+            if clock.monotonic() >= due and not self._sees_failover(new, new, old):
                 new.cli("cluster", "failover")
-                due = clock.monotonic() + GIVEN_UP
-            return all(self._sees(node, new, old) for node in self.nodes)
+                due = clock.monotonic() + FAILOVER_RETRY
+            return all(self._sees_failover(node, new, old) for node in self.nodes)
 
         wait_for_server(changed, f"{new.address} in the place of {old.address}")
         new.touched = True
         return new
 
     def wait_until_ready(self) -> None:
-        """Return when all nodes are up, see each other, and each primary has a replica in step."""
+        """Wait until all nodes are up and connected, and each primary has a synchronized replica."""
         for node in self.nodes:
             node.wait_until_ready()
-        wait_for_server(lambda: all(map(self._content, self.nodes)), "a healthy Redis Cluster")
+        wait_for_server(lambda: all(map(self._is_healthy, self.nodes)), "a healthy Redis Cluster")
 
-    def _content(self, node: RedisServer) -> bool:
+    def _is_healthy(self, node: RedisServer) -> bool:
         view = members(node)
-        well = all(one.connected and not one.flags & {"fail", "fail?", "handshake"} for one in view)
-        if len(view) != len(self.nodes) or not well:
+        all_connected = all(
+            member.connected and not member.flags & {"fail", "fail?", "handshake"}
+            for member in view
+        )
+        if len(view) != len(self.nodes) or not all_connected:
             return False
         if "cluster_state:ok" not in node.ask("CLUSTER", "INFO"):
             return False
-        followed = {one.primary_id for one in view}
-        if any(one.id not in followed for one in view if one.slots):
+        followed = {member.primary_id for member in view}
+        if any(member.id not in followed for member in view if member.slots):
             return False
-        told = node.ask("INFO", "replication")
-        return "role:master" in told or "master_link_status:up" in told
+        info = node.ask("INFO", "replication")
+        return "role:master" in info or "master_link_status:up" in info
 
-    def _sees(self, node: RedisServer, new: RedisServer, old: RedisServer) -> bool:
-        leads = {one.address: one.leads and bool(one.slots) for one in members(node)}
+    def _sees_failover(self, node: RedisServer, new: RedisServer, old: RedisServer) -> bool:
+        leads = {member.address: member.leads and bool(member.slots) for member in members(node)}
         return leads.get(new.address, False) and not leads.get(old.address, True)
 
     def _view(self) -> list[Member]:
         return next(view for view in map(members, self.nodes) if view)
 
-    def _at(self, address: str) -> RedisServer:
+    def _node_at(self, address: str) -> RedisServer:
         return next(node for node in self.nodes if node.address == address)
 
 
 def members(node: RedisServer) -> list[Member]:
-    """CLUSTER NODES as ``node`` tells it; empty if it does not."""
-    found = []
+    """Return the cluster's members as ``node`` sees them, or [] if it does not reply."""
+    matches = []
     for line in node.ask("CLUSTER", "NODES").splitlines():
-        words = line.split()
-        if len(words) >= 8:
-            name, address, flags, primary = words[:4]
-            spans = tuple(span for span in words[8:] if not span.startswith("["))
+        fields = line.split()
+        if len(fields) >= 8:
+            name, address, flags, primary = fields[:4]
+            spans = tuple(span for span in fields[8:] if not span.startswith("["))
             kinds = frozenset(flags.split(","))
-            where = address.partition("@")[0]
-            found.append(Member(name, where, kinds, primary, words[7] == "connected", spans))
-    return found
+            host_port = address.partition("@")[0]
+            matches.append(Member(name, host_port, kinds, primary, fields[7] == "connected", spans))
+    return matches
 
 
-def _holds(span: str, slot: int) -> bool:
+def _contains(span: str, slot: int) -> bool:
     first, _, last = span.partition("-")
     return int(first) <= slot <= int(last or first)
 
 
 @pytest.fixture(scope="session")
 def redis_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisCluster]:
-    """Six nodes, shared by all tests of the run; after each they are healthy again.
+    """Provide a cluster that the whole run shares. Its nodes are restored after each test.
 
-    Who is primary of which slots stays as the last test left it.
+    Fail-overs and slot moves are not undone.
     """
-    found = redis_plan()
+    plan = redis_plan()
     with ExitStack() as stack:
-        if found.way == "docker":
+        if plan.origin == "docker":
             settings = {
-                "DISTJOB_REDIS_IMAGE": found.what,
+                "DISTJOB_REDIS_IMAGE": plan.target,
                 "DISTJOB_REDIS_NODE_TIMEOUT_MS": f"{NODE_TIMEOUT * 1000:.0f}",
                 **FSYNC,
             }
-            up = composed("redis/cluster.compose.yaml", settings, net="DISTJOB_REDIS_NET")
-            there = stack.enter_context(up)
-            machines = [there[f"node{i}"] for i in range(1, 7)]
-            cluster = RedisCluster([RedisServer(one, 6379, one.address) for one in machines])
+            compose = composed("redis/cluster.compose.yaml", settings, net="DISTJOB_REDIS_NET")
+            services = stack.enter_context(compose)
+            machines = [services[f"node{i}"] for i in range(1, 7)]
+            cluster = RedisCluster([RedisServer(m, 6379, m.address) for m in machines])
         else:
-            cluster = RedisCluster(_processes(found, tmp_path_factory, stack))
+            cluster = RedisCluster(_processes(plan, tmp_path_factory, stack))
         cluster.wait_until_ready()
         yield stack.enter_context(running("redis_cluster", cluster))
 
 
-def _processes(found: Plan, folders: pytest.TempPathFactory, stack: ExitStack) -> list[RedisServer]:
+def _processes(plan: Plan, folders: pytest.TempPathFactory, stack: ExitStack) -> list[RedisServer]:
     flags = [
         *PERSISTENT,
         *("--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"),
@@ -175,7 +186,7 @@ def _processes(found: Plan, folders: pytest.TempPathFactory, stack: ExitStack) -
     ]
     nodes = []
     for i in range(1, 7):
-        node = redis_process(found, folders.mktemp(f"node{i}"), *flags)
+        node = redis_process(plan, folders.mktemp(f"node{i}"), *flags)
         stack.callback(node.kill)
         nodes.append(node)
     for node in nodes:
@@ -197,8 +208,10 @@ def _join(nodes: list[RedisServer]) -> None:
         lambda: all(len(members(node)) == 6 for node in nodes), "nodes that know each other"
     )
     for primary, replica in zip(nodes[:3], nodes[3:], strict=True):
-        known = next(one.id for one in members(replica) if one.address == primary.address)
-        reply = replica.ask("CLUSTER", "REPLICATE", known)
+        primary_id = next(
+            member.id for member in members(replica) if member.address == primary.address
+        )
+        reply = replica.ask("CLUSTER", "REPLICATE", primary_id)
         if not reply.startswith("+OK"):
             msg = f"CLUSTER REPLICATE failed: {reply}"
             raise RuntimeError(msg)

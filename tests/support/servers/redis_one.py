@@ -1,4 +1,4 @@
-"""One Redis or Valkey: the fixture `redis_server`."""
+"""Fixtures for a single Redis or Valkey server."""
 
 from __future__ import annotations
 
@@ -19,18 +19,19 @@ from support.servers.plan import Plan, lacking, prepared, process_plan, required
 
 PERSISTENT = ("--appendonly", "yes", "--save", "")
 FSYNC = {"DISTJOB_REDIS_FSYNC": "everysec"}
-"""For compose files: quicker than what they are set to, and enough for the kills of tests."""
+"""Overrides the compose files' fsync policy: it is faster, and survives a killed server."""
 
 
 class RedisServer(Node):
-    """A server of the tests' own. After `stop` or `kill`, `start` brings it back with its data."""
+    """One Redis server. After `stop` or `kill`, `start` restarts it with its data."""
 
     tls = True
-    """Whether it was built with TLS; where not, some Valkeys crash if it is switched on."""
+    """Whether the server was built with TLS. Some Valkey builds without it crash if it is enabled.
+    """
     tls_port = 0
-    """Where TLS may be switched on: `CONFIG SET tls-port` with `inner_tls_port`."""
+    """The port on which clients reach TLS, after `CONFIG SET tls-port` with `inner_tls_port`."""
     inner_tls_port = 0
-    """`tls_port`, as the server sees it."""
+    """The TLS port inside the container."""
 
     def __init__(self, machine: Machine, port: int, host: str = "127.0.0.1") -> None:
         super().__init__(machine, host, port)
@@ -39,51 +40,51 @@ class RedisServer(Node):
     def answers(self) -> bool:
         if not self.ask("PING").startswith("+PONG"):
             return False
-        told = dict(re.findall(r"(redis|valkey)_version:([\d.]+)", self.ask("INFO", "server")))
-        self.version = told.get("valkey") or told.get("redis", "")
+        versions = dict(re.findall(r"(redis|valkey)_version:([\d.]+)", self.ask("INFO", "server")))
+        self.version = versions.get("valkey") or versions.get("redis", "")
         return True
 
-    def ask(self, *words: str) -> str:
-        """The first bytes of what it replies, as they are; "" if it does not."""
+    def ask(self, *args: str) -> str:
+        """Send an inline command and return the start of the raw reply, or "" on failure."""
         try:
-            with self.link() as link:
-                link.sendall(f"{' '.join(words)}\r\n".encode())
-                return link.recv(65536).decode(errors="replace")
+            with self.connect() as sock:
+                sock.sendall(f"{' '.join(args)}\r\n".encode())
+                return sock.recv(65536).decode(errors="replace")
         except OSError:
             return ""
 
-    def link(self) -> socket.socket:
-        """A connection to it; raises OSError."""
+    def connect(self) -> socket.socket:
+        """Open a connection to the server; raise OSError on failure."""
         return socket.create_connection((self.host, self.port), timeout=1.0)
 
-    def cli(self, *words: str) -> str:
-        """What redis-cli, run beside the server, prints."""
-        inside = (
+    def cli(self, *args: str) -> str:
+        """Run redis-cli against this server and return its output."""
+        address = (
             ("-p", "6379") if self.kind == "docker" else ("-h", self.host, "-p", str(self.port))
         )
-        return self.exec("redis-cli", *inside, *words)
+        return self.exec("redis-cli", *address, *args)
 
 
 def redis_process(
-    found: Plan,
+    plan: Plan,
     folder: Path,
     *flags: str,
     config: Path | None = None,
     env: Mapping[str, str] | None = None,
 ) -> RedisServer:
-    """A process on loopback, started, but perhaps not ready yet."""
+    """Start a Redis process on loopback. Do not wait until it is ready."""
     port = free_port()
-    where = ("--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder))
-    argv = (found.what, *([str(config)] if config else []), *where, *flags)
-    server = RedisServer(Process(found, argv, folder, env), port)
-    server.tls = b"SSL_CTX_" in Path(found.what).read_bytes()
+    options = ("--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder))
+    argv = (plan.target, *([str(config)] if config else []), *options, *flags)
+    server = RedisServer(Process(plan, argv, folder, env), port)
+    server.tls = b"SSL_CTX_" in Path(plan.target).read_bytes()
     server.tls_port = server.inner_tls_port = free_port()
     server.machine.start()
     return server
 
 
 class RedisSocket(RedisServer):
-    """A server that listens on a Unix socket, ``path``, and on nothing else."""
+    """A server that listens only on the Unix socket ``path``."""
 
     def __init__(self, machine: Machine, path: Path) -> None:
         super().__init__(machine, 0)
@@ -94,30 +95,30 @@ class RedisSocket(RedisServer):
     def address(self) -> str:
         return str(self.path)
 
-    def link(self) -> socket.socket:
-        link = socket.socket(socket.AF_UNIX)
-        link.settimeout(1.0)
+    def connect(self) -> socket.socket:
+        sock = socket.socket(socket.AF_UNIX)
+        sock.settimeout(1.0)
         try:
-            link.connect(str(self.path))
+            sock.connect(str(self.path))
         except OSError:
-            link.close()
+            sock.close()
             raise
-        return link
+        return sock
 
 
 def redis_plan() -> Plan:
-    """How to get a Redis; skips the test if there is none."""
+    """Return the origin of the Redis servers; skip the test if there is none."""
     return required(prepared("redis"))
 
 
 @pytest.fixture(scope="session")
 def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
-    """The server, shared by all tests of the run: each puts it back as it found it."""
-    found = redis_plan()
-    if found.way == "docker":
+    """Provide one server that the whole run shares. A test must undo its changes to the config."""
+    plan = redis_plan()
+    if plan.origin == "docker":
         port, tls_port = free_port(), free_port()
         settings = {
-            "DISTJOB_REDIS_IMAGE": found.what,
+            "DISTJOB_REDIS_IMAGE": plan.target,
             "DISTJOB_REDIS_PORT": str(port),
             "DISTJOB_REDIS_TLS_PORT": str(tls_port),
             **FSYNC,
@@ -129,7 +130,7 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
             with running("redis_server", server):
                 yield server
         return
-    server = redis_process(found, tmp_path_factory.mktemp("redis"), *PERSISTENT)
+    server = redis_process(plan, tmp_path_factory.mktemp("redis"), *PERSISTENT)
     try:
         server.wait_until_ready()
         with running("redis_server", server):
@@ -140,14 +141,14 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
 
 @pytest.fixture(scope="session")
 def redis_socket() -> Iterator[RedisSocket]:
-    """A server on a Unix socket. Always a process, as a socket does not leave a container."""
-    found = process_plan("redis")
-    # Not pytest's folder: the path of a socket must be short.
+    """Provide a server on a Unix socket. It is a process: a container's socket is not reachable."""
+    plan = process_plan("redis")
+    # The path of a socket must be short, and pytest's temporary folders are too long.
     with tempfile.TemporaryDirectory(prefix="distjob-") as name:
         folder = Path(name)
         path = folder / "redis.sock"
-        where = ("--port", "0", "--unixsocket", str(path), "--dir", str(folder))
-        server = RedisSocket(Process(found, (found.what, *where, *PERSISTENT), folder), path)
+        options = ("--port", "0", "--unixsocket", str(path), "--dir", str(folder))
+        server = RedisSocket(Process(plan, (plan.target, *options, *PERSISTENT), folder), path)
         server.machine.start()
         try:
             server.wait_until_ready()
@@ -158,25 +159,25 @@ def redis_socket() -> Iterator[RedisSocket]:
 
 
 class RedisClock(RedisServer):
-    """A server whose wall clock can be set, by a file that its clock is read from."""
+    """A server whose wall clock is offset by the value in ``file``, through libfaketime."""
 
     file: Path
 
-    def set_by(self, seconds: float) -> None:
-        """From now on it is so far from this host's; it takes a moment to look at the file."""
+    def set_offset(self, seconds: float) -> None:
+        """Offset the server's clock by ``seconds``, and wait until the server reports it."""
         self.file.write_text(f"{seconds:+f}\n")
 
-        def shown() -> bool:
+        def offset_applied() -> bool:
             ahead = int(re.findall(r"\d+", self.ask("TIME"))[2]) - clock.wall()
             return abs(ahead - seconds) < 1.5
 
-        wait_for(shown, f"a clock that is set by {seconds:+g} s")
+        wait_for(offset_applied, f"a clock offset of {seconds:+g} s")
 
 
 @pytest.fixture
 def redis_clock(tmp_path: Path) -> Iterator[RedisClock]:
-    """A server of the test's own. Always a process, which is given a library of Debian's."""
-    found = process_plan("redis")
+    """Provide a server with an adjustable clock, for this test alone. It is always a process."""
+    plan = process_plan("redis")
     try:
         library = faketime()
     except UnavailableError as error:
@@ -191,11 +192,11 @@ def redis_clock(tmp_path: Path) -> Iterator[RedisClock]:
         "FAKETIME_NO_CACHE": "1",
         "FAKETIME_DONT_FAKE_MONOTONIC": "1",
     }
-    server = redis_process(found, tmp_path, *PERSISTENT, env=env)
-    made = RedisClock(server.machine, server.port)
-    made.file = file
+    server = redis_process(plan, tmp_path, *PERSISTENT, env=env)
+    with_clock = RedisClock(server.machine, server.port)
+    with_clock.file = file
     try:
-        made.wait_until_ready()
-        yield made
+        with_clock.wait_until_ready()
+        yield with_clock
     finally:
-        made.kill()
+        with_clock.kill()

@@ -1,6 +1,6 @@
-"""A Redis primary, a replica and three Sentinels: the fixture `redis_sentinel`.
+"""The fixture `redis_sentinel`: a primary, a replica and three Sentinels.
 
-A primary is given up after `DOWN_AFTER` seconds, so that a failover takes three or four.
+A primary counts as down after `DOWN_AFTER` seconds, so a fail-over takes three or four seconds.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from support.servers.plan import Plan
 from support.servers.redis_one import FSYNC, PERSISTENT, RedisServer, redis_plan, redis_process
 
 DOWN_AFTER = 2.0
-NOBODY = ("", 0)
+NO_ADDRESS = ("", 0)
 FAILOVER = 2.0
-"""Seconds; after twice that a failover may be tried again."""
+"""Sentinel's failover-timeout in seconds. A failed fail-over is retried after twice this time."""
 
 
 class RedisSentinel(Group):
-    """``redises``, two, of which one is primary, and ``watchers``, three, who know which."""
+    """Two Redis servers (``redises``) and the three Sentinels (``watchers``) that monitor them."""
 
     name = "distjob"
 
@@ -37,63 +37,67 @@ class RedisSentinel(Group):
 
     @property
     def sentinels(self) -> list[tuple[str, int]]:
-        """Where the Sentinels are."""
+        """The host and port of each Sentinel."""
         return [(node.host, node.port) for node in self.watchers]
 
     def primary(self) -> RedisServer:
-        """The node that most of the Sentinels take for the primary."""
-        wait_for_server(lambda: self._voted() != NOBODY, "Sentinels that agree")
-        return self._at(self._voted())
+        """Return the server that a majority of the Sentinels names as the primary."""
+        wait_for_server(lambda: self._agreed_primary() != NO_ADDRESS, "Sentinels that agree")
+        return self._node_at(self._agreed_primary())
 
     def replica(self) -> RedisServer:
-        """The node that is not the primary."""
+        """Return the server that is not the primary."""
         primary = self.primary()
         return next(node for node in self.redises if node is not primary)
 
     def fail_over(self) -> RedisServer:
-        """Have a Sentinel make the replica the primary, and return it when all know."""
+        """Promote the replica through a Sentinel, and return it once all Sentinels name it."""
         new = self.replica()
 
-        def ordered() -> bool:
-            # Refused while the last one is not over, or the replica not in step.
+        def failover_started() -> bool:
+            # Refused while another fail-over is in progress, or the replica is not synchronized.
             return self.watchers[0].ask("SENTINEL", "FAILOVER", self.name).startswith("+OK")
 
-        wait_for_server(ordered, "a Sentinel that begins a failover")
+        wait_for_server(failover_started, "a Sentinel that begins a failover")
         wait_for_server(
-            lambda: self._voted(all_of_them=True) == (new.host, new.port), "the failover"
+            lambda: self._agreed_primary(unanimous=True) == (new.host, new.port), "the failover"
         )
         wait_for_server(lambda: _role(new) == "master", f"{new.address} as primary")
         new.touched = True
         return new
 
     def wait_until_ready(self) -> None:
-        """Return when all agree who is primary, and the replica follows it."""
+        """Wait until all Sentinels agree on the primary and the replica follows it."""
         for node in self.nodes:
             node.wait_until_ready()
-        wait_for_server(lambda: self._voted(all_of_them=True) != NOBODY, "Sentinels that agree")
+        wait_for_server(
+            lambda: self._agreed_primary(unanimous=True) != NO_ADDRESS, "Sentinels that agree"
+        )
         primary, replica = self.primary(), self.replica()
         if _role(replica) == "master":
-            # One that died as the primary comes back as one; Sentinel would let it be for 8 s.
+            # A killed primary restarts as a primary, and Sentinel would wait 8 s to demote it.
             replica.ask("REPLICAOF", primary.host, str(primary.port))
         wait_for_server(lambda: _role(primary) == "master", f"{primary.address} as primary")
         wait_for_server(lambda: _follows(replica, primary), f"{replica.address} as replica")
-        wait_for_server(self._complete, "Sentinels that know each other and the replica")
+        wait_for_server(
+            self._sentinels_know_everyone, "Sentinels that know each other and the replica"
+        )
 
-    def _voted(self, *, all_of_them: bool = False) -> tuple[str, int]:
-        """What most, or all, Sentinels say; `NOBODY` if there is no such."""
-        votes = [_primary_by(node, self.name) for node in self.watchers]
+    def _agreed_primary(self, *, unanimous: bool = False) -> tuple[str, int]:
+        """Return the primary that a majority (or all) of the Sentinels name, or `NO_ADDRESS`."""
+        votes = [_primary_named_by(node, self.name) for node in self.watchers]
         best = max(votes, key=votes.count)
-        needed = len(votes) if all_of_them else len(votes) // 2 + 1
-        return best if votes.count(best) >= needed else NOBODY
+        needed = len(votes) if unanimous else len(votes) // 2 + 1
+        return best if votes.count(best) >= needed else NO_ADDRESS
 
-    def _at(self, address: tuple[str, int]) -> RedisServer:
+    def _node_at(self, address: tuple[str, int]) -> RedisServer:
         return next(node for node in self.redises if (node.host, node.port) == address)
 
-    def _complete(self) -> bool:
+    def _sentinels_know_everyone(self) -> bool:
         for node in self.watchers:
             with _client(node) as client:
-                state = _asked(client.sentinel_master, self.name)
-                replicas = _asked(client.sentinel_slaves, self.name)
+                state = _reply_or_none(client.sentinel_master, self.name)
+                replicas = _reply_or_none(client.sentinel_slaves, self.name)
             if not state or state["num-other-sentinels"] != 2 or "down" in str(state["flags"]):
                 return False
             if len(replicas) != 1 or replicas[0]["flags"] != "slave":
@@ -107,74 +111,67 @@ def _client(node: RedisServer) -> redis.Redis:
     )
 
 
-def _asked(call: Any, *arguments: str) -> Any:
-    """Its reply, or None if the server is away or refuses for now."""
+def _reply_or_none(call: Any, *arguments: str) -> Any:
+    """Return the reply of ``call``, or None if the server is down or refuses the command."""
     try:
         return call(*arguments)
     except redis.RedisError:
         return None
 
 
-def _primary_by(node: RedisServer, name: str) -> tuple[str, int]:
+def _primary_named_by(node: RedisServer, name: str) -> tuple[str, int]:
     with _client(node) as client:
-        found = _asked(client.sentinel_get_master_addr_by_name, name)
-    return (str(found[0]), int(found[1])) if found else NOBODY
+        address = _reply_or_none(client.sentinel_get_master_addr_by_name, name)
+    return (str(address[0]), int(address[1])) if address else NO_ADDRESS
 
 
 def _role(node: RedisServer) -> str:
     with _client(node) as client:
-        said = _asked(client.role)
-    return str(said[0]) if said else ""
+        role = _reply_or_none(client.role)
+    return str(role[0]) if role else ""
 
 
 def _follows(replica: RedisServer, primary: RedisServer) -> bool:
     with _client(replica) as client:
-        said = _asked(client.role)
-    return (
-        bool(said)
-        and said[0] == "slave"
-        and said[1:4]
-        == [
-            primary.host,
-            primary.port,
-            "connected",
-        ]
-    )
+        role = _reply_or_none(client.role)
+    return bool(role) and role[:4] == ["slave", primary.host, primary.port, "connected"]
 
 
 @pytest.fixture(scope="session")
 def redis_sentinel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisSentinel]:
-    """Two and three, shared by all tests of the run; after each they are healthy again."""
-    found = redis_plan()
+    """Provide a Sentinel setup that the whole run shares. It is restored after each test."""
+    plan = redis_plan()
     with ExitStack() as stack:
-        if found.way == "docker":
+        if plan.origin == "docker":
             settings = {
-                "DISTJOB_REDIS_IMAGE": found.what,
+                "DISTJOB_REDIS_IMAGE": plan.target,
                 "DISTJOB_REDIS_DOWN_AFTER_MS": f"{DOWN_AFTER * 1000:.0f}",
                 "DISTJOB_REDIS_FAILOVER_MS": f"{FAILOVER * 1000:.0f}",
                 **FSYNC,
             }
-            up = composed("redis/sentinel.compose.yaml", settings, net="DISTJOB_REDIS_NET")
-            there = stack.enter_context(up)
+            compose = composed("redis/sentinel.compose.yaml", settings, net="DISTJOB_REDIS_NET")
+            services = stack.enter_context(compose)
             redises = [
-                RedisServer(there[name], 6379, there[name].address)
+                RedisServer(services[name], 6379, services[name].address)
                 for name in ("primary", "replica")
             ]
             names = [f"sentinel{i}" for i in (1, 2, 3)]
-            watchers = [RedisServer(there[name], 26379, there[name].address) for name in names]
+            watchers = [
+                RedisServer(services[name], 26379, services[name].address) for name in names
+            ]
         else:
-            redises, watchers = _processes(found, tmp_path_factory, stack)
+            redises, watchers = _processes(plan, tmp_path_factory, stack)
         group = RedisSentinel(redises, watchers)
         group.wait_until_ready()
         yield stack.enter_context(running("redis_sentinel", group))
 
 
 def _processes(
-    found: Plan, folders: pytest.TempPathFactory, stack: ExitStack
+    plan: Plan, folders: pytest.TempPathFactory, stack: ExitStack
 ) -> tuple[list[RedisServer], list[RedisServer]]:
-    primary = _redis(found, folders.mktemp("primary"))
+    primary = _redis(plan, folders.mktemp("primary"))
     stack.callback(primary.kill)
-    replica = _redis(found, folders.mktemp("replica"), f"replicaof 127.0.0.1 {primary.port}")
+    replica = _redis(plan, folders.mktemp("replica"), f"replicaof 127.0.0.1 {primary.port}")
     stack.callback(replica.kill)
     watchers = []
     for i in (1, 2, 3):
@@ -186,16 +183,16 @@ def _processes(
             f"sentinel down-after-milliseconds distjob {DOWN_AFTER * 1000:.0f}\n"
             f"sentinel failover-timeout distjob {FAILOVER * 1000:.0f}\n"
         )
-        argv = (found.what, str(config), "--sentinel")
-        watcher = RedisServer(Process(found, argv, folder), port)
+        argv = (plan.target, str(config), "--sentinel")
+        watcher = RedisServer(Process(plan, argv, folder), port)
         stack.callback(watcher.kill)
         watcher.machine.start()
         watchers.append(watcher)
     return [primary, replica], watchers
 
 
-def _redis(found: Plan, folder: Path, *lines: str) -> RedisServer:
-    """With a file for its settings, where Sentinel can write down who is primary."""
+def _redis(plan: Plan, folder: Path, *lines: str) -> RedisServer:
+    """Start a Redis with a config file, which Sentinel rewrites at a fail-over."""
     config = folder / "redis.conf"
     config.write_text("".join(f"{line}\n" for line in ("repl-diskless-sync-delay 0", *lines)))
-    return redis_process(found, folder, *PERSISTENT, config=config)
+    return redis_process(plan, folder, *PERSISTENT, config=config)

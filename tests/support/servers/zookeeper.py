@@ -1,4 +1,4 @@
-"""ZooKeeper as the tests see it, one node or three; `zookeeper_fixtures` starts them."""
+"""Handles for one ZooKeeper node and for an ensemble. `zookeeper_fixtures` starts them."""
 
 from __future__ import annotations
 
@@ -16,81 +16,82 @@ from support.servers.node import Group, Node, wait_for_server
 
 
 class ZookeeperNode(Node):
-    """One ZooKeeper."""
+    """One ZooKeeper server."""
 
     tls_port = 0
-    """Of one that was spawned with ``tls=True``."""
+    """The TLS port of a node that was spawned with ``tls=True``."""
 
     @property
     def hosts(self) -> str:
-        """As the setting of that name takes them."""
+        """The value for the setting ``zookeeper.hosts``."""
         return self.address
 
     def answers(self) -> bool:
-        told = self.ask("srvr")
-        found = re.search(r"version: ([\d.]+)", told)
+        report = self.ask("srvr")
+        found = re.search(r"version: ([\d.]+)", report)
         self.version = found[1] if found else ""
-        return "Mode: " in told and (not self.tls_port or self._shakes_hands())
+        return "Mode: " in report and (not self.tls_port or self._tls_is_ready())
 
-    def _shakes_hands(self) -> bool:
-        """Whether TLS is answered; the first time takes a JVM seconds, which no client grants."""
+    def _tls_is_ready(self) -> bool:
+        """Try a TLS handshake. The JVM's first one takes longer than a client would wait."""
         context = ssl.create_default_context()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         try:
-            with socket.create_connection((self.host, self.tls_port), timeout=20.0) as link:
-                context.wrap_socket(link).close()
+            with socket.create_connection((self.host, self.tls_port), timeout=20.0) as sock:
+                context.wrap_socket(sock).close()
         except OSError as error:
-            return "ALERT" in str(getattr(error, "reason", ""))  # it wants a certificate of ours
+            # the server demands a client certificate
+            return "ALERT" in str(getattr(error, "reason", ""))
         return True
 
     def mode(self) -> str:
-        """standalone, leader or follower; "" while it serves nobody."""
+        """Return "standalone", "leader" or "follower", or "" while the node is not serving."""
         found = re.search(r"Mode: (\w+)", self.ask("srvr"))
         return found[1] if found else ""
 
     def ask(self, word: str) -> str:
-        """Its reply to a four letter word such as ``srvr``, ``cons`` or ``mntr``; "" if none."""
-        said = b""
+        """Send a four-letter command such as ``srvr`` and return the reply, or "" on failure."""
+        reply = b""
         try:
-            with socket.create_connection((self.host, self.port), timeout=1.0) as link:
-                link.sendall(word.encode())
-                while more := link.recv(65536):
-                    said += more
+            with socket.create_connection((self.host, self.port), timeout=1.0) as sock:
+                sock.sendall(word.encode())
+                while chunk := sock.recv(65536):
+                    reply += chunk
         except OSError:
             return ""
-        return said.decode(errors="replace")
+        return reply.decode(errors="replace")
 
     def wipe(self) -> None:
-        """Take all its data away, and start it again if it ran, as one that has never been used."""
+        """Delete the node's data and kill it, so that it starts empty."""
         self.exec("rm", "-rf", *(f"{folder}/version-2" for folder in self._folders))
         self.kill()
 
     def back_up(self) -> None:
-        """Copy its data as they are, while it runs, for `restore`."""
+        """Copy the running node's data, for `restore`."""
         for folder in self._folders:
             self.exec("sh", "-c", f"cd {folder}; rm -rf backup; cp -a version-2 backup")
 
     def restore(self) -> None:
-        """Kill it, and put what was backed up in the place of its data."""
+        """Replace the node's data with the backup, and kill the node."""
         for folder in self._folders:
             self.exec("sh", "-c", f"cd {folder}; rm -rf version-2; cp -a backup version-2")
         self.kill()
 
     @property
     def _folders(self) -> Sequence[str]:
-        """Of its data, where it runs."""
+        """The data directories on the server."""
         if self.kind == "docker":
             return "/data", "/datalog"
         return (str(self.machine._folder),)  # type: ignore[attr-defined]
 
-    def cli(self, *words: str) -> str:
-        """What zkCli.sh, run beside the server, prints."""
-        where = "127.0.0.1:2181" if self.kind == "docker" else self.address
-        return self.exec("zkCli.sh", "-server", where, *words)
+    def cli(self, *args: str) -> str:
+        """Run zkCli.sh against this node and return its output."""
+        address = "127.0.0.1:2181" if self.kind == "docker" else self.address
+        return self.exec("zkCli.sh", "-server", address, *args)
 
 
 class ZookeeperCluster(Group):
-    """Three nodes; any two of them can work."""
+    """An ensemble of three nodes, of which two form a quorum."""
 
     def __init__(self, nodes: Sequence[ZookeeperNode]) -> None:
         self.nodes: list[ZookeeperNode] = list(nodes)
@@ -117,22 +118,22 @@ class ZookeeperCluster(Group):
 
     @property
     def hosts(self) -> str:
-        """As the setting of that name takes them."""
+        """The value for the setting ``zookeeper.hosts``."""
         return ",".join(node.address for node in self.nodes)
 
     def leader(self) -> ZookeeperNode:
-        """The node that leads now."""
+        """Wait until there is exactly one leader, and return it."""
         found: list[ZookeeperNode] = []
 
-        def look() -> bool:
+        def find_leader() -> bool:
             found[:] = [node for node in self.nodes if node.mode() == "leader"]
             return len(found) == 1
 
-        wait_for_server(look, "a leader of the ZooKeeper ensemble")
+        wait_for_server(find_leader, "a leader of the ZooKeeper ensemble")
         return found[0]
 
     def fail_over(self) -> ZookeeperNode:
-        """Restart the leader, so that another one leads, which is returned."""
+        """Restart the leader and return the node that replaces it."""
         old = self.leader()
         old.stop()
         new = self.leader()
@@ -141,7 +142,7 @@ class ZookeeperCluster(Group):
         return new
 
     def wait_until_ready(self) -> None:
-        """Return when all three serve, one of them as the leader."""
+        """Wait until one node leads and both followers are synchronized."""
         for node in self.nodes:
             node.wait_until_ready()
         wait_for_server(self._agree, "all ZooKeeper nodes in one ensemble")

@@ -1,4 +1,4 @@
-"""Tests that hang come to an end; children have default signals, whatever pytest started with."""
+"""Hanging tests are interrupted, and child processes start with default signal handlers."""
 
 from __future__ import annotations
 
@@ -15,22 +15,23 @@ import pytest
 
 def test_children_have_default_signals():
     code = "import signal as s; print([*map(s.getsignal, (s.SIGINT, s.SIGQUIT, s.SIGHUP))])"
-    told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
-    assert told.stdout.count("SIG_DFL") == 2 and "default_int_handler" in told.stdout, told
+    child = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
+    assert child.stdout.count("SIG_DFL") == 2 and "default_int_handler" in child.stdout, child
 
-def test_ctrl_c_is_heard():
+def test_sigint_raises():
     with pytest.raises(KeyboardInterrupt):
         signal.raise_signal(signal.SIGINT)
 
-def test_a_hangup_is_not():
+def test_sighup_stays_ignored():
     signal.raise_signal(signal.SIGHUP)
 """
 HANGS = """
 import subprocess, sys, threading
 from concurrent.futures import ThreadPoolExecutor
-import pytest, ends
+import pytest
+from support.plugins import processes
 
-ends.AGAIN, ends.ALL_SERVERS, ends.LAST = 2.0, 2.0, 2
+processes.ALARM_INTERVAL, processes.FINAL_TEARDOWN_TIMEOUT, processes.EXIT_TIMEOUT = 2.0, 2.0, 2
 
 def test_in_a_pool():
     with ThreadPoolExecutor(1) as pool:
@@ -44,9 +45,9 @@ def fails_and_hangs():
 def test_in_its_tear_down(fails_and_hangs):
     assert False
 
-def test_with_a_child_that_hears_nothing():
+def test_with_a_child_that_ignores_sigint():
     code = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN); print(flush=True)"
-    with ends.started([sys.executable, "-c", code + "; signal.pause()"], stdout=-1) as child:
+    with processes.started([sys.executable, "-c", code + "; signal.pause()"], stdout=-1) as child:
         child.stdout.readline()
         child.send_signal(2)
         child.stdout.read()
@@ -55,35 +56,29 @@ def test_with_a_child_that_hears_nothing():
 
 @pytest.mark.long
 @pytest.mark.second_tier
-def test_ignored_signals_are_not_passed_on(tmp_path: Path) -> None:
-    told = run(tmp_path, SIGNALS, "trap '' INT QUIT HUP;")
-    assert "3 passed" in told.stdout, told.stdout
+def test_children_do_not_inherit_ignored_signals(tmp_path: Path) -> None:
+    result = run(tmp_path, SIGNALS, "trap '' INT QUIT HUP;")
+    assert "3 passed" in result.stdout, result.stdout
 
 
 @pytest.mark.long
 @pytest.mark.second_tier
-def test_whatever_hangs_comes_to_an_end(tmp_path: Path) -> None:
-    told = run(tmp_path, HANGS)
-    assert "3 failed, 1 error" in told.stdout, told.stdout
+def test_hanging_test_or_teardown_is_interrupted(tmp_path: Path) -> None:
+    result = run(tmp_path, HANGS)
+    assert "3 failed, 1 error" in result.stdout, result.stdout
 
 
-def run(folder: Path, tests: str, first: str = "") -> subprocess.CompletedProcess[str]:
-    """Pytest on ``tests``, after the shell has done ``first``; nothing of this run's settings."""
+def run(folder: Path, tests: str, setup: str = "") -> subprocess.CompletedProcess[str]:
+    """Run pytest on ``tests`` in a clean environment, after the shell commands ``setup``."""
     (folder / "test_inner.py").write_text(tests)
     (folder / "pytest.ini").write_text(f"[pytest]\npythonpath = {TESTS}\ntimeout = 2\n")
-    words = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-p",
-        "support.plugins.processes",
-        "-p",
-        "no:cacheprovider",
-        "-q",
-        ".",
-    ]
+    pytest_args = "-m pytest -p support.plugins.processes -p no:cacheprovider -q ."
     return subprocess.run(
-        ["sh", "-c", f'{first} exec "$@"', "sh", *words],
-        cwd=folder, capture_output=True, text=True, check=False, timeout=100,
+        ["sh", "-c", f'{setup} exec "$0" {pytest_args}', sys.executable],
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=100,
         env={"PATH": "/usr/bin:/bin", "PYTHONPATH": str(TESTS), "HOME": str(folder)},
-    )  # fmt: skip
+    )

@@ -32,7 +32,7 @@ def install(tmp_path, monkeypatch):
     return install
 
 
-def test_unknown_way_is_named(install, monkeypatch):
+def test_unknown_origin_is_named_in_the_error(install, monkeypatch):
     monkeypatch.setenv("DISTJOB_TEST_SERVERS", "dockr")
     plan = choose("etcd")
     assert (
@@ -43,31 +43,31 @@ def test_unknown_way_is_named(install, monkeypatch):
 
 def test_server_on_the_path_is_used_only_with_its_client(install):
     install("redis-server", "echo Redis server v=7.2.1")
-    assert not choose("redis").way
+    assert not choose("redis").origin
     assert "no redis-cli on the PATH" in choose("redis").failures
     install("redis-cli")
     plan = choose("redis")
-    assert (plan.way, plan.version, plan.failures) == ("path", "7.2.1", "no Docker engine")
+    assert (plan.origin, plan.version, plan.failures) == ("path", "7.2.1", "no Docker engine")
 
 
 @pytest.mark.parametrize(
     ("name", "value"),
     [("DISTJOB_TEST_SERVERS", "docker"), ("DISTJOB_IMAGES", "debian"), ("DISTJOB_ETCD_IMAGE", "x")],
 )
-def test_selected_way_is_not_replaced(install, monkeypatch, name, value):
+def test_selected_origin_has_no_fallback(install, monkeypatch, name, value):
     install("etcd", "echo etcd Version: 3.5.30")
     install("etcdctl")
-    assert choose("etcd").way == "path"
+    assert choose("etcd").origin == "path"
     monkeypatch.setenv(name, value)
-    assert not choose("etcd").way
+    assert not choose("etcd").origin
 
 
 def test_official_image_is_pulled_before_one_is_built(install, tmp_path):
     pulled = tmp_path / "pulled"
     install("docker", f'case $1 in pull) echo "$3" >{pulled} ;; image) [ -e {pulled} ] ;; esac')
     plan = choose("zookeeper")
-    assert (plan.way, plan.what) == ("docker", official("zookeeper"))
-    assert pulled.read_text().strip() == plan.what
+    assert (plan.origin, plan.target) == ("docker", official("zookeeper"))
+    assert pulled.read_text().strip() == plan.target
 
 
 @pytest.mark.parametrize("server", KINDS)
@@ -93,7 +93,7 @@ def test_missing_server_fails_where_servers_are_required(install, monkeypatch, v
 @pytest.mark.long
 def test_last_lines_name_a_missing_store_and_the_remedy(install):
     install("apt-get", "exit 100")
-    test = "tests/fault/test_servers.py::test_one_that_was_spawned_has_its_flags"
+    test = "tests/fault/test_servers.py::test_spawned_etcd_uses_the_given_flags"
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", test]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     missing, closing = done.stdout.splitlines()[-2:]

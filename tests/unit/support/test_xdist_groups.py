@@ -1,4 +1,4 @@
-"""What stays together when tests are spread over processes, and what a process is dealt."""
+"""How tests are grouped and assigned to xdist workers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from support.plugins.xdist_groups import FORKS, LAST, ORDER, dealt_next, group_of
+from support.plugins.xdist_groups import FORKS, LAST, ORDER, next_unit, group_of
 
 TESTS = Path(__file__).parents[2]
 
@@ -41,31 +41,31 @@ def item(name: str, *fixtures: str, forks: bool = False, **params: object) -> An
         (item("test.py::test[zookeeper_cluster]", server="zookeeper_cluster"), "zookeeper_cluster"),
         (item("test.py::test[sqlite]", open_store="sqlite", number=7), ""),
     ],
-    ids=lambda one: getattr(one, "nodeid", None),
+    ids=lambda test: getattr(test, "nodeid", None),
 )  # fmt: skip
-def test_groups(one: Any, group: str) -> None:
-    assert group_of(one) == group
+def test_group_follows_the_server_and_api(test: Any, group: str) -> None:
+    assert group_of(test) == group
     assert group in ("", *ORDER)
 
 
-def test_a_group_of_its_own_is_kept() -> None:
+def test_explicit_group_overrides_the_server() -> None:
     mark = SimpleNamespace(args=("worlds",))
-    one = item("test_world.py::test", "redis_server")
-    one.get_closest_marker = {"xdist_group": mark}.get
-    assert group_of(one) == "worlds"
+    test = item("test_world.py::test", "redis_server")
+    test.get_closest_marker = {"xdist_group": mark}.get
+    assert group_of(test) == "worlds"
 
 
-def test_where_grpc_was_used_on_asyncio_no_group_follows() -> None:
+def test_worker_that_used_grpc_aio_gets_no_further_group() -> None:
     waiting = [LAST, "redis_server", FORKS, "tests/unit/client/test_names.py::test[a::b]"]
-    assert dealt_next(waiting, spoilt=False, alone=False) == LAST
-    assert dealt_next(waiting[1:], spoilt=False, alone=False) == "redis_server"
-    assert dealt_next(waiting[1:], spoilt=True, alone=False) == waiting[3]
-    assert dealt_next(waiting[1:3], spoilt=True, alone=False) is None
-    assert dealt_next(waiting, spoilt=False, alone=True) == "redis_server"
-    assert dealt_next(waiting[:1], spoilt=False, alone=True) == LAST
+    assert next_unit(waiting, used_grpc_aio=False, alone=False) == LAST
+    assert next_unit(waiting[1:], used_grpc_aio=False, alone=False) == "redis_server"
+    assert next_unit(waiting[1:], used_grpc_aio=True, alone=False) == waiting[3]
+    assert next_unit(waiting[1:3], used_grpc_aio=True, alone=False) is None
+    assert next_unit(waiting, used_grpc_aio=False, alone=True) == "redis_server"
+    assert next_unit(waiting[:1], used_grpc_aio=False, alone=True) == LAST
 
 
-def test_a_fork_that_was_not_announced_is_refused(tmp_path: Path) -> None:
+def test_fork_without_the_mark_fails(tmp_path: Path) -> None:
     (tmp_path / "test_inner.py").write_text("""
 import os, pytest
 
@@ -81,15 +81,15 @@ def test_not_announced():
 def test_announced():
     fork()
 """)
-    told = run(tmp_path, "-n0")
-    assert "1 failed, 1 passed" in told, told
-    assert "needs the mark `forks`" in told
+    output = run(tmp_path, "-n0")
+    assert "1 failed, 1 passed" in output, output
+    assert "needs the mark `forks`" in output
 
 
 @pytest.mark.long
 @pytest.mark.second_tier
-def test_what_names_one_group_is_in_one_process(tmp_path: Path) -> None:
-    """That pytest and xdist understand each other, which was not so at all times."""
+def test_group_runs_in_one_worker(tmp_path: Path) -> None:
+    """Some combinations of pytest and xdist releases split a group across workers."""
     (tmp_path / "fault").mkdir()
     (tmp_path / "fault" / "test_inner.py").write_text("""
 import os, pytest
@@ -100,19 +100,20 @@ def test_one(number, worker_id):
     print("ran in", worker_id)
     assert False
 """)
-    told = run(tmp_path, "-n2", "--dist=loadgroup")
-    ran = [line for line in told.splitlines() if line.startswith("ran in ")]
-    assert (len(ran), len(set(ran))) == (6, 1), told
+    output = run(tmp_path, "-n2", "--dist=loadgroup")
+    ran = [line for line in output.splitlines() if line.startswith("ran in ")]
+    assert (len(ran), len(set(ran))) == (6, 1), output
 
 
-def run(folder: Path, *words: str) -> str:
-    """What pytest says of the tests in ``folder``, which are spread as ours."""
+def run(folder: Path, *args: str) -> str:
+    """Run pytest with the plugin on the tests in ``folder``, and return its output."""
     (folder / "pytest.ini").write_text("[pytest]\nmarkers = forks\nfilterwarnings = error\n")
-    (folder / "a/b").mkdir(parents=True, exist_ok=True)  # it sorts by the folders two levels up
+    # the plugin sorts by the folders two levels up
+    (folder / "a/b").mkdir(parents=True, exist_ok=True)
     shutil.copy(TESTS / "support/plugins/xdist_groups.py", folder / "a/b")
-    ours = ("-p", "a.b.xdist_groups", "-p", "no:cacheprovider", "-q")
+    options = ("-p", "a.b.xdist_groups", "-p", "no:cacheprovider", "-q")
     return subprocess.run(
-        [sys.executable, "-m", "pytest", *ours, *words, "."],
+        [sys.executable, "-m", "pytest", *options, *args, "."],
         cwd=folder, capture_output=True, text=True, check=False, timeout=100,
         env={"PATH": "/usr/bin:/bin", "PYTHONPATH": f"{folder}:{TESTS}", "HOME": str(folder)},
     ).stdout  # fmt: skip
