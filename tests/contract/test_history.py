@@ -13,7 +13,7 @@ from distjob import AgentJob, AsyncJob, Client, DistjobError, Job, clock
 from distjob.rules.codec import decode, encode
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import Committed, Store
-from support.fixtures.stores import WORLDS
+from support.fixtures.stores import KINDS_AND_APIS
 from support.leases import keep
 
 PATIENCE = 20.0
@@ -185,7 +185,7 @@ class History:
         self.look()
 
 
-@pytest.mark.parametrize("open_store", WORLDS, indirect=True)
+@pytest.mark.parametrize("open_store", KINDS_AND_APIS, indirect=True)
 def test_every_store_tells_the_same_history(clients, open_store):
     play = History(clients, open_store)
     with play.pool:

@@ -24,7 +24,7 @@ from distjob import clock, connect
 from distjob.hooks import Event, Lost, RenewalFailed, SessionLost, SessionOpened
 from distjob.hooks.logs import LogHook
 from support.fixtures.serve import Served, served
-from support.fixtures.telemetry import Book
+from support.fixtures.telemetry import Samples
 from support.plugins.processes import end
 from support.wait import until
 
@@ -82,14 +82,14 @@ def _reader(stream: Any, tell: Callable[[str], None]) -> threading.Thread:
     return reader
 
 
-def _look(journal: Journal, book: Book, server: Served, browser: Any) -> None:
+def _look(journal: Journal, samples: Samples, server: Served, browser: Any) -> None:
     ready = server.ask("/readyz")
     trouble = ready.json["store"]["trouble"]
     journal.say("readyz", f"{ready.status} {trouble}".strip())
     journal.say("page", browser.find_element(By.ID, "trouble").text)
     names = ("session_up", "renewals_failed_total", "held")
-    values = [book(name, **({"type": "modify"} if name == "held" else {})) for name in names]
-    lost = book("lost_total", type="modify", how="session")
+    values = [samples(name, **({"type": "modify"} if name == "held" else {})) for name in names]
+    lost = samples("lost_total", type="modify", how="session")
     journal.say(
         "metrics",
         f"up {values[0]:g}, failed renewals {values[1]:g}, held {values[2]:g}, lost {lost:g}",
@@ -97,7 +97,7 @@ def _look(journal: Journal, book: Book, server: Served, browser: Any) -> None:
 
 
 def test_a_store_is_killed_under_a_client_that_holds(
-    redis_server: Any, fresh_namespace: str, tmp_path: Path, book: Book, browser: Any
+    redis_server: Any, fresh_namespace: str, tmp_path: Path, samples: Samples, browser: Any
 ) -> None:
     settings = {
         "namespace": fresh_namespace,
@@ -115,7 +115,7 @@ def test_a_store_is_killed_under_a_client_that_holds(
     config = tmp_path / "distjob.yaml"
     with (
         served(settings, tmp_path) as server,
-        connect(settings, hooks=[hook, LogHook(), book.metrics]) as jobs,
+        connect(settings, hooks=[hook, LogHook(), samples.metrics]) as jobs,
     ):
         config.write_text((tmp_path / "serve.json").read_text())
         watching = subprocess.Popen(
@@ -129,21 +129,21 @@ def test_a_store_is_killed_under_a_client_that_holds(
         browser.get(server.url)
         try:
             lease = jobs.begin("vm-1", "modify")
-            look = partial(_look, journal, book, server, browser)
+            look = partial(_look, journal, samples, server, browser)
             until(lambda: "vm-1" in browser.find_element(By.ID, "vms").text)
             until(lambda: journal.has("ls", "vm-1"))
             look()
             journal.began = clock.monotonic()
             redis_server.kill()
             try:
-                until(lambda: look() or book("session_up") == 0)
+                until(lambda: look() or samples("session_up") == 0)
                 assert lease.lost
                 until(lambda: journal.has("ls", "Redis"))
                 until(lambda: journal.has("page", "has not answered"))
                 look()
             finally:
                 redis_server.start()
-            until(lambda: look() or (server.ask("/readyz").status == 200 and book("session_up")))
+            until(lambda: look() or (server.ask("/readyz").status == 200 and samples("session_up")))
             until(lambda: not browser.find_element(By.ID, "trouble").is_displayed())
         finally:
             watching.send_signal(signal.SIGINT)

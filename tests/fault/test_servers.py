@@ -47,10 +47,8 @@ def test_killed_server_restarts_with_its_data(
     assert server.answers()
 
 
-@pytest.mark.parametrize("harm", [Node.kill, Node.stop, Node.pause])
-def test_heal_undoes_a_fault(
-    redis_server: RedisServer, fault: Callable[[Node], None]
-) -> None:
+@pytest.mark.parametrize("fault", [Node.kill, Node.stop, Node.pause])
+def test_heal_undoes_a_fault(redis_server: RedisServer, fault: Callable[[Node], None]) -> None:
     fault(redis_server)
     assert not redis_server.answers()
     redis_server.heal()

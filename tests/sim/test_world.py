@@ -97,7 +97,7 @@ AT_LEAST = {
 }
 
 
-together = pytest.mark.xdist_group("worlds")
+together = pytest.mark.xdist_group("simulation")
 """What was seen is counted in one process."""
 
 

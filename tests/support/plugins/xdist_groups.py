@@ -38,8 +38,8 @@ ORDER = (  # the longest group first
     "redis_cluster",
     "redis_sentinel",
     "etcd_cluster",
-    "worlds",
-    "house",
+    "simulation",
+    "packaging",
     "browser",
     "libvirt",
     FORKS,
@@ -51,7 +51,11 @@ FOLDERS = ("fault", "sim", "compat", "unit", "contract")
 def names_used_by(item: pytest.Item) -> set[str]:
     """Return a test's fixtures, and the fixture names that its string parameters may stand for."""
     callspec = getattr(item, "callspec", None)
-    values = {value for value in callspec.params.values() if isinstance(value, str)} if callspec else set()
+    values = (
+        {value for value in callspec.params.values() if isinstance(value, str)}
+        if callspec
+        else set()
+    )
     names = {value.partition("+")[0].replace("-", "_") for value in values}
     if "fault/redis/" in item.nodeid:
         names |= {f"redis_{name}" for name in names}

@@ -102,7 +102,7 @@ class RedisCluster(Group):
         return new
 
     def wait_until_ready(self) -> None:
-        """Wait until all nodes are up and connected, and each primary has a synchronized replica."""
+        """Wait until all nodes are connected, and each primary has a synchronized replica."""
         for node in self.nodes:
             node.wait_until_ready()
         wait_for_server(lambda: all(map(self._is_healthy, self.nodes)), "a healthy Redis Cluster")

@@ -149,7 +149,10 @@ test:
         ("backend: redis\nsession: {ttl: 5}\nredis:\n  timeout: 5.1", "4: redis.timeout: " + LATE),
         ("session: {ttl: 1.9}\nredis:\n  timeout: 2", "3: redis.timeout: " + LATE),
         ("backend: zookeeper\nzookeeper: {timeout: 10.1}", "2: zookeeper.timeout: " + LATE),
-        ("backend: redis\nredis: {timeout: 11}", "(the default is 2, or session.ttl if that is lower)$"),
+        (
+            "backend: redis\nredis: {timeout: 11}",
+            "(the default is 2, or session.ttl if that is lower)$",
+        ),
         ("backend: etcd\nsession: {ttl: 3}\netcd: {timeout: 30}", "3: etcd.timeout: " + LATE),
         ("namespace: ${NOT_SET}", "namespace: the environment variable NOT_SET is not set"),
         ("namespace: a${NUMBER", "'${' without '}'"),

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[3]
 BESIDE = Path(sys.executable).parent
 PARTS = (".ci", ".github", "backends", "deploy", "distjob", "docs", "tests")
 BACKENDS = ("distjob_sqlite", "distjob_redis", "distjob_etcd", "distjob_zookeeper")
-pytestmark = pytest.mark.xdist_group("house")  # one wheel, one cache of mypy's
+pytestmark = pytest.mark.xdist_group("packaging")  # one wheel, one cache of mypy's
 _FOUND = re.compile(r"^([^:]+):(\d+): error: ")
 _NOT_OURS = re.compile(r"\.coverage|\.git$")  # that is a file in a worktree
 

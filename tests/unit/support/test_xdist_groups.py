@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from support.plugins.xdist_groups import FORKS, LAST, ORDER, next_unit, group_of
+from support.plugins.xdist_groups import FORKS, LAST, ORDER, group_of, next_unit
 
 TESTS = Path(__file__).parents[2]
 
@@ -26,7 +26,7 @@ def item(name: str, *fixtures: str, forks: bool = False, **params: object) -> An
 
 
 @pytest.mark.parametrize(
-    ("one", "group"),
+    ("test", "group"),
     [
         (item("test_record.py::test"), ""),
         (item("test_fork.py::test", forks=True), FORKS),
@@ -49,10 +49,10 @@ def test_group_follows_the_server_and_api(test: Any, group: str) -> None:
 
 
 def test_explicit_group_overrides_the_server() -> None:
-    mark = SimpleNamespace(args=("worlds",))
+    mark = SimpleNamespace(args=("simulation",))
     test = item("test_world.py::test", "redis_server")
     test.get_closest_marker = {"xdist_group": mark}.get
-    assert group_of(test) == "worlds"
+    assert group_of(test) == "simulation"
 
 
 def test_worker_that_used_grpc_aio_gets_no_further_group() -> None:
