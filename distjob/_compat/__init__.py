@@ -8,7 +8,8 @@ program that uses none never loads it.
     store.py        stores without ``append`` and ``settle``
     offloop.py      ``distjob.offloop.OffLoop``
     both.py         ``distjob.both``
-    handover.py     ``open_store`` and the store classes of the bundled backends
+    handover.py     ``open_store`` and the store classes, with redis.py, etcd.py and zookeeper.py
+    bench.py        ``python -m distjob.testing.bench``
     guard.py        ``Guard.admit(vm, slot, token)``
     settings.py     a session TTL below the store's minimum
     cli.py          ``distjob run`` and ``adopt`` without ``--``; ``distjob abort --wait``

@@ -132,6 +132,10 @@ class OnLoop:
             if self._own:
                 self._thread.close()
             raise
+        if not hasattr(self.store, "settle"):
+            from distjob._compat.store import adapt_async
+
+            self.store = adapt_async(self.store)
         self.guarantees: Guarantees = self.store.guarantees
 
     def open_session(self, ttl: float, owner: str) -> str:

@@ -1,0 +1,7 @@
+"""Deprecated: use distjob.connect with a ZookeeperRecipe."""
+
+from distjob._compat.modules import forward
+
+__getattr__ = forward(
+    __name__, "distjob._compat.zookeeper", "use distjob.connect with a ZookeeperRecipe"
+)

@@ -1,0 +1,36 @@
+"""What the store classes and ``open_store`` functions of 0.1.0 have in common.
+
+They took a client of the store's library. Now a store is opened from `Settings`, so each of them
+translates its arguments into a settings section.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from distjob.backend.opened import Blocking
+from distjob.config import SessionSettings, Settings, backends, open_backend
+
+
+def settings_for(backend: str, section: Any, namespace: str, ttl: float) -> Settings:
+    """Return settings that pass today's checks of the TTL, which 0.1.0 did not make."""
+    ttl = max(ttl, backends.shortest_ttl(backend))
+    section = backends.limit_default_timeout(backend, section, ttl)
+    return Settings(
+        backend=backend, section=section, namespace=namespace, session=SessionSettings(ttl=ttl)
+    )
+
+
+class ConfiguredStore(Blocking):
+    """A blocking store that connects in its constructor."""
+
+    def __init__(self, settings: Settings) -> None:
+        store: Any = open_backend(settings)
+        super().__init__(store.verbs)
+
+
+class SqliteStore(ConfiguredStore):
+    """A store on the SQLite file that ``settings``, a ``SqliteSettings``, names."""
+
+    def __init__(self, settings: Any, namespace: str, ttl: float) -> None:
+        super().__init__(settings_for("sqlite", settings, namespace, ttl))

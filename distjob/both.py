@@ -1,0 +1,5 @@
+"""Deprecated: implement distjob.backend.source.Source."""
+
+from distjob._compat.modules import forward
+
+__getattr__ = forward(__name__, "distjob._compat.both", "implement distjob.backend.source.Source")

@@ -1,0 +1,7 @@
+"""Deprecated: implement distjob.backend.source.Source."""
+
+from distjob._compat.modules import forward
+
+__getattr__ = forward(
+    __name__, "distjob._compat.offloop", "implement distjob.backend.source.Source"
+)
