@@ -7,6 +7,7 @@ import importlib
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,7 +15,7 @@ import msgspec
 import pytest
 
 import distjob
-from distjob import BackendUnavailable, Client, DistjobError, Job
+from distjob import BackendUnavailable, Client, Job
 from distjob._compat.store import AsyncStoreAdapter, StoreAdapter
 from distjob.aio import AsyncClient
 from distjob.config import backends, load, open_backend
@@ -226,16 +227,20 @@ def test_lost_reply_to_an_applied_commit_keeps_the_session(server):
 
 def test_commit_in_doubt_frees_other_jobs_only_after_their_leases_are_lost(server, other):
     store = LossyStore(server)
-    with old_client(store, ttl=0.6) as jobs:
+    with old_client(store, ttl=1.0) as jobs, ThreadPoolExecutor(1) as pool:
         kept = jobs.begin("kept", Job.MODIFY)
+
+        def was_lost_before_the_next_grant() -> bool:
+            with other.begin("kept", Job.MODIFY, wait=20):
+                return kept.lost
+
+        next_holder = pool.submit(was_lost_before_the_next_grant)
+        until(lambda: other.status("kept").waiters)
         store.lose_next = "delayed"
-        with pytest.raises(DistjobError):
-            jobs.begin("vm", Job.MODIFY, wait=0)
-        with other.begin("kept", Job.MODIFY, wait=10):
-            assert kept.lost
+        jobs.begin("vm", Job.MODIFY, wait=20).end()  # succeeds in a new session
+        assert next_holder.result()
         assert isinstance(store.delayed(), Gone)
-        until(lambda: other.status("vm").idle)
-        jobs.begin("vm", Job.MODIFY, wait=10).end()
+        assert other.status("vm").idle
 
 
 def test_settle_neither_returns_nor_ends_the_session_while_a_commit_can_be_applied(server):

@@ -26,6 +26,15 @@ class StoreContract(Claims, WakeUps, Settling, Sessions, Appending, Values):
         msg = "override the fixture `connect`"
         raise NotImplementedError(msg)
 
+    @pytest.fixture(autouse=True)
+    def _skip_methods_added_after_0_1_0(self, request: pytest.FixtureRequest) -> None:
+        """Skip the tests of ``append`` and ``settle`` for a store that relies on the adapter."""
+        for tests, method in ((Appending, "append"), (Settling, "settle")):
+            if request.function.__name__ in vars(tests) and not hasattr(
+                request.getfixturevalue("store"), method
+            ):
+                pytest.skip(f"this store has no {method}(), which is deprecated")
+
     @pytest.fixture
     def restart(self) -> Callable[[], None] | None:
         """A callable that restarts the server; stores from before need not work afterwards."""
