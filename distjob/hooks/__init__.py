@@ -1,8 +1,10 @@
-"""What a client tells of its jobs: `events.py` says what and how; some that listen are ready-made.
+"""Hooks: callables that receive an event whenever a client's jobs or session change.
 
-logs.py         `LogHook`: each event as a line of the standard log
-metrics.py      `Metrics`: counters and gauges for Prometheus (extra ``metrics``)
-otel.py         `Spans`: each wait and each hold as a span of OpenTelemetry (extra ``otel``)
+This package exports the event classes and the `Hook` protocol. Three hooks are included:
+
+- `distjob.hooks.logs.LogHook` writes events to the standard `logging` module.
+- `distjob.hooks.metrics.Metrics` exports Prometheus metrics (extra ``metrics``).
+- `distjob.hooks.otel.Spans` creates OpenTelemetry spans (extra ``otel``).
 """
 
 from distjob.hooks.events import (

@@ -1,18 +1,16 @@
-"""What a client tells its hooks: one frozen value for each thing that happened to its jobs.
+"""The events that a client passes to its hooks. Events are immutable and contain no secrets.
 
-A hook is any callable that takes an `Event`. It is called after the step in which the thing
-happened and outside of all locks, so it may ask the client; several threads may call it at once,
-and then in any order. It must not block: it holds up a job, or the session's renewal. What it
-raises is logged and goes no further. Nothing of what an event holds is secret.
+A hook is any callable that takes an `Event`. The client calls it after the state change and with
+no lock held, so a hook may query the client. Several threads may call a hook at once, and their
+events can then arrive in any order. A hook must not block: that would delay a job or the session's
+keep-alive. An exception from a hook is logged and otherwise ignored.
 
     def hook(event: distjob.hooks.Event) -> None:
         match event:
             case Lost(vm=vm, job=job, how="session" | "force"):
-                page_somebody(vm, job)
+                alert_operator(vm, job)
 
     jobs = distjob.connect("distjob.yaml", hooks=[hook])
-
-Ready-made: `distjob.hooks.logs.LogHook`, `distjob.hooks.metrics.Metrics`.
 """
 
 from __future__ import annotations
@@ -25,106 +23,112 @@ from distjob.rules.jobs import Slot
 from distjob.rules.ticket import Owner
 
 How = Literal["session", "force", "hold", "closed"]
+"""The cause of a lost lease or session. See `Lost.how`."""
 Fate = Literal["ended", "orphaned", "force"]
+"""The outcome for another client's job that this client cleaned up. See `Evicted.how`."""
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True):
-    """What happened."""
+    """Base class of all events."""
 
     @property
     def grave(self) -> bool:
-        """Whether it is logged as a warning though nobody asked for it."""
+        """Whether the event is severe, and so is logged as a warning even without hooks."""
         return False
 
 
 class Blocker(msgspec.Struct, frozen=True, kw_only=True):
-    """Who is in the way of a begin."""
+    """A held job that blocks a request."""
 
     slot: Slot
     job: str
     owner: Owner
     api: str
-    """What its caller said of it."""
+    """The ``api`` label that the holder passed when it began the job."""
     token: int
 
 
 class JobEvent(Event, frozen=True, kw_only=True):
-    """What happened to a job."""
+    """Base class of the events about one job."""
 
     vm: str
     job: str
-    """``modify``, ``agent query``, ``async migration out``, ``nested step of backup``, ..."""
+    """The job type, such as ``modify``, ``agent query``, ``async migration out`` or ``nested step
+    of backup``.
+    """
     ticket: str = ""
-    """The request's id: the same in all that is told of it, and never another's."""
+    """The unique id of the request. All events about one request have the same ticket."""
 
 
 class Waiting(JobEvent, frozen=True, kw_only=True):
-    """A request waits in the VM's queue. One of Begun, TimedOut and GaveUp follows."""
+    """A request joined the VM's queue. `Begun`, `TimedOut` or `GaveUp` follows."""
 
     depth: int
-    """How many hold or wait before it."""
+    """The number of held jobs and waiting requests ahead of this request."""
     blockers: tuple[Blocker, ...] = ()
-    """Who holds what it waits for; empty if only others that wait are before it."""
+    """The held jobs that block this request. Empty if only earlier waiters block it."""
 
 
 class Begun(JobEvent, frozen=True, kw_only=True):
-    """A job was granted, at once or after waiting; or an async job was adopted.
+    """A job was granted, immediately or after a wait, or an async job was adopted.
 
-    One of Ended and Lost follows.
+    `Ended` or `Lost` follows.
     """
 
     token: int
     waited: float
-    """Seconds from the call of begin."""
+    """Seconds since ``begin`` was called."""
     queued: bool
-    """Whether it had to wait in the queue."""
+    """Whether the request waited in the queue."""
 
 
 class TimedOut(JobEvent, frozen=True, kw_only=True):
-    """A begin was not granted its job in time (`JobTimeout`)."""
+    """A request was not granted before its timeout. The caller gets `JobTimeout`."""
 
     waited: float
-    """Seconds from the call of begin."""
+    """Seconds since ``begin`` was called."""
     blockers: tuple[Blocker, ...]
-    """Who was in the way."""
+    """The held jobs that blocked the request."""
 
 
 class GaveUp(JobEvent, frozen=True, kw_only=True):
-    """A request that waited was cancelled, evicted, or failed; or its session has ended, and the
-    job is requested again with the next.
+    """A request left the queue without a grant or a timeout.
+
+    The request was cancelled or evicted, or it failed. This event also occurs when the session ends
+    during the wait; the client then repeats the request with its next session.
     """
 
     waited: float
-    """Seconds from the call of begin."""
+    """Seconds since ``begin`` was called."""
 
 
 class Refused(JobEvent, frozen=True, kw_only=True):
-    """A begin was refused because ``max_queued`` jobs were held or waited for (`QueueFull`)."""
+    """A request was refused because the VM has ``max_queued`` jobs. The caller gets `QueueFull`."""
 
     depth: int
-    """How many."""
+    """The number of held jobs and waiting requests on the VM."""
 
 
 class Ended(JobEvent, frozen=True, kw_only=True):
-    """A job was ended, or detached, by its holder."""
+    """This client ended or detached a job that it held."""
 
     token: int
     held: float
-    """Seconds since it began, or was adopted, here."""
+    """Seconds since this client began or adopted the job."""
 
 
 class Lost(JobEvent, frozen=True, kw_only=True):
-    """A job that was held here is not any more, without having been ended by itself."""
+    """This client lost a job that it held, before ending it."""
 
     token: int
     held: float
-    """Seconds since it began, or was adopted, here."""
+    """Seconds since this client began or adopted the job."""
     how: How
-    """The session has ended; somebody has evicted it; it was held for as long as its begin allowed;
-    this client was closed.
+    """The cause: ``session`` (the session ended), ``force`` (the job was evicted), ``hold`` (the
+    job reached the hold limit given to ``begin``) or ``closed`` (this client was closed).
     """
     why: str
-    """The same for people."""
+    """A description of the cause, for display only."""
 
     @property
     def grave(self) -> bool:
@@ -132,16 +136,19 @@ class Lost(JobEvent, frozen=True, kw_only=True):
 
 
 class Evicted(JobEvent, frozen=True, kw_only=True):
-    """This client removed another's job, or found that it is an orphan."""
+    """This client removed another client's job or request, or marked an async job as an orphan."""
 
     token: int
-    """0: it waited."""
+    """The job's fencing token, or 0 if the request was still waiting."""
     owner: Owner
     seconds: float
-    """Since it was granted or, if it waited, asked for; by the wall clocks involved."""
+    """Seconds since the grant or, for a waiter, since the request. The value compares the wall
+    clocks of two hosts, so it includes their skew.
+    """
     how: Fate
-    """Its owner's session had ended; so it had, but the job stays, without an owner, to be adopted
-    or discarded; by `Client.evict` or `Client.discard`.
+    """``ended``: the owner's session had ended, so the job was removed. ``orphaned``: the owner's
+    session had ended, and the job stays until it is adopted or discarded. ``force``: the job was
+    removed by `Client.evict` or `Client.discard`.
     """
 
     @property
@@ -150,72 +157,77 @@ class Evicted(JobEvent, frozen=True, kw_only=True):
 
 
 class SessionEvent(Event, frozen=True, kw_only=True):
-    """What happened to a session of this client; it has one at a time in each shard."""
+    """Base class of the events about a session. A client has one session at a time per shard."""
 
     session: str
 
 
 class SessionOpened(SessionEvent, frozen=True, kw_only=True):
-    """A session was opened, the first or the next: jobs may be begun."""
+    """The client opened its first session, or a replacement, and can begin jobs."""
 
     ttl: float
     seconds: float
-    """Until its deadline: then all jobs are void, unless it was renewed."""
+    """Seconds until the session's deadline, when its leases are lost unless it is renewed."""
 
 
 class SessionLost(SessionEvent, frozen=True, kw_only=True):
-    """The session is no more, nor what it held: a `Lost` of each job comes first."""
+    """The session ended. A `Lost` event for each of its jobs comes before this event."""
 
     how: How
     why: str
 
 
 class RenewalFailed(SessionEvent, frozen=True, kw_only=True):
-    """A keep-alive did not come through. It is tried again until all jobs are void."""
+    """A keep-alive failed. The client retries until the session's deadline."""
 
     error: str
     times: int
-    """How many have failed, one after the other."""
+    """The number of consecutive failures."""
     seconds: float
-    """Until the session's deadline."""
+    """Seconds until the session's deadline."""
 
     @property
     def grave(self) -> bool:
-        """It is the first: what follows says the same."""
+        """True only for the first failure in a row, so that retries do not flood the log."""
         return self.times == 1
 
 
 class Renewed(SessionEvent, frozen=True, kw_only=True):
-    """The session was renewed: a keep-alive came through."""
+    """A keep-alive succeeded and renewed the session."""
 
     late: float
-    """Seconds past the moment at which it was due, a third of the TTL after the one before. At
-    0.57 of the TTL all leases are lost."""
+    """Seconds by which the renewal was late. A renewal is due a third of the TTL after the previous
+    one. At a delay of 0.57 of the TTL, all leases are lost.
+    """
     ttl: float
     seconds: float
-    """Until its deadline."""
+    """Seconds until the session's new deadline."""
 
     @property
     def grave(self) -> bool:
-        """Half the TTL has passed since the renewal before."""
+        """True if more than half of the TTL has passed since the previous renewal."""
         return self.late > self.ttl / 6
 
 
 class StoreFailed(Event, frozen=True, kw_only=True):
-    """The store did not do what it was asked for. What comes of it is told by what follows."""
+    """A store operation failed. Later events report the consequences for jobs and sessions."""
 
     verb: str
-    """``commit``, ``read``, ``keep_alive``, ...: see `distjob.store.Store`."""
+    """The operation, such as ``commit``, ``read`` or ``keep_alive``. See `distjob.store.Store`."""
     error: str
     unanswered: bool
-    """It may have been done all the same."""
+    """True if the outcome is unknown: the store may have applied the operation."""
 
 
 class Hook(Protocol):
-    """Any function that takes an `Event`."""
+    """A callable that takes an `Event`."""
 
     def __call__(self, event: Event, /) -> None:
-        """Called after the step in which the thing happened, perhaps by several threads at once.
+        """Handle one event, after the state change that it describes.
 
-        It must not block: it could delay the session's renewal. What it raises is logged.
+        Several threads may call the hook at once. It must not block, because that could delay the
+        session's keep-alive. An exception from the hook is logged and otherwise ignored.
+
+        Args:
+            event: The event. Use ``match`` or `isinstance` to select the types of interest.
         """

@@ -1,9 +1,9 @@
-"""Events as records of standard logging, on the logger ``distjob``.
+"""Log events to the standard logger ``distjob``.
 
-What is grave (a lease lost, another's job broken, a keep-alive that is late, or the first of some
-that fail) is logged as a warning by every client, hooks or not. The rest is for those who ask for
-it, by `LogHook`. The facts are in the message, for people, and as attributes of the record, for
-machines.
+Every client logs severe events as warnings, with or without hooks: a lost lease, the eviction of
+another client's job, a late keep-alive, and the first of a series of failed keep-alives. `LogHook`
+logs all other events. Each log record also has the event's fields as attributes, for structured
+logging.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from distjob.rules.messages import owner_name, shown
 
 log = logging.getLogger("distjob")
 
-_EVICTED = {
+_EVICTION_OUTCOMES = {
     "ended": "was removed: its session had ended",
     "orphaned": "is an orphan: its session has ended; it stays until it is adopted or discarded",
     "force": "was evicted by force",
@@ -43,11 +43,14 @@ _EVICTED = {
 
 
 class LogHook:
-    """A hook that logs what is not logged anyway: ``connect(..., hooks=[LogHook()])``.
+    """A hook that logs the events that are not warnings: ``connect(..., hooks=[LogHook()])``.
 
-    At INFO what somebody may ask about: a wait of ``long_wait`` seconds or more, one that ended
-    without the job, a refusal, a session opened, not renewed or lost, a client closed while it
-    held. At DEBUG all else.
+    It logs at INFO: a grant after a long wait, a wait that ended without a grant, a refused
+    request, an opened or lost session, a repeated keep-alive failure, and a job that was still held
+    when the client closed. It logs the remaining events at DEBUG.
+
+    Args:
+        long_wait: The wait, in seconds, from which a grant is logged at INFO. Default: 1.
     """
 
     def __init__(self, *, long_wait: float = 1.0) -> None:
@@ -68,57 +71,57 @@ class LogHook:
 
 
 def warn(event: Event) -> None:
-    """Log ``event`` if it is grave. Every client does that before it tells its hooks."""
+    """Log ``event`` as a warning if it is severe. A client calls this before its hooks."""
     if event.grave:
         _log(logging.WARNING, event)
 
 
 def _log(level: int, event: Event) -> None:
     if log.isEnabledFor(level):
-        log.log(level, *_said(event), extra=_facts(event))
+        log.log(level, *_message(event), extra=_extra_fields(event))
 
 
-def _said(event: Event) -> tuple[Any, ...]:
-    """The message and its arguments, as logging takes them."""
-    return _of_job(event) if isinstance(event, JobEvent) else _of_session(event)
+def _message(event: Event) -> tuple[Any, ...]:
+    """Return the format string for ``event`` followed by its arguments, as `logging` takes them."""
+    return _job_message(event) if isinstance(event, JobEvent) else _session_message(event)
 
 
-def _of_job(event: JobEvent) -> tuple[Any, ...]:
+def _job_message(event: JobEvent) -> tuple[Any, ...]:
     match event:
         case Waiting():
-            text = "VM %r: %s waits, behind %d; in the way: %s"
-            whom = ", ".join(map(_blocker, event.blockers)) or "others that wait"
-            return text, event.vm, event.job, event.depth, whom
+            text = "VM %r: %s is waiting behind %d job(s); blocked by %s"
+            blockers = ", ".join(map(_describe_blocker, event.blockers)) or "earlier waiters"
+            return text, event.vm, event.job, event.depth, blockers
         case Begun():
-            text = "VM %r: %s has begun after %.3f s, token %d"
+            text = "VM %r: %s was granted after %.3f s, token %d"
             return text, event.vm, event.job, event.waited, event.token
         case TimedOut():
-            text = "VM %r: %s was not granted in %.1f s; in the way: %s"
-            whom = ", ".join(map(_blocker, event.blockers)) or "others that came first"
-            return text, event.vm, event.job, event.waited, whom
+            text = "VM %r: %s was not granted in %.1f s; blocked by %s"
+            blockers = ", ".join(map(_describe_blocker, event.blockers)) or "earlier waiters"
+            return text, event.vm, event.job, event.waited, blockers
         case GaveUp():
-            return "VM %r: %s waits no more after %.1f s", event.vm, event.job, event.waited
+            return "VM %r: %s stopped waiting after %.1f s", event.vm, event.job, event.waited
         case Refused():
-            text = "VM %r: %s was refused: %d jobs are held or waited for"
+            text = "VM %r: %s was refused: the queue is full, with %d held or waiting jobs"
             return text, event.vm, event.job, event.depth
         case Ended():
-            text = "VM %r: %s has ended after %.3f s, token %d"
+            text = "VM %r: %s ended after %.3f s, token %d"
             return text, event.vm, event.job, event.held, event.token
         case Lost():
             text = "VM %r: the lease of %s is lost after %.1f s, token %d: %s"
             return text, event.vm, event.job, event.held, event.token, event.why
         case Evicted():
-            whom, what = owner_name(event.owner), _EVICTED[event.how]
+            holder, outcome = owner_name(event.owner), _EVICTION_OUTCOMES[event.how]
             state = f"held {event.seconds:.1f} s, token {event.token}"
             if not event.token:
                 state = f"waited {event.seconds:.1f} s"
             text = "VM %r: %s of %s, %s, ticket %r, %s"
-            return text, event.vm, event.job, whom, state, event.ticket, what
+            return text, event.vm, event.job, holder, state, event.ticket, outcome
         case _:
             return "%r", event
 
 
-def _of_session(event: Event) -> tuple[Any, ...]:
+def _session_message(event: Event) -> tuple[Any, ...]:
     match event:
         case Renewed():
             text = "the session was renewed %.3f s late; its TTL is %g s"
@@ -128,25 +131,31 @@ def _of_session(event: Event) -> tuple[Any, ...]:
         case SessionLost():
             return "session %s is lost: %s", shown(event.session), shown(event.why)
         case RenewalFailed():
-            text = "the session could not be renewed, in %.1f s all its jobs are lost: %s"
+            text = (
+                "the session could not be renewed; retrying for %.1f s before its jobs are lost: %s"
+            )
             return text, event.seconds, shown(event.error)
         case StoreFailed():
-            known = "nobody knows whether it was done" if event.unanswered else "nothing was done"
-            return "the store failed at %s, %s: %s", event.verb, known, shown(event.error)
+            outcome = "outcome unknown" if event.unanswered else "not applied"
+            return "store operation %s failed (%s): %s", event.verb, outcome, shown(event.error)
         case _:
             return "%r", event
 
 
-def _blocker(one: Blocker) -> str:
-    return f"{one.job} of {owner_name(one.owner)}"
+def _describe_blocker(blocker: Blocker) -> str:
+    return f"{blocker.job} of {owner_name(blocker.owner)}"
 
 
-def _facts(event: Event) -> dict[str, Any]:
-    """``event`` is its type's name; an owner becomes ``controller``, ``host`` and ``pid``."""
-    facts = {"event": type(event).__name__, **msgspec.structs.asdict(event)}
+def _extra_fields(event: Event) -> dict[str, Any]:
+    """Return the fields of ``event`` for the ``extra`` argument of a log call.
+
+    The key ``event`` is the class name. An owner is flattened to ``controller``, ``host`` and
+    ``pid``.
+    """
+    fields = {"event": type(event).__name__, **msgspec.structs.asdict(event)}
     if isinstance(event, Evicted):
-        del facts["owner"]
-        facts |= msgspec.structs.asdict(event.owner)
+        del fields["owner"]
+        fields |= msgspec.structs.asdict(event.owner)
     if isinstance(event, TimedOut | Waiting):
-        facts["blockers"] = [_blocker(one) for one in event.blockers]
-    return facts
+        fields["blockers"] = [_describe_blocker(blocker) for blocker in event.blockers]
+    return fields

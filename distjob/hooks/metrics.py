@@ -1,7 +1,8 @@
-"""A hook that counts and times for Prometheus: ``connect(..., hooks=[Metrics()])``.
+"""A hook that exports Prometheus metrics: ``connect(..., hooks=[Metrics()])``.
 
-It decides names, labels and buckets. Labels are types of jobs, never VMs: their number is bounded.
-Needs the extra: ``pip install "distjob-vm[metrics]"``; nothing else in distjob imports this.
+Metrics are labelled by job type and never by VM, which keeps the number of series bounded. This
+module needs the ``metrics`` extra: ``pip install "distjob-vm[metrics]"``. No other part of distjob
+imports it.
 """
 
 from __future__ import annotations
@@ -39,111 +40,146 @@ from distjob.hooks import (
 )
 from distjob.rules.jobs import AsyncJob
 
-_WAITS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300)
-_HOLDS = (0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3600, 14400, 86400)
-_DEPTHS = (1, 2, 3, 5, 10, 20, 50, 100, 200, 500)
-_SHARES = (0.005, 0.01, 0.02, 0.05, 0.1, 0.17, 0.25, 0.35, 0.45, 0.57)
+_WAIT_BUCKETS = (
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1,
+    2.5,
+    5,
+    10,
+    30,
+    60,
+    300,
+)
+_HOLD_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3600, 14400, 86400)
+_DEPTH_BUCKETS = (1, 2, 3, 5, 10, 20, 50, 100, 200, 500)
+_LATENESS_BUCKETS = (0.005, 0.01, 0.02, 0.05, 0.1, 0.17, 0.25, 0.35, 0.45, 0.57)
 
 
 class Metrics:
-    """Counts for all clients that have it as a hook; one is enough for a process.
+    """A hook that records Prometheus metrics. One instance can serve all clients of a process.
 
-    Thread-safe. Give it to a client when that is made, so that the gauges start at zero.
+    Pass it to a client when the client is created, so that the gauges count every job. Thread-safe.
     """
 
     def __init__(self, registry: CollectorRegistry = REGISTRY) -> None:
-        """Register in ``registry``. Raises ValueError if one was registered there before."""
+        """Create and register the metrics.
 
-        def counter(name: str, text: str, *labels: str) -> Counter:
-            return Counter(f"distjob_{name}", text, labels, registry=registry)
+        Args:
+            registry: The registry to use. Default: the global registry of prometheus_client.
 
-        def gauge(name: str, text: str, *labels: str) -> Gauge:
-            return Gauge(f"distjob_{name}", text, labels, registry=registry)
+        Raises:
+            ValueError: Another `Metrics` instance already uses ``registry``.
+        """
 
-        def histogram(name: str, text: str, *labels: str, buckets: tuple[float, ...]) -> Histogram:
-            return Histogram(f"distjob_{name}", text, labels, registry=registry, buckets=buckets)
+        def counter(name: str, description: str, *labels: str) -> Counter:
+            return Counter(f"distjob_{name}", description, labels, registry=registry)
 
-        self._known = set[str]()
+        def gauge(name: str, description: str, *labels: str) -> Gauge:
+            return Gauge(f"distjob_{name}", description, labels, registry=registry)
+
+        def histogram(
+            name: str, description: str, *labels: str, buckets: tuple[float, ...]
+        ) -> Histogram:
+            return Histogram(
+                f"distjob_{name}", description, labels, registry=registry, buckets=buckets
+            )
+
+        self._known_types = set[str]()
         self._lock = threading.Lock()
-        self._since = dict[str, dict[tuple[str, int], float]]()
-        """When each job that is held began, by type: the oldest first."""
+        self._started_at = dict[str, dict[tuple[str, int], float]]()
+        """Start time of each held job, by job type and then by (VM, token), oldest first."""
         self._deadlines = dict[str, float]()
-        """When the jobs of each session are void, by the local clock."""
-        self._held = gauge("held", "Jobs held now.", "type")
-        self._oldest = gauge("longest_held_seconds", "The age of the oldest job held.", "type")
-        self._waiting = gauge("waiting", "Requests that wait now.", "type")
-        self._session_up = gauge("session_up", "Sessions that live; one a client and shard.")
+        """The deadline of each open session, on the monotonic clock."""
+        self._held = gauge("held", "Jobs currently held.", "type")
+        self._oldest = gauge("longest_held_seconds", "Age of the oldest held job.", "type")
+        self._waiting = gauge("waiting", "Requests currently waiting.", "type")
+        self._session_up = gauge("session_up", "Open sessions, at most one per client and shard.")
         self._session_up.set_function(lambda: len(self._deadlines))
         gauge(
             "deadline_seconds",
-            "Until the jobs of a session are void, unless it is renewed; 0: none.",
-        ).set_function(self._deadline)
+            "Time until leases are lost unless the session is renewed; 0 without a session.",
+        ).set_function(self._seconds_to_deadline)
         self._wait = histogram(
-            *("wait_seconds", "From the call of begin to its outcome.", "type", "outcome"),
-            buckets=_WAITS,
+            "wait_seconds",
+            "Time from begin to its outcome.",
+            "type",
+            "outcome",
+            buckets=_WAIT_BUCKETS,
         )
         self._hold = histogram(
-            "hold_seconds", "For how long jobs were held.", "type", buckets=_HOLDS
+            "hold_seconds", "Time for which jobs were held.", "type", buckets=_HOLD_BUCKETS
         )
         self._depth = histogram(
-            *("queue_depth", "How many held or waited when a request began to wait.", "type"),
-            buckets=_DEPTHS,
+            "queue_depth",
+            "Held and waiting jobs ahead of a new waiter.",
+            "type",
+            buckets=_DEPTH_BUCKETS,
         )
         self._late = histogram(
-            *("keep_alive_late_ratio", "Lateness of renewals, by TTL; 0.57 is a loss."),
-            buckets=_SHARES,
+            "keep_alive_late_ratio",
+            "Keep-alive delay as a fraction of the TTL; leases are lost at 0.57.",
+            buckets=_LATENESS_BUCKETS,
         )
         self._sessions_lost = counter("sessions_lost", "Sessions that ended.", "how")
-        self._failed = counter("renewals_failed", "Keep-alives that did not come through.")
-        self._errors = counter(
-            *("store_errors", "What the store did not do.", "verb", "outcome"),
-        )
+        self._failed = counter("renewals_failed", "Failed keep-alives.")
+        self._errors = counter("store_errors", "Failed store operations.", "verb", "outcome")
         for how in get_args(How):
             self._sessions_lost.labels(how)
-        self._refused = counter("refused", "Begins refused by max_queued.", "type")
-        self._timed_out = counter("timed_out", "Begins not granted in time.", "type")
+        self._refused = counter("refused", "Requests refused because of max_queued.", "type")
+        self._timed_out = counter("timed_out", "Requests that timed out.", "type")
         self._lost = counter("lost", "Jobs lost by their holder.", "type", "how")
-        self._evicted = counter("evicted", "Jobs of others that were removed.", "type", "how")
-        for kind in AsyncJob:  # whoever finds an orphan may never have begun such a job
-            self._know(f"async {kind}")
+        self._evicted = counter(
+            "evicted", "Jobs of other clients that were evicted.", "type", "how"
+        )
+        # A client can find an orphan of a kind that it has never begun itself.
+        for kind in AsyncJob:
+            self._init_series(f"async {kind}")
 
     def __call__(self, event: Event) -> None:
         match event:
             case Waiting(job=job):
-                self._know(job)
+                self._init_series(job)
                 self._waiting.labels(job).inc()
                 self._depth.labels(job).observe(event.depth)
             case Begun(job=job):
-                self._know(job)
-                self._outcome(job, "granted", event.waited, waited=event.queued)
+                self._init_series(job)
+                self._record_wait(job, "granted", event.waited, queued=event.queued)
                 self._held.labels(job).inc()
                 with self._lock:
-                    self._since[job][event.vm, event.token] = clock.monotonic()
+                    self._started_at[job][event.vm, event.token] = clock.monotonic()
             case TimedOut(job=job):
-                self._outcome(job, "timed out", event.waited)
+                self._record_wait(job, "timed out", event.waited)
                 self._timed_out.labels(job).inc()
             case GaveUp(job=job):
-                self._outcome(job, "gave up", event.waited)
+                self._record_wait(job, "gave up", event.waited)
             case Refused(job=job):
-                self._know(job)
+                self._init_series(job)
                 self._refused.labels(job).inc()
             case Ended():
-                self._over(event)
+                self._record_release(event)
             case Lost(job=job):
-                self._over(event)
+                self._record_release(event)
                 self._lost.labels(job, event.how).inc()
             case Evicted(job=job):
                 self._evicted.labels(job, event.how).inc()
             case _:
-                self._of_session(event)
+                self._record_session_event(event)
 
-    def _of_session(self, event: Event) -> None:
+    def _record_session_event(self, event: Event) -> None:
         match event:
             case Renewed():
                 self._late.observe(event.late / event.ttl)
-                self._until(event.session, event.seconds)
+                self._set_deadline(event.session, event.seconds)
             case SessionOpened():
-                self._until(event.session, event.seconds)
+                self._set_deadline(event.session, event.seconds)
             case SessionLost():
                 self._sessions_lost.labels(event.how).inc()
                 with self._lock:
@@ -154,28 +190,32 @@ class Metrics:
                 outcome = "unanswered" if event.unanswered else "not done"
                 self._errors.labels(event.verb, outcome).inc()
 
-    def _until(self, session: str, seconds: float) -> None:
+    def _set_deadline(self, session: str, seconds: float) -> None:
         with self._lock:
             self._deadlines[session] = clock.monotonic() + seconds
 
-    def _deadline(self) -> float:
-        """Seconds to the first of the deadlines."""
+    def _seconds_to_deadline(self) -> float:
+        """Return the seconds until the earliest session deadline, or 0 if no session is open."""
         with self._lock:
-            first = min(self._deadlines.values(), default=0.0)
-        return max(0.0, first - clock.monotonic())
+            earliest = min(self._deadlines.values(), default=0.0)
+        return max(0.0, earliest - clock.monotonic())
 
-    def _age(self, job: str) -> float:
-        """Seconds since the oldest of this type began."""
+    def _oldest_age(self, job: str) -> float:
+        """Return the age in seconds of the oldest held job of this type, or 0."""
         with self._lock:
-            since = next(iter(self._since[job].values()), None)
+            since = next(iter(self._started_at[job].values()), None)
         return 0.0 if since is None else clock.monotonic() - since
 
-    def _know(self, job: str) -> None:
-        """Let the counters of a type of job start at zero: a rise from nothing is no rise."""
-        if job not in self._known:
-            self._since.setdefault(job, {})  # before it is known: other threads come by
-            self._known.add(job)
-            self._oldest.labels(job).set_function(partial(self._age, job))
+    def _init_series(self, job: str) -> None:
+        """Create the series of a job type at zero.
+
+        Prometheus does not count the first sample of a series as an increase.
+        """
+        if job not in self._known_types:
+            # Create the entry first: other threads use it as soon as the type is marked as known.
+            self._started_at.setdefault(job, {})
+            self._known_types.add(job)
+            self._oldest.labels(job).set_function(partial(self._oldest_age, job))
             for how in get_args(How):
                 self._lost.labels(job, how)
             for fate in get_args(Fate):
@@ -183,13 +223,13 @@ class Metrics:
             self._refused.labels(job)
             self._timed_out.labels(job)
 
-    def _outcome(self, job: str, outcome: str, seconds: float, *, waited: bool = True) -> None:
+    def _record_wait(self, job: str, outcome: str, seconds: float, *, queued: bool = True) -> None:
         self._wait.labels(job, outcome).observe(seconds)
-        if waited:
+        if queued:
             self._waiting.labels(job).dec()
 
-    def _over(self, event: Ended | Lost) -> None:
+    def _record_release(self, event: Ended | Lost) -> None:
         self._hold.labels(event.job).observe(event.held)
         self._held.labels(event.job).dec()
         with self._lock:
-            self._since[event.job].pop((event.vm, event.token), None)
+            self._started_at[event.job].pop((event.vm, event.token), None)

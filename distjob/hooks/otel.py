@@ -1,9 +1,11 @@
-"""A hook that traces for OpenTelemetry: ``connect(..., hooks=[Spans()])``.
+"""A hook that creates OpenTelemetry spans: ``connect(..., hooks=[Spans()])``.
 
-Each begin that has to wait is a span ``distjob wait``, each job that is held one ``distjob hold``,
-both in the trace of whoever began it. `traced` lets those who wait for a job see its trace: their
-wait links to it. Needs the extra: ``pip install "distjob-vm[otel]"``, the API only; which SDK
-exports the spans is the program's choice. Nothing else in distjob imports this.
+A request that waits gets a ``distjob wait`` span, and a held job gets a ``distjob hold`` span. Both
+belong to the trace of the code that began the job. If the holder used `traced`, the wait spans of
+the requests that it blocks link to the holder's span.
+
+This module needs the ``otel`` extra: ``pip install "distjob-vm[otel]"``. The extra installs only
+the OpenTelemetry API; the application chooses the SDK. No other part of distjob imports it.
 """
 
 from __future__ import annotations
@@ -36,14 +38,21 @@ from distjob.hooks import (
 from distjob.rules.messages import owner_name
 from distjob.validation import MAX_LABEL
 
-_TRACE = re.compile(r" trace=([0-9a-f]{32})-([0-9a-f]{16})$")
+_TRACE_IDS = re.compile(r" trace=([0-9a-f]{32})-([0-9a-f]{16})$")
 
 
 def traced(api: str) -> str:
-    """``api`` with the current span's ids behind it: ``begin(..., api=traced("attach-disk"))``.
+    """Append the current trace and span ids to a label: ``begin(..., api=traced("attach-disk"))``.
 
-    Whoever is kept waiting by that job reads them in `JobTimeout`, and `Spans` links its wait to
-    that span. Without a span ``api`` is returned as it is, else cut if it would be too long.
+    A request that the job blocks sees the ids in its `JobTimeout`, and `Spans` links its wait span
+    to the holder's span.
+
+    Args:
+        api: The label of the job.
+
+    Returns:
+        The label followed by the ids, with the label truncated if the result would be too long.
+        Without a current span, the unchanged label.
     """
     context = trace.get_current_span().get_span_context()
     if not context.is_valid:
@@ -53,44 +62,50 @@ def traced(api: str) -> str:
 
 
 class Spans:
-    """Makes spans for all clients that have it as a hook; one is enough for a process.
+    """A hook that records waits and held jobs as spans. One instance can serve all clients.
 
-    Thread-safe. A span that is open when the process is killed is never exported.
+    Thread-safe. A span that is still open when the process is killed is never exported.
     """
 
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
-        """``provider``: whose tracer is used; by default the global one."""
+        """Create the hook.
+
+        Args:
+            provider: The provider of the tracer. Default: the global tracer provider.
+        """
         self._tracer = trace.get_tracer("distjob", tracer_provider=provider)
         self._lock = threading.Lock()
-        self._waits = dict[str, trace.Span]()
-        self._holds = dict[str, trace.Span]()
+        self._wait_spans = dict[str, trace.Span]()
+        self._hold_spans = dict[str, trace.Span]()
 
     def __call__(self, event: Event) -> None:
         match event:
             case Waiting():
-                span = self._start("wait", event, links=_links(event.blockers))
+                span = self._start_span("wait", event, links=_links_to_blockers(event.blockers))
                 span.set_attribute("distjob.depth", event.depth)
-                span.set_attribute("distjob.blockers", [_named(one) for one in event.blockers])
+                span.set_attribute(
+                    "distjob.blockers", [_describe_blocker(blocker) for blocker in event.blockers]
+                )
                 with self._lock:
-                    self._waits[event.ticket] = span
+                    self._wait_spans[event.ticket] = span
             case Begun():
-                self._waited(event, "granted")
-                span = self._start("hold", event)
+                self._end_wait_span(event, "granted")
+                span = self._start_span("hold", event)
                 span.set_attribute("distjob.token", event.token)
                 span.set_attribute("distjob.waited", event.waited)
                 with self._lock:
-                    self._holds[event.ticket] = span
+                    self._hold_spans[event.ticket] = span
             case TimedOut():
-                self._waited(event, "timed out", failed=True)
+                self._end_wait_span(event, "timed out", failed=True)
             case GaveUp():
-                self._waited(event, "gave up")
+                self._end_wait_span(event, "gave up")
             case Ended():
-                self._over(event)
+                self._end_hold_span(event)
             case Lost():
-                self._over(event, why=event.why)
+                self._end_hold_span(event, loss_reason=event.why)
             case RenewalFailed():
                 with self._lock:
-                    held = list(self._holds.values())
+                    held = list(self._hold_spans.values())
                 for span in held:
                     span.add_event("distjob.renewal_failed", {"error": event.error})
             case StoreFailed():
@@ -99,7 +114,7 @@ class Spans:
                     {"verb": event.verb, "error": event.error, "unanswered": event.unanswered},
                 )
 
-    def _start(
+    def _start_span(
         self, name: str, event: JobEvent, links: list[trace.Link] | None = None
     ) -> trace.Span:
         return self._tracer.start_span(
@@ -108,38 +123,38 @@ class Spans:
             links=links,
         )
 
-    def _waited(self, event: JobEvent, outcome: str, *, failed: bool = False) -> None:
+    def _end_wait_span(self, event: JobEvent, outcome: str, *, failed: bool = False) -> None:
         with self._lock:
-            span = self._waits.pop(event.ticket, None)
+            span = self._wait_spans.pop(event.ticket, None)
         if span is None:
-            return  # it was granted, or refused, at once
+            return  # The request never waited.
         span.set_attribute("distjob.outcome", outcome)
         if failed:
             span.set_status(trace.StatusCode.ERROR, outcome)
         span.end(time.time_ns())
 
-    def _over(self, event: JobEvent, why: str = "") -> None:
+    def _end_hold_span(self, event: JobEvent, loss_reason: str = "") -> None:
         with self._lock:
-            span = self._holds.pop(event.ticket, None)
+            span = self._hold_spans.pop(event.ticket, None)
         if span is None:
-            return  # it began before this hook was there
-        if why:
-            span.set_status(trace.StatusCode.ERROR, f"lost: {why}")
+            return  # This hook did not see the job begin.
+        if loss_reason:
+            span.set_status(trace.StatusCode.ERROR, f"lost: {loss_reason}")
         span.end(time.time_ns())
 
 
-def _named(one: Blocker) -> str:
-    return f"{one.job} of {owner_name(one.owner)}, api {one.api}"
+def _describe_blocker(blocker: Blocker) -> str:
+    return f"{blocker.job} of {owner_name(blocker.owner)}, api {blocker.api}"
 
 
-def _links(blockers: tuple[Blocker, ...]) -> list[trace.Link]:
-    """To the spans in which those in the way were begun, as far as `traced` has named them."""
-    found = (_TRACE.search(one.api) for one in blockers)
+def _links_to_blockers(blockers: tuple[Blocker, ...]) -> list[trace.Link]:
+    """Return links to the spans of those blockers whose ``api`` label was made by `traced`."""
+    matches = (_TRACE_IDS.search(blocker.api) for blocker in blockers)
     return [
         trace.Link(
             trace.SpanContext(int(ids[1], 16), int(ids[2], 16), is_remote=True),
             {"distjob.relation": "waits for"},
         )
-        for ids in found
+        for ids in matches
         if ids
     ]

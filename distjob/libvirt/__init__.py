@@ -1,27 +1,25 @@
-"""libvirt's domains, whose calls take libvirt's own job first, on every host at once.
+"""Wrappers for libvirt domains that acquire the matching distjob job before each call.
 
-    calls.tsv calls.py      which job each call takes: a table, and how it is read
-    plan.py                 what is begun for a call, beside what is held already; pure
-    subject.py              what blocking and asyncio have in common: libvirt's objects, wrapped
-    watch.py                beside a long call: its progress, its abort
-    kill.py                 destroy: kills first, and asks for the job later
-    blocking.py aio.py      `Domains` and `AsyncDomains`
+libvirt's daemon serializes the calls that change a VM, but only on its own host. These wrappers do
+the same across all controllers and hosts, and also for sequences of calls. They use only libvirt's
+public API, so they work with every hypervisor driver.
 
-libvirt's daemon lets one call at a time change a VM, on its host. This does the same for all
-controllers on all hosts, and for sequences of calls. Needs the extra ``libvirt``; nothing else in
-distjob imports this. Of libvirt it knows the public API alone: it works with every driver.
+Start with `Domains`, or with `distjob.libvirt.aio.AsyncDomains` on asyncio. The table ``calls.tsv``
+lists the job that each libvirt call needs.
+
+This package needs the ``libvirt`` extra. No other part of distjob imports it.
 """
 
 from __future__ import annotations
 
 try:
-    import libvirt  # noqa: F401  asked here, so that all who import a part are told the same
+    import libvirt  # noqa: F401  checked here, so that every submodule gives the same error
 except ImportError as error:
     raise ModuleNotFoundError(
-        f"distjob.libvirt needs libvirt-python, which can't be imported here ({error}): pip install"
-        ' "distjob-vm[libvirt]" compiles it and wants Debian\'s libvirt-dev, pkg-config and gcc'
-        " (libvirt-devel, pkgconf and gcc elsewhere); or install python3-libvirt and make the venv"
-        " with --system-site-packages",
+        f"distjob.libvirt needs libvirt-python, which cannot be imported ({error}). Run pip install"
+        ' "distjob-vm[libvirt]"; the build needs libvirt-dev, pkg-config and gcc on Debian'
+        " (libvirt-devel, pkgconf and gcc elsewhere). Or install python3-libvirt and create the"
+        " venv with --system-site-packages",
         name="libvirt",
     ) from None
 

@@ -1,7 +1,8 @@
-"""`AsyncDomains`: `distjob.libvirt.blocking` for asyncio, each call of libvirt's in a thread.
+"""The asyncio wrappers for libvirt domains. Each libvirt call runs in its own thread.
 
-A call of libvirt's can't be interrupted. So a task that is cancelled in one goes on until libvirt
-has done, for as long as it holds the job: a long call is aborted. Then it raises CancelledError.
+A libvirt call cannot be interrupted. A task that is cancelled during a call therefore keeps holding
+the job until libvirt returns, and only then raises CancelledError. Cancellation aborts a long call,
+such as a migration.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from distjob.aio.client import AsyncClient
 from distjob.aio.opening import like
 from distjob.errors import DistjobError
 from distjob.libvirt import blocking, proxy
-from distjob.libvirt.destroy import Kill
-from distjob.libvirt.job_monitor import Watch
-from distjob.libvirt.plan import Held, requests
-from distjob.libvirt.proxy import NOTHING, Admits, Asked, Settings, Subject
+from distjob.libvirt.destroy import TwoStepDestroy
+from distjob.libvirt.job_monitor import JobMonitor
+from distjob.libvirt.plan import Held, plan_requests
+from distjob.libvirt.proxy import NOTHING_HELD, DomainSettings, GuardLike, PlannedCall, Proxy
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -34,18 +35,30 @@ T = TypeVar("T")
 
 
 class AsyncDomains:
-    """Domains whose calls take libvirt's jobs, by one client; for the tasks of its event loop."""
+    """The asyncio version of `Domains`. Use it only on the event loop of its client."""
 
     def __init__(
         self,
         jobs: AsyncClient,
         *,
         wait: Seconds | None = None,
-        guard: Admits | None = None,
+        guard: GuardLike | None = None,
         unknown: JobLike | None = None,
     ) -> None:
-        """The arguments are those of `Domains`. The guard is asked in a thread."""
-        self._settings = Settings(AsyncClient, jobs, wait, guard, unknown)
+        """Create the wrapper factory.
+
+        Args:
+            jobs: The distjob client. The caller remains responsible for closing it.
+            wait: The timeout for each job request, in seconds. Default: the client's.
+            guard: A guard that must admit the held job's fence before each call. It is called in a
+                worker thread, so it may block.
+            unknown: The sync job to use for calls that distjob does not know, such as those of a
+                newer libvirt. By default, such calls raise BadRequest.
+
+        Raises:
+            BadRequest: An argument is invalid.
+        """
+        self._settings = DomainSettings(AsyncClient, jobs, wait, guard, unknown)
 
     @like(blocking.Domains.domain)
     def domain(self, dom: Any) -> AsyncDomain:
@@ -53,65 +66,73 @@ class AsyncDomains:
 
     @like(blocking.Domains.createXML)
     async def createXML(self, conn: Any, xml: str, flags: int = 0) -> AsyncDomain:  # noqa: N802
-        return await self._made(proxy.created(conn, xml, flags))
+        return await self._create(proxy.plan_create(conn, xml, flags))
 
     @like(blocking.Domains.restore)
     async def restore(
         self, conn: Any, file: str, dxml: str | None = None, flags: int = 0
     ) -> AsyncDomain:
-        return await self._made(await _threaded(partial(proxy.restored, conn, file, dxml, flags)))
+        return await self._create(
+            await _run_in_thread(partial(proxy.plan_restore, conn, file, dxml, flags))
+        )
 
-    async def _made(self, birth: proxy.Birth) -> AsyncDomain:
-        holder = _Holder(self._settings, birth.vm, None)
-        async with holder.hold(birth.asked, NOTHING) as held:
-            result = await holder.do(birth.asked, held)
-            return AsyncDomain(self._settings, await _threaded(partial(birth.found, result)))
+    async def _create(self, creation: proxy.Creation) -> AsyncDomain:
+        runner = _CallRunner(self._settings, creation.vm, None)
+        async with runner.hold(creation.call, NOTHING_HELD) as held:
+            result = await runner.run(creation.call, held)
+            return AsyncDomain(
+                self._settings, await _run_in_thread(partial(creation.domain_from, result))
+            )
 
 
-class AsyncPart(Subject):
-    """A snapshot or a checkpoint, or a whole domain: libvirt's object, its calls under jobs."""
+class AsyncPart(Proxy):
+    """A wrapped snapshot or checkpoint, and the base class of `AsyncDomain`. Calls acquire jobs."""
 
-    async def _call(self, name: str, *args: Any, **options: Any) -> Any:
-        asked = self._asked(name, args, options)
-        holder = _Holder(self._settings, self.vm, self._domain)
-        if asked.takes == proxy.NO_JOB:
+    async def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        call = self._plan_call(name, args, kwargs)
+        runner = _CallRunner(self._settings, self.vm, self._domain)
+        if call.needs == proxy.NO_JOB:
             self._held.check(ended_ok=True)
-            result = await _threaded(asked.do)
-        elif proxy.kills(asked):
-            result = await self._kill(asked)
+            result = await _run_in_thread(call.invoke)
+        elif proxy.is_destroy(call):
+            result = await self._destroy(call)
         else:
-            async with holder.hold(asked, self._held) as held:
-                result = await holder.do(asked, held)
-        return proxy.wrapped(result, self._wrap)
+            async with runner.hold(call, self._held) as held:
+                result = await runner.run(call, held)
+        return proxy.wrap_result(result, self._wrap)
 
     def _wrap(self, raw: Any) -> AsyncPart:
-        kind = AsyncDomain if proxy.kind_of(raw) == "virDomain" else AsyncPart
-        return kind(self._settings, raw)
+        wrapper = AsyncDomain if proxy.class_name_of(raw) == "virDomain" else AsyncPart
+        return wrapper(self._settings, raw)
 
-    async def _kill(self, asked: Asked) -> Any:
-        kill, block = Kill(self._domain), self._held
-        holder = _Holder(self._settings, self.vm, None)  # it asks for the state by itself
-        requests(self.vm, asked.what, asked.takes, block)  # refuses a job that is too weak
+    async def _destroy(self, call: PlannedCall) -> Any:
+        """Kill the domain, acquire the destroy job, and kill the domain again if it restarted."""
+        destroy, block = TwoStepDestroy(self._domain), self._held
+        # No domain: the runner must not read its state, because a transient domain is gone by then.
+        runner = _CallRunner(self._settings, self.vm, None)
+        # Before killing anything, raise BadRequest if the enclosing block's job is too weak.
+        plan_requests(self.vm, call.label, call.needs, block)
 
-        async def step(do: Callable[[Callable[[], Any]], Any], held: Held) -> Any:
-            call = partial(do, proxy.under(self._settings, self.vm, held, asked.do))
+        async def run_step(step: Callable[[Callable[[], Any]], Any], held: Held) -> Any:
+            bound_step = partial(step, proxy.guarded(self._settings, self.vm, held, call.invoke))
             held.check()
-            return await _uninterrupted(call)
+            return await _run_uninterrupted(bound_step)
 
-        await step(kill.first, block)
+        await run_step(destroy.kill_before_job, block)
         try:
-            async with holder.hold(asked, block) as held:
-                return await step(kill.again, held)
+            async with runner.hold(call, block) as held:
+                return await run_step(destroy.kill_under_job, held)
         except DistjobError as error:
-            kill.explain(error)
+            destroy.annotate(error)
             raise
 
 
 class AsyncDomain(AsyncPart):
-    """A virDomain whose methods are coroutines that take the jobs that libvirt's own take.
+    """The asyncio version of `Domain`: a ``virDomain`` whose methods are coroutines.
 
-    As `Domain`. Each call of libvirt's is made in a thread of its own; a task that is cancelled in
-    one holds the job, and does not end, before libvirt has returned: a long call is aborted.
+    Each method acquires the job that libvirt would, and calls libvirt in a new thread. A task that
+    is cancelled during the call keeps the job, and does not finish, until libvirt returns.
+    Cancellation aborts a long call.
     """
 
     @like(blocking.Domain.job)
@@ -125,38 +146,41 @@ class AsyncDomain(AsyncPart):
         api: str = "",
         wait: Seconds | None = None,
     ) -> AbstractAsyncContextManager[Held]:
-        asked = proxy.block_of(self.vm, job, agent, mask, api)
-        return self._block(asked, on_owner_loss, wait)
+        call = proxy.plan_block(self.vm, job, agent, mask, api)
+        return self._block(call, on_owner_loss, wait)
 
     @asynccontextmanager
     async def _block(
-        self, asked: Asked, on_owner_loss: OnOwnerLossLike, wait: Seconds | None
+        self, call: PlannedCall, on_owner_loss: OnOwnerLossLike, wait: Seconds | None
     ) -> AsyncIterator[Held]:
-        holder = _Holder(self._settings, self.vm, self._domain, on_owner_loss, wait)
-        async with holder.hold(asked, self._held) as held:
-            with self._within(held):
+        runner = _CallRunner(self._settings, self.vm, self._domain, on_owner_loss, wait)
+        async with runner.hold(call, self._held) as held:
+            with self._enter_block(held):
                 yield held
 
     @like(blocking.Domain.adopt)
     @asynccontextmanager
     async def adopt(self, kind: AsyncJobLike, *, api: str = "") -> AsyncIterator[Held]:
-        jobs, holder = self._settings.jobs, _Holder(self._settings, self.vm, self._domain)
+        jobs, runner = self._settings.jobs, _CallRunner(self._settings, self.vm, self._domain)
         async with (
             jobs.adopt(self.vm, kind, api=api) as lease,
-            holder.attended(Held(lease=lease, long=lease, newest=lease)) as adopted,
+            runner.monitored(Held(lease=lease, long=lease, newest=lease)) as adopted,
         ):
-            held = await holder.seen(adopted)
-            held.watch.going_on = proxy.goes_on(held.long.kind)
-            with self._within(held):
+            held = await runner.with_state(adopted)
+            held.watch.in_background = proxy.runs_in_background(held.long.kind)
+            with self._enter_block(held):
                 yield held
 
 
-class _Holder:
-    """Begins, for one call or block on one VM, what it takes, and makes the call."""
+class _CallRunner:
+    """Acquires the jobs for one call or block on one VM, and runs the call.
+
+    ``domain`` is None if the libvirt domain may not exist; it is then never queried.
+    """
 
     def __init__(
         self,
-        settings: Settings,
+        settings: DomainSettings,
         vm: str,
         domain: Any,
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
@@ -169,133 +193,146 @@ class _Holder:
         self._wait = settings.wait if wait is None else wait
 
     @asynccontextmanager
-    async def hold(self, asked: Asked, held: Held) -> AsyncIterator[Held]:
-        """Hold what ``asked`` takes beside ``held``, for the block; the state is asked anew."""
-        begins = requests(self._vm, asked.what, asked.takes, held)
+    async def hold(self, call: PlannedCall, held: Held) -> AsyncIterator[Held]:
+        """Acquire the jobs that ``call`` needs in addition to ``held``, until the context exits.
+
+        If any job had to be acquired, the yielded value has the domain's state after the grant.
+        """
+        requests = plan_requests(self._vm, call.label, call.needs, held)
         held.check()
-        if not begins:
-            if asked.takes.kind is not None:
-                await held.long.set_phase(asked.what)
+        if not requests:
+            if call.needs.kind is not None:
+                await held.long.set_phase(call.label)
             yield held
             return
-        how = {
-            "api": asked.api or asked.what,
+        options = {
+            "api": call.api or call.label,
             "wait": self._wait,
             "on_owner_loss": self._on_owner_loss,
         }
         async with AsyncExitStack() as stack:
-            for one in begins:
-                opening = one.open(self._settings.jobs, self._vm, held, how)
+            for request in requests:
+                opening = request.open(self._settings.jobs, self._vm, held, options)
                 lease = await stack.enter_async_context(opening)
-                held = held.plus(one, lease)
-                if one.kind is not None:
-                    held = await stack.enter_async_context(self.attended(held))
-            held.check()  # that of the block may be lost while this one was waited for
-            now = await self.seen(held)
-            now.check()
-            yield now
+                held = held.plus(request, lease)
+                if request.kind is not None:
+                    held = await stack.enter_async_context(self.monitored(held))
+            held.check()  # The enclosing block's job may have been lost during the wait.
+            current = await self.with_state(held)
+            current.check()
+            yield current
 
-    async def seen(self, held: Held) -> Held:
-        """With the domain's state as it is now; libvirtError if there is no domain any more."""
+    async def with_state(self, held: Held) -> Held:
+        """Return ``held`` with the domain's current state. Raises libvirtError if it is gone."""
         if self._domain is None:
             return held
-        return held._replace(state=await _threaded(self._domain.state))
+        return held._replace(state=await _run_in_thread(self._domain.state))
 
     @asynccontextmanager
-    async def attended(self, held: Held) -> AsyncIterator[Held]:
-        """Have the async job of ``held`` stop libvirt's when it must; wait for what goes on."""
+    async def monitored(self, held: Held) -> AsyncIterator[Held]:
+        """Attach a `JobMonitor` to the async job of ``held``, so that abort requests reach libvirt.
+
+        On exit, wait for a libvirt job that still runs in the background. If the body raised, abort
+        that job first.
+        """
         admit = partial(proxy.admit, self._settings, self._vm, held)
-        watch = Watch(self._domain, asyncio.Event(), held, admit)
-        held.long.on_abort(watch.stop)
-        held.long.on_lost(watch.bell.set)
-        held = held._replace(watch=watch)
-        over, look = partial(_threaded, watch.has_ended), partial(_look, held)
+        monitor = JobMonitor(self._domain, asyncio.Event(), held, admit)
+        held.long.on_abort(monitor.stop)
+        held.long.on_lost(monitor.wakeup.set)
+        held = held._replace(watch=monitor)
+        is_done, poll = partial(_run_in_thread, monitor.has_ended), partial(_poll_once, held)
         try:
             yield held
         except BaseException:
-            watch.stop()
-            if watch.going_on and not held.long.ended:
-                await _until(over, look, watch.stop)
+            monitor.stop()
+            if monitor.in_background and not held.long.ended:
+                await _repeat_until(is_done, poll, monitor.stop)
             raise
-        if watch.going_on and not held.long.ended:
-            await _until(over, look, watch.stop)
-            await _threaded(watch.judge)
+        if monitor.in_background and not held.long.ended:
+            await _repeat_until(is_done, poll, monitor.stop)
+            await _run_in_thread(monitor.raise_if_failed)
 
-    async def do(self, asked: Asked, held: Held) -> Any:
-        """Make the call, under what is held."""
-        do = proxy.under(self._settings, self._vm, held, asked.do)
-        watch: Watch[asyncio.Event] = held.watch
-        if proxy.goes_on(asked.takes.kind):
-            do = watch.outlived(do)
-        if asked.takes.kind is None:
-            return await _uninterrupted(do)
-        call = _threaded(do)
-        call.add_done_callback(lambda _: watch.bell.set())
-        return await _result(call, partial(_look, held), watch.stop)
-
-
-async def _uninterrupted(do: Callable[[], T]) -> T:
-    """Run ``do`` in a thread. A cancellation is raised only after it has returned."""
-    call = _threaded(do)
-    return await _result(call, partial(asyncio.wait, (call,)), proxy.nothing)
+    async def run(self, call: PlannedCall, held: Held) -> Any:
+        """Call libvirt under the jobs in ``held``, and monitor the call if it is a long one."""
+        invoke = proxy.guarded(self._settings, self._vm, held, call.invoke)
+        monitor: JobMonitor[asyncio.Event] = held.watch
+        if proxy.runs_in_background(call.needs.kind):
+            invoke = monitor.mark_background(invoke)
+        if call.needs.kind is None:
+            return await _run_uninterrupted(invoke)
+        future = _run_in_thread(invoke)
+        future.add_done_callback(lambda _: monitor.wakeup.set())
+        return await _await_result(future, partial(_poll_once, held), monitor.stop)
 
 
-async def _result(
-    call: asyncio.Future[T], step: Callable[[], Awaitable[Any]], stop: Callable[[], None]
+async def _run_uninterrupted(function: Callable[[], T]) -> T:
+    """Run ``function`` in a thread, and defer a cancellation until it has returned."""
+    future = _run_in_thread(function)
+    return await _await_result(future, partial(asyncio.wait, (future,)), proxy.noop)
+
+
+async def _await_result(
+    future: asyncio.Future[T], step: Callable[[], Awaitable[Any]], on_cancel: Callable[[], None]
 ) -> T:
-    async def done() -> bool:
-        return call.done()
+    """Repeat ``step`` until ``future`` is done, as `_repeat_until` does, and return its result."""
+
+    async def is_done() -> bool:
+        return future.done()
 
     try:
-        await _until(done, step, stop)
+        await _repeat_until(is_done, step, on_cancel)
     except asyncio.CancelledError:
-        call.exception()  # it was seen
+        future.exception()  # Mark the exception as retrieved, or asyncio would log it.
         raise
-    return call.result()
+    return future.result()
 
 
-async def _until(
-    over: Callable[[], Awaitable[bool]],
+async def _repeat_until(
+    is_done: Callable[[], Awaitable[bool]],
     step: Callable[[], Awaitable[Any]],
-    stop: Callable[[], None],
+    on_cancel: Callable[[], None],
 ) -> None:
-    """Take steps until it is ``over``, however often this task is cancelled: that does ``stop``.
+    """Repeat ``step`` until ``is_done``. On cancellation, call ``on_cancel`` and continue.
 
-    In this very task: another would be cancelled, too, when the loop ends.
+    The cancellation is re-raised at the end. The loop runs in the caller's task and not in a
+    shielded one, because the event loop would cancel that task too when it shuts down.
     """
     cancelled: asyncio.CancelledError | None = None
     while True:
         try:
-            if await over():
+            if await is_done():
                 break
             await step()
         except asyncio.CancelledError as error:
             cancelled = error
-            stop()
+            on_cancel()
     if cancelled is not None:
         raise cancelled
 
 
-async def _look(held: Held) -> None:
-    """Wait for the bell, or for a while; then pass on an abort, or tell the progress."""
-    watch: Watch[asyncio.Event] = held.watch
+async def _poll_once(held: Held) -> None:
+    """Wait for a wake-up or one poll interval, then forward an abort or report progress."""
+    monitor: JobMonitor[asyncio.Event] = held.watch
     with suppress(TimeoutError):
-        async with asyncio.timeout(watch.pause):  # wait_for may lose a cancellation before 3.12
-            await watch.bell.wait()
-        watch.bell.clear()
-        if not watch.stopping:
-            return  # it rings for the call's end
-    if found := await _threaded(watch.look):
-        with suppress(DistjobError):  # for people; of a loss, the job's end tells
-            await held.long.set_progress(*found)
+        # Before Python 3.12, wait_for can lose a cancellation.
+        async with asyncio.timeout(monitor.interval):
+            await monitor.wakeup.wait()
+        monitor.wakeup.clear()
+        if not monitor.stopping:
+            # Woken because the call returned or the lease was lost: there is nothing to poll.
+            return
+    if progress := await _run_in_thread(monitor.poll):
+        # Progress is informational, and ending the job reports a lost lease.
+        with suppress(DistjobError):
+            await held.long.set_progress(*progress)
 
 
-def _threaded(call: Callable[[], T]) -> asyncio.Future[T]:
-    """Make ``call`` in a thread of its own: a pool's would be all taken by hours of migrations."""
+def _run_in_thread(function: Callable[[], T]) -> asyncio.Future[T]:
+    """Run ``function`` in a new thread. Migrations can take hours and would exhaust a pool."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
-    def settle(result: Any, error: BaseException | None) -> None:
+    def resolve(result: Any, error: BaseException | None) -> None:
         if future.cancelled():
             return
         if error is None:
@@ -306,11 +343,11 @@ def _threaded(call: Callable[[], T]) -> asyncio.Future[T]:
     def run() -> None:
         result, raised = None, None
         try:
-            result = call()
-        except BaseException as error:  # noqa: BLE001  the task raises it
+            result = function()
+        except BaseException as error:  # noqa: BLE001  re-raised in the awaiting task
             raised = error
-        with suppress(RuntimeError):  # the loop was closed over it
-            loop.call_soon_threadsafe(settle, result, raised)
+        with suppress(RuntimeError):  # The event loop has been closed in the meantime.
+            loop.call_soon_threadsafe(resolve, result, raised)
 
     threading.Thread(target=run, name="distjob-libvirt", daemon=True).start()
     return future

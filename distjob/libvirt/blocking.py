@@ -1,4 +1,8 @@
-"""`Domains`, for threads: short calls in the caller's thread, long ones in one of their own."""
+"""The blocking wrappers for libvirt domains.
+
+A short call runs in the caller's thread. A long call (one that needs an async job) runs in a worker
+thread, while the caller's thread reports progress and forwards abort requests.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +16,10 @@ from typing import Any
 from distjob.client import Client
 from distjob.errors import DistjobError
 from distjob.libvirt import proxy
-from distjob.libvirt.destroy import Kill
-from distjob.libvirt.job_monitor import Watch
-from distjob.libvirt.plan import Held, requests
-from distjob.libvirt.proxy import NOTHING, Admits, Asked, Settings, Subject
+from distjob.libvirt.destroy import TwoStepDestroy
+from distjob.libvirt.job_monitor import JobMonitor
+from distjob.libvirt.plan import Held, plan_requests
+from distjob.libvirt.proxy import NOTHING_HELD, DomainSettings, GuardLike, PlannedCall, Proxy
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -27,97 +31,139 @@ from distjob.validation import Seconds
 
 
 class Domains:
-    """Domains whose calls take libvirt's jobs, by one client of distjob's. Thread-safe."""
+    """Wraps libvirt domains so that their calls acquire jobs through one client. Thread-safe."""
 
     def __init__(
         self,
         jobs: Client,
         *,
         wait: Seconds | None = None,
-        guard: Admits | None = None,
+        guard: GuardLike | None = None,
         unknown: JobLike | None = None,
     ) -> None:
-        """For the client ``jobs``, which stays the caller's, to be closed by it.
+        """Create the wrapper factory.
 
-        ``wait``: seconds for each begin; the client's default if None. ``guard``: it admits the
-        fence of the job that is held before each call, see `distjob.fencing.Guard`. ``unknown``:
-        the sync job under which calls go that the table does not know, say of a newer libvirt; they
-        are refused if None. Raises BadRequest.
+        Args:
+            jobs: The distjob client. The caller remains responsible for closing it.
+            wait: The timeout for each job request, in seconds. Default: the client's.
+            guard: A guard that must admit the held job's fence before each call. See
+                `distjob.fencing.Guard`.
+            unknown: The sync job to use for calls that distjob does not know, such as those of a
+                newer libvirt. By default, such calls raise BadRequest.
+
+        Raises:
+            BadRequest: An argument is invalid.
         """
-        self._settings = Settings(Client, jobs, wait, guard, unknown)
+        self._settings = DomainSettings(Client, jobs, wait, guard, unknown)
 
     def domain(self, dom: Any) -> Domain:
-        """``dom``, a libvirt.virDomain, with calls that take their jobs first. Begins nothing.
+        """Wrap a libvirt domain. This does not begin a job.
 
-        Raises BadRequest if it is none.
+        Args:
+            dom: A ``libvirt.virDomain``.
+
+        Returns:
+            A wrapper with the same methods, each of which first acquires its job.
+
+        Raises:
+            BadRequest: ``dom`` is not a libvirt domain.
         """
         return Domain(self._settings, dom)
 
     def createXML(self, conn: Any, xml: str, flags: int = 0) -> Domain:  # noqa: N802
-        """Make and start a transient domain on the libvirt.virConnect ``conn``, as an async job
-        ``start``. ``xml`` names the VM by its ``<uuid>``; if it has none, one is put in.
+        """Create and start a transient domain under an async ``start`` job.
 
-        Raises as `Client.begin_async`, libvirt.libvirtError, BadRequest (no XML).
+        The job is no longer held when this method returns or raises.
+
+        Args:
+            conn: The ``libvirt.virConnect`` of the host.
+            xml: The domain XML. Its ``<uuid>`` names the VM; a random one is added if missing.
+            flags: The flags for ``virDomainCreateXML``.
+
+        Returns:
+            The wrapped domain.
+
+        Raises:
+            BadRequest: ``xml`` cannot be parsed.
+            libvirt.libvirtError: libvirt failed to create the domain.
+            DistjobError: The job was not granted (see `Client.begin_async`), or was lost.
         """
-        return self._made(proxy.created(conn, xml, flags))
+        return self._create(proxy.plan_create(conn, xml, flags))
 
     def restore(self, conn: Any, file: str, dxml: str | None = None, flags: int = 0) -> Domain:
-        """Start the domain that was saved in ``file`` on the host of ``conn``, as an async job
-        ``start``; which VM that is stands in the file. Raises as `createXML`.
+        """Start a domain from a saved image under an async ``start`` job.
+
+        The job is no longer held when this method returns or raises.
+
+        Args:
+            conn: The ``libvirt.virConnect`` of the host.
+            file: The path of the image on that host. The VM's UUID is read from the image.
+            dxml: Domain XML to use instead of the XML in the image.
+            flags: The flags for ``virDomainRestoreFlags``.
+
+        Returns:
+            The wrapped domain.
+
+        Raises:
+            libvirt.libvirtError: libvirt failed to read the image or to restore the domain.
+            DistjobError: The job was not granted (see `Client.begin_async`), or was lost.
         """
-        return self._made(proxy.restored(conn, file, dxml, flags))
+        return self._create(proxy.plan_restore(conn, file, dxml, flags))
 
-    def _made(self, birth: proxy.Birth) -> Domain:
-        holder = _Holder(self._settings, birth.vm, None)
-        with holder.hold(birth.asked, NOTHING) as held:
-            return Domain(self._settings, birth.found(holder.do(birth.asked, held)))
+    def _create(self, creation: proxy.Creation) -> Domain:
+        runner = _CallRunner(self._settings, creation.vm, None)
+        with runner.hold(creation.call, NOTHING_HELD) as held:
+            return Domain(self._settings, creation.domain_from(runner.run(creation.call, held)))
 
 
-class Part(Subject):
-    """A snapshot or a checkpoint, or a whole domain: libvirt's object, its calls under jobs."""
+class Part(Proxy):
+    """A wrapped snapshot or checkpoint, and the base class of `Domain`. Calls acquire jobs."""
 
-    def _call(self, name: str, *args: Any, **options: Any) -> Any:
-        asked = self._asked(name, args, options)
-        holder = _Holder(self._settings, self.vm, self._domain)
-        if asked.takes == proxy.NO_JOB:
+    def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        call = self._plan_call(name, args, kwargs)
+        runner = _CallRunner(self._settings, self.vm, self._domain)
+        if call.needs == proxy.NO_JOB:
             self._held.check(ended_ok=True)
-            result = asked.do()
-        elif proxy.kills(asked):
-            result = self._kill(asked)
+            result = call.invoke()
+        elif proxy.is_destroy(call):
+            result = self._destroy(call)
         else:
-            with holder.hold(asked, self._held) as held:
-                result = holder.do(asked, held)
-        return proxy.wrapped(result, self._wrap)
+            with runner.hold(call, self._held) as held:
+                result = runner.run(call, held)
+        return proxy.wrap_result(result, self._wrap)
 
     def _wrap(self, raw: Any) -> Part:
-        return (Domain if proxy.kind_of(raw) == "virDomain" else Part)(self._settings, raw)
+        return (Domain if proxy.class_name_of(raw) == "virDomain" else Part)(self._settings, raw)
 
-    def _kill(self, asked: Asked) -> Any:
-        kill, block = Kill(self._domain), self._held
-        holder = _Holder(self._settings, self.vm, None)  # it asks for the state by itself
-        requests(self.vm, asked.what, asked.takes, block)  # refuses a job that is too weak
+    def _destroy(self, call: PlannedCall) -> Any:
+        """Kill the domain, acquire the destroy job, and kill the domain again if it restarted."""
+        destroy, block = TwoStepDestroy(self._domain), self._held
+        # No domain: the runner must not read its state, because a transient domain is gone by then.
+        runner = _CallRunner(self._settings, self.vm, None)
+        # Before killing anything, raise BadRequest if the enclosing block's job is too weak.
+        plan_requests(self.vm, call.label, call.needs, block)
 
-        def step(do: Callable[[Callable[[], Any]], Any], held: Held) -> Any:
-            call = partial(do, proxy.under(self._settings, self.vm, held, asked.do))
+        def run_step(step: Callable[[Callable[[], Any]], Any], held: Held) -> Any:
+            bound_step = partial(step, proxy.guarded(self._settings, self.vm, held, call.invoke))
             held.check()
-            return call()
+            return bound_step()
 
-        step(kill.first, block)
+        run_step(destroy.kill_before_job, block)
         try:
-            with holder.hold(asked, block) as held:
-                return step(kill.again, held)
+            with runner.hold(call, block) as held:
+                return run_step(destroy.kill_under_job, held)
         except DistjobError as error:
-            kill.explain(error)
+            destroy.annotate(error)
             raise
 
 
 class Domain(Part):
-    """A virDomain whose methods take the jobs that libvirt's own take, on all hosts at once.
+    """A ``virDomain`` whose methods acquire the job that libvirt would, but across all hosts.
 
-    They have libvirt's names, arguments, results and errors. They raise what `Client.begin` raises,
-    too, and then nothing was done; or, of the job's end, what `Lease.end` raises: then it was done.
-    The VM's name is the domain's UUID. What libvirt returns of domains, snapshots and checkpoints
-    is wrapped as well. Thread-safe.
+    The methods have libvirt's names, arguments, results and errors. They can also raise the errors
+    of `Client.begin`, in which case libvirt was not called, and those of `Lease.end`, in which case
+    the call was made. The VM's name in distjob is the domain's UUID. Domains, snapshots and
+    checkpoints in a result are wrapped too. Thread-safe.
     """
 
     def job(
@@ -130,50 +176,79 @@ class Domain(Part):
         api: str = "",
         wait: Seconds | None = None,
     ) -> AbstractContextManager[Held]:
-        """A block under one job: ``with dom.job("modify") as held:``. The calls of this VM that the
-        same thread makes inside go under it.
+        """Hold one job for several calls: ``with dom.job("modify") as held:``.
 
-        ``job``: a sync job; or an async one, in which long calls of that kind go, and others as its
-        steps; None for ``agent`` alone. ``agent``: a job of the guest agent, to be held with it.
-        ``mask``: what an async job lets in; libvirt's for its kind if None. ``on_owner_loss``,
-        ``api``, ``wait``: as for `Client.begin_async`. ``held.state`` was asked after the begin.
+        Calls on this VM that the same thread or task makes inside the block run under the block's
+        job. Such a call raises BadRequest if the job is too weak for it, and LeaseLost if the job
+        is lost. In an async job, long calls of the same kind run under the job itself, and calls
+        that need a sync job run as its nested steps.
 
-        Entering raises as `Client.begin`, and libvirt.libvirtError if the domain is gone; a call
-        inside raises BadRequest if the block's job is too weak for it, LeaseLost if it is lost.
+        Args:
+            job: A sync or async job type, or None to hold only an agent job.
+            agent: A guest agent job to hold as well.
+            mask: The sync jobs that an async job allows. Default: libvirt's mask for that kind.
+            on_owner_loss: What happens to an async job if its owner's session ends. See
+                `Client.begin_async`.
+            api: A label that other clients see. Default: the job type.
+            wait: The timeout in seconds. Default: the ``wait`` of the `Domains` object.
+
+        Returns:
+            A context manager that yields a `Held`. ``held.state`` is read after the grant.
+
+        Raises:
+            BadRequest: An argument is invalid, or the job conflicts with an enclosing block.
+            DistjobError: On entry, the job was not granted. See `Client.begin`.
+            libvirt.libvirtError: On entry, the domain no longer exists. The job has been ended.
         """
-        asked = proxy.block_of(self.vm, job, agent, mask, api)
-        return self._block(asked, on_owner_loss, wait)
+        call = proxy.plan_block(self.vm, job, agent, mask, api)
+        return self._block(call, on_owner_loss, wait)
 
     @contextmanager
     def _block(
-        self, asked: Asked, on_owner_loss: OnOwnerLossLike, wait: Seconds | None
+        self, call: PlannedCall, on_owner_loss: OnOwnerLossLike, wait: Seconds | None
     ) -> Iterator[Held]:
-        holder = _Holder(self._settings, self.vm, self._domain, on_owner_loss, wait)
-        with holder.hold(asked, self._held) as held, self._within(held):
+        runner = _CallRunner(self._settings, self.vm, self._domain, on_owner_loss, wait)
+        with runner.hold(call, self._held) as held, self._enter_block(held):
             yield held
 
     @contextmanager
     def adopt(self, kind: AsyncJobLike, *, api: str = "") -> Iterator[Held]:
-        """A block under an async job that its owner has detached, or left as an orphan: the other
-        end of a migration, or what comes after a crash. As `job`; entering raises as
-        `Client.adopt`.
+        """Adopt a detached or orphaned async job, and hold it for a block as `job` does.
+
+        Use this on the destination of a migration, or to recover after a crash.
+
+        Args:
+            kind: The expected type of the async job.
+            api: A label that other clients see.
+
+        Returns:
+            A context manager that yields a `Held`.
+
+        Raises:
+            DistjobError: On entry, the job could not be adopted. See `Client.adopt`.
+            libvirt.libvirtError: On entry, the domain no longer exists.
         """
-        jobs, holder = self._settings.jobs, _Holder(self._settings, self.vm, self._domain)
+        jobs, runner = self._settings.jobs, _CallRunner(self._settings, self.vm, self._domain)
         with (
             jobs.adopt(self.vm, kind, api=api) as lease,
-            holder.attended(holder.seen(Held(lease=lease, long=lease, newest=lease))) as held,
-            self._within(held),
+            runner.monitored(
+                runner.with_state(Held(lease=lease, long=lease, newest=lease))
+            ) as held,
+            self._enter_block(held),
         ):
-            held.watch.going_on = proxy.goes_on(held.long.kind)
+            held.watch.in_background = proxy.runs_in_background(held.long.kind)
             yield held
 
 
-class _Holder:
-    """Begins, for one call or block on one VM, what it takes, and makes the call."""
+class _CallRunner:
+    """Acquires the jobs for one call or block on one VM, and runs the call.
+
+    ``domain`` is None if the libvirt domain may not exist; it is then never queried.
+    """
 
     def __init__(
         self,
-        settings: Settings,
+        settings: DomainSettings,
         vm: str,
         domain: Any,
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
@@ -186,97 +261,111 @@ class _Holder:
         self._wait = settings.wait if wait is None else wait
 
     @contextmanager
-    def hold(self, asked: Asked, held: Held) -> Iterator[Held]:
-        """Hold what ``asked`` takes beside ``held``, for the block; the state is asked anew."""
-        begins = requests(self._vm, asked.what, asked.takes, held)
+    def hold(self, call: PlannedCall, held: Held) -> Iterator[Held]:
+        """Acquire the jobs that ``call`` needs in addition to ``held``, until the context exits.
+
+        If any job had to be acquired, the yielded value has the domain's state after the grant.
+        """
+        requests = plan_requests(self._vm, call.label, call.needs, held)
         held.check()
-        if not begins:
-            if asked.takes.kind is not None:
-                held.long.set_phase(asked.what)
+        if not requests:
+            if call.needs.kind is not None:
+                held.long.set_phase(call.label)
             yield held
             return
-        how = {
-            "api": asked.api or asked.what,
+        options = {
+            "api": call.api or call.label,
             "wait": self._wait,
             "on_owner_loss": self._on_owner_loss,
         }
         with ExitStack() as stack:
-            for one in begins:
-                lease = stack.enter_context(one.open(self._settings.jobs, self._vm, held, how))
-                held = held.plus(one, lease)
-                if one.kind is not None:
-                    held = stack.enter_context(self.attended(held))
-            held.check()  # that of the block may be lost while this one was waited for
-            now = self.seen(held)
-            now.check()
-            yield now
+            for request in requests:
+                lease = stack.enter_context(
+                    request.open(self._settings.jobs, self._vm, held, options)
+                )
+                held = held.plus(request, lease)
+                if request.kind is not None:
+                    held = stack.enter_context(self.monitored(held))
+            held.check()  # The enclosing block's job may have been lost during the wait.
+            current = self.with_state(held)
+            current.check()
+            yield current
 
-    def seen(self, held: Held) -> Held:
-        """With the domain's state as it is now; libvirtError if there is no domain any more."""
+    def with_state(self, held: Held) -> Held:
+        """Return ``held`` with the domain's current state. Raises libvirtError if it is gone."""
         return held if self._domain is None else held._replace(state=self._domain.state())
 
     @contextmanager
-    def attended(self, held: Held) -> Iterator[Held]:
-        """Have the async job of ``held`` stop libvirt's when it must; wait for what goes on."""
+    def monitored(self, held: Held) -> Iterator[Held]:
+        """Attach a `JobMonitor` to the async job of ``held``, so that abort requests reach libvirt.
+
+        On exit, wait for a libvirt job that still runs in the background. If the body raised, abort
+        that job first.
+        """
         admit = partial(proxy.admit, self._settings, self._vm, held)
-        watch = Watch(self._domain, threading.Event(), held, admit)
-        held.long.on_abort(watch.stop)
-        held.long.on_lost(watch.bell.set)
-        held = held._replace(watch=watch)
+        monitor = JobMonitor(self._domain, threading.Event(), held, admit)
+        held.long.on_abort(monitor.stop)
+        held.long.on_lost(monitor.wakeup.set)
+        held = held._replace(watch=monitor)
         try:
             yield held
         except BaseException:
-            watch.stop()
-            if watch.going_on and not held.long.ended:
-                _attend(held, watch.has_ended)
+            monitor.stop()
+            if monitor.in_background and not held.long.ended:
+                _monitor_until_done(held, monitor.has_ended)
             raise
-        if watch.going_on and not held.long.ended:
-            _attend(held, watch.has_ended)
-            watch.judge()
+        if monitor.in_background and not held.long.ended:
+            _monitor_until_done(held, monitor.has_ended)
+            monitor.raise_if_failed()
 
-    def do(self, asked: Asked, held: Held) -> Any:
-        """Make the call, under what is held."""
-        do = proxy.under(self._settings, self._vm, held, asked.do)
-        if asked.takes.kind is None:
-            return do()
-        if proxy.goes_on(asked.takes.kind):
-            do = held.watch.outlived(do)
+    def run(self, call: PlannedCall, held: Held) -> Any:
+        """Call libvirt under the jobs in ``held``, and monitor the call if it is a long one."""
+        invoke = proxy.guarded(self._settings, self._vm, held, call.invoke)
+        if call.needs.kind is None:
+            return invoke()
+        if proxy.runs_in_background(call.needs.kind):
+            invoke = held.watch.mark_background(invoke)
         future: Future[Any] = Future()
-        future.add_done_callback(lambda _: held.watch.bell.set())
-        worker = threading.Thread(target=_run, args=(future, do), name="distjob-libvirt")
-        _attend(held, future.done, worker.start, future.cancel)
+        future.add_done_callback(lambda _: held.watch.wakeup.set())
+        worker = threading.Thread(
+            target=_run_in_worker, args=(future, invoke), name="distjob-libvirt"
+        )
+        _monitor_until_done(held, future.done, worker.start, future.cancel)
         return future.result()
 
 
-def _run(future: Future[Any], do: Callable[[], Any]) -> None:
+def _run_in_worker(future: Future[Any], invoke: Callable[[], Any]) -> None:
+    """Run ``invoke`` and store its outcome in ``future``, unless that was cancelled."""
     if not future.set_running_or_notify_cancel():
         return
     try:
-        future.set_result(do())
-    except BaseException as error:  # noqa: BLE001  the caller's thread raises it
+        future.set_result(invoke())
+    except BaseException as error:  # noqa: BLE001  re-raised in the caller's thread
         future.set_exception(error)
 
 
-def _attend(
+def _monitor_until_done(
     held: Held,
-    over: Callable[[], bool],
-    start: Callable[[], None] = proxy.nothing,
-    cancel: Callable[[], bool] = bool,
+    is_done: Callable[[], bool],
+    start: Callable[[], None] = proxy.noop,
+    cancel: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Wait until ``over``, telling the progress and passing on an abort; ``start`` it before.
+    """Call ``start``, then report progress and forward abort requests until ``is_done()``.
 
-    Ctrl-C aborts libvirt's job, unless ``cancel`` has kept it from starting, and is raised when it
-    is over: the job is held for as long as libvirt is at it.
+    After an interruption such as Ctrl-C, try ``cancel``, which returns True if it prevented the
+    start. Otherwise abort libvirt's job. The interruption is re-raised only when the job is done,
+    so that the distjob job is held for as long as libvirt is working.
     """
-    watch: Watch[threading.Event] = held.watch
+    monitor: JobMonitor[threading.Event] = held.watch
     interrupted: BaseException | None = None
 
-    def look() -> None:
-        watch.bell.wait(watch.pause)
-        watch.bell.clear()
-        if not over() and (found := watch.look()):
-            with suppress(DistjobError):  # for people; of a loss, the job's end tells
-                held.long.set_progress(*found)
+    def poll() -> None:
+        monitor.wakeup.wait(monitor.interval)
+        monitor.wakeup.clear()
+        if not is_done() and (progress := monitor.poll()):
+            # Progress is informational, and ending the job reports a lost lease.
+            with suppress(DistjobError):
+                held.long.set_progress(*progress)
 
     step = start
     while True:
@@ -285,9 +374,9 @@ def _attend(
         except BaseException as error:  # noqa: BLE001  raised below
             interrupted = error
             if not cancel():
-                watch.stop()
-        if over():
+                monitor.stop()
+        if is_done():
             break
-        step = look
+        step = poll
     if interrupted is not None:
         raise interrupted

@@ -1,7 +1,8 @@
-"""Which job a call of libvirt's takes: `calls.tsv`, read once.
+"""Read ``calls.tsv``, the table of the jobs that each libvirt call needs.
 
-It knows no libvirt but names: what a flag's name stands for, it is told. The masks are libvirt
-9.0.0's, from where it begins each async job.
+This module does not import libvirt; the caller supplies the values of libvirt's constants. The
+masks are those that libvirt 9.0.0 sets when it begins each async job. Comments name the source
+lines.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ MASKS: Mapping[str, Mask] = MappingProxyType(
         "none": mask_of(()),
         # save: qemu_driver.c:2635; dump: qemu_driver.c:3197; snapshot delete: qemu_snapshot.c:3133
         "default": DEFAULT_MASK,
-        # begun in qemu_migration.c:113
+        # set in qemu_migration.c:113
         "migration in": mask_of((Job.MODIFY_MIGRATION_SAFE,)),
-        # begun in qemu_migration.c:119
+        # set in qemu_migration.c:119
         "migration out": mask_of(
             (*DEFAULT_MASK, Job.SUSPEND, Job.MIGRATION_OP, Job.MODIFY_MIGRATION_SAFE)
         ),
-        # begun in qemu_backup.c:793
+        # set in qemu_backup.c:793
         "backup": mask_of((*DEFAULT_MASK, Job.SUSPEND, Job.MODIFY)),
     }
 )
-"""What async jobs let in from the moment they are granted, by the names that the table uses."""
+"""The initial masks of async jobs, by the names that the table uses."""
 
-OF_KIND: Mapping[AsyncJob, Mask] = MappingProxyType(
+MASK_BY_KIND: Mapping[AsyncJob, Mask] = MappingProxyType(
     {
         AsyncJob.MIGRATION_OUT: MASKS["migration out"],
         AsyncJob.MIGRATION_IN: MASKS["migration in"],
@@ -44,11 +45,14 @@ OF_KIND: Mapping[AsyncJob, Mask] = MappingProxyType(
         AsyncJob.MAINTENANCE: MASKS["default"],
     }
 )
-"""The mask of each kind when the job is begun for itself, and not for one call."""
+"""The default mask for a ``dom.job(kind)`` block. A single call uses the mask in its table row."""
 
 
-class Takes(NamedTuple):
-    """The jobs that a call needs: none, a sync one, one of the guest agent, or an async one."""
+class RequiredJobs(NamedTuple):
+    """The jobs that a call needs. All fields are empty for a call that needs no job.
+
+    ``job`` is a sync job, ``agent`` a guest agent job, and ``kind`` an async job with its ``mask``.
+    """
 
     job: Job | None = None
     agent: AgentJob | None = None
@@ -56,81 +60,98 @@ class Takes(NamedTuple):
     mask: Mask = ()
 
 
-class When(NamedTuple):
-    """A condition on one argument, ``flags & NAME`` or ``source = NAME``; none holds always."""
+class Condition(NamedTuple):
+    """A test of one argument: ``flags & NAME`` or ``source = NAME``. An empty condition is true."""
 
     argument: str = ""
-    test: str = ""
+    operator: str = ""
     constant: str = ""
 
-    def holds(self, arguments: Mapping[str, object], value_of: Callable[[str], int]) -> bool:
+    def matches(self, arguments: Mapping[str, object], value_of: Callable[[str], int]) -> bool:
+        """Evaluate the condition. ``value_of`` returns the value of a libvirt constant by name."""
         if not self.argument:
             return True
-        given, wanted = int(str(arguments[self.argument] or 0)), value_of(self.constant)
-        return bool(given & wanted) if self.test == "&" else given == wanted
+        actual, expected = int(str(arguments[self.argument] or 0)), value_of(self.constant)
+        return bool(actual & expected) if self.operator == "&" else actual == expected
 
 
 class Call(NamedTuple):
-    """A row of the table."""
+    """One row of the table: a libvirt method and the jobs that it needs."""
 
-    of: str
-    """``virDomain``, ``virDomainSnapshot``, ``virDomainCheckpoint``, ``virConnect``, or
-    ``libvirt_qemu``, whose functions are offered as methods of the domain."""
+    class_name: str
+    """``virDomain``, ``virDomainSnapshot``, ``virDomainCheckpoint`` or ``virConnect``; or the
+    module ``libvirt_qemu``, whose functions are exposed as methods of the domain.
+    """
     name: str
     api: str
-    """The function of the C library; ``-`` if there is none."""
-    alternatives: tuple[tuple[When, Takes], ...]
-    where: str
-    """Where libvirt begins that job; for a call that takes none, where it does not."""
+    """The function in libvirt's C API, or ``-`` if there is none."""
+    alternatives: tuple[tuple[Condition, RequiredJobs], ...]
+    source: str
+    """The place in libvirt's source that begins the job, or that shows that none is needed."""
 
     @property
-    def what(self) -> str:
-        """Its name for people: that of libvirt's manual."""
-        return f"{self.of}.{self.name}" if self.api == "-" else self.api
+    def label(self) -> str:
+        """The name to show to users: the C function, as in libvirt's manual, if there is one."""
+        return f"{self.class_name}.{self.name}" if self.api == "-" else self.api
 
     @property
-    def by_arguments(self) -> bool:
-        """Whether its arguments say what it takes."""
+    def depends_on_arguments(self) -> bool:
+        """Whether the required jobs depend on the call's arguments."""
         return len(self.alternatives) > 1
 
-    def takes(self, arguments: Mapping[str, object], value_of: Callable[[str], int]) -> Takes:
-        """What it takes with these arguments; ``value_of`` tells a constant of libvirt's."""
-        return next(takes for when, takes in self.alternatives if when.holds(arguments, value_of))
+    def required_jobs(
+        self, arguments: Mapping[str, object], value_of: Callable[[str], int]
+    ) -> RequiredJobs:
+        """Return the jobs of the first alternative whose condition matches ``arguments``.
+
+        ``value_of`` returns the value of a libvirt constant by name.
+        """
+        return next(
+            needs
+            for condition, needs in self.alternatives
+            if condition.matches(arguments, value_of)
+        )
 
 
 @cache
 def table() -> Mapping[tuple[str, str], Call]:
-    """All rows, by class and method."""
+    """Return all rows, keyed by class name and method name. The file is read only once."""
     text = files("distjob.libvirt").joinpath("calls.tsv").read_text()
-    rows = [_row(line) for line in text.splitlines() if not line.startswith("#")]
-    return MappingProxyType({(row.of, row.name): row for row in rows})
+    rows = [_parse_row(line) for line in text.splitlines() if not line.startswith("#")]
+    return MappingProxyType({(row.class_name, row.name): row for row in rows})
 
 
-def _row(line: str) -> Call:
-    of, name, api, takes, where = line.split("\t")
-    alternatives = tuple(_alternative(part) for part in takes.split("; "))
-    if alternatives[-1][0] != When() or not where:
-        raise ValueError(f"{of}.{name}: the last alternative holds always, and a source is given")
-    return Call(of, name, api, alternatives, where)
+def _parse_row(line: str) -> Call:
+    class_name, name, api, needs, source = line.split("\t")
+    alternatives = tuple(_parse_alternative(part) for part in needs.split("; "))
+    if alternatives[-1][0] != Condition() or not source:
+        raise ValueError(
+            f"calls.tsv: {class_name}.{name} needs a source and an unconditional last alternative"
+        )
+    return Call(class_name, name, api, alternatives, source)
 
 
-def _alternative(text: str) -> tuple[When, Takes]:
-    condition, colon, takes = text.rpartition(": ")
-    when = When(*condition.split()) if colon else When()
-    if when.test not in ("", "&", "="):
-        raise ValueError(f"{condition}: a condition is made by & or =")
-    found = Takes()
-    for part in takes.split(" + "):
-        found = _plus(found, part)
-    return when, found
+def _parse_alternative(text: str) -> tuple[Condition, RequiredJobs]:
+    """Parse ``[CONDITION: ]JOB[ + JOB]``, such as ``flags & NAME: query + agent query``."""
+    condition_text, colon, jobs_text = text.rpartition(": ")
+    condition = Condition(*condition_text.split()) if colon else Condition()
+    if condition.operator not in ("", "&", "="):
+        raise ValueError(f"calls.tsv: the operator in {condition_text!r} must be & or =")
+    needs = RequiredJobs()
+    for part in jobs_text.split(" + "):
+        needs = _add_job(needs, part)
+    return condition, needs
 
 
-def _plus(found: Takes, text: str) -> Takes:
+def _add_job(needs: RequiredJobs, text: str) -> RequiredJobs:
+    """Return ``needs`` with one more job: ``none``, ``JOB``, ``agent JOB`` or ``async KIND
+    (MASK)``.
+    """
     if text == "none":
-        return found
+        return needs
     if text.startswith("agent "):
-        return found._replace(agent=AgentJob(text.removeprefix("agent ")))
+        return needs._replace(agent=AgentJob(text.removeprefix("agent ")))
     if text.startswith("async "):
         kind, _, mask = text.removeprefix("async ").removesuffix(")").partition(" (")
-        return found._replace(kind=AsyncJob(kind), mask=MASKS[mask])
-    return found._replace(job=Job(text))
+        return needs._replace(kind=AsyncJob(kind), mask=MASKS[mask])
+    return needs._replace(job=Job(text))

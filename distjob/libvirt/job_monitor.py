@@ -1,9 +1,9 @@
-"""Beside a long call: how far it has come, and its abort. Makes libvirt's calls; begins no job.
+"""Monitor a long libvirt call, such as a migration: read its progress and forward abort requests.
 
-A request to abort reaches the owner of a job, who passes it on to libvirt by ``abortJob``. It may
-come before libvirt has begun, or between two of its steps, so it is repeated until the call has
-returned. Once the lease is lost, libvirt is not called any more, not even to abort: its job may
-belong to another controller that has adopted it, or that has started a new one.
+The owner of an async job forwards an abort request to libvirt with ``abortJob``. The request can
+arrive before libvirt has started its job, or between two steps of it, so ``abortJob`` is repeated
+until the call returns. After the lease is lost, libvirt is not called at all, not even to abort:
+libvirt's job may now belong to another controller that adopted it or started a new one.
 """
 
 from __future__ import annotations
@@ -16,71 +16,74 @@ import libvirt
 
 from distjob.errors import DistjobError
 from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import failed_as
+from distjob.libvirt.proxy import has_error_code
 
 log = logging.getLogger("distjob")
 
-PAUSE = 1.0
-"""Seconds from one look to the next: a lease writes its progress no more often."""
-AGAIN = 0.1
-"""Seconds from one abort to the next, while libvirt has nothing to abort yet."""
+POLL_INTERVAL = 1.0
+"""Seconds between polls. A lease does not write its progress more often than this anyway."""
+ABORT_INTERVAL = 0.1
+"""Seconds between ``abortJob`` calls while an abort is pending."""
 
 
-class Bell(Protocol):
+class WakeupEvent(Protocol):
     """A `threading.Event` or an `asyncio.Event`."""
 
     def set(self) -> None: ...
 
 
-B = TypeVar("B", bound=Bell)
+EventT = TypeVar("EventT", bound=WakeupEvent)
 
 
 class Progress(NamedTuple):
-    """What `set_progress` is told."""
+    """The arguments for `AsyncJobLease.set_progress`."""
 
     done: float
     total: float | None
     unit: str = "bytes"
 
 
-class Watch(Generic[B]):
-    """Of one async job: whether it is to stop, and what libvirt says of it.
+class JobMonitor(Generic[EventT]):
+    """Tracks the libvirt job that runs under one async job.
 
-    `stop` is a callback of the client's. Whoever waits for the call takes one `look` every `pause`
-    seconds, and when the ``bell`` rings.
+    The thread or task that waits for the libvirt call runs `poll` every `interval` seconds and
+    whenever ``wakeup`` is set. The client calls `stop` when it receives an abort request.
     """
 
-    def __init__(self, domain: Any, bell: B, held: Held, admit: Callable[[], None]) -> None:
-        """``admit`` raises unless ``held`` may change the domain at this moment."""
+    def __init__(self, domain: Any, wakeup: EventT, held: Held, admit: Callable[[], None]) -> None:
+        """Create a monitor. ``admit`` must raise unless ``held`` may still change the domain."""
         self._held = held
         self._admit = admit
-        self._refused = False
+        self._refusal_logged = False
         self._domain = domain
-        self.bell = bell
-        self._tells = self._aborts = True
+        self.wakeup = wakeup
+        self._supports_stats = self._supports_abort = True
         self.stopping = False
-        self.going_on = False
-        """Whether libvirt's job has outlived the call that began it, as a backup does."""
+        self.in_background = False
+        """Whether libvirt's job keeps running after its call has returned, as a backup does."""
 
     @property
-    def pause(self) -> float:
-        return AGAIN if self.stopping else PAUSE
+    def interval(self) -> float:
+        """Seconds until the next `poll` is due."""
+        return ABORT_INTERVAL if self.stopping else POLL_INTERVAL
 
     def stop(self, *_: object) -> None:
-        """Have libvirt's job aborted: a callback for `on_abort`."""
+        """Make the following polls abort libvirt's job. Usable as an `on_abort` callback."""
         self.stopping = True
-        self.bell.set()
+        self.wakeup.set()
 
-    def look(self) -> Progress | None:
-        """Abort if that is wanted; else how far libvirt's job has come, if it tells."""
-        if self._domain is None or not self._owns():  # None: it is being made
+    def poll(self) -> Progress | None:
+        """Abort libvirt's job if `stop` was called. Otherwise return its progress, if available."""
+        if (
+            self._domain is None or not self._still_held()
+        ):  # None: the domain is still being created.
             return None
         if self.stopping:
             self._abort()
             return None
         return self._progress()
 
-    def _owns(self) -> bool:
+    def _still_held(self) -> bool:
         try:
             self._held.check()
         except DistjobError:
@@ -88,68 +91,80 @@ class Watch(Generic[B]):
         return True
 
     def _abort(self) -> None:
-        if not self._aborts:
+        if not self._supports_abort:
             return
         try:
             self._admit()
         except Exception as error:  # noqa: BLE001  the job stays held until the call has returned
-            if not self._refused:
-                log.warning("distjob: the abort is not passed on to libvirt: %s", error)
-            self._refused = True
+            if not self._refusal_logged:
+                log.warning("distjob: the abort request was not forwarded to libvirt: %s", error)
+            self._refusal_logged = True
             return
         try:
             self._domain.abortJob()
         except libvirt.libvirtError as error:
-            # "No job is active": it has ended, or not begun. What else is wrong, the call tells.
-            self._aborts = not failed_as(error, "VIR_ERR_NO_SUPPORT")
+            # "No job is active" means that the job has ended or not yet begun, so retry. The long
+            # call itself reports other failures.
+            self._supports_abort = not has_error_code(error, "VIR_ERR_NO_SUPPORT")
 
     def _progress(self) -> Progress | None:
-        if not self._tells:
+        if not self._supports_stats:
             return None
         try:
             stats = self._domain.jobStats()
         except libvirt.libvirtError as error:
-            # A driver that can't tell is not asked again; the domain may be gone or busy.
-            self._tells = not failed_as(error, "VIR_ERR_NO_SUPPORT")
+            # Stop polling only if the driver has no statistics. The domain may just be busy or
+            # gone.
+            self._supports_stats = not has_error_code(error, "VIR_ERR_NO_SUPPORT")
             return None
         if stats.get("type", libvirt.VIR_DOMAIN_JOB_NONE) == libvirt.VIR_DOMAIN_JOB_NONE:
             return None
-        kind = "data" if "data_processed" in stats else "disk"  # of a backup
-        if (done := stats.get(f"{kind}_processed")) is None:
+        prefix = "data" if "data_processed" in stats else "disk"  # A backup reports "disk_*".
+        if (done := stats.get(f"{prefix}_processed")) is None:
             return None
-        return Progress(float(done), float(stats.get(f"{kind}_total", 0)) or None)
+        return Progress(float(done), float(stats.get(f"{prefix}_total", 0)) or None)
 
-    def outlived(self, do: Callable[[], Any]) -> Callable[[], Any]:
-        """``do``, whose job in libvirt goes on when it has returned, whoever has noticed."""
+    def mark_background(self, invoke: Callable[[], Any]) -> Callable[[], Any]:
+        """Wrap ``invoke`` so that it sets `in_background` on success.
+
+        The flag is set in the thread that calls libvirt, so it is correct even if the caller is
+        interrupted.
+        """
 
         def call() -> Any:
-            result = do()
-            self.going_on = True
+            result = invoke()
+            self.in_background = True
             return result
 
         return call
 
     def has_ended(self) -> bool:
-        """Whether libvirt's job, which had outlived its call, is over; or the domain is.
+        """Return whether libvirt's background job has ended or the domain has stopped.
 
-        Also true once the lease is lost: `judge` raises then. Raises libvirt.libvirtError if the
-        connection is lost: nobody can be asked any more.
+        Also returns True once the lease is lost; `raise_if_failed` then raises.
+
+        Raises:
+            libvirt.libvirtError: The connection to libvirt is lost.
         """
-        if not self._owns():
+        if not self._still_held():
             return True
         try:
             return bool(self._domain.jobInfo()[0] == libvirt.VIR_DOMAIN_JOB_NONE)
         except libvirt.libvirtError as error:
             if not self._domain.connect().isAlive():
                 raise
-            # Else it may be busy, or just beginning.
-            return failed_as(error, "VIR_ERR_NO_DOMAIN", "VIR_ERR_OPERATION_INVALID")
+            # Other errors can mean that the domain is busy or the job is just starting.
+            return has_error_code(error, "VIR_ERR_NO_DOMAIN", "VIR_ERR_OPERATION_INVALID")
 
-    def judge(self) -> None:
-        """Raise libvirt.libvirtError if the job that `has_ended` has not done what it should.
+    def raise_if_failed(self) -> None:
+        """Check the result of the background job, after `has_ended` has returned True.
 
-        That an owner has ended it by ``abortJob``, as is right in pull mode, is no failure.
-        Raises LeaseLost if the lease is lost: libvirt's job may still run then.
+        It is not a failure if the owner ended the job with ``abortJob``: that is how a pull-mode
+        backup ends.
+
+        Raises:
+            libvirt.libvirtError: The job failed, or was stopped by an abort request.
+            LeaseLost: The lease is lost. libvirt's job may still be running.
         """
         self._held.check(ended_ok=True)
         if self.stopping:
@@ -157,5 +172,5 @@ class Watch(Generic[B]):
         stats = self._domain.jobStats(libvirt.VIR_DOMAIN_JOB_STATS_COMPLETED)
         if not stats.get("success"):
             raise libvirt.libvirtError(
-                f"backup failed: {stats.get('errmsg') or 'libvirt does not tell why'}"
+                f"backup failed: {stats.get('errmsg') or 'libvirt gave no reason'}"
             )

@@ -1,8 +1,8 @@
-"""What has to be begun for a call, beside what is held already. Pure.
+"""Decide which jobs to request for a libvirt call, given the jobs that are already held. No I/O.
 
-A call takes its job; inside a block (``with dom.job(...)``) it goes under the block's, if that is
-at least as strong. Slots are always taken in one order, async, sync, agent, so that no two blocks
-wait for each other.
+A call normally begins its own job. Inside a ``with dom.job(...)`` block, it runs under the block's
+job if that job covers it. Slots are always acquired in the order async, sync, agent, so two blocks
+cannot deadlock.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from distjob.drivers.arguments import mask as mask_of_jobs
 from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
-from distjob.libvirt.calls import OF_KIND, Takes
+from distjob.libvirt.calls import MASK_BY_KIND, RequiredJobs
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, Mask, Slot
 from distjob.validation import suggestion
@@ -31,12 +31,15 @@ COVERS: Mapping[Job, frozenset[Job]] = MappingProxyType(
         Job.ASYNC_NESTED: frozenset(PLAIN_JOBS),
     }
 )
-"""Under which sync job which calls may go: all have the same slot, but a mask that lets in a query
-does not thereby let in a change."""
+"""For each held sync job, the job types of the calls that may run under it.
+
+All sync jobs share one slot, but they are not interchangeable: an async job's mask may allow a
+query while it forbids a modification.
+"""
 
 
-class Begin(NamedTuple):
-    """One request to the client, of either kind: what `open` returns is entered, or awaited."""
+class JobRequest(NamedTuple):
+    """One job to request from a blocking or an asyncio client."""
 
     slot: Slot
     job: Job | None = None
@@ -44,131 +47,156 @@ class Begin(NamedTuple):
     kind: AsyncJob | None = None
     mask: Mask = ()
 
-    def open(self, jobs: Any, vm: str, held: Held, how: Mapping[str, Any]) -> Any:
-        """The lease, or on asyncio what opens it. ``how``: api, wait and on_owner_loss."""
-        plain = {name: how[name] for name in ("api", "wait")}
+    def open(self, jobs: Any, vm: str, held: Held, options: Mapping[str, Any]) -> Any:
+        """Request the job, and return a context manager for its lease (an async one on asyncio).
+
+        ``options`` has the keys ``api``, ``wait`` and ``on_owner_loss``.
+        """
+        sync_options = {name: options[name] for name in ("api", "wait")}
         if self.kind is not None:
-            return jobs.begin_async(vm, self.kind, mask=self.mask, **how)
+            return jobs.begin_async(vm, self.kind, mask=self.mask, **options)
         if self.job is Job.ASYNC_NESTED:
-            return held.long.nested(**plain)
+            return held.long.nested(**sync_options)
         if self.job is None:
-            return jobs.begin_agent(vm, self.agent, **plain)
-        return jobs.begin(vm, self.job, agent=self.agent, **plain)
+            return jobs.begin_agent(vm, self.agent, **sync_options)
+        return jobs.begin(vm, self.job, agent=self.agent, **sync_options)
 
 
 class Held(NamedTuple):
-    """What a block holds of one VM: what ``with dom.job(...) as held:`` gives."""
+    """The jobs that a block holds on one VM: the value of ``with dom.job(...) as held``."""
 
     lease: Any = None
-    """The lease of this block: an `AsyncJobLease` if it is of an async job, else a `Lease`."""
+    """The block's lease: an `AsyncJobLease` for an async job, otherwise a `Lease`."""
     state: Sequence[int] = ()
-    """State and reason (``virDomainState``), asked after the job had begun."""
+    """The domain's state and reason (``virDomainState``), read after the job was granted."""
     long: Any = None
-    """The lease of the async job, if this block, or one around it, is of one."""
+    """The lease of the async job that this block or an enclosing block holds, if any."""
     newest: Any = None
+    """The most recently granted lease."""
     job: Job | None = None
+    """The type of the held sync job, if any."""
     agent: AgentJob | None = None
+    """The type of the held guest agent job, if any."""
     watch: Any = None
-    """What attends to libvirt's long calls under ``long``."""
+    """Internal: the monitor of the libvirt job that runs under the async job."""
 
     @property
     def fence(self) -> Fence:
-        """Of the newest grant, which knows of all that is held here: for a guard."""
+        """The fence to pass to a guard: that of the newest grant, which covers all held jobs."""
         fence: Fence = self.newest.fence
         return fence
 
-    def plus(self, begun: Begin, lease: Any) -> Held:
-        """This, and ``lease``, which was begun beside it."""
+    def plus(self, begun: JobRequest, lease: Any) -> Held:
+        """Return a copy that also holds ``lease``, which was granted for the request ``begun``."""
         if begun.kind is not None:
             return self._replace(lease=lease, long=lease, newest=lease)
-        beside = begun.job is None and self.lease is not None  # the agent's job, for one call
+        # An agent job that is added to a held job does not replace the block's lease.
+        agent_only = begun.job is None and self.lease is not None
         return self._replace(
-            lease=self.lease if beside else lease,
+            lease=self.lease if agent_only else lease,
             newest=lease,
             job=begun.job or self.job,
             agent=begun.agent or self.agent,
         )
 
     def check(self, *, ended_ok: bool = False) -> None:
-        """Raise as `Lease.check` does unless all of these jobs are held. Works in any thread.
+        """Check locally that all of these jobs are still held. Can be called from any thread.
 
-        ``ended_ok``: skip the jobs that their owner has ended or detached.
+        Args:
+            ended_ok: Skip the jobs that their owner has ended or detached.
+
+        Raises:
+            DistjobError: A job is no longer held. The errors are those of `Lease.check`.
         """
         for lease in (self.long, self.lease, self.newest):
             if lease is not None and not (ended_ok and lease.ended):
                 lease._check_in_any_thread()  # noqa: SLF001
 
 
-def block(vm: str, job: object, agent: object, mask: Iterable[object] | None) -> Takes:
-    """What a block of ``job`` takes: a sync job, an async one, or the agent's alone. BadRequest."""
-    both = None if agent is None else parse_enum(AgentJob, agent, vm)
+def jobs_for_block(
+    vm: str, job: object, agent: object, mask: Iterable[object] | None
+) -> RequiredJobs:
+    """Validate the arguments of ``dom.job(...)`` and return the jobs that the block needs.
+
+    Raises BadRequest for an unknown job type or an invalid combination.
+    """
+    agent_job = None if agent is None else parse_enum(AgentJob, agent, vm)
     if job is None:
-        if both is None:
-            raise BadRequest(f"VM {vm!r}: a block is of a job: dom.job('modify'), or of agent=...")
-        return Takes(agent=both)
+        if agent_job is None:
+            raise BadRequest(
+                f"VM {vm!r}: dom.job() needs a job type, such as 'modify', or agent=..."
+            )
+        return RequiredJobs(agent=agent_job)
     if isinstance(job, AsyncJob) or str(job) in list(AsyncJob):
         kind = parse_enum(AsyncJob, job, vm)
-        return Takes(
-            kind=kind, agent=both, mask=OF_KIND[kind] if mask is None else mask_of_jobs(vm, mask)
+        return RequiredJobs(
+            kind=kind,
+            agent=agent_job,
+            mask=MASK_BY_KIND[kind] if mask is None else mask_of_jobs(vm, mask),
         )
     if mask is not None:
-        raise BadRequest(f"VM {vm!r}: only an async job has a mask, and {job!r} is none")
+        raise BadRequest(f"VM {vm!r}: only an async job has a mask; remove mask= for {job!r}")
     if isinstance(job, str) and str(job) not in PLAIN_JOBS:
-        known = [str(one) for one in (*PLAIN_JOBS, *AsyncJob)]
-        meant = suggestion(job, known)
-        raise BadRequest(f"VM {vm!r}: {job!r} is no job{meant} (known: {', '.join(known)})")
-    return Takes(job=parse_enum(Job, job, vm), agent=both)
+        known = [str(item) for item in (*PLAIN_JOBS, *AsyncJob)]
+        hint = suggestion(job, known)
+        raise BadRequest(f"VM {vm!r}: unknown job {job!r}{hint} (known: {', '.join(known)})")
+    return RequiredJobs(job=parse_enum(Job, job, vm), agent=agent_job)
 
 
-def requests(vm: str, what: str, takes: Takes, held: Held) -> list[Begin]:
-    """What to begin for ``what``, in this order. Raises BadRequest for what would never end."""
-    found: list[Begin] = []
-    if takes.kind is not None:
-        found += _long(vm, what, takes, held)
-    elif takes.job is not None:
-        found += _sync(vm, what, takes.job, takes.agent, held)
-    if takes.agent is not None and not any(one.agent for one in found):
-        found += _agent(vm, what, takes.agent, held)
-    return found
+def plan_requests(vm: str, label: str, needs: RequiredJobs, held: Held) -> list[JobRequest]:
+    """Return the jobs to request, in order, so that ``needs`` is held in addition to ``held``.
+
+    ``label`` names the call in error messages. Raises BadRequest if a held job is too weak for the
+    call, or if a request could deadlock.
+    """
+    requests: list[JobRequest] = []
+    if needs.kind is not None:
+        requests += _plan_async(vm, label, needs, held)
+    elif needs.job is not None:
+        requests += _plan_sync(vm, label, needs.job, needs.agent, held)
+    if needs.agent is not None and not any(item.agent for item in requests):
+        requests += _plan_agent(vm, label, needs.agent, held)
+    return requests
 
 
-def _long(vm: str, what: str, takes: Takes, held: Held) -> list[Begin]:
-    kind = takes.kind
+def _plan_async(vm: str, label: str, needs: RequiredJobs, held: Held) -> list[JobRequest]:
+    kind = needs.kind
     if held.long is not None and held.long.kind is kind and held.job is None:
         return []
     if held.long is not None or held.lease is not None:
         raise BadRequest(
-            f"VM {vm!r}: {what} takes async {kind}, which can't begin while this block holds"
-            f" {held.lease.job}: call it outside, or in a block of its own, dom.job({str(kind)!r})"
+            f"VM {vm!r}: {label} needs an async {kind} job, but the block holds {held.lease.job}."
+            f" Make the call outside the block, or use dom.job({str(kind)!r})"
         )
-    return [Begin(Slot.ASYNC, kind=kind, mask=takes.mask)]
+    return [JobRequest(Slot.ASYNC, kind=kind, mask=needs.mask)]
 
 
-def _sync(vm: str, what: str, job: Job, agent: AgentJob | None, held: Held) -> list[Begin]:
+def _plan_sync(
+    vm: str, label: str, job: Job, agent: AgentJob | None, held: Held
+) -> list[JobRequest]:
     if held.job is not None:
         if job in COVERS[held.job]:
             return []
         raise BadRequest(
-            f"VM {vm!r}: {what} takes {job}, and this block holds {held.job}, which others may have"
-            f" been let in beside: call it outside, or make the block one of {job}"
+            f"VM {vm!r}: {label} needs a job of type {job}, but the block holds {held.job}."
+            f" Make the call outside the block, or use dom.job({job.value!r})"
         )
     if held.agent is not None:
         raise BadRequest(
-            f"VM {vm!r}: {what} takes {job}, and this block holds the agent's job without a sync"
-            " one; slots are taken in one order, the agent's last: begin both,"
-            f" dom.job({job.value!r}, agent={held.agent.value!r})"
+            f"VM {vm!r}: {label} needs a job of type {job}, which cannot begin after the block's"
+            f" agent job. Begin both with dom.job({job.value!r}, agent={held.agent.value!r})"
         )
     if held.long is not None:
-        return [Begin(Slot.SYNC, job=Job.ASYNC_NESTED, agent=None)]
-    return [Begin(Slot.SYNC, job=job, agent=agent)]
+        return [JobRequest(Slot.SYNC, job=Job.ASYNC_NESTED, agent=None)]
+    return [JobRequest(Slot.SYNC, job=job, agent=agent)]
 
 
-def _agent(vm: str, what: str, agent: AgentJob, held: Held) -> list[Begin]:
+def _plan_agent(vm: str, label: str, agent: AgentJob, held: Held) -> list[JobRequest]:
     if held.agent is None:
-        return [Begin(Slot.AGENT, agent=agent)]
+        return [JobRequest(Slot.AGENT, agent=agent)]
     if held.agent is AgentJob.MODIFY or held.agent is agent:
         return []
     raise BadRequest(
-        f"VM {vm!r}: {what} takes agent {agent}, and this block holds agent {held.agent}:"
-        f" make the block one of agent={agent.value!r}"
+        f"VM {vm!r}: {label} needs an agent {agent} job, but the block holds agent {held.agent}."
+        f" Pass agent={agent.value!r} to dom.job()"
     )

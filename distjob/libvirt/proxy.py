@@ -1,7 +1,7 @@
-"""libvirt's objects, wrapped: what blocking and asyncio have in common.
+"""The parts of the libvirt wrappers that the blocking and asyncio APIs share.
 
-It finds a call in the table, says what it takes, and makes the call once the job is held. It begins
-nothing: that is blocking.py's and aio.py's.
+`Proxy` looks up each method call in the table of libvirt calls and turns it into a `PlannedCall`.
+Its subclasses in ``blocking.py`` and ``aio.py`` acquire the jobs and make the call.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from types import MappingProxyType
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 from uuid import uuid4
 from xml.etree import ElementTree
 
@@ -21,52 +21,51 @@ import libvirt_qemu
 
 from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
-from distjob.libvirt.calls import Takes, table
-from distjob.libvirt.plan import Held, block
+from distjob.libvirt.calls import RequiredJobs, table
+from distjob.libvirt.plan import Held, jobs_for_block
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
 from distjob.validation import Seconds, check_wait
 
-S = TypeVar("S", bound="Subject")
-NOTHING = Held()
-NO_JOB = Takes()
+NOTHING_HELD = Held()
+NO_JOB = RequiredJobs()
 _BLOCKS: ContextVar[Mapping[tuple[object, str], Held]] = ContextVar(
     "distjob.libvirt", default=MappingProxyType({})
 )
-"""What the blocks around this place hold, by client and VM: in this thread, or this task."""
+"""The jobs held by the ``dom.job()`` blocks of the current thread or task, by (client, VM)."""
 
 
-class Admits(Protocol):
-    """A guard: `distjob.fencing.Guard`, or what asks one elsewhere."""
+class GuardLike(Protocol):
+    """A `distjob.fencing.Guard`, or an object that forwards ``admit`` to a remote guard."""
 
     def admit(self, vm: str, fence: Fence) -> None: ...
 
 
-class Asked(NamedTuple):
-    """A call that is to be made: its name for people, what it takes, and how it is done."""
+class PlannedCall(NamedTuple):
+    """A pending libvirt call: its display name, the jobs it needs, and its bound function."""
 
-    what: str
-    takes: Takes
-    do: Callable[[], Any]
+    label: str
+    needs: RequiredJobs
+    invoke: Callable[[], Any]
     api: str = ""
-    """What others are shown; ``what`` if it is empty."""
+    """The job's ``api`` label, which other clients see. If empty, ``label`` is used."""
 
 
-class Settings:
-    """What all domains of one `Domains` share, of either kind."""
+class DomainSettings:
+    """The validated arguments of `Domains` or `AsyncDomains`, shared by all their domains."""
 
     def __init__(
         self,
-        kind: type[Any],
+        client_class: type[Any],
         jobs: Any,
         wait: Seconds | None,
-        guard: Admits | None,
+        guard: GuardLike | None,
         unknown: object | None,
     ) -> None:
-        if not isinstance(jobs, kind):
+        if not isinstance(jobs, client_class):
             raise BadRequest(
-                f"a {kind.__name__} is wanted, not {type(jobs).__name__}: Domains is for what"
-                " distjob.connect returns, AsyncDomains for what distjob.aio.connect does"
+                f"jobs must be of type {client_class.__name__}, got {type(jobs).__name__}."
+                " Use Domains with distjob.connect(), and AsyncDomains with distjob.aio.connect()"
             )
         self.jobs = jobs
         self.wait = None if wait is None else check_wait(wait)
@@ -74,165 +73,177 @@ class Settings:
         self.unknown = None if unknown is None else parse_enum(Job, unknown, "any")
 
 
-class Subject:
-    """A virDomain, or a snapshot or checkpoint of one, whose calls take libvirt's jobs first."""
+class Proxy:
+    """Base class of the wrappers for a libvirt domain, snapshot or checkpoint.
 
-    def __init__(self, settings: Settings, raw: Any) -> None:
+    Every public method of the wrapped object is routed through `_call`.
+    """
+
+    def __init__(self, settings: DomainSettings, raw: Any) -> None:
         self._settings = settings
         self._raw = raw
-        self._of = kind_of(raw)
-        self._domain = raw if self._of == "virDomain" else raw.getDomain()
+        self._class_name = class_name_of(raw)
+        self._domain = raw if self._class_name == "virDomain" else raw.getDomain()
         self._vm = self._domain.UUIDString()
 
     @property
     def raw(self) -> Any:
-        """libvirt's own object: its calls take no job."""
+        """The wrapped libvirt object. Calls on it do not acquire jobs."""
         return self._raw
 
     @property
     def vm(self) -> str:
-        """The VM's name in distjob: the domain's UUID, the same on every host."""
+        """The VM's name in distjob: the domain's UUID, which is the same on every host."""
         return str(self._vm)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name.startswith("_"):
             raise AttributeError(name)
-        if self._of != "virDomain" or ("libvirt_qemu", name) not in table():
-            getattr(self._raw, name)  # AttributeError, if this libvirt has none
+        if self._class_name != "virDomain" or ("libvirt_qemu", name) not in table():
+            getattr(self._raw, name)  # Raises AttributeError if libvirt has no such method.
         return partial(self._call, name)
 
-    def _call(self, name: str, *args: Any, **options: Any) -> Any:
+    def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Acquire the jobs that the libvirt method ``name`` needs, and call it."""
         raise NotImplementedError
 
     def __dir__(self) -> list[str]:
-        names = {name for of, name in table() if of == self._of and hasattr(self._raw, name)}
+        names = {
+            name
+            for class_name, name in table()
+            if class_name == self._class_name and hasattr(self._raw, name)
+        }
         return sorted({*super().__dir__(), *names})
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._vm} ({self._of})>"
+        return f"<{type(self).__name__} {self._vm} ({self._class_name})>"
 
-    # -- one call ------------------------------------------------------------------------------
+    def _plan_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PlannedCall:
+        """Look up a method call in the table and bind its arguments.
 
-    def _asked(self, name: str, args: Sequence[Any], options: Mapping[str, Any]) -> Asked:
-        """What is to be begun and done. Raises BadRequest for a call that is not in the table."""
-        values = [_unwrapped(one) for one in args]
-        named = {key: _unwrapped(one) for key, one in options.items()}
-        of, method = self._of, getattr(self._raw, name, None)
+        Raises BadRequest if the method is not in the table and ``unknown`` was not set.
+        """
+        raw_args = [_unwrap(arg) for arg in args]
+        raw_kwargs = {key: _unwrap(value) for key, value in kwargs.items()}
+        class_name, method = self._class_name, getattr(self._raw, name, None)
         if method is None:
-            of, method = "libvirt_qemu", partial(getattr(libvirt_qemu, name), self._raw)
-        do = partial(method, *values, **named)
-        row = table().get((of, name))
+            class_name, method = "libvirt_qemu", partial(getattr(libvirt_qemu, name), self._raw)
+        invoke = partial(method, *raw_args, **raw_kwargs)
+        row = table().get((class_name, name))
         if row is None:
-            return Asked(f"{of}.{name}", self._unknown(name), do)
-        given: Mapping[str, object] = {}
-        if row.by_arguments:
-            bound = inspect.signature(method).bind(*values, **named)
+            return PlannedCall(f"{class_name}.{name}", self._jobs_for_unknown_call(name), invoke)
+        arguments: Mapping[str, object] = {}
+        if row.depends_on_arguments:
+            bound = inspect.signature(method).bind(*raw_args, **raw_kwargs)
             bound.apply_defaults()
-            given = bound.arguments
-        return Asked(row.what, row.takes(given, constant), do)
+            arguments = bound.arguments
+        return PlannedCall(row.label, row.required_jobs(arguments, constant), invoke)
 
-    def _unknown(self, name: str) -> Takes:
+    def _jobs_for_unknown_call(self, name: str) -> RequiredJobs:
         if self._settings.unknown is not None:
-            return Takes(job=self._settings.unknown)
+            return RequiredJobs(job=self._settings.unknown)
         raise BadRequest(
-            f"VM {self.vm!r}: which job {self._of}.{name} takes is not known: the table here is of"
-            f" libvirt 9.0.0, and this is {version()}. Hold a job that fits, and call libvirt,"
-            f" with dom.job('modify'): dom.raw.{name}(...); or have all such calls made under one,"
-            " Domains(jobs, unknown='modify')"
+            f"VM {self.vm!r}: the job for {self._class_name}.{name} is unknown (distjob knows"
+            f" libvirt 9.0.0; this is {libvirt_version()}). Call dom.raw.{name}(...) inside"
+            " dom.job('modify'), or set a default with Domains(jobs, unknown='modify')"
         )
-
-    # -- blocks --------------------------------------------------------------------------------
 
     @property
     def _held(self) -> Held:
-        """What the blocks around the caller hold of this VM."""
-        return _BLOCKS.get().get((self._settings.jobs, self._vm), NOTHING)
+        """The jobs that the caller's enclosing blocks hold on this VM."""
+        return _BLOCKS.get().get((self._settings.jobs, self._vm), NOTHING_HELD)
 
     @contextmanager
-    def _within(self, held: Held) -> Iterator[None]:
-        """Have this VM's calls go under ``held``, in this block.
+    def _enter_block(self, held: Held) -> Iterator[None]:
+        """Make this VM's calls run under ``held`` until the context exits.
 
-        Blocks of other VMs may have begun in it that outlive it, or ended that are older.
+        Blocks on different VMs need not end in reverse order. So only this VM's entry is restored
+        on exit, and not the whole context variable.
         """
-        this = (self._settings.jobs, self._vm)
-        before = _BLOCKS.get().get(this, NOTHING)
-        _BLOCKS.set({**_BLOCKS.get(), this: held})
+        key = (self._settings.jobs, self._vm)
+        outer = _BLOCKS.get().get(key, NOTHING_HELD)
+        _BLOCKS.set({**_BLOCKS.get(), key: held})
         try:
             yield
         finally:
-            around = {} if before is NOTHING else {this: before}
-            others = {vm: other for vm, other in _BLOCKS.get().items() if vm != this}
-            _BLOCKS.set(others | around)
+            restored_entry = {} if outer is NOTHING_HELD else {key: outer}
+            others = {vm: other for vm, other in _BLOCKS.get().items() if vm != key}
+            _BLOCKS.set(others | restored_entry)
 
 
-# -- what is asked --------------------------------------------------------------------------------
+# -- planned calls --------------------------------------------------------------------------------
 
 
-def kills(asked: Asked) -> bool:
-    """Whether it is a destroy, which kills first and asks later."""
-    return asked.takes.job is Job.DESTROY
+def is_destroy(call: PlannedCall) -> bool:
+    """Return whether ``call`` destroys the domain, which is done before its job is requested."""
+    return call.needs.job is Job.DESTROY
 
 
-def goes_on(kind: AsyncJob | None) -> bool:
-    """Whether libvirt's job outlives the call that begins it (qemu_backup.c:938)."""
+def runs_in_background(kind: AsyncJob | None) -> bool:
+    """Return whether libvirt's job keeps running after its call returns (qemu_backup.c:938)."""
     return kind is AsyncJob.BACKUP
 
 
-def block_of(vm: str, job: object, agent: object, mask: Iterable[object] | None, api: str) -> Asked:
-    """A block that is asked for, as a call that does nothing by itself. Raises BadRequest."""
-    takes = block(vm, job, agent, mask)
+def plan_block(
+    vm: str, job: object, agent: object, mask: Iterable[object] | None, api: str
+) -> PlannedCall:
+    """Represent a ``dom.job(...)`` block as a call that needs jobs but does nothing.
+
+    Raises BadRequest for invalid arguments.
+    """
+    needs = jobs_for_block(vm, job, agent, mask)
     name = str(job or agent)
-    return Asked(f"the block dom.job({name!r})", takes, nothing, api or name)
+    return PlannedCall(f"the block dom.job({name!r})", needs, noop, api or name)
 
 
-def nothing() -> None:
-    """What a block does by itself."""
+def noop() -> None:
+    """Do nothing."""
 
 
-# -- libvirt's objects ----------------------------------------------------------------------------
+# -- libvirt objects and guards -------------------------------------------------------------------
 
 
-def kind_of(raw: Any) -> str:
-    """The class that the table knows ``raw`` by. Raises BadRequest."""
+def class_name_of(raw: Any) -> str:
+    """Return the class name of ``raw`` in the table. Raises BadRequest for other objects."""
     for kind in ("virDomain", "virDomainSnapshot", "virDomainCheckpoint"):
         if isinstance(raw, getattr(libvirt, kind)):
             return kind
     raise BadRequest(
-        f"a libvirt.virDomain is wanted (conn.lookupByName(...)), not {type(raw).__name__}"
+        f"expected a libvirt.virDomain, got {type(raw).__name__}; use conn.lookupByName(...)"
     )
 
 
-def wrapped(result: Any, wrap: Callable[[Any], Any]) -> Any:
-    """What a call has returned; objects whose calls take jobs come back as such."""
+def wrap_result(result: Any, wrap: Callable[[Any], Any]) -> Any:
+    """Apply ``wrap`` to the domains, snapshots and checkpoints in the result of a libvirt call."""
     if isinstance(result, list):
-        return [wrapped(one, wrap) for one in result]
+        return [wrap_result(item, wrap) for item in result]
     kinds = (libvirt.virDomain, libvirt.virDomainSnapshot, libvirt.virDomainCheckpoint)
     return wrap(result) if isinstance(result, kinds) else result
 
 
-def _unwrapped(value: Any) -> Any:
-    return value.raw if isinstance(value, Subject) else value
+def _unwrap(value: Any) -> Any:
+    return value.raw if isinstance(value, Proxy) else value
 
 
 def constant(name: str) -> int:
-    """The value of one of libvirt's constants."""
+    """Return the value of the libvirt constant ``name``."""
     return int(getattr(libvirt, name))
 
 
-def version() -> str:
-    """libvirt's, as people write it."""
+def libvirt_version() -> str:
+    """Return the version of the libvirt library, such as ``9.0.0``."""
     number = libvirt.getVersion()
     return f"{number // 1_000_000}.{number // 1000 % 1000}.{number % 1000}"
 
 
-def failed_as(error: BaseException, *names: str) -> bool:
-    """Whether libvirt has failed with one of these codes (``VIR_ERR_...``)."""
+def has_error_code(error: BaseException, *names: str) -> bool:
+    """Return whether ``error`` is a libvirt error with one of the named ``VIR_ERR_...`` codes."""
     if not isinstance(error, libvirt.libvirtError):
         return False
     return error.get_error_code() in [constant(name) for name in names]
 
 
-def admit(settings: Settings, vm: str, held: Held) -> None:
+def admit(settings: DomainSettings, vm: str, held: Held) -> None:
     """Raise unless the jobs of ``held`` are still held and the guard, if any, admits them."""
     held.check()
     if settings.guard is not None and held.newest is not None:
@@ -240,69 +251,73 @@ def admit(settings: Settings, vm: str, held: Held) -> None:
         held.check()  # the guard may have blocked for longer than the lease lasted
 
 
-def under(settings: Settings, vm: str, held: Held, do: Callable[[], Any]) -> Callable[[], Any]:
-    """Return ``do`` preceded by `admit`, so that both run in the thread that calls libvirt."""
+def guarded(
+    settings: DomainSettings, vm: str, held: Held, invoke: Callable[[], Any]
+) -> Callable[[], Any]:
+    """Return a function that runs `admit` and then ``invoke``, both in the thread that calls it."""
 
-    def admitted() -> Any:
+    def admit_and_invoke() -> Any:
         admit(settings, vm, held)
-        return do()
+        return invoke()
 
-    return admitted
-
-
-# -- domains that are not there yet ---------------------------------------------------------------
+    return admit_and_invoke
 
 
-class Birth(NamedTuple):
-    """A domain to be made by its connection: which VM that is, and how it is made."""
+# -- creating and restoring domains ---------------------------------------------------------------
+
+
+class Creation(NamedTuple):
+    """A planned call on a libvirt connection that creates the domain with the UUID ``vm``."""
 
     vm: str
-    asked: Asked
+    call: PlannedCall
     conn: Any
 
-    def found(self, result: Any) -> Any:
-        """The virDomain, ``result`` being what the call has returned."""
-        made = isinstance(result, libvirt.virDomain)
-        return result if made else self.conn.lookupByUUIDString(self.vm)
+    def domain_from(self, result: Any) -> Any:
+        """Return the new virDomain. ``createXML`` returns it; after a restore it is looked up."""
+        is_domain = isinstance(result, libvirt.virDomain)
+        return result if is_domain else self.conn.lookupByUUIDString(self.vm)
 
 
-def created(conn: Any, xml: str, flags: int) -> Birth:
-    """By ``createXML``. Without a UUID in ``xml`` it gets one here, as libvirt would give it one:
-    so that it has its name in distjob before it is made.
+def plan_create(conn: Any, xml: str, flags: int) -> Creation:
+    """Plan a ``createXML`` call.
+
+    The job needs the VM's UUID before the domain exists. If ``xml`` has none, a random one is
+    added, as libvirt would do.
     """
-    vm = uuid_in(xml)
+    vm = read_uuid(xml)
     if not vm:
         vm = str(uuid4())
-        root = _parsed(xml)
-        root.insert(0, made := ElementTree.Element("uuid"))
-        made.text = vm
+        root = _parse_xml(xml)
+        root.insert(0, element := ElementTree.Element("uuid"))
+        element.text = vm
         xml = ElementTree.tostring(root, encoding="unicode")
-    return _birth(conn, "createXML", vm, xml, flags)
+    return _plan_creation(conn, "createXML", vm, xml, flags)
 
 
-def restored(conn: Any, file: str, dxml: str | None, flags: int) -> Birth:
-    """By ``restore``, or ``restoreFlags``: whose image it is stands in the image."""
-    vm = uuid_in(conn.saveImageGetXMLDesc(file))
+def plan_restore(conn: Any, file: str, dxml: str | None, flags: int) -> Creation:
+    """Plan a ``restore`` or ``restoreFlags`` call. The VM's UUID is read from the saved image."""
+    vm = read_uuid(conn.saveImageGetXMLDesc(file))
     if dxml is None and not flags:
-        return _birth(conn, "restore", vm, file)
-    return _birth(conn, "restoreFlags", vm, file, dxml, flags)
+        return _plan_creation(conn, "restore", vm, file)
+    return _plan_creation(conn, "restoreFlags", vm, file, dxml, flags)
 
 
-def _birth(conn: Any, name: str, vm: str, *args: Any) -> Birth:
+def _plan_creation(conn: Any, name: str, vm: str, *args: Any) -> Creation:
     row = table()["virConnect", name]
-    takes = row.takes({}, constant)
-    return Birth(vm, Asked(row.what, takes, partial(getattr(conn, name), *args)), conn)
+    needs = row.required_jobs({}, constant)
+    return Creation(vm, PlannedCall(row.label, needs, partial(getattr(conn, name), *args)), conn)
 
 
-def uuid_in(xml: str) -> str:
-    """The UUID of a domain's XML, as libvirt writes it; "" if none is given."""
-    digits = (_parsed(xml).findtext("uuid") or "").replace("-", "").strip().lower()
+def read_uuid(xml: str) -> str:
+    """Return the UUID in a domain's XML in libvirt's canonical form, or "" if there is none."""
+    digits = (_parse_xml(xml).findtext("uuid") or "").replace("-", "").strip().lower()
     parts = (digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:])
     return "-".join(parts) if digits else ""
 
 
-def _parsed(xml: str) -> ElementTree.Element:
+def _parse_xml(xml: str) -> ElementTree.Element:
     try:
-        return ElementTree.fromstring(xml)  # noqa: S314  the caller's own, or libvirt's
+        return ElementTree.fromstring(xml)  # noqa: S314  comes from the caller or libvirt
     except ElementTree.ParseError as error:
-        raise BadRequest(f"a domain's XML can't be read: {error}") from None
+        raise BadRequest(f"cannot parse the domain XML: {error}") from None

@@ -1,6 +1,7 @@
-"""The coordinators: a client of distjob's each, from start to stop, and what they promise.
+"""The tooz coordinators. Each one owns a distjob client from ``start()`` to ``stop()``.
 
-What is promised differs by store, and tooz wants to know it of the class: hence one for each.
+tooz reads a driver's guarantees from the class attribute ``CHARACTERISTICS``. The guarantees depend
+on the store, so there is one class per store.
 """
 
 from __future__ import annotations
@@ -17,25 +18,26 @@ from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.hooks.logs import LogHook
 from distjob.sharded import connect
 from distjob.tooz.lock import Lock, tooz_errors
-from distjob.tooz.naming import settings_of
+from distjob.tooz.naming import settings_from_url
 
 log = logging.getLogger("distjob")
 
-_LOCAL = (
+_SINGLE_HOST = (
     Characteristics.DISTRIBUTED_ACROSS_THREADS,
     Characteristics.DISTRIBUTED_ACROSS_PROCESSES,
 )
-_ANYWHERE = (*_LOCAL, Characteristics.DISTRIBUTED_ACROSS_HOSTS)
+_MULTI_HOST = (*_SINGLE_HOST, Characteristics.DISTRIBUTED_ACROSS_HOSTS)
 
 
 class Driver(coordination.CoordinationDriver):
-    """A coordinator whose locks are jobs. It renews its session by itself: nobody need beat.
+    """A tooz coordinator whose locks are distjob jobs.
 
-    Thread-safe, as its locks are.
+    The session is renewed in the background, so ``heartbeat()`` need not be called. The coordinator
+    and its locks are thread-safe.
     """
 
     def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:
-        """As tooz makes it: see `naming.settings_of` for the URL and its options."""
+        """Create an unstarted coordinator. `naming.settings_from_url` describes the options."""
         super().__init__(utils.to_binary(member_id), parsed_url, options)
         self._url = parsed_url
         self._options = options
@@ -43,12 +45,19 @@ class Driver(coordination.CoordinationDriver):
         self._acquired: set[Lock] = set()
 
     def get_lock(self, name: bytes) -> Lock:
-        """A lock of this name, not acquired. Raises ValueError if the name is empty."""
+        """Create a lock without acquiring it.
+
+        Args:
+            name: The name of the lock. It must not be empty.
+
+        Returns:
+            A new lock object. All locks with the same name exclude each other.
+        """
         return Lock(self._started_client, utils.to_binary(name), self._acquired)
 
     def _start(self) -> None:
         with tooz_errors():
-            settings = settings_of(self._url, self._options, self._member_id)
+            settings = settings_from_url(self._url, self._options, self._member_id)
             self._client = connect(settings, hooks=[LogHook()])
 
     def _stop(self) -> None:
@@ -58,54 +67,56 @@ class Driver(coordination.CoordinationDriver):
         with tooz_errors():
             try:
                 client.close()
-            except (
-                BackendUnavailable,
-                OutcomeUnknown,
-            ) as error:
-                # The client is closed all the same.
-                log.warning("distjob: %s; the locks end with the session, by its TTL", error)
+            except (BackendUnavailable, OutcomeUnknown) as error:
+                # The client is closed despite the error.
+                log.warning("distjob: %s; the locks are released when the session expires", error)
             finally:
                 self._acquired.clear()
 
     def _started_client(self) -> Client:
         if self._client is None:
-            raise tooz.ToozError("this coordinator is not started")
+            raise tooz.ToozError("this coordinator is not started; call start() first")
         return self._client
 
     def watch_join_group(self, group_id: bytes, callback: object) -> NoReturn:  # noqa: ARG002
-        """Not offered, as all that is about groups."""
-        raise tooz.NotImplemented("distjob offers no groups")
+        """Raise tooz.NotImplemented: groups are not supported."""
+        raise tooz.NotImplemented("distjob does not support groups")
 
     watch_leave_group = watch_join_group
     watch_elected_as_leader = watch_join_group
 
 
 class SqliteDriver(Driver):
-    """``distjob+sqlite:///var/lib/app/locks.db``."""
+    """The coordinator for ``distjob+sqlite:///var/lib/app/locks.db``."""
 
-    CHARACTERISTICS = (*_LOCAL, Characteristics.LINEARIZABLE, Characteristics.SERIALIZABLE)
+    CHARACTERISTICS = (*_SINGLE_HOST, Characteristics.LINEARIZABLE, Characteristics.SERIALIZABLE)
 
 
 class EtcdDriver(Driver):
-    """``distjob+etcd://host1,host2,host3``."""
+    """The coordinator for ``distjob+etcd://host1,host2,host3``."""
 
     CHARACTERISTICS = (
-        *_ANYWHERE,
-        *(Characteristics.LINEARIZABLE, Characteristics.SERIALIZABLE),
+        *_MULTI_HOST,
+        Characteristics.LINEARIZABLE,
+        Characteristics.SERIALIZABLE,
         Characteristics.SAME_VIEW_UNDER_PARTITIONS,
     )
 
 
 class RedisDriver(Driver):
-    """``distjob+redis://host``, ``distjob+rediss://host``. Locks pause after a fail-over."""
+    """The coordinator for ``distjob+redis://host`` and ``distjob+rediss://host``.
 
-    CHARACTERISTICS = (*_ANYWHERE, Characteristics.CAUSAL)
+    After a failover, no lock is granted until the earlier leases have expired.
+    """
+
+    CHARACTERISTICS = (*_MULTI_HOST, Characteristics.CAUSAL)
 
 
 class ZooKeeperDriver(Driver):
-    """``distjob+zookeeper://host1,host2,host3``."""
+    """The coordinator for ``distjob+zookeeper://host1,host2,host3``."""
 
     CHARACTERISTICS = (
-        *_ANYWHERE,
-        *(Characteristics.SEQUENTIAL, Characteristics.SAME_VIEW_UNDER_PARTITIONS),
+        *_MULTI_HOST,
+        Characteristics.SEQUENTIAL,
+        Characteristics.SAME_VIEW_UNDER_PARTITIONS,
     )

@@ -1,6 +1,7 @@
-"""A lock of tooz's: while it is acquired, the job "modify" of the VM that bears its name is held.
+"""A tooz lock, implemented as a ``modify`` job on the VM with the lock's name.
 
-tooz's promises and none but them, except for `Lock.fence`. distjob's errors become tooz's here.
+The lock has tooz's interface and guarantees, plus `Lock.fence`. distjob's errors are translated to
+tooz's errors here.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ from distjob.errors import (
 from distjob.lease import Lease
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Job, Slot
-from distjob.tooz.naming import vm_of
+from distjob.tooz.naming import vm_name
 from distjob.validation import MAX_WAIT
 
-API = "tooz lock"
-"""What a lock's job is known by."""
+API_LABEL = "tooz lock"
+"""The ``api`` label that marks a job as a tooz lock."""
 
 
 @contextmanager
 def tooz_errors() -> Iterator[None]:
-    """What distjob raises in this block is raised as tooz's error for it."""
+    """Translate distjob errors that are raised in the block to the matching tooz errors."""
     try:
         yield
     except (BackendUnavailable, ConfigError) as error:
@@ -46,28 +47,33 @@ def tooz_errors() -> Iterator[None]:
         _raise_as(tooz.ToozError, error)
 
 
-def _raise_as(kind: type[tooz.ToozError], error: DistjobError) -> NoReturn:
-    raise kind(str(error), cause=error) from error
+def _raise_as(error_class: type[tooz.ToozError], error: DistjobError) -> NoReturn:
+    raise error_class(str(error), cause=error) from error
 
 
 class Lock(locking.Lock):
-    """A lock that other coordinators, and other locks of its name, are kept out of.
+    """An exclusive lock, shared by all coordinators and lock objects that use the same name.
 
-    It is not reentrant: who has it and acquires it again, waits. Thread-safe; whoever releases it
-    need not be the thread that has acquired it. But a thread that has acquired it, and lost it
-    since, is told of its own grant, and releases no other's.
+    The lock is not reentrant: a second ``acquire`` by the holder waits. It is thread-safe, and one
+    thread may release a lock that another thread acquired. However, if a thread acquired the lock
+    and then lost it, that thread's calls still refer to its own lost lease. It therefore cannot
+    release the lock of a later holder by accident.
     """
 
     def __init__(self, client: Callable[[], Client], name: bytes, acquired: set[Lock]) -> None:
-        """``client``: what returns the started coordinator's client, or raises ToozError.
+        """Create a lock. Applications call ``coordinator.get_lock()`` instead.
 
-        ``acquired``: the coordinator's, which keeps them: one that nobody keeps is not released.
+        Args:
+            client: Returns the coordinator's client, or raises ToozError if it is not started.
+            name: The name of the lock.
+            acquired: The coordinator's set of acquired locks. It keeps them referenced, so that
+                garbage collection does not release a lock that the application has dropped.
         """
         super().__init__(name)
         self._client = client
-        self._vm = vm_of(name)
+        self._vm = vm_name(name)
         self._leases: dict[int, Lease] = {}
-        """By the thread that has acquired it; all but the newest are lost."""
+        """Leases by the id of the acquiring thread, oldest first. All but the newest are lost."""
         self._acquired = acquired
         self._mutex = threading.Lock()
 
@@ -77,25 +83,36 @@ class Lock(locking.Lock):
         shared: bool = False,
         timeout: float | None = None,
     ) -> bool:
-        """Acquire it; False if it was not to be had in time.
+        """Acquire the lock.
 
-        ``blocking``: False: do not wait. A number: seconds to wait, in place of ``timeout``;
-        without both it waits for as long as it takes. Raises tooz.NotImplemented if ``shared``;
-        ToozConnectionError (not acquired), OperationTimedOut (it may be, to nobody's knowledge,
-        until that is undone in the background), ToozError.
+        Args:
+            blocking: True to wait, False to return immediately, or a timeout in seconds that is
+                used instead of ``timeout``.
+            shared: Must be False. Shared locks are not supported.
+            timeout: The longest wait in seconds. Default: no limit.
+
+        Returns:
+            True if the lock was acquired, False if it was not available in time.
+
+        Raises:
+            tooz.NotImplemented: ``shared`` is true.
+            ToozConnectionError: The store is unreachable. The lock was not acquired.
+            OperationTimedOut: The outcome is unknown. Treat the lock as not acquired; if it was
+                granted, it is released in the background.
+            ToozError: Any other failure.
         """
         if shared:
-            raise tooz.NotImplemented("a lock of distjob's is exclusive")
-        waits, seconds = utils.convert_blocking(blocking, timeout)
+            raise tooz.NotImplemented("distjob locks are exclusive; shared=True is not supported")
+        should_wait, seconds = utils.convert_blocking(blocking, timeout)
         with tooz_errors():
-            if not waits:
-                lease = self._client().try_begin(self._vm, Job.MODIFY, api=API)
+            if not should_wait:
+                lease = self._client().try_begin(self._vm, Job.MODIFY, api=API_LABEL)
                 if lease is None:
                     return False
             else:
-                patience = MAX_WAIT if seconds is None else seconds
+                wait = MAX_WAIT if seconds is None else seconds
                 try:
-                    lease = self._client().begin(self._vm, Job.MODIFY, api=API, wait=patience)
+                    lease = self._client().begin(self._vm, Job.MODIFY, api=API_LABEL, wait=wait)
                 except JobTimeout:
                     return False
         with self._mutex:
@@ -105,12 +122,18 @@ class Lock(locking.Lock):
         return True
 
     def release(self) -> bool:
-        """Release it; False if it was not acquired, or is not any more: broken, or lost.
+        """Release the lock.
 
-        Raises OperationTimedOut: it is released in the background then.
+        Returns:
+            True if the lock was released. False if it was not acquired, or was broken or lost.
+
+        Raises:
+            OperationTimedOut: The store did not respond. The lock is released in the background.
         """
-        with self._mutex:  # whoever waits for this very lock may have it a moment later
-            thread = self._whose()
+        # Forget the lease before ending it: a thread that waits on this same object can acquire the
+        # lock immediately afterwards.
+        with self._mutex:
+            thread = self._lease_key()
             lease = self._leases.pop(thread, None)
             if not self._leases:
                 self._acquired.discard(self)
@@ -123,35 +146,48 @@ class Lock(locking.Lock):
                 return False
         return True
 
-    def _whose(self) -> int:
-        """The thread whose grant the caller means: its own, else the newest. With the mutex."""
-        mine = threading.get_ident()
-        return mine if mine in self._leases else next(reversed(self._leases), mine)
+    def _lease_key(self) -> int:
+        """Return the calling thread's id if it has a lease, otherwise the newest lease's thread id.
+
+        The caller must hold ``_mutex``.
+        """
+        current = threading.get_ident()
+        return current if current in self._leases else next(reversed(self._leases), current)
 
     @property
     def _lease(self) -> Lease | None:
         with self._mutex:
-            return self._leases.get(self._whose())
+            return self._leases.get(self._lease_key())
 
     def break_(self) -> bool:
-        """Release it by force, whoever has acquired it; False if nobody has.
+        """Release the lock by force, regardless of its holder.
 
-        Who had it is told as of any loss, and its late release changes nothing. A job on the VM
-        of this name that is no lock is not touched.
+        The holder sees the lock as lost, and its later ``release`` has no effect. A job on the same
+        VM that is not a tooz lock is left alone.
+
+        Returns:
+            True if the lock was broken, False if it was not held.
+
+        Raises:
+            ToozError: The store could not be read or changed.
         """
         with tooz_errors():
             client = self._client()
             tickets = [
                 holder.ticket
                 for holder in client.status(self._vm).holders
-                if holder.slot is Slot.SYNC and holder.api == API
+                if holder.slot is Slot.SYNC and holder.api == API_LABEL
             ]
             return bool(tickets) and bool(client.evict(self._vm, tickets))
 
     def is_still_owner(self) -> bool:
-        """Whether it is acquired through this very object; the store is asked.
+        """Ask the store whether the lock is still held through this object.
 
-        Raises ToozConnectionError if the store can't be asked.
+        Returns:
+            True if it is held.
+
+        Raises:
+            ToozConnectionError: The store is unreachable.
         """
         lease = self._lease
         if lease is None or lease.lost:
@@ -164,7 +200,9 @@ class Lock(locking.Lock):
         return True
 
     def heartbeat(self) -> bool:
-        """Whether it is acquired and not known to be lost. The coordinator renews it by itself."""
+        """Return whether the lock is acquired and not known to be lost. This sends nothing: the
+        coordinator renews its session in the background.
+        """
         lease = self._lease
         return lease is not None and not lease.lost
 
@@ -175,6 +213,6 @@ class Lock(locking.Lock):
 
     @property
     def fence(self) -> Fence | None:
-        """What this grant made void, for a guard (see `distjob.fencing`); None: not acquired."""
+        """The fence to pass to a guard (see `distjob.fencing`), or None if not acquired."""
         lease = self._lease
         return None if lease is None else lease.fence

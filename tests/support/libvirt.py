@@ -1,4 +1,4 @@
-"""Domains of libvirt's test driver, and clients that call them."""
+"""A test environment with a distjob client and a domain of libvirt's in-process test driver."""
 
 from __future__ import annotations
 
@@ -17,38 +17,43 @@ DOMAIN = """<domain type='test'><name>%s</name>%s<memory>8388608</memory><vcpu>2
 <os><type>hvm</type></os></domain>"""
 
 
-class Scene:
-    """A client, libvirt's test driver, and its one domain, which nobody else has."""
+class LibvirtEnv:
+    """A client on an in-memory store, and a private test-driver connection with one domain.
+
+    ``raw`` is libvirt's domain, ``dom`` its wrapper, and ``begun`` lists the granted job types.
+    """
 
     def __init__(self, libvirt: Any, folder: Path) -> None:
         self.begun: list[str] = []
         self.server = MemoryServer()
-        self.jobs = distjob.Client(MemoryStore(self.server), hooks=[self._note], wait=5.0)
+        self.jobs = distjob.Client(MemoryStore(self.server), hooks=[self._record_grant], wait=5.0)
         file = folder / "node.xml"
         file.write_text(f"<node>{DOMAIN % ('test', '')}</node>")
         self.conn = libvirt.open(f"test://{file}")
         self.raw = self.conn.lookupByName("test")
         self.vm = self.raw.UUIDString()
-        self.have()
+        self.configure()
 
-    def have(self, **options: Any) -> None:
-        """Domains with these options."""
+    def configure(self, **options: Any) -> None:
+        """Wrap the domain again, passing ``options`` to `Domains`."""
         self.domains = import_module("distjob.libvirt").Domains(self.jobs, **options)
         self.dom = self.domains.domain(self.raw)
 
-    def _note(self, event: Event) -> None:
+    def _record_grant(self, event: Event) -> None:
         if isinstance(event, Begun):
             self.begun.append(event.job)
 
-    def took(self) -> list[str]:
-        """The jobs that were begun since this was asked last; none is held now."""
+    def pop_begun_jobs(self) -> list[str]:
+        """Assert that no job is held, and return the jobs granted since the last call."""
         assert list(self.jobs.list()) == []
         begun, self.begun = self.begun, []
         return begun
 
     @asynccontextmanager
-    async def on_asyncio(self, **options: Any) -> AsyncIterator[Any]:
-        """The same domain, on asyncio."""
-        kind = import_module("distjob.libvirt.aio").AsyncDomains
-        async with AsyncClient(AsyncMemoryStore(self.server), hooks=[self._note], wait=5.0) as jobs:
-            yield kind(jobs, **options).domain(self.raw)
+    async def async_domain(self, **options: Any) -> AsyncIterator[Any]:
+        """Yield an asyncio wrapper of the same domain, with its own client."""
+        domains_class = import_module("distjob.libvirt.aio").AsyncDomains
+        async with AsyncClient(
+            AsyncMemoryStore(self.server), hooks=[self._record_grant], wait=5.0
+        ) as jobs:
+            yield domains_class(jobs, **options).domain(self.raw)

@@ -1,4 +1,4 @@
-"""Clients on one memory store that tell listeners what happens to them."""
+"""Clients that share one in-memory store and record the events that their hooks receive."""
 
 from __future__ import annotations
 
@@ -11,83 +11,90 @@ from distjob.hooks import Event, JobEvent
 from distjob.store import Reply
 from distjob.testing.memory import MemoryServer, MemoryStore
 
-PATIENCE = 10.0
+TIMEOUT = 10.0
 
 
 class Listener:
-    """A hook that keeps what it is told, jobs' and others', and can be waited on."""
+    """A hook that records events: job events in ``events``, all others in ``other_events``."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []
-        self.others: list[Event] = []
+        self.other_events: list[Event] = []
         self._changed = threading.Condition()
 
     def __call__(self, event: Event) -> None:
         with self._changed:
-            (self.events if isinstance(event, JobEvent) else self.others).append(event)
+            (self.events if isinstance(event, JobEvent) else self.other_events).append(event)
             self._changed.notify_all()
 
-    def until(self, kind: type[Event]) -> Any:
-        """The first event of this kind, once there is one."""
-        self.wait(lambda: self.of(kind))
-        return self.of(kind)[0]
+    def wait_for_event(self, kind: type[Event]) -> Any:
+        """Wait for an event of this type, and return the first one."""
+        self.wait(lambda: self.of_type(kind))
+        return self.of_type(kind)[0]
 
     def wait(self, condition: Callable[[], object]) -> None:
         with self._changed:
-            assert self._changed.wait_for(condition, PATIENCE), [*self.events, *self.others]
+            assert self._changed.wait_for(condition, TIMEOUT), [*self.events, *self.other_events]
 
-    def of(self, kind: type[Event]) -> list[Any]:
-        return [event for event in [*self.events, *self.others] if isinstance(event, kind)]
+    def of_type(self, kind: type[Event]) -> list[Any]:
+        return [event for event in [*self.events, *self.other_events] if isinstance(event, kind)]
 
     @property
     def kinds(self) -> list[type[Event]]:
         return [type(event) for event in self.events]
 
 
-class OddStore(MemoryStore):
-    """Lets a test act while a verb is under way, or when its own thread is to receive."""
+class InterceptingStore(MemoryStore):
+    """A memory store that runs a test's callback in place of, or before, an operation.
+
+    ``at_commit`` replaces the next commit, and receives a function that performs it.
+    ``at_keep_alive`` runs before the next keep-alive. ``at_receive`` runs before every receive in
+    the main thread.
+    """
 
     at_commit: Callable[[Callable[[], Reply]], Reply] | None = None
     at_receive: Callable[[], None] | None = None
     at_keep_alive: Callable[[], None] | None = None
 
     def commit(self, *args: Any) -> Reply:
-        if at := self.at_commit:
+        if callback := self.at_commit:
             self.at_commit = None
-            return at(lambda: MemoryStore.commit(self, *args))
+            return callback(lambda: MemoryStore.commit(self, *args))
         return super().commit(*args)
 
     def receive(self, *args: Any) -> Any:
-        if threading.current_thread() is threading.main_thread() and (at := self.at_receive):
-            at()
+        if threading.current_thread() is threading.main_thread() and (callback := self.at_receive):
+            callback()
         return super().receive(*args)
 
     def keep_alive(self, session: str) -> bool:
-        if at := self.at_keep_alive:
+        if callback := self.at_keep_alive:
             self.at_keep_alive = None
-            at()
+            callback()
         return super().keep_alive(session)
 
 
-class House:
-    """A server, and clients with a listener each."""
+class Clients:
+    """Creates clients on one in-memory server, each with its own `Listener`."""
 
     def __init__(self) -> None:
         self.server = MemoryServer()
-        self.clients: list[Client] = []
+        self.created: list[Client] = []
 
     def client(self, name: str, *hooks: Any, **settings: Any) -> tuple[Client, Listener]:
-        client, listener, _ = self.odd(name, *hooks, **settings)
+        client, listener, _ = self.client_and_store(name, *hooks, **settings)
         return client, listener
 
-    def odd(self, name: str, *hooks: Any, **settings: Any) -> tuple[Client, Listener, OddStore]:
-        listener, store = Listener(), OddStore(self.server)
+    def client_and_store(
+        self, name: str, *hooks: Any, **settings: Any
+    ) -> tuple[Client, Listener, InterceptingStore]:
+        listener, store = Listener(), InterceptingStore(self.server)
         client = Client(store, controller=name, hooks=[*hooks, listener], **settings)
-        self.clients.append(client)
+        self.created.append(client)
         return client, listener, store
 
-    def kill(self, client: Client) -> None:
-        """End its session behind its back."""
+    def end_session(self, client: Client) -> None:
+        """End the client's session in the store without notifying the client."""
         session = client._state.session
         assert session
         with self.server.changed:

@@ -1,7 +1,8 @@
-"""Two controllers, two processes, one domain of libvirt's test driver in one daemon.
+"""Two controller processes change one test-driver domain through one libvirt daemon.
 
-A round is suspend, read, set what was read and a little more, resume. libvirt makes each call safe,
-and not the round: what one has read is old when the other has written.
+In each round, a controller suspends the domain, reads its memory size, sets a larger size, and
+resumes it. libvirt serializes single calls but not whole rounds, so without jobs some increments
+are lost.
 """
 
 from __future__ import annotations
@@ -32,87 +33,92 @@ libvirt.registerErrorHandler(lambda *_: None, None)
 raw = libvirt.open(uri).lookupByName("test")
 with distjob.connect({"sqlite": {"path": store}, "session": {"ttl": 2}}) as jobs:
     dom = Domains(jobs).domain(raw)
-    block, act = (dom.job, dom) if locked == "locked" else (lambda _: nullcontext(), raw)
+    block, target = (dom.job, dom) if locked == "locked" else (lambda _: nullcontext(), raw)
     print("ready", flush=True)
     sys.stdin.readline()
     for number in range(int(rounds)):
         with block("modify") as held:
             if held is None or held.state[0] == libvirt.VIR_DOMAIN_RUNNING:
-                with suppress(libvirt.libvirtError):  # unlocked, the other has suspended it
-                    act.suspend()
-            memory = act.info()[2]
-            act.setMemory(memory + int(kib))
+                with suppress(libvirt.libvirtError):  # without jobs, it may be suspended already
+                    target.suspend()
+            memory = target.info()[2]
+            target.setMemory(memory + int(kib))
             with suppress(libvirt.libvirtError):
-                act.resume()
+                target.resume()
         print(number, flush=True)
 """
 Start = Callable[..., subprocess.Popen[Any]]
 
 
 class Controllers:
-    """Two, ready to play; ``memory`` is what the domain has gained since, in rounds."""
+    """Two controller processes that wait for `begin_rounds`. ``mode`` is "locked" or "unlocked"."""
 
-    def __init__(self, start: Start, daemon: Libvirtd, store: Path, how: str) -> None:
+    def __init__(self, start: Start, daemon: Libvirtd, store: Path, mode: str) -> None:
         uri = daemon.uri("test")
-        # It lives as long as somebody is connected: so it is the same for both.
+        # The test driver keeps its state only while a connection is open. This connection ensures
+        # that both controllers see the same domain.
         self._conn = libvirt_here().open(uri)
         self._raw = self._conn.lookupByName("test")
-        self._before = self._raw.info()[2]
-        argv = [sys.executable, "-c", CONTROLLER, uri, str(store), how, str(ROUNDS), str(KIB)]
-        self.both = [
+        self._initial_memory = self._raw.info()[2]
+        argv = [sys.executable, "-c", CONTROLLER, uri, str(store), mode, str(ROUNDS), str(KIB)]
+        self.processes = [
             start(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for _ in range(2)
         ]
-        for one in self.both:
-            assert one.stdout.readline() == "ready\n"
+        for process in self.processes:
+            assert process.stdout.readline() == "ready\n"
 
-    def play(self) -> None:
-        for one in self.both:
-            one.stdin.write("go\n")
-            one.stdin.flush()
+    def begin_rounds(self) -> None:
+        for process in self.processes:
+            process.stdin.write("go\n")
+            process.stdin.flush()
 
-    def told(self) -> list[int]:
-        """How many rounds each says that it has made, in the end; ``-s`` shows it."""
-        made = [len(one.communicate(timeout=100)[0].splitlines()) for one in self.both]
-        print(f"\nrounds told: {made}; the domain has gained {self.gained:g}")
-        return made
-
-    @property
-    def gained(self) -> float:
-        rounds: float = (self._raw.info()[2] - self._before) / KIB
+    def finish(self) -> list[int]:
+        """Wait for both controllers, and return the number of unread rounds that each reported."""
+        rounds = [
+            len(process.communicate(timeout=100)[0].splitlines()) for process in self.processes
+        ]
+        print(f"\nrounds reported: {rounds}; increments applied: {self.increments:g}")
         return rounds
 
     @property
-    def runs(self) -> bool:
+    def increments(self) -> float:
+        rounds: float = (self._raw.info()[2] - self._initial_memory) / KIB
+        return rounds
+
+    @property
+    def domain_is_running(self) -> bool:
         return bool(self._raw.state()[0] == libvirt_here().VIR_DOMAIN_RUNNING)
 
 
-def test_without_jobs_changes_are_lost(start: Start, libvirtd: Libvirtd, tmp_path: Path) -> None:
-    two = Controllers(start, libvirtd, tmp_path / "jobs.db", "unlocked")
-    two.play()
-    assert two.told() == [ROUNDS, ROUNDS]
-    assert two.gained < 2 * ROUNDS
+def test_increments_are_lost_without_jobs(start: Start, libvirtd: Libvirtd, tmp_path: Path) -> None:
+    controllers = Controllers(start, libvirtd, tmp_path / "jobs.db", "unlocked")
+    controllers.begin_rounds()
+    assert controllers.finish() == [ROUNDS, ROUNDS]
+    assert controllers.increments < 2 * ROUNDS
 
 
-def test_with_jobs_none_is_lost(start: Start, libvirtd: Libvirtd, tmp_path: Path) -> None:
-    two = Controllers(start, libvirtd, tmp_path / "jobs.db", "locked")
-    two.play()
-    assert two.told() == [ROUNDS, ROUNDS]
-    assert two.gained == 2 * ROUNDS
-    assert two.runs
+def test_no_increment_is_lost_with_jobs(start: Start, libvirtd: Libvirtd, tmp_path: Path) -> None:
+    controllers = Controllers(start, libvirtd, tmp_path / "jobs.db", "locked")
+    controllers.begin_rounds()
+    assert controllers.finish() == [ROUNDS, ROUNDS]
+    assert controllers.increments == 2 * ROUNDS
+    assert controllers.domain_is_running
 
 
-def test_one_is_killed_at_random_and_none_is_lost(
+def test_no_increment_is_lost_when_a_controller_is_killed(
     start: Start, libvirtd: Libvirtd, tmp_path: Path
 ) -> None:
-    two = Controllers(start, libvirtd, tmp_path / "jobs.db", "locked")
-    two.play()
-    dead = two.both[0]
+    controllers = Controllers(start, libvirtd, tmp_path / "jobs.db", "locked")
+    controllers.begin_rounds()
+    victim = controllers.processes[0]
     read = random.randrange(1, ROUNDS // 2)
     for _ in range(read):
-        dead.stdout.readline()
-    dead.kill()
-    rest, second = two.told()
+        victim.stdout.readline()
+    victim.kill()
+    rest, second = controllers.finish()
     assert second == ROUNDS
-    # The round that it was killed in may have changed the memory, and was told by nobody.
-    assert two.gained - (read + rest + second) in (0, 1)
-    assert two.runs  # though it may have been killed while it had suspended it
+    # The killed controller may have applied one increment that it did not report.
+    assert controllers.increments - (read + rest + second) in (0, 1)
+    assert (
+        controllers.domain_is_running
+    )  # even if the controller was killed between suspend and resume

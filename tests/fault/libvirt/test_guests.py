@@ -1,4 +1,4 @@
-"""Real QEMU guests of two real daemons, which stand for two hosts: long calls, what ends them."""
+"""Migrations and backups of a real QEMU guest, with two libvirt daemons acting as two hosts."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ GUEST = """<domain type='qemu'><name>guest</name><memory unit='MiB'>2048</memory
 <disk type='file' device='disk'><driver name='qemu' type='raw'/><source file='{disk}'/>
 <target dev='vda' bus='virtio'/></disk>
 <controller type='usb' model='none'/><memballoon model='none'/></devices></domain>"""
-BACKUP = """<domainbackup mode='push'><disks><disk name='vda' type='file'>
+PUSH_BACKUP = """<domainbackup mode='push'><disks><disk name='vda' type='file'>
 <driver type='raw'/><target file='{file}'/></disk></disks></domainbackup>"""
-PULL = """<domainbackup mode='pull'><server transport='unix' socket='{folder}/nbd'/>
+PULL_BACKUP = """<domainbackup mode='pull'><server transport='unix' socket='{folder}/nbd'/>
 <disks><disk name='vda' type='file'><scratch file='{folder}/scratch'/></disk></disks>
 </domainbackup>"""
 SLOW, FAST = 1, 10_000
-"""MiB a second of a migration: at the first it lasts for many seconds, though memory is empty."""
+"""Migration speeds in MiB/s. At SLOW, even a guest with empty memory takes many seconds."""
 MiB = 1 << 20
 
 
 class Hosts(NamedTuple):
-    """Two hosts, the guest on the first of them, and the store of two controllers."""
+    """Connections to two hosts, the guest on the source host, and the controllers' store."""
 
     source: Any
     target: Any
@@ -54,15 +54,16 @@ class Hosts(NamedTuple):
         return distjob.Client(MemoryStore(self.server), wait=60)
 
     @property
-    def at_work(self) -> bool:
-        """Whether libvirt has a job on the guest."""
-        with suppress(libvirt_here().libvirtError):  # "backup job data missing", at its begin
+    def libvirt_job_active(self) -> bool:
+        """Whether libvirt is running a job on the guest."""
+        # A starting backup raises "backup job data missing".
+        with suppress(libvirt_here().libvirtError):
             return bool(self.guest.jobInfo()[0] != libvirt_here().VIR_DOMAIN_JOB_NONE)
         return False
 
     @property
-    def stays(self) -> bool:
-        """Whether the guest runs where it was, and only there, and nobody holds a job."""
+    def idle_on_source(self) -> bool:
+        """Whether the guest runs only on the source host, and no distjob job is held."""
         with self.controller() as jobs:
             idle = not jobs.list()
         return idle and bool(self.guest.isActive()) and self.target.numOfDomains() == 0
@@ -71,7 +72,7 @@ class Hosts(NamedTuple):
 @pytest.fixture(scope="module")
 def running(libvirt_pair: Pair) -> Iterator[Hosts]:
     libvirt = libvirt_here()
-    source, target = (libvirt.open(one.uri("qemu")) for one in libvirt_pair)
+    source, target = (libvirt.open(daemon.uri("qemu")) for daemon in libvirt_pair)
     folder = libvirt_pair[0].folder / "data"
     disk = folder / "disk"
     disk.write_bytes(b"\1" * MiB)
@@ -87,26 +88,26 @@ def hosts(running: Hosts) -> Hosts:
     return running._replace(server=MemoryServer())
 
 
-def test_anybodys_abort_reaches_libvirt_and_progress_is_told(hosts: Hosts) -> None:
+def test_migration_reports_progress_and_another_client_can_abort_it(hosts: Hosts) -> None:
     libvirt = libvirt_here()
     hosts.guest.migrateSetMaxSpeed(SLOW)
     with hosts.controller() as jobs, hosts.controller() as other, ThreadPoolExecutor() as pool:
         dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest)
         migration = pool.submit(dom.migrate3, *hosts.migration)
-        until(lambda: (found := other.status(dom.vm).holders) and found[0].progress, 60)
+        until(lambda: (holders := other.status(dom.vm).holders) and holders[0].progress, 60)
         (job,) = other.status(dom.vm).holders
         assert (job.job, job.progress.unit) == ("async migration out", "bytes")
         other.abort(dom.vm, reason="the target is full")
         with pytest.raises(libvirt.libvirtError, match="canceled by client") as caught:
             migration.result(60)
         assert caught.value.get_error_code() == libvirt.VIR_ERR_OPERATION_ABORTED
-    assert hosts.stays
+    assert hosts.idle_on_source
 
 
 def test_a_cancelled_task_aborts_its_migration(hosts: Hosts) -> None:
     hosts.guest.migrateSetMaxSpeed(SLOW)
 
-    async def play() -> None:
+    async def scenario() -> None:
         domains = import_module("distjob.libvirt.aio").AsyncDomains
         async with AsyncClient(AsyncMemoryStore(hosts.server)) as jobs:
             dom = domains(jobs).domain(hosts.guest)
@@ -117,8 +118,8 @@ def test_a_cancelled_task_aborts_its_migration(hosts: Hosts) -> None:
             with pytest.raises(asyncio.CancelledError):
                 await task
 
-    asyncio.run(play())
-    assert hosts.stays
+    asyncio.run(scenario())
+    assert hosts.idle_on_source
 
 
 def test_an_owner_that_has_lost_its_lease_leaves_the_migration_alone(hosts: Hosts) -> None:
@@ -133,78 +134,78 @@ def test_an_owner_that_has_lost_its_lease_leaves_the_migration_alone(hosts: Host
         import_module("distjob.libvirt").Domains(other).domain(hosts.guest).abortJob()
         with pytest.raises(libvirt_here().libvirtError, match="canceled by client"):
             migration.result(60)
-    assert hosts.stays
+    assert hosts.idle_on_source
 
 
-def test_a_backup_is_held_until_libvirt_has_ended_it(hosts: Hosts) -> None:
+def test_push_backup_holds_the_job_until_libvirt_finishes(hosts: Hosts) -> None:
     file = hosts.folder / "backup"
     with hosts.controller() as jobs:
         dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest)
-        assert dom.backupBegin(BACKUP.format(file=file), None) == 0
-        assert not hosts.at_work
+        assert dom.backupBegin(PUSH_BACKUP.format(file=file), None) == 0
+        assert not hosts.libvirt_job_active
     assert file.read_bytes() == b"\1" * MiB
-    assert hosts.stays
+    assert hosts.idle_on_source
 
 
-def test_a_backup_that_is_pulled_lasts_until_it_is_ended(hosts: Hosts) -> None:
+def test_pull_backup_holds_the_job_until_it_is_ended_or_aborted(hosts: Hosts) -> None:
     with hosts.controller() as jobs, hosts.controller() as other, ThreadPoolExecutor() as pool:
         dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest)
         with dom.job("backup"):
-            assert dom.backupBegin(PULL.format(folder=hosts.folder), None) == 0
-            until(lambda: hosts.at_work, 60)
-            dom.abortJob()  # whoever pulls has got all of it
-        assert not hosts.at_work
+            assert dom.backupBegin(PULL_BACKUP.format(folder=hosts.folder), None) == 0
+            until(lambda: hosts.libvirt_job_active, 60)
+            dom.abortJob()  # the normal way to end a pull-mode backup
+        assert not hosts.libvirt_job_active
         assert not jobs.list()
-        backup = pool.submit(dom.backupBegin, PULL.format(folder=hosts.folder), None)
-        until(lambda: hosts.at_work, 60)
+        backup = pool.submit(dom.backupBegin, PULL_BACKUP.format(folder=hosts.folder), None)
+        until(lambda: hosts.libvirt_job_active, 60)
         other.abort(dom.vm, reason="the network is needed")
         with pytest.raises(libvirt_here().libvirtError, match="asked to stop"):
             backup.result(60)
-        assert not hosts.at_work
-    assert hosts.stays
+        assert not hosts.libvirt_job_active
+    assert hosts.idle_on_source
 
 
-def test_a_backup_that_was_left_is_adopted_at_work(hosts: Hosts) -> None:
+def test_detached_backup_can_be_adopted_while_it_runs(hosts: Hosts) -> None:
     with hosts.controller() as jobs, hosts.controller() as other:
-        there = import_module("distjob.libvirt").Domains(other).domain(hosts.guest)
+        adopter = import_module("distjob.libvirt").Domains(other).domain(hosts.guest)
         dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest)
         with dom.job("backup") as held:
-            dom.backupBegin(PULL.format(folder=hosts.folder), None)
+            dom.backupBegin(PULL_BACKUP.format(folder=hosts.folder), None)
             held.lease.detach()
         with ThreadPoolExecutor() as pool:
-            with there.adopt("backup"):
-                until(lambda: hosts.at_work, 60)
-                ended = pool.submit(dom.abortJob)  # the mask lets it in
+            with adopter.adopt("backup"):
+                until(lambda: hosts.libvirt_job_active, 60)
+                ended = pool.submit(dom.abortJob)  # The backup's mask allows abort jobs.
             assert ended.result(60) == 0
-        assert not hosts.at_work
-    assert hosts.stays
+        assert not hosts.libvirt_job_active
+    assert hosts.idle_on_source
 
 
-def test_a_body_that_fails_ends_its_backup(hosts: Hosts) -> None:
-    async def play() -> None:
+def test_exception_in_the_block_aborts_its_backup(hosts: Hosts) -> None:
+    async def scenario() -> None:
         async with AsyncClient(AsyncMemoryStore(hosts.server)) as jobs:
             dom = import_module("distjob.libvirt.aio").AsyncDomains(jobs).domain(hosts.guest)
             async with dom.job("backup"):
-                await dom.backupBegin(PULL.format(folder=hosts.folder), None)
+                await dom.backupBegin(PULL_BACKUP.format(folder=hosts.folder), None)
                 raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        asyncio.run(play())
-    assert not hosts.at_work
-    assert hosts.stays
+        asyncio.run(scenario())
+    assert not hosts.libvirt_job_active
+    assert hosts.idle_on_source
 
 
-def test_a_migrated_guest_is_handed_on_with_its_job(hosts: Hosts) -> None:
+def test_migration_job_can_be_adopted_on_the_target_host(hosts: Hosts) -> None:
     hosts.guest.migrateSetMaxSpeed(FAST)
     with hosts.controller() as jobs, hosts.controller() as other:
-        there = import_module("distjob.libvirt").Domains(other)
+        adopter = import_module("distjob.libvirt").Domains(other)
         dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest)
         with dom.job("migration out", on_owner_loss="orphan") as held:
             assert dom.migrate3(*hosts.migration).vm == dom.vm
             held.lease.set_phase("arrived")
             held.lease.detach()
         assert jobs.status(dom.vm).holders[0].phase == "arrived"
-        new = there.domain(hosts.target.lookupByUUIDString(dom.vm))
+        new = adopter.domain(hosts.target.lookupByUUIDString(dom.vm))
         with new.adopt("migration out") as held:
             assert held.lease.phase == "arrived"
             assert held.state[0] == libvirt_here().VIR_DOMAIN_RUNNING

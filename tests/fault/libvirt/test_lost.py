@@ -1,4 +1,4 @@
-"""A daemon that is gone: nobody waits for what it would have told."""
+"""The job monitor stops waiting when the connection to libvirt's daemon is lost."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from support.servers import Libvirtd, libvirt_here
 pytestmark = pytest.mark.xdist_group("libvirt")
 
 
-def test_a_job_that_nobody_can_be_asked_of_is_not_waited_for(libvirtd: Libvirtd) -> None:
+def test_has_ended_raises_when_the_daemon_has_stopped(libvirtd: Libvirtd) -> None:
     raw = libvirt_here().open(libvirtd.uri("test")).lookupByName("test")
     held = import_module("distjob.libvirt.plan").Held()
-    watch = import_module("distjob.libvirt.job_monitor").Watch(
+    monitor = import_module("distjob.libvirt.job_monitor").JobMonitor(
         raw, threading.Event(), held, held.check
     )
-    assert not watch.has_ended()  # the test driver can't tell
+    assert not monitor.has_ended()  # The test driver does not support jobInfo.
     libvirtd.stop()
     with pytest.raises(libvirt_here().libvirtError):
-        watch.has_ended()
+        monitor.has_ended()

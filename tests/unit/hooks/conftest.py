@@ -1,4 +1,4 @@
-"""Clients that tell what happens to them."""
+"""The ``clients`` fixture, which creates clients that record their events."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.listeners import House
+from support.listeners import Clients
 
 
 @pytest.fixture
-def house() -> Iterator[House]:
-    house = House()
-    yield house
-    for client in house.clients:
+def clients() -> Iterator[Clients]:
+    clients = Clients()
+    yield clients
+    for client in clients.created:
         client.close()

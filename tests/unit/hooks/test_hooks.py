@@ -1,4 +1,4 @@
-"""Hooks that fail, that ask the client, or that end the program."""
+"""Hooks that raise, call the client, or exit the program."""
 
 from __future__ import annotations
 
@@ -12,81 +12,85 @@ from distjob import Client, JobTimeout
 from distjob.deadline import left
 from distjob.hooks import Begun, Ended, Event, Evicted, Lost, Renewed, TimedOut, Waiting
 from support.leases import keep
-from support.listeners import PATIENCE, House
+from support.listeners import TIMEOUT, Clients
 
 
 @pytest.mark.parametrize("kind", [Waiting, Begun])
-def test_a_hook_that_ends_the_program(house: House, kind: type[Event]) -> None:
-    def leave(event: Event) -> None:
+def test_system_exit_in_a_hook_propagates_and_leaves_no_ticket(
+    clients: Clients, kind: type[Event]
+) -> None:
+    def exit_program(event: Event) -> None:
         if isinstance(event, kind):
             raise SystemExit(3)
 
-    a, _ = house.client("a")
-    b, _ = house.client("b", leave)
+    a, _ = clients.client("a")
+    b, _ = clients.client("b", exit_program)
     lease = keep(a.begin("vm", "modify"))
     if kind is Begun:
         lease.end()
     with pytest.raises(SystemExit):
-        b.begin("vm", "query", wait=PATIENCE)
+        b.begin("vm", "query", wait=TIMEOUT)
     assert a.status("vm").waiters == ()
     b.close()
     assert a.status("vm").holders == () or kind is Waiting
 
 
-def test_a_hook_that_fails_harms_nobody(house: House, caplog: pytest.LogCaptureFixture) -> None:
+def test_exception_in_a_hook_is_logged_and_affects_nothing_else(
+    clients: Clients, caplog: pytest.LogCaptureFixture
+) -> None:
     def fail(_event: Event) -> None:
         raise ValueError("this hook is wrong")
 
-    a, told = house.client("a", fail, ttl=0.6)
+    a, listener = clients.client("a", fail, ttl=0.6)
     with a.begin("vm", "modify") as lease:
-        told.until(Renewed)
+        listener.wait_for_event(Renewed)
         lease.check()
-    house.kill(a)
+    clients.end_session(a)
     keep(a.begin("vm", "modify"))
-    house.kill(a)
-    told.until(Lost)
-    assert told.kinds[:2] == [Begun, Ended]
+    clients.end_session(a)
+    listener.wait_for_event(Lost)
+    assert listener.kinds[:2] == [Begun, Ended]
     failures = [record for record in caplog.records if record.levelno == logging.ERROR]
-    assert len(failures) >= len(told.events)
+    assert len(failures) >= len(listener.events)
     assert all("hook" in record.getMessage() and record.exc_info for record in failures)
 
 
-def test_hooks_are_told_outside_of_locks(house: House, pool: ThreadPoolExecutor) -> None:
-    clients: list[Client] = []
+def test_hooks_are_called_with_no_lock_held(clients: Clients, pool: ThreadPoolExecutor) -> None:
+    hooked: list[Client] = []
     seen: list[type[Event]] = []
 
-    def look(event: Event) -> None:
-        if clients:
-            clients[0].status("vm")
-            clients[0].list()
+    def query_client(event: Event) -> None:
+        if hooked:
+            hooked[0].status("vm")
+            hooked[0].list()
             seen.append(type(event))
 
-    a, _ = house.client("a")
-    b, told = house.client("b", look, ttl=0.6, max_queued=3)
-    clients.append(b)
+    a, _ = clients.client("a")
+    b, listener = clients.client("b", query_client, ttl=0.6, max_queued=3)
+    hooked.append(b)
     lease = a.begin("vm", "modify")
     with pytest.raises(JobTimeout):
         b.begin("vm", "query", wait=0.01)
-    call = pool.submit(b.begin, "vm", "query", wait=PATIENCE)
-    told.until(Waiting)
+    call = pool.submit(b.begin, "vm", "query", wait=TIMEOUT)
+    listener.wait_for_event(Waiting)
     lease.end()
-    call.result(PATIENCE).end()
+    call.result(TIMEOUT).end()
     lease = a.begin("vm", "modify")
     b.evict("vm", [b.status("vm").holders[0].ticket])
-    told.until(Renewed)
+    listener.wait_for_event(Renewed)
     keep(b.begin("vm", "modify"))
-    house.kill(b)
-    told.until(Lost)
+    clients.end_session(b)
+    listener.wait_for_event(Lost)
     assert {*seen} >= {Waiting, TimedOut, Begun, Ended, Evicted, Renewed, Lost}
     del lease
 
 
-def test_a_hook_that_asks_the_client_does_not_make_the_caller_more_patient(house: House) -> None:
-    """Else a store that hangs would keep him for longer than he waits."""
-    patience: list[float] = []
-    a, _ = house.client("a")
-    b, _, store = house.odd("b", lambda _: a.status("vm"))
-    store.at_receive = lambda: patience.append(left(inf))
+def test_client_call_in_a_hook_does_not_extend_the_callers_deadline(clients: Clients) -> None:
+    """Otherwise a hanging store could block the caller beyond its timeout."""
+    time_left: list[float] = []
+    a, _ = clients.client("a")
+    b, _, store = clients.client_and_store("b", lambda _: a.status("vm"))
+    store.at_receive = lambda: time_left.append(left(inf))
     with a.begin("vm", "modify"), pytest.raises(JobTimeout):
         b.begin("vm", "query", wait=0.05)
-    assert max(patience) < 5
+    assert max(time_left) < 5

@@ -1,4 +1,4 @@
-"""What hooks are told of jobs: each event when it says, and once."""
+"""Job events: each is emitted exactly once, and when its documentation says."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from distjob import BackendUnavailable, JobTimeout, LeaseLost, NotOwner, QueueFu
 from distjob.hooks import Begun, Ended, Evicted, GaveUp, Lost, Refused, TimedOut, Waiting
 from distjob.store import Gone, Reply
 from support.leases import keep
-from support.listeners import PATIENCE, House
+from support.listeners import TIMEOUT, Clients
 
-# -- in good order ------------------------------------------------------------------------------
+# -- normal operation -----------------------------------------------------------------------------
 
 
-def test_a_job_begins_and_ends(house: House) -> None:
-    client, told = house.client("a")
+def test_uncontended_job_emits_begun_and_ended(clients: Clients) -> None:
+    client, listener = clients.client("a")
     with client.begin("vm", "modify", agent="query") as lease:
-        [begun] = told.events
+        [begun] = listener.events
         job = "modify + agent query"
         assert begun == Begun(
             vm="vm",
@@ -29,18 +29,20 @@ def test_a_job_begins_and_ends(house: House) -> None:
             waited=begun.waited,
             queued=False,
         )
-        assert 0 <= begun.waited < PATIENCE
-    ended = told.events[1]
+        assert 0 <= begun.waited < TIMEOUT
+    ended = listener.events[1]
     assert ended == Ended(vm="vm", job=job, ticket=begun.ticket, token=lease.token, held=ended.held)
-    assert told.kinds == [Begun, Ended]
+    assert listener.kinds == [Begun, Ended]
 
 
-def test_one_waits_and_is_let_in(house: House, pool: ThreadPoolExecutor) -> None:
-    a, told_a = house.client("a")
-    b, told = house.client("b")
+def test_queued_request_emits_waiting_then_begun(
+    clients: Clients, pool: ThreadPoolExecutor
+) -> None:
+    a, listener_a = clients.client("a")
+    b, listener = clients.client("b")
     lease = a.begin("vm", "modify")
     call = pool.submit(b.begin, "vm", "query")
-    waiting = told.until(Waiting)
+    waiting = listener.wait_for_event(Waiting)
     assert waiting == Waiting(
         vm="vm", job="query", ticket=waiting.ticket, depth=1, blockers=waiting.blockers
     )
@@ -48,195 +50,207 @@ def test_one_waits_and_is_let_in(house: House, pool: ThreadPoolExecutor) -> None
     assert (blocker.slot, blocker.job, blocker.owner.controller) == ("sync", "modify", "a")
     assert (blocker.api, blocker.token) == ("modify", lease.token)
     lease.end()
-    call.result(PATIENCE).end()
-    assert told.kinds == [Waiting, Begun, Ended]
-    assert told.of(Begun)[0].queued
-    assert told_a.kinds == [Begun, Ended]
+    call.result(TIMEOUT).end()
+    assert listener.kinds == [Waiting, Begun, Ended]
+    assert listener.of_type(Begun)[0].queued
+    assert listener_a.kinds == [Begun, Ended]
 
 
-def test_one_waits_in_vain(house: House) -> None:
-    a, _ = house.client("a")
-    b, told = house.client("b")
+def test_timeout_emits_timed_out_with_the_blockers(clients: Clients) -> None:
+    a, _ = clients.client("a")
+    b, listener = clients.client("b")
     with a.begin("vm", "modify"), pytest.raises(JobTimeout):
         b.begin("vm", "query", wait=0.05)
-    assert told.kinds == [Waiting, TimedOut]
-    [event] = told.of(TimedOut)
-    assert [one.owner.controller for one in event.blockers] == ["a"]
+    assert listener.kinds == [Waiting, TimedOut]
+    [event] = listener.of_type(TimedOut)
+    assert [item.owner.controller for item in event.blockers] == ["a"]
     assert event.waited >= 0.05
 
 
-def test_one_is_refused(house: House) -> None:
-    a, _ = house.client("a")
-    b, told = house.client("b", max_queued=1)
+def test_full_queue_emits_refused_and_failed_try_begin_emits_nothing(clients: Clients) -> None:
+    a, _ = clients.client("a")
+    b, listener = clients.client("b", max_queued=1)
     with a.begin("vm", "modify"):
         with pytest.raises(QueueFull):
             b.begin("vm", "query")
-        [refused] = told.events
+        [refused] = listener.events
         assert refused == Refused(vm="vm", job="query", ticket=refused.ticket, depth=1)  # type: ignore[attr-defined]
-        busy, nothing = house.client("c")
-        assert busy.try_begin("vm", "query") is None
-        assert nothing.events == []
+        c, listener_c = clients.client("c")
+        assert c.try_begin("vm", "query") is None
+        assert listener_c.events == []
 
 
-def test_long_jobs(house: House) -> None:
-    a, told_a = house.client("a")
-    b, told_b = house.client("b")
-    long = a.begin_async("vm", "backup")
-    with long.nested():
+def test_nested_steps_detach_and_adopt_emit_begun_and_ended(clients: Clients) -> None:
+    a, listener_a = clients.client("a")
+    b, listener_b = clients.client("b")
+    async_lease = a.begin_async("vm", "backup")
+    with async_lease.nested():
         pass
     b.abort("vm")
-    long.detach()
+    async_lease.detach()
     b.adopt("vm", "backup").end()
-    assert [(type(event), event.job) for event in told_a.events] == [
+    assert [(type(event), event.job) for event in listener_a.events] == [
         (Begun, "async backup"),
         (Begun, "nested step of backup"),
         (Ended, "nested step of backup"),
         (Ended, "async backup"),
     ]
-    assert [(type(event), event.job) for event in told_b.events] == [
+    assert [(type(event), event.job) for event in listener_b.events] == [
         (Begun, "async backup"),
         (Ended, "async backup"),
     ]
 
 
-def test_a_closed_client_has_lost_what_it_held(house: House, pool: ThreadPoolExecutor) -> None:
-    a, told_a = house.client("a")
-    b, told = house.client("b")
+def test_close_emits_lost_for_held_jobs_and_gave_up_for_waiters(
+    clients: Clients, pool: ThreadPoolExecutor
+) -> None:
+    a, listener_a = clients.client("a")
+    b, listener = clients.client("b")
     keep(a.begin("one", "modify"))
     keep(b.begin("two", "modify"))
     call = pool.submit(b.begin, "one", "modify")
-    told.until(Waiting)
+    listener.wait_for_event(Waiting)
     b.close()
-    assert call.exception(PATIENCE) is not None
-    assert sorted(map(repr, told.kinds)) == sorted(map(repr, [Begun, Waiting, Lost, GaveUp]))
-    [lost] = told.of(Lost)
+    assert call.exception(TIMEOUT) is not None
+    assert sorted(map(repr, listener.kinds)) == sorted(map(repr, [Begun, Waiting, Lost, GaveUp]))
+    [lost] = listener.of_type(Lost)
     assert (lost.vm, lost.how, lost.grave) == ("two", "closed", False)
-    assert told_a.kinds == [Begun]
+    assert listener_a.kinds == [Begun]
 
 
 # -- losses -------------------------------------------------------------------------------------
 
 
-def test_a_session_ends(house: House) -> None:
-    a, told = house.client("a", ttl=0.6)
+def test_ended_session_emits_lost(clients: Clients) -> None:
+    a, listener = clients.client("a", ttl=0.6)
     lease = a.begin("vm", "modify")
-    house.kill(a)
-    lost = told.until(Lost)
+    clients.end_session(a)
+    lost = listener.wait_for_event(Lost)
     assert (lost.vm, lost.token, lost.how, lost.grave) == ("vm", lease.token, "session", True)
     assert "the store ended it" in lost.why
     with pytest.raises(LeaseLost):
         lease.end()
-    assert told.kinds == [Begun, Lost]
+    assert listener.kinds == [Begun, Lost]
 
 
-def test_a_session_is_lost_while_its_job_is_being_ended(house: House) -> None:
-    a, told, store = house.odd("a")
+def test_session_loss_during_end_emits_lost_only_if_the_commit_failed(clients: Clients) -> None:
+    a, listener, store = clients.client_and_store("a")
 
-    def made(commit: Callable[[], Reply]) -> Reply:
+    def lose_session_after_commit(commit: Callable[[], Reply]) -> Reply:
         reply = commit()
         session = a._state.session
         assert session
-        a._state.lose_session(session, "the keeper was quicker")
+        a._state.lose_session(session, "expired during the commit")
         return reply
 
     lease = a.begin("vm", "modify")
-    store.at_commit = made
+    store.at_commit = lose_session_after_commit
     lease.end()
-    assert told.kinds == [Begun, Ended]
+    assert listener.kinds == [Begun, Ended]
 
-    def not_made(_commit: Callable[[], Reply]) -> Reply:
+    def lose_session_before_commit(_commit: Callable[[], Reply]) -> Reply:
         session = a._state.session
         assert session
-        a._state.lose_session(session, "the keeper was quicker")
+        a._state.lose_session(session, "expired during the commit")
         return Gone(frozenset((session.id,)))
 
     lease = a.begin("vm", "modify")
-    store.at_commit = not_made
+    store.at_commit = lose_session_before_commit
     with pytest.raises(LeaseLost):
         lease.end()
-    assert told.kinds == [Begun, Ended, *([Evicted] if told.of(Evicted) else []), Begun, Lost]
-    assert told.of(Lost)[0].why == "the keeper was quicker"
+    assert listener.kinds == [
+        Begun,
+        Ended,
+        *([Evicted] if listener.of_type(Evicted) else []),
+        Begun,
+        Lost,
+    ]
+    assert listener.of_type(Lost)[0].why == "expired during the commit"
 
 
-def test_one_whose_session_ended_asks_again(house: House, pool: ThreadPoolExecutor) -> None:
-    a, _ = house.client("a")
-    b, told = house.client("b", ttl=0.6)
+def test_waiter_whose_session_ends_emits_gave_up_and_retries(
+    clients: Clients, pool: ThreadPoolExecutor
+) -> None:
+    a, _ = clients.client("a")
+    b, listener = clients.client("b", ttl=0.6)
     lease = a.begin("vm", "modify")
     call = pool.submit(b.begin, "vm", "modify")
-    told.until(Waiting)
-    house.kill(b)
-    told.until(GaveUp)
+    listener.wait_for_event(Waiting)
+    clients.end_session(b)
+    listener.wait_for_event(GaveUp)
     lease.end()
-    call.result(PATIENCE).end()
-    assert [kind for kind in told.kinds if kind is not Evicted] in (
+    call.result(TIMEOUT).end()
+    assert [kind for kind in listener.kinds if kind is not Evicted] in (
         [Waiting, GaveUp, Waiting, Begun, Ended],
         [Waiting, GaveUp, Begun, Ended],
     )
 
 
-def test_one_breaks_anothers_job(house: House) -> None:
-    a, told_a = house.client("a")
-    b, told_b = house.client("b")
+def test_evict_emits_lost_at_the_holder_and_evicted_at_the_caller(clients: Clients) -> None:
+    a, listener_a = clients.client("a")
+    b, listener_b = clients.client("b")
     lease = a.begin("vm", "modify", agent="modify")
-    [broken] = b.evict("vm", [b.status("vm").holders[0].ticket])
-    assert broken.token == lease.token
-    lost = told_a.until(Lost)
+    [removed] = b.evict("vm", [b.status("vm").holders[0].ticket])
+    assert removed.token == lease.token
+    lost = listener_a.wait_for_event(Lost)
     assert (lost.how, lost.token) == ("force", lease.token)
     with pytest.raises(LeaseLost):
         lease.end()
-    assert told_a.kinds == [Begun, Lost]
-    [evicted] = told_b.events
+    assert listener_a.kinds == [Begun, Lost]
+    [evicted] = listener_b.events
     assert (evicted.how, evicted.token, evicted.owner.controller) == ("force", lease.token, "a")
 
 
-def test_what_had_ended_by_itself_was_not_broken(house: House) -> None:
-    a, told_a = house.client("a")
-    b, told_b, store = house.odd("b")
+def test_evict_emits_nothing_if_the_job_ends_first(clients: Clients) -> None:
+    a, listener_a = clients.client("a")
+    b, listener_b, store = clients.client_and_store("b")
     lease = a.begin("vm", "modify")
     [holder] = b.status("vm").holders
 
-    def too_late(commit: Callable[[], Reply]) -> Reply:
+    def commit_after_rival(commit: Callable[[], Reply]) -> Reply:
         lease.end()
         return commit()
 
-    store.at_commit = too_late
+    store.at_commit = commit_after_rival
     assert b.evict("vm", [holder.ticket]) == []
-    assert told_b.events == []
-    assert told_a.kinds == [Begun, Ended]
+    assert listener_b.events == []
+    assert listener_a.kinds == [Begun, Ended]
 
 
 @pytest.mark.parametrize("lost", [False, True])
-def test_what_was_adopted_in_between_was_not_discarded(house: House, *, lost: bool) -> None:
-    a, told_a = house.client("a")
-    b, told_b, store = house.odd("b")
+def test_discard_emits_nothing_if_the_job_is_adopted_first(clients: Clients, *, lost: bool) -> None:
+    a, listener_a = clients.client("a")
+    b, listener_b, store = clients.client_and_store("b")
     a.begin_async("vm", "backup").detach()
 
-    def too_late(commit: Callable[[], Reply]) -> Reply:
+    def commit_after_rival(commit: Callable[[], Reply]) -> Reply:
         keep(a.adopt("vm", "backup"))
         if lost:
-            raise BackendUnavailable("it never came there", unanswered=True)
+            raise BackendUnavailable("the commit was lost", unanswered=True)
         return commit()
 
-    store.at_commit = too_late
+    store.at_commit = commit_after_rival
     with pytest.raises(NotOwner):
         b.discard("vm")
-    assert told_b.events == []
-    assert told_a.kinds == [Begun, Ended, Begun]
+    assert listener_b.events == []
+    assert listener_a.kinds == [Begun, Ended, Begun]
 
 
-def test_the_dead_are_taken_out(house: House, pool: ThreadPoolExecutor) -> None:
-    dead, _ = house.client("dead")
-    waits, told_waits = house.client("waits")
-    b, told = house.client("b")
-    keep(dead.begin("vm", "modify", agent="modify"))
-    call = pool.submit(waits.begin, "vm", "modify")
-    told_waits.until(Waiting)
-    for one in (dead, waits):
-        house.kill(one)
+def test_removing_tickets_of_ended_sessions_emits_evicted(
+    clients: Clients, pool: ThreadPoolExecutor
+) -> None:
+    holder_client, _ = clients.client("dead")
+    waiter, waiter_listener = clients.client("waits")
+    b, listener = clients.client("b")
+    keep(holder_client.begin("vm", "modify", agent="modify"))
+    call = pool.submit(waiter.begin, "vm", "modify")
+    waiter_listener.wait_for_event(Waiting)
+    for item in (holder_client, waiter):
+        clients.end_session(item)
     b.begin("vm", "modify").end()
     evicted = sorted(
         (event.owner.controller, event.job, event.how, event.token > 0)
-        for event in told.of(Evicted)
+        for event in listener.of_type(Evicted)
     )
     assert evicted == [
         ("dead", "modify + agent modify", "ended", True),
@@ -245,34 +259,34 @@ def test_the_dead_are_taken_out(house: House, pool: ThreadPoolExecutor) -> None:
     keep(call)
 
 
-def test_an_orphan_is_found_and_discarded(house: House) -> None:
-    dead, _ = house.client("dead")
-    b, told = house.client("b")
-    keep(dead.begin_async("vm", "backup", on_owner_loss="orphan"))
-    keep(dead.begin_async("other", "backup"))
-    house.kill(dead)
+def test_discard_emits_evicted_with_the_cause(clients: Clients) -> None:
+    holder_client, _ = clients.client("dead")
+    b, listener = clients.client("b")
+    keep(holder_client.begin_async("vm", "backup", on_owner_loss="orphan"))
+    keep(holder_client.begin_async("other", "backup"))
+    clients.end_session(holder_client)
     b.discard("vm")
-    assert [event.how for event in told.of(Evicted)] == ["orphaned", "force"]
-    told.events.clear()
+    assert [event.how for event in listener.of_type(Evicted)] == ["orphaned", "force"]
+    listener.events.clear()
     assert b.discard("other").job == "async backup"
-    assert [event.how for event in told.of(Evicted)] == ["ended"]
+    assert [event.how for event in listener.of_type(Evicted)] == ["ended"]
     with pytest.raises(WrongJob):
         b.discard("other")
 
 
-# -- a wait that is given up ----------------------------------------------------------------------
+# -- interrupted waits ----------------------------------------------------------------------------
 
 
 def interrupt() -> None:
     raise KeyboardInterrupt
 
 
-def test_ctrl_c_while_it_waits(house: House) -> None:
-    a, _ = house.client("a")
-    b, told, store = house.odd("b")
+def test_ctrl_c_during_a_wait_emits_gave_up(clients: Clients) -> None:
+    a, _ = clients.client("a")
+    b, listener, store = clients.client_and_store("b")
     with a.begin("vm", "modify"):
         store.at_receive = interrupt
         with pytest.raises(KeyboardInterrupt):
-            b.begin("vm", "query", wait=PATIENCE)
-        assert told.kinds == [Waiting, GaveUp]
+            b.begin("vm", "query", wait=TIMEOUT)
+        assert listener.kinds == [Waiting, GaveUp]
         assert a.status("vm").waiters == ()

@@ -1,4 +1,4 @@
-"""What reaches the log: what is grave by itself, the rest by a hook, secrets never."""
+"""Logging of events: severe ones always, the others only through `LogHook`."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ from support.wait import until
 
 OWNER = Owner("ctl\x1b[31m", "host", 7)
 BLOCKER = Blocker(slot=Slot.SYNC, job="modify", owner=OWNER, api="x", token=4)
-OF: Any = {"owner": OWNER, "ticket": "s\x1b.1", "seconds": 2.0}
-GRAVE: list[Event] = [
+EVICTED_FIELDS: Any = {"owner": OWNER, "ticket": "s\x1b.1", "seconds": 2.0}
+SEVERE_EVENTS: list[Event] = [
     Lost(vm="v\nm", job="modify", token=5, held=1.5, how="session", why="it was not renewed"),
     Lost(vm="v\nm", job="modify", token=5, held=1.5, how="force", why="by force"),
-    Evicted(vm="v\nm", job="modify", token=5, **OF, how="ended"),
-    Evicted(vm="v\nm", job="modify", token=5, **OF, how="orphaned"),
-    Evicted(vm="v\nm", job="modify", token=5, **OF, how="force"),
-    Evicted(vm="v\nm", job="modify", token=0, **OF, how="ended"),
+    Evicted(vm="v\nm", job="modify", token=5, **EVICTED_FIELDS, how="ended"),
+    Evicted(vm="v\nm", job="modify", token=5, **EVICTED_FIELDS, how="orphaned"),
+    Evicted(vm="v\nm", job="modify", token=5, **EVICTED_FIELDS, how="force"),
+    Evicted(vm="v\nm", job="modify", token=0, **EVICTED_FIELDS, how="ended"),
     Renewed(session="s\x1b", late=2.0, ttl=10.0, seconds=7.0),
     RenewalFailed(session="s\x1b", error="no\nroute", times=1, seconds=5.0),
 ]
-CHATTER: list[tuple[Event, int]] = [
+ROUTINE_EVENTS: list[tuple[Event, int]] = [
     (Waiting(vm="vm", job="modify", depth=3, blockers=(BLOCKER,)), logging.DEBUG),
     (Begun(vm="vm", job="modify", token=5, waited=0.1, queued=False), logging.DEBUG),
     (Begun(vm="vm", job="modify", token=5, waited=4.0, queued=True), logging.INFO),
@@ -62,26 +62,32 @@ CHATTER: list[tuple[Event, int]] = [
 ]
 
 
-@pytest.mark.parametrize("event", GRAVE, ids=repr)
-def test_what_is_grave_is_a_warning(event: Event, records: list[logging.LogRecord]) -> None:
+@pytest.mark.parametrize("event", SEVERE_EVENTS, ids=repr)
+def test_severe_event_is_logged_once_as_a_warning(
+    event: Event, records: list[logging.LogRecord]
+) -> None:
     warn(event)
     LogHook()(event)
     [record] = records
     assert (record.name, record.levelno) == ("distjob", logging.WARNING)
     assert record.getMessage().isprintable()
-    facts = vars(record)
-    assert facts["event"] == type(event).__name__
+    fields = vars(record)
+    assert fields["event"] == type(event).__name__
     if isinstance(event, Lost | Evicted):
-        assert (facts["vm"], facts["job"], facts["how"]) == ("v\nm", "modify", event.how)
+        assert (fields["vm"], fields["job"], fields["how"]) == ("v\nm", "modify", event.how)
         assert "'v\\nm'" in record.getMessage()
-        assert facts["token"] == event.token
+        assert fields["token"] == event.token
     if isinstance(event, Evicted):
-        assert (facts["controller"], facts["host"], facts["pid"]) == (OWNER.controller, "host", 7)
+        assert (fields["controller"], fields["host"], fields["pid"]) == (
+            OWNER.controller,
+            "host",
+            7,
+        )
         assert "host, pid 7" in record.getMessage()
 
 
-@pytest.mark.parametrize(("event", "level"), CHATTER, ids=repr)
-def test_the_rest_is_for_who_asks(
+@pytest.mark.parametrize(("event", "level"), ROUTINE_EVENTS, ids=repr)
+def test_other_events_are_logged_only_by_log_hook(
     event: Event, level: int, records: list[logging.LogRecord]
 ) -> None:
     warn(event)
@@ -93,7 +99,7 @@ def test_the_rest_is_for_who_asks(
     assert vars(record)["event"] == type(event).__name__
 
 
-def test_a_loss_is_logged_though_there_is_no_hook(records: list[logging.LogRecord]) -> None:
+def test_lost_lease_is_logged_without_any_hook(records: list[logging.LogRecord]) -> None:
     server = MemoryServer()
     with Client(MemoryStore(server)) as a, Client(MemoryStore(server)) as b:
         lease = a.begin("vm", "modify")
@@ -102,6 +108,6 @@ def test_a_loss_is_logged_though_there_is_no_hook(records: list[logging.LogRecor
         until(lambda: len(records) >= 2)
         with b.begin("vm", "modify"):
             pass
-    told = {vars(record)["event"]: record for record in records}
-    assert set(told) == {"Lost", "Evicted"}
-    assert vars(told["Lost"])["token"] == lease.token == vars(told["Evicted"])["token"]
+    by_event = {vars(record)["event"]: record for record in records}
+    assert set(by_event) == {"Lost", "Evicted"}
+    assert vars(by_event["Lost"])["token"] == lease.token == vars(by_event["Evicted"])["token"]

@@ -1,4 +1,4 @@
-"""Metrics without a server; what Prometheus reads after a whole day is in tests/contract."""
+"""The `Metrics` hook. tests/contract checks the metrics of a whole workload on real stores."""
 
 from __future__ import annotations
 
@@ -37,33 +37,33 @@ from distjob.testing.memory import AsyncMemoryStore, MemoryServer
 from support.fixtures.telemetry import Samples
 from support.servers.plan import DEPLOYMENTS
 
-PATIENCE = 15.0
+TIMEOUT = 15.0
 
 
-def test_a_task_is_cancelled_while_it_waits(samples: Samples) -> None:
+def test_cancelled_waiter_is_counted_as_gave_up(samples: Samples) -> None:
     server = MemoryServer()
 
-    async def day() -> None:
+    async def scenario() -> None:
         connect = partial(AsyncMemoryStore.connect, server)
         async with (
             AsyncClient(await connect()) as other,
-            AsyncClient(await connect(), hooks=[samples.metrics]) as mine,
+            AsyncClient(await connect(), hooks=[samples.metrics]) as measured,
             await other.begin("vm", "modify"),
         ):
-            task = asyncio.create_task(mine.begin("vm", "query"))
-            async with asyncio.timeout(PATIENCE):
+            task = asyncio.create_task(measured.begin("vm", "query"))
+            async with asyncio.timeout(TIMEOUT):
                 while not samples("waiting", type="query"):
                     await asyncio.sleep(0.005)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
 
-    asyncio.run(day())
+    asyncio.run(scenario())
     assert samples("waiting", type="query") == 0
     assert samples("wait_seconds_count", type="query", outcome="gave up") == 1
 
 
-def test_threads_count_together(samples: Samples) -> None:
+def test_counts_are_exact_with_concurrent_threads(samples: Samples) -> None:
     owner = Owner("a", "host", 1)
     events = [
         Begun(vm="vm", job="modify", token=1, waited=0.1, queued=False),
@@ -75,13 +75,13 @@ def test_threads_count_together(samples: Samples) -> None:
         Renewed(session="s", late=1.0, ttl=10.0, seconds=9.0),
     ]
 
-    def some(_number: int) -> None:
+    def emit_events(_number: int) -> None:
         for _ in range(200):
             for event in events:
                 samples.metrics(event)
 
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(some, range(8)))
+        list(pool.map(emit_events, range(8)))
     assert samples("held", type="modify") == 0
     assert samples("hold_seconds_count", type="modify") == 3200
     assert samples("lost_total", type="modify", how="session") == 1600
@@ -90,7 +90,9 @@ def test_threads_count_together(samples: Samples) -> None:
     assert samples("keep_alive_late_ratio_sum") == pytest.approx(160)
 
 
-def test_a_store_that_is_away_is_seen(samples: Samples, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_metrics_follow_renewals_and_failures(
+    samples: Samples, monkeypatch: pytest.MonkeyPatch
+) -> None:
     now = 100.0
     monkeypatch.setattr(clock, "monotonic", lambda: now)
     assert (samples("session_up"), samples("deadline_seconds")) == (0, 0)
@@ -112,7 +114,7 @@ def test_a_store_that_is_away_is_seen(samples: Samples, monkeypatch: pytest.Monk
     assert samples("deadline_seconds") == 0
 
 
-def test_the_age_of_the_oldest_job_is_read(
+def test_longest_held_seconds_is_the_age_of_the_oldest_job(
     samples: Samples, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 100.0
@@ -127,38 +129,42 @@ def test_the_age_of_the_oldest_job_is_read(
     assert samples("longest_held_seconds", type="modify") == 0
 
 
-def test_blockers_and_vms_are_no_labels(samples: Samples) -> None:
+def test_labels_contain_no_vm_or_blocker_names(samples: Samples) -> None:
     owner = Owner("somebody", "somewhere", 1)
     blocker = Blocker(slot=Slot.SYNC, job="modify", owner=owner, api="somehow", token=4)
     samples.metrics(TimedOut(vm="vm-42", job="modify", waited=1.0, blockers=(blocker,)))
-    told = generate_latest(samples.registry)
-    assert b"modify" in told
+    output = generate_latest(samples.registry)
+    assert b"modify" in output
     assert not {b"vm-42", b"somebody", b"somewhere", b"somehow"} & {
-        *told.replace(b'"', b" ").split()
+        *output.replace(b'"', b" ").split()
     }
 
 
 @pytest.mark.parametrize(
-    ("script", "told"),
+    ("script", "message"),
     [
         ("import distjob, distjob.aio, distjob.hooks, distjob.hooks.logs", ""),
         ("import distjob.hooks.metrics", 'pip install "distjob-vm[metrics]"'),
     ],
 )
-def test_only_who_asks_for_metrics_needs_the_library(script: str, told: str) -> None:
+def test_only_the_metrics_hook_needs_prometheus_client(script: str, message: str) -> None:
     code = f"import sys; sys.modules['prometheus_client'] = None; {script}"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert (done.returncode == 0) == (told == ""), done.stderr
-    assert told in done.stderr
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=False
+    )
+    assert (result.returncode == 0) == (message == ""), result.stderr
+    assert message in result.stderr
 
 
 @pytest.mark.parametrize("file", ["prometheus/alerts.yaml", "grafana/distjob.json"])
-def test_what_is_shipped_reads_what_is_exported(file: str, samples: Samples) -> None:
+def test_shipped_alerts_and_dashboard_use_only_exported_metrics(
+    file: str, samples: Samples
+) -> None:
     text = (DEPLOYMENTS / file).read_text()
     assert yaml.safe_load(text)
     exported = {metric.name for metric in samples.registry.collect()}
     shown = re.findall(r'_(?:one|many)\("(\w+?)(?:_total)?"', inspect.getsource(exposition))
     exported |= {f"distjob_serve_{name}" for name in shown}
-    read = set(re.findall(r"\bdistjob_\w+?(?=_total|_bucket|\b)", text))
-    assert read
-    assert read <= exported
+    referenced = set(re.findall(r"\bdistjob_\w+?(?=_total|_bucket|\b)", text))
+    assert referenced
+    assert referenced <= exported

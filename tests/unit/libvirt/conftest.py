@@ -1,4 +1,4 @@
-"""libvirt, if it is here, and a domain of its test driver."""
+"""Fixtures for the libvirt module and a domain of its test driver."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from support.libvirt import Scene
+from support.libvirt import LibvirtEnv
 from support.servers import libvirt_here
 
 
@@ -24,7 +24,7 @@ def calls(libvirt: Any) -> Any:
 
 
 @pytest.fixture
-def scene(libvirt: Any, tmp_path: Path) -> Iterator[Scene]:
-    scene = Scene(libvirt, tmp_path)
-    with scene.jobs:
-        yield scene
+def env(libvirt: Any, tmp_path: Path) -> Iterator[LibvirtEnv]:
+    env = LibvirtEnv(libvirt, tmp_path)
+    with env.jobs:
+        yield env

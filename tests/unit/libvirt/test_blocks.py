@@ -1,4 +1,4 @@
-"""Several calls of libvirt's under one job."""
+"""``dom.job()`` and ``dom.adopt()`` blocks: several libvirt calls under one job."""
 
 from __future__ import annotations
 
@@ -13,157 +13,158 @@ from typing import Any
 import pytest
 
 from distjob import AgentJob, AsyncJob, BadRequest, Job, LeaseLost
-from support.libvirt import DOMAIN, Scene
+from support.libvirt import DOMAIN, LibvirtEnv
 from support.wait import until
 
 
-def test_a_block_is_one_job_for_its_own_thread_alone(scene: Scene) -> None:
-    with ThreadPoolExecutor() as pool, scene.dom.job("modify", api="resize") as held:
-        scene.dom.suspend()
-        with scene.dom.job("query"):
-            scene.dom.memoryStats()
-        other = pool.submit(scene.dom.injectNMI)
-        until(lambda: scene.jobs.status(scene.vm).waiters)
-        assert scene.jobs.status(scene.vm).holders[0].api == "resize"
+def test_block_covers_only_the_calls_of_its_own_thread(env: LibvirtEnv) -> None:
+    with ThreadPoolExecutor() as pool, env.dom.job("modify", api="resize") as held:
+        env.dom.suspend()
+        with env.dom.job("query"):
+            env.dom.memoryStats()
+        other = pool.submit(env.dom.injectNMI)
+        until(lambda: env.jobs.status(env.vm).waiters)
+        assert env.jobs.status(env.vm).holders[0].api == "resize"
         assert held.fence == held.lease.fence
-        scene.dom.resume()
-        assert scene.begun == ["modify"]
-    with suppress(import_module("libvirt").libvirtError):  # which this driver does not offer
+        env.dom.resume()
+        assert env.begun == ["modify"]
+    # The test driver does not support this call.
+    with suppress(import_module("libvirt").libvirtError):
         other.result()
-    assert scene.took() == ["modify", "modify"]
+    assert env.pop_begun_jobs() == ["modify", "modify"]
 
 
-def test_blocks_of_two_vms_need_not_end_in_reverse(scene: Scene) -> None:
-    other = scene.domains.createXML(scene.conn, DOMAIN % ("other", ""))
+def test_blocks_on_different_vms_can_end_in_any_order(env: LibvirtEnv) -> None:
+    other = env.domains.createXML(env.conn, DOMAIN % ("other", ""))
     with ExitStack() as first, ExitStack() as second:
         first.enter_context(other.job("modify"))
-        second.enter_context(scene.dom.job("modify"))
+        second.enter_context(env.dom.job("modify"))
         first.close()
-        scene.dom.suspend()  # under its own block: else it would wait for it
-    other.suspend()  # under none, and so it takes its job
-    assert scene.took() == ["async start", "modify", "modify", "suspend"]
+        env.dom.suspend()  # Must run under the open block, or it would wait for that block's job.
+    other.suspend()  # Its block has ended, so this call begins its own job.
+    assert env.pop_begun_jobs() == ["async start", "modify", "modify", "suspend"]
 
 
-def test_in_an_async_job_calls_are_its_steps(scene: Scene, tmp_path: Path) -> None:
-    with scene.dom.job("save", mask=["query"]) as held:
-        assert scene.jobs.status(scene.vm).mask == (Job.QUERY, Job.DESTROY)
-        scene.dom.suspend()
-        scene.dom.fsFreeze()
-        scene.dom.save(str(tmp_path / "image"))
+def test_calls_in_an_async_block_run_as_nested_steps(env: LibvirtEnv, tmp_path: Path) -> None:
+    with env.dom.job("save", mask=["query"]) as held:
+        assert env.jobs.status(env.vm).mask == (Job.QUERY, Job.DESTROY)
+        env.dom.suspend()
+        env.dom.fsFreeze()
+        env.dom.save(str(tmp_path / "image"))
         assert held.lease.phase == "virDomainSave"
-    assert scene.took() == ["async save", "nested step of save", "agent modify"]
+    assert env.pop_begun_jobs() == ["async save", "nested step of save", "agent modify"]
 
 
-def test_the_state_is_asked_anew_when_the_job_is_held(scene: Scene) -> None:
+def test_held_state_is_read_after_the_grant(env: LibvirtEnv) -> None:
     entered = threading.Event()
 
     def other() -> int:
-        with scene.dom.job("modify") as held:
+        with env.dom.job("modify") as held:
             entered.set()
             return int(held.state[0])
 
-    with ThreadPoolExecutor() as pool, scene.dom.job("modify"):
-        assert scene.dom.state()[0] == 1
+    with ThreadPoolExecutor() as pool, env.dom.job("modify"):
+        assert env.dom.state()[0] == 1
         waiting = pool.submit(other)
-        until(lambda: scene.jobs.status(scene.vm).waiters)
+        until(lambda: env.jobs.status(env.vm).waiters)
         assert not entered.is_set()
-        scene.dom.suspend()
+        env.dom.suspend()
     assert waiting.result() == 3
 
 
-def test_a_domain_that_has_gone_meanwhile_is_told_and_the_job_ended(
-    scene: Scene, libvirt: Any
-) -> None:
-    new = scene.domains.createXML(scene.conn, DOMAIN % ("new", ""))
+def test_block_on_a_vanished_domain_raises_and_ends_its_job(env: LibvirtEnv, libvirt: Any) -> None:
+    new = env.domains.createXML(env.conn, DOMAIN % ("new", ""))
     new.raw.destroy()
     with pytest.raises(libvirt.libvirtError, match="Domain not found"), new.job("modify"):
         pytest.fail("the body ran")
-    assert scene.took() == ["async start", "modify"]
+    assert env.pop_begun_jobs() == ["async start", "modify"]
 
 
 @pytest.mark.parametrize("call", ["suspend", "shutdown"])
-def test_a_block_whose_job_was_taken_makes_no_more_calls(scene: Scene, call: str) -> None:
-    """Nor one that takes a job of the guest agent, too, and gets it."""
-    block = scene.dom.job("modify")
+def test_calls_in_an_evicted_block_raise_lease_lost(env: LibvirtEnv, call: str) -> None:
+    """This includes ``shutdown``, which also needs an agent job that could be granted."""
+    block = env.dom.job("modify")
     held = block.__enter__()
-    (mine,) = scene.jobs.status(scene.vm).holders
-    scene.jobs.evict(scene.vm, [mine.ticket])
+    (holder,) = env.jobs.status(env.vm).holders
+    env.jobs.evict(env.vm, [holder.ticket])
     until(lambda: held.lease.lost)
     with pytest.raises(LeaseLost):
-        getattr(scene.dom, call)()
+        getattr(env.dom, call)()
     with pytest.raises(LeaseLost):
         block.__exit__(None, None, None)
-    assert scene.raw.state()[0] == 1
+    assert env.raw.state()[0] == 1
 
-    async def play() -> None:
-        async with scene.on_asyncio() as dom, dom.job("modify") as held:
+    async def scenario() -> None:
+        async with env.async_domain() as dom, dom.job("modify") as held:
             held.lease.on_lost((lost := asyncio.Event()).set)
-            (mine,) = (await asyncio.to_thread(scene.jobs.status, scene.vm)).holders
-            await asyncio.to_thread(scene.jobs.evict, scene.vm, [mine.ticket])
+            (holder,) = (await asyncio.to_thread(env.jobs.status, env.vm)).holders
+            await asyncio.to_thread(env.jobs.evict, env.vm, [holder.ticket])
             await lost.wait()
             await getattr(dom, call)()
 
     with pytest.raises(LeaseLost):
-        asyncio.run(play())
-    assert scene.raw.state()[0] == 1
+        asyncio.run(scenario())
+    assert env.raw.state()[0] == 1
 
 
 @pytest.mark.parametrize(
-    ("outer", "call", "says"),
+    ("outer", "call", "message"),
     [
-        ({"job": "query"}, ("suspend",), "takes suspend, and this block holds query"),
-        ({"job": "modify"}, ("abortJob",), "takes abort, and this block holds modify"),
-        ({"job": "modify"}, ("managedSave",), "in a block of its own, dom.job\\('save'\\)"),
-        ({"job": "save"}, ("create",), "takes async start"),
-        ({"agent": "modify"}, ("suspend",), "dom.job\\('suspend', agent='modify'\\)"),
-        ({"job": "save", "agent": "modify"}, ("suspend",), "slots are taken in one order"),
-        ({"agent": "query"}, ("fsFreeze",), "make the block one of agent='modify'"),
+        ({"job": "query"}, ("suspend",), "of type suspend, but the block holds query"),
+        ({"job": "modify"}, ("abortJob",), "of type abort, but the block holds modify"),
+        ({"job": "modify"}, ("managedSave",), r"outside the block, or use dom.job\('save'\)"),
+        ({"job": "save"}, ("create",), "needs an async start job"),
+        ({"agent": "modify"}, ("suspend",), r"dom.job\('suspend', agent='modify'\)"),
+        ({"job": "save", "agent": "modify"}, ("suspend",), "after the block's agent job"),
+        ({"agent": "query"}, ("fsFreeze",), "Pass agent='modify' to dom.job"),
     ],
 )
-def test_what_would_wait_for_itself_is_refused(
-    scene: Scene, outer: dict[str, str], call: tuple[str], says: str
+def test_call_that_the_block_does_not_cover_is_refused(
+    env: LibvirtEnv, outer: dict[str, str], call: tuple[str], message: str
 ) -> None:
-    with scene.dom.job(**outer), pytest.raises(BadRequest, match=says):
-        getattr(scene.dom, call[0])()
-    assert scene.raw.state()[0] == 1
-    scene.took()
+    with env.dom.job(**outer), pytest.raises(BadRequest, match=message):
+        getattr(env.dom, call[0])()
+    assert env.raw.state()[0] == 1
+    env.pop_begun_jobs()
 
 
 @pytest.mark.parametrize(
-    ("block", "says"),
+    ("block", "message"),
     [
         ({"job": "modfy"}, "did you mean 'modify'"),
-        ({}, "a block is of a job"),
+        ({}, "needs a job type"),
         ({"job": "modify", "mask": ["query"]}, "only an async job has a mask"),
-        ({"job": "async nested"}, "is no job"),
+        ({"job": "async nested"}, "unknown job 'async nested'"),
         ({"job": AgentJob.MODIFY}, "guest agent"),
     ],
 )
-def test_blocks_that_can_not_be(scene: Scene, block: dict[str, Any], says: str) -> None:
-    with pytest.raises(BadRequest, match=says):
-        scene.dom.job(**block)
+def test_invalid_block_arguments_are_refused(
+    env: LibvirtEnv, block: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(BadRequest, match=message):
+        env.dom.job(**block)
 
 
-# -- from one owner to the next -------------------------------------------------------------------
+# -- detach and adopt -----------------------------------------------------------------------------
 
 
-def test_an_async_job_is_handed_on_with_its_phase(scene: Scene) -> None:
-    with scene.dom.job(AsyncJob.MIGRATION_OUT) as held:
+def test_adopted_job_keeps_its_phase(env: LibvirtEnv) -> None:
+    with env.dom.job(AsyncJob.MIGRATION_OUT) as held:
         held.lease.set_phase("arrived")
         held.lease.detach()
-    with scene.dom.adopt("migration out") as held:
+    with env.dom.adopt("migration out") as held:
         assert held.lease.phase == "arrived"
         assert held.state[0] == 1
-        scene.dom.suspend()
+        env.dom.suspend()
 
-    async def play() -> None:
-        async with scene.on_asyncio() as dom:
+    async def scenario() -> None:
+        async with env.async_domain() as dom:
             async with dom.job("migration out") as held:
                 await held.lease.detach()
             async with dom.adopt("migration out") as held:
                 assert held.state[0] == 3
                 await dom.resume()
 
-    asyncio.run(play())
-    long = "async migration out"  # begun, and adopted
-    assert scene.took() == [long, long, "nested step of migration out"] * 2
+    asyncio.run(scenario())
+    migration = "async migration out"  # granted twice: by begin and by adopt
+    assert env.pop_begun_jobs() == [migration, migration, "nested step of migration out"] * 2

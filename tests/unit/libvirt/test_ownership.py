@@ -16,17 +16,17 @@ from support.wait import until
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
-def in_block(request, scene):
+def in_block(request, env):
     """Return a function that makes one call in a block, after ``before(held)``."""
 
     def blocking(block, call, *args, before=lambda _: None, **options):
-        scene.have(**options)
-        with scene.dom.job(**block) as held:
+        env.configure(**options)
+        with env.dom.job(**block) as held:
             before(held)
-            getattr(scene.dom, call)(*args)
+            getattr(env.dom, call)(*args)
 
     async def in_task(block, call, *args, before=lambda _: None, **options):
-        async with scene.on_asyncio(**options) as dom, dom.job(**block) as held:
+        async with env.async_domain(**options) as dom, dom.job(**block) as held:
             await asyncio.to_thread(before, held)
             await getattr(dom, call)(*args)
 
@@ -35,68 +35,69 @@ def in_block(request, scene):
     return lambda *args, **options: asyncio.run(in_task(*args, **options))
 
 
-def evict(scene, held):
-    scene.jobs.evict(scene.vm, [job.ticket for job in scene.jobs.status(scene.vm).holders])
+def evict(env, held):
+    """Evict the VM's jobs, and wait until the block's lease is known to be lost."""
+    env.jobs.evict(env.vm, [job.ticket for job in env.jobs.status(env.vm).holders])
     until(lambda: held.lease.lost)
 
 
-def record(scene, *names):
+def record(env, *names):
     """Replace these methods of libvirt's domain, and return the list of their calls."""
     calls = []
     for name in names:
-        setattr(scene.raw, name, lambda *_, name=name: calls.append(name) or {})
+        setattr(env.raw, name, lambda *_, name=name: calls.append(name) or {})
     return calls
 
 
 @pytest.mark.parametrize("job", ["modify", "save"])
 @pytest.mark.parametrize("call", ["destroy", "destroyFlags", "managedSaveRemove", "fsFreeze"])
-def test_call_in_a_lost_block_does_not_reach_libvirt(scene, in_block, job, call):
-    calls = record(scene, call)
+def test_call_in_a_lost_block_does_not_reach_libvirt(env, in_block, job, call):
+    calls = record(env, call)
     with pytest.raises(LeaseLost):
-        in_block({"job": job}, call, before=lambda held: evict(scene, held))
+        in_block({"job": job}, call, before=lambda held: evict(env, held))
     assert calls == []
 
 
 @pytest.mark.parametrize("block", [{"job": "query"}, {"job": "suspend"}, {"agent": "modify"}])
-def test_destroy_is_refused_under_a_weaker_job(scene, in_block, block):
-    with pytest.raises(BadRequest, match="takes destroy"):
+def test_destroy_is_refused_under_a_weaker_job(env, in_block, block):
+    with pytest.raises(BadRequest, match="needs a job of type destroy"):
         in_block(block, "destroy")
-    assert scene.raw.isActive()
+    assert env.raw.isActive()
 
 
 @pytest.mark.parametrize("job", ["modify", "destroy", "save"])
-def test_destroy_works_under_a_job_that_is_strong_enough(scene, in_block, job):
+def test_destroy_works_under_a_job_that_is_strong_enough(env, in_block, job):
     in_block({"job": job}, "destroy")
-    assert not scene.raw.isActive()
+    assert not env.raw.isActive()
 
 
-def test_destroy_in_a_block_asks_the_guard_first(scene, in_block, tmp_path):
+def test_destroy_in_a_block_asks_the_guard_first(env, in_block, tmp_path):
     with Guard(tmp_path / "marks.db", volatile=True) as guard:
-        guard.admit(scene.vm, Fence.parse("sync:sync=9999,agent=9999,async=9999"))
+        guard.admit(env.vm, Fence.parse("sync:sync=9999,agent=9999,async=9999"))
         with pytest.raises(StaleToken):
             in_block({"job": "modify"}, "destroy", guard=guard)
-    assert scene.raw.isActive()
+    assert env.raw.isActive()
 
 
-def test_lease_that_is_lost_while_the_guard_is_asked_prevents_the_call(scene, in_block):
-    calls, blocks = record(scene, "suspend"), []
-    guard = SimpleNamespace(admit=lambda *_: evict(scene, *blocks))
+def test_lease_that_is_lost_while_the_guard_is_asked_prevents_the_call(env, in_block):
+    calls, blocks = record(env, "suspend"), []
+    guard = SimpleNamespace(admit=lambda *_: evict(env, *blocks))
     with pytest.raises(LeaseLost):
         in_block({"job": "modify"}, "suspend", before=blocks.append, guard=guard)
     assert calls == []
 
 
-def test_call_without_a_job_works_after_the_block_has_detached(scene):
-    with scene.dom.job("save") as held:
+def test_call_without_a_job_works_after_the_block_has_detached(env):
+    with env.dom.job("save") as held:
         held.lease.detach()
-        assert scene.dom.isActive()
+        assert env.dom.isActive()
 
 
 @pytest.mark.parametrize("cause", ["lost lease", "stale fence"])
-def test_former_owner_does_not_abort_a_long_call(scene, in_block, cause):
-    calls, blocks = record(scene, "abortJob", "jobStats"), []
+def test_former_owner_does_not_abort_a_long_call(env, in_block, cause):
+    calls, blocks = record(env, "abortJob", "jobStats"), []
     started, finish = threading.Event(), threading.Event()
-    scene.raw.managedSave = lambda: started.set() or finish.wait(30)
+    env.raw.managedSave = lambda: started.set() or finish.wait(30)
 
     def admit(*_):
         if started.is_set():
@@ -107,9 +108,9 @@ def test_former_owner_does_not_abort_a_long_call(scene, in_block, cause):
         call = pool.submit(in_block, {"job": "save"}, "managedSave", **options)
         assert started.wait(30)
         if cause == "lost lease":
-            evict(scene, *blocks)
+            evict(env, *blocks)
         else:
-            scene.jobs.abort(scene.vm)
+            env.jobs.abort(env.vm)
         ended_early = wait([call], timeout=0.3).done
         finish.set()
         with pytest.raises(LeaseLost) if cause == "lost lease" else nullcontext():
@@ -118,15 +119,15 @@ def test_former_owner_does_not_abort_a_long_call(scene, in_block, cause):
     assert "abortJob" not in calls
 
 
-def test_backup_is_not_awaited_or_aborted_after_the_lease_is_lost(scene, in_block):
-    calls, blocks = record(scene, "abortJob", "backupBegin"), []
+def test_backup_is_not_awaited_or_aborted_after_the_lease_is_lost(env, in_block):
+    calls, blocks = record(env, "abortJob", "backupBegin"), []
 
     def job_info():
-        evict(scene, *blocks)
+        evict(env, *blocks)
         calls.append("jobInfo")
         return [1]  # the backup is still running
 
-    scene.raw.jobInfo = job_info
+    env.raw.jobInfo = job_info
     with pytest.raises(LeaseLost):
         in_block({"job": "backup"}, "backupBegin", before=blocks.append)
     assert calls == ["backupBegin", "jobInfo"]

@@ -1,4 +1,4 @@
-"""The table of libvirt's calls: it is complete, and says what each takes."""
+"""The table of libvirt calls is complete and gives the right jobs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-ABSENT = """
+IMPORT_WITHOUT_LIBVIRT = """
 import sys
 sys.modules["libvirt"] = None  # as if it were not installed
 try:
@@ -21,39 +21,44 @@ except ModuleNotFoundError as error:
 
 
 def test_without_libvirt_the_error_names_the_extra_and_the_package() -> None:
-    command = [sys.executable, "-c", ABSENT]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    command = [sys.executable, "-c", IMPORT_WITHOUT_LIBVIRT]
+    result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     for word in ('pip install "distjob-vm[libvirt]"', "libvirt-dev", "python3-libvirt"):
-        assert word in done.stdout
+        assert word in result.stdout
 
 
-def test_every_method_of_libvirts_is_in_the_table(libvirt: Any, calls: Any) -> None:
+def test_every_libvirt_method_is_in_the_table(libvirt: Any, calls: Any) -> None:
     counted = {}
-    for of in ("virDomain", "virDomainSnapshot", "virDomainCheckpoint"):
-        kind = getattr(libvirt, of)
-        methods = {name for name in vars(kind) if not name.startswith("_")}
-        known = {name for cls, name in calls.table() if cls == of}
-        assert known <= methods, of
-        if libvirt.getVersion() < 9_001_000:  # what came later is refused by name
-            assert methods <= known, of
-        counted[of] = len(known)
+    for class_name in ("virDomain", "virDomainSnapshot", "virDomainCheckpoint"):
+        libvirt_class = getattr(libvirt, class_name)
+        methods = {name for name in vars(libvirt_class) if not name.startswith("_")}
+        known = {name for cls, name in calls.table() if cls == class_name}
+        assert known <= methods, class_name
+        # Methods of newer versions are refused as unknown calls.
+        if libvirt.getVersion() < 9_001_000:
+            assert methods <= known, class_name
+        counted[class_name] = len(known)
     assert counted == {"virDomain": 167, "virDomainSnapshot": 14, "virDomainCheckpoint": 10}
-    for of, name in calls.table():
-        home = import_module(of) if of == "libvirt_qemu" else getattr(libvirt, of)
-        assert callable(getattr(home, name)), name
+    for class_name, name in calls.table():
+        owner = (
+            import_module(class_name)
+            if class_name == "libvirt_qemu"
+            else getattr(libvirt, class_name)
+        )
+        assert callable(getattr(owner, name)), name
 
 
-def test_every_row_has_a_source_and_every_condition_is_libvirts(libvirt: Any, calls: Any) -> None:
+def test_every_row_has_a_source_and_valid_conditions(libvirt: Any, calls: Any) -> None:
     for row in calls.table().values():
-        assert row.where
-        for when, _ in row.alternatives[:-1]:
-            assert isinstance(getattr(libvirt, when.constant), int)
-            method = getattr(getattr(libvirt, row.of), row.name)
-            assert when.argument in inspect.signature(method).parameters
+        assert row.source
+        for condition, _ in row.alternatives[:-1]:
+            assert isinstance(getattr(libvirt, condition.constant), int)
+            method = getattr(getattr(libvirt, row.class_name), row.name)
+            assert condition.argument in inspect.signature(method).parameters
 
 
 @pytest.mark.parametrize(
-    ("name", "arguments", "takes"),
+    ("name", "arguments", "expected"),
     [
         ("suspend", {}, "suspend"),
         ("resume", {}, "modify"),
@@ -93,15 +98,17 @@ def test_every_row_has_a_source_and_every_condition_is_libvirts(libvirt: Any, ca
         ),
     ],
 )
-def test_what_calls_take(
-    libvirt: Any, calls: Any, name: str, arguments: dict[str, Any], takes: str
+def test_call_needs_the_jobs_that_libvirt_begins(
+    libvirt: Any, calls: Any, name: str, arguments: dict[str, Any], expected: str
 ) -> None:
     flags = {
         key: getattr(libvirt, value) if isinstance(value, str) else value
         for key, value in arguments.items()
     }
-    found = calls.table()["virDomain", name].takes(flags, lambda word: getattr(libvirt, word))
-    told = [str(found.job)] if found.job else []
-    told += [f"agent {found.agent}"] if found.agent else []
-    told += [f"async {found.kind}: {' '.join(found.mask)}"] if found.kind else []
-    assert (" + ".join(told) or "none") == takes
+    needs = calls.table()["virDomain", name].required_jobs(
+        flags, lambda word: getattr(libvirt, word)
+    )
+    parts = [str(needs.job)] if needs.job else []
+    parts += [f"agent {needs.agent}"] if needs.agent else []
+    parts += [f"async {needs.kind}: {' '.join(needs.mask)}"] if needs.kind else []
+    assert (" + ".join(parts) or "none") == expected

@@ -1,4 +1,4 @@
-"""The tooz driver: names, URLs, errors, and what it adds to tooz's own tests."""
+"""The tooz driver: lock names, URLs, errors, and behaviour that tooz's own tests do not cover."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def url(tmp_path: Path) -> str:
 
 @pytest.fixture
 def start(url: str) -> Iterator[Callable[..., Any]]:
-    """Starts a coordinator, stopped in the end."""
+    """Return a function that starts a coordinator. All are stopped after the test."""
     started = []
 
     def start(member: bytes = b"a", **options: Any) -> Any:
@@ -39,14 +39,14 @@ def start(url: str) -> Iterator[Callable[..., Any]]:
         return started[-1]
 
     yield start
-    for one in started:
-        if one.is_started:
-            one.stop()
+    for coordinator in started:
+        if coordinator.is_started:
+            coordinator.stop()
 
 
 @pytest.fixture
 def jobs(tmp_path: Path) -> Iterator[distjob.Client]:
-    """The locks, as distjob sees them."""
+    """A distjob client on the store and namespace that the coordinators use."""
     settings = {"sqlite": {"path": str(tmp_path / "locks.db")}, "namespace": "tooz"}
     with distjob.connect(settings) as jobs:
         yield jobs
@@ -55,12 +55,11 @@ def jobs(tmp_path: Path) -> Iterator[distjob.Client]:
 # -- locks ----------------------------------------------------------------------------------------
 
 
-def test_a_lock_is_a_job_of_the_vm_of_its_name(start: Any, jobs: distjob.Client) -> None:
+def test_lock_is_a_modify_job_on_the_vm_of_the_same_name(start: Any, jobs: distjob.Client) -> None:
     lock = start(b"member-1").get_lock(b"the lock")
     assert lock.name == b"the lock"
-    assert (lock.acquired, lock.fence, lock.is_still_owner(), lock.heartbeat()) == (
-        *(False, None, False, False),
-    )
+    state = (lock.acquired, lock.fence, lock.is_still_owner(), lock.heartbeat())
+    assert state == (False, None, False, False)
     with lock:
         [holder] = jobs.status("the lock").holders
         assert (holder.controller, holder.job, holder.api) == ("member-1", "modify", "tooz lock")
@@ -70,8 +69,10 @@ def test_a_lock_is_a_job_of_the_vm_of_its_name(start: Any, jobs: distjob.Client)
     assert jobs.list() == []
 
 
-def test_a_lock_that_nobody_keeps_stays_acquired(start: Any, jobs: distjob.Client) -> None:
-    """Until the coordinator is stopped, as with tooz's own drivers."""
+def test_unreferenced_lock_stays_acquired_until_the_coordinator_stops(
+    start: Any, jobs: distjob.Client
+) -> None:
+    """This matches tooz's own drivers."""
     coordinator = start()
     assert coordinator.get_lock(b"x").acquire()
     gc.collect()
@@ -81,12 +82,14 @@ def test_a_lock_that_nobody_keeps_stays_acquired(start: Any, jobs: distjob.Clien
     assert jobs.list() == []
 
 
-def test_waiting_has_an_end_or_has_none(start: Any, jobs: distjob.Client) -> None:
+def test_acquire_respects_its_timeout_and_waits_without_one(
+    start: Any, jobs: distjob.Client
+) -> None:
     lock = start().get_lock(b"x")
     held = jobs.begin("x", Job.MODIFY)
-    for how in ({"blocking": False}, {"blocking": 0.01}, {"timeout": 0.01}, {"timeout": 0}):
-        assert not lock.acquire(**how)
-        with pytest.raises(coordination.LockAcquireFailed), lock(**how):
+    for kwargs in ({"blocking": False}, {"blocking": 0.01}, {"timeout": 0.01}, {"timeout": 0}):
+        assert not lock.acquire(**kwargs)
+        with pytest.raises(coordination.LockAcquireFailed), lock(**kwargs):
             pass
     assert jobs.status("x").waiters == ()
     acquired = threading.Event()
@@ -104,17 +107,17 @@ def test_shared_locks_are_refused(start: Any) -> None:
         start().get_lock(b"x").acquire(shared=True)
 
 
-def test_whoever_breaks_a_lock_breaks_no_other_job(start: Any, jobs: distjob.Client) -> None:
-    mine, other = start(b"a", timeout=1).get_lock(b"x"), start(b"b").get_lock(b"x")
+def test_break_evicts_a_lock_but_no_other_job(start: Any, jobs: distjob.Client) -> None:
+    lock, other = start(b"a", timeout=1).get_lock(b"x"), start(b"b").get_lock(b"x")
     assert not other.break_()
-    assert mine.acquire()
+    assert lock.acquire()
     assert other.break_()
-    assert not mine.is_still_owner()
-    until(lambda: not mine.heartbeat())
-    assert not mine.acquired
+    assert not lock.is_still_owner()
+    until(lambda: not lock.heartbeat())
+    assert not lock.acquired
     assert other.acquire(blocking=False)
-    assert not mine.release()
-    assert not mine.acquired
+    assert not lock.release()
+    assert not lock.acquired
     assert other.is_still_owner()
     assert other.release()
     with jobs.begin("x", Job.MODIFY) as lease, jobs.begin_async("y", AsyncJob.BACKUP) as backup:
@@ -124,8 +127,8 @@ def test_whoever_breaks_a_lock_breaks_no_other_job(start: Any, jobs: distjob.Cli
         backup.check()
 
 
-def test_a_thread_that_has_lost_the_lock_releases_no_others(start: Any) -> None:
-    """Two threads share one object: the first comes back when the second is in its block."""
+def test_thread_that_lost_the_lock_cannot_release_the_next_holders(start: Any) -> None:
+    """Two threads share one lock object. The first calls release while the second holds it."""
     lock, other = start().get_lock(b"x"), start(b"b").get_lock(b"x")
     with ThreadPoolExecutor(1) as second:
         assert lock.acquire()
@@ -141,20 +144,20 @@ def test_a_thread_that_has_lost_the_lock_releases_no_others(start: Any) -> None:
     assert other.acquire(blocking=False)
 
 
-def test_a_lock_that_waits_may_be_released_by_its_own_object(start: Any) -> None:
-    """Two threads that use one lock: the one's release is not the other's."""
-    lock, done = start().get_lock(b"x"), []
+def test_release_passes_the_lock_to_a_thread_waiting_on_the_same_object(start: Any) -> None:
+    """The first thread's release must not discard the lease of the second thread."""
+    lock, released = start().get_lock(b"x"), []
     assert lock.acquire()
 
     def second() -> None:
         assert lock.acquire()
-        done.append(lock.release())
+        released.append(lock.release())
 
     thread = threading.Thread(target=second)
     thread.start()
     assert lock.release()
     thread.join(20)
-    assert done == [True]
+    assert released == [True]
 
 
 @pytest.mark.parametrize(
@@ -170,11 +173,11 @@ def test_a_lock_that_waits_may_be_released_by_its_own_object(start: Any) -> None
         (b"\xff", "sha256:a8100ae6aa1940d0b663bb31cd466142ebbdbd5187131b92d93818987832eb89"),
     ],
 )
-def test_every_name_is_a_vms(name: bytes, vm: str) -> None:
-    assert naming.vm_of(name) == vm
+def test_every_lock_name_maps_to_a_valid_vm_name(name: bytes, vm: str) -> None:
+    assert naming.vm_name(name) == vm
 
 
-def test_members_are_shown(start: Any, jobs: distjob.Client) -> None:
+def test_member_id_becomes_a_printable_controller_name(start: Any, jobs: distjob.Client) -> None:
     for member, shown in ((b"\xff\n", "\\xff\\n"), (b"", "unknown"), ("text", "text")):
         with start(member).get_lock(b"x"):
             assert jobs.status("x").holders[0].controller == shown
@@ -183,7 +186,9 @@ def test_members_are_shown(start: Any, jobs: distjob.Client) -> None:
 # -- coordinators ---------------------------------------------------------------------------------
 
 
-def test_from_start_to_stop(start: Any, jobs: distjob.Client) -> None:
+def test_stop_releases_locks_and_start_makes_them_usable_again(
+    start: Any, jobs: distjob.Client
+) -> None:
     coordinator = start()
     lock = coordinator.get_lock(b"x")
     assert lock.acquire()
@@ -201,13 +206,18 @@ def test_from_start_to_stop(start: Any, jobs: distjob.Client) -> None:
         coordinator.get_lock(b"")
 
 
-def test_groups_are_not_offered(start: Any) -> None:
+def test_group_methods_raise_not_implemented(start: Any) -> None:
     coordinator = start()
     assert not coordinator.requires_beating
     for call in (
-        *(coordinator.create_group, coordinator.join_group, coordinator.join_group_create),
-        *(coordinator.leave_group, coordinator.delete_group, coordinator.get_members),
-        *(coordinator.get_leader, coordinator.join_partitioned_group),
+        coordinator.create_group,
+        coordinator.join_group,
+        coordinator.join_group_create,
+        coordinator.leave_group,
+        coordinator.delete_group,
+        coordinator.get_members,
+        coordinator.get_leader,
+        coordinator.join_partitioned_group,
         lambda group: coordinator.watch_join_group(group, print),
         lambda group: coordinator.watch_leave_group(group, print),
         lambda group: coordinator.watch_elected_as_leader(group, print),
@@ -226,7 +236,9 @@ def test_groups_are_not_offered(start: Any) -> None:
         (distjob.QueueFull("full"), "ToozError"),
     ],
 )
-def test_errors_are_toozs(start: Any, monkeypatch: Any, error: Exception, kind: str) -> None:
+def test_distjob_errors_are_translated_to_tooz_errors(
+    start: Any, monkeypatch: Any, error: Exception, kind: str
+) -> None:
     coordinator = start()
     lock = coordinator.get_lock(b"x")
 
@@ -244,17 +256,17 @@ def test_errors_are_toozs(start: Any, monkeypatch: Any, error: Exception, kind: 
 
 def settings(url: str, **options: Any) -> Any:
     coordinator = coordination.get_coordinator(url, b"member", **options)
-    return naming.settings_of(coordinator._url, coordinator._options, coordinator._member_id)
+    return naming.settings_from_url(coordinator._url, coordinator._options, coordinator._member_id)
 
 
-def test_a_url_says_where_and_options_say_how(tmp_path: Path) -> None:
+def test_url_and_options_are_translated_to_settings(tmp_path: Path) -> None:
     plain = settings("distjob+redis://:secret@host:1/2")
     assert (plain.backend, plain.namespace, plain.session.ttl) == ("redis", "tooz", 10)
     assert plain.section.url == "redis://:secret@host:1/2"
     assert plain.controller == "member"
-    told = settings("distjob+rediss://host?namespace=mine&timeout=5&db=3")
-    assert (told.namespace, told.session.ttl) == ("mine", 5)
-    assert told.section.url == "rediss://host?db=3"
+    custom = settings("distjob+rediss://host?namespace=mine&timeout=5&db=3")
+    assert (custom.namespace, custom.session.ttl) == ("mine", 5)
+    assert custom.section.url == "rediss://host?db=3"
     assert settings("distjob+redis://host?timeout=5", timeout=7).session.ttl == 7
     assert settings("distjob+etcd://a,b:1").section.endpoints == ("a:2379", "b:1")
     assert settings("distjob+zookeeper://a/b").section.hosts
@@ -265,31 +277,31 @@ def test_a_url_says_where_and_options_say_how(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("url", "told"),
+    ("url", "message"),
     [
         ("distjob+sqlite:///x?colour=red", "must be sqlite:///"),
-        ("distjob+sqlite:///x?timeout=soon", "timeout is a number"),
+        ("distjob+sqlite:///x?timeout=soon", "timeout must be a number"),
         ("distjob+sqlite:///x?timeout=0", "ttl"),
         ("distjob+sqlite:///x?namespace=/", "namespace"),
         ("distjob+sqlite:///nowhere/locks.db", "nowhere"),
         ("distjob+redis://host/f00", "redis"),
         ("distjob+sqlite://?config=/nowhere.yaml", "nowhere"),
-        ("distjob+sqlite:///x?config=/nowhere.yaml", "nowhere|nothing else"),
+        ("distjob+sqlite:///x?config=/nowhere.yaml", "nowhere|cannot be combined"),
     ],
 )
-def test_mistakes_are_told_at_the_start(url: str, told: str) -> None:
+def test_invalid_url_fails_at_start(url: str, message: str) -> None:
     coordinator = coordination.get_coordinator(url, b"a")
-    with pytest.raises(coordination.ToozConnectionError, match=told):
+    with pytest.raises(coordination.ToozConnectionError, match=message):
         coordinator.start()
     assert not coordinator.is_started
 
 
-def test_an_option_that_nobody_knows_is_refused(start: Any) -> None:
+def test_unknown_option_is_refused(start: Any) -> None:
     with pytest.raises(tooz.ToozError, match=r"unknown option 'colour' \(known: config, namespace"):
         start(colour="red")
 
 
-def test_a_file_of_settings_says_all(tmp_path: Path) -> None:
+def test_config_file_cannot_be_combined_with_other_settings(tmp_path: Path) -> None:
     file = tmp_path / "distjob.yaml"
     file.write_text("backend: sqlite\n")
     for url in (
@@ -297,7 +309,7 @@ def test_a_file_of_settings_says_all(tmp_path: Path) -> None:
         f"distjob+sqlite://host?config={file}",
         f"distjob+sqlite://?config={file}&timeout=5",
     ):
-        with pytest.raises(coordination.ToozConnectionError, match="nothing else"):
+        with pytest.raises(coordination.ToozConnectionError, match="cannot be combined"):
             coordination.get_coordinator(url, b"a").start()
 
 
@@ -331,7 +343,7 @@ def test_a_member_whose_session_has_ended_is_not_the_owner(start: Any, tmp_path:
     assert not lock.is_still_owner()
 
 
-def test_characteristics_are_what_the_store_promises(start: Any) -> None:
+def test_characteristics_depend_on_the_store(start: Any) -> None:
     hosts = coordination.Characteristics.DISTRIBUTED_ACROSS_HOSTS
     with pytest.raises(coordination.ToozDriverChosenPoorly):
         start(characteristics=[hosts])
