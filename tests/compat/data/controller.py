@@ -1,0 +1,102 @@
+"""A controller that the tests run on the source tree of an earlier release.
+
+    python controller.py SETTINGS_JSON GUARD_FILE
+
+It reads one command per line from stdin, and prints each result as one line of JSON. The commands
+are the methods of `Controller`. An error is printed as {"error": "TYPE: MESSAGE"}.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import threading
+import time
+
+import msgspec
+
+import distjob
+from distjob.config import load, open_backend
+from distjob.fencing import Guard
+
+
+class Controller:
+    def __init__(self, settings, guard_path):
+        self.settings = load(settings)
+        self.guard_path = guard_path
+        self.leases = []  # 0.2.0 ends a lease that is garbage-collected
+        self.client = self.store = None
+
+    def connect(self):
+        self.client = distjob.connect(self.settings)
+
+    def open_store(self):
+        """Pass the checks at connect, but open no session, like a controller that lost its own."""
+        self.store = open_backend(self.settings)
+
+    def open_session(self):
+        ttl = self.settings.session.ttl
+        self.client = distjob.Client(self.store, controller=self.settings.controller, ttl=ttl)
+
+    def try_begin(self, vm):
+        self.leases.append(self.client.try_begin(vm, "modify"))
+        return self.leases[-1] is not None
+
+    def write_jobs(self):
+        """Begin the jobs of the recordings. Return their status and the fences of the guard."""
+        client = self.client
+        client.begin("idle", "modify").end()
+
+        orphan = client.begin_async("orphan", "backup", on_owner_loss="orphan", api="nightly")
+        orphan.set_phase("copying")
+        orphan.allow("query", "abort", "suspend")
+        orphan.set_progress(3, 10, "GiB")
+        client.abort("orphan", reason="the target is full")
+
+        # Never changed after its grant, so 0.1.0 stores no token. In etcd's layout 1, its key is
+        # the one that layout 3 gives to the VM "orphan".
+        self.leases.append(client.begin_async("orphan/value", "save", on_owner_loss="orphan"))
+
+        detached = client.begin_async("detached", "migration out")
+        detached.set_phase("perform")
+        detached.detach()
+
+        with client.begin("held", "modify") as ended:
+            fences = {"ended": fence_of(ended, "sync"), "orphan": fence_of(orphan, "async")}
+        held = client.begin("held", "modify", agent="query", api="attach disk")
+        self.leases += [orphan, held]
+        threading.Thread(
+            target=lambda: client.begin("held", "query", wait=600), daemon=True
+        ).start()
+
+        with Guard(
+            self.guard_path, **({"volatile": True} if hasattr(held, "fence") else {})
+        ) as guard:
+            for lease, slot in ((orphan, "async"), (held, "sync")):
+                fence = (lease.fence,) if hasattr(lease, "fence") else (slot, lease.token)
+                guard.admit(lease.vm, *fence)
+
+        while not (client.status("held").waiters and client.status("orphan").holders[0].progress):
+            time.sleep(0.01)
+        return {"vms": msgspec.to_builtins(client.list()), "fences": fences}
+
+
+def fence_of(lease, slot):
+    """Return the lease's fence as text. 0.1.0 had only tokens."""
+    floors = ",".join(f"{name}={lease.token}" for name in ("sync", "agent", "async"))
+    return str(getattr(lease, "fence", f"{slot}:{floors}"))
+
+
+def main():
+    controller = Controller(json.loads(sys.argv[1]), sys.argv[2])
+    for line in sys.stdin:
+        command, *args = line.split()
+        try:
+            result = getattr(controller, command)(*args)
+        except distjob.DistjobError as error:
+            result = {"error": f"{type(error).__name__}: {error}"}
+        print(json.dumps(result), flush=True)
+
+
+if __name__ == "__main__":
+    main()

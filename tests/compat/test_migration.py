@@ -1,0 +1,133 @@
+"""The migration of a namespace of 0.1.0, on recorded data. These tests need no git history."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import threading
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import distjob
+from compat.data.interrupt import after_migration_write
+from compat.data.stores import STORES, dump, etcd_request
+from compat.data.support import check_jobs, load_recording
+from support.cli import invoke
+from support.fixtures.stores import settings_of
+
+WRITES = {"sqlite": 2, "redis": 1, "etcd": 6, "zookeeper": 7}
+"""How many writes it takes to migrate the recording."""
+
+
+class Interrupted(BaseException):
+    pass
+
+
+class Namespace:
+    """A new namespace that holds the recording of 0.1.0."""
+
+    def __init__(self, store, request, folder, name):
+        folder.mkdir()
+        self.settings = settings_of(store, request, folder, name)
+        self.guard, self.config = folder / "guard.db", folder / "distjob.yaml"
+        self.config.write_text(json.dumps(self.settings))
+        self.recording = load_recording("0.1.0", self.settings, self.guard)
+
+    def check(self):
+        tokens = self.settings["backend"] in ("sqlite", "redis")
+        with distjob.connect(self.settings) as client:
+            check_jobs(client, self.recording, self.guard, tokens=tokens)
+
+
+@pytest.fixture(params=STORES)
+def store(request):
+    return request.param
+
+
+@pytest.fixture
+def old_namespace(store, request, tmp_path, fresh_namespace):
+    """Return a function that creates a `Namespace`."""
+    numbers = map(str, itertools.count())
+
+    def create():
+        number = next(numbers)
+        return Namespace(store, request, tmp_path / number, f"{fresh_namespace}-{number}")
+
+    return create
+
+
+def test_dry_run_changes_nothing_and_the_command_migrates_once(old_namespace):
+    namespace = old_namespace()
+    before = dump(namespace.settings)
+
+    def migrate(*options):
+        result = invoke("migrate", "--config", namespace.config, *options)
+        assert result.exit_code == 0, result.output
+        return result.stdout
+
+    assert "would migrate the records of 4 VM(s)" in migrate("--dry-run")
+    assert dump(namespace.settings) == before
+    assert "migrated the records of 4 VM(s)" in migrate()
+    assert "nothing to migrate" in migrate()
+    namespace.check()
+
+
+def test_migration_interrupted_after_any_write_loses_nothing(store, old_namespace):
+    def interrupt():
+        raise Interrupted
+
+    for write in range(1, WRITES[store] + 2):
+        namespace = old_namespace()
+        with pytest.MonkeyPatch.context() as patch:
+            after_migration_write(patch, write, interrupt)
+            if write <= WRITES[store]:
+                with pytest.raises(Interrupted):
+                    distjob.connect(namespace.settings)
+            else:  # proves that every write was covered
+                distjob.connect(namespace.settings).close()
+        namespace.check()
+
+
+@pytest.mark.parametrize("store", ["redis", "etcd", "zookeeper"])  # SQLite has one writer at a time
+def test_overtaken_migration_does_not_restore_ended_jobs(store, old_namespace):
+    for write in (1, 2)[: WRITES[store]]:
+        namespace = old_namespace()
+        with pytest.MonkeyPatch.context() as patch:
+            after_migration_write(patch, write, namespace.check)
+            with distjob.connect(namespace.settings) as client:
+                assert client.list() == []
+
+
+def test_concurrent_migrations_all_succeed(old_namespace):
+    namespace, barrier = old_namespace(), threading.Barrier(4)
+
+    def connect(_):
+        barrier.wait()
+        return distjob.connect(namespace.settings)
+
+    with ThreadPoolExecutor(barrier.parties) as pool:
+        for client in list(pool.map(connect, range(barrier.parties))):
+            client.close()
+    namespace.check()
+
+
+def test_pinned_identity_is_checked_before_migrating(old_namespace):
+    namespace = old_namespace()
+    with pytest.raises(distjob.ConfigError, match="no identity"):
+        distjob.connect({**namespace.settings, "store_id": str(uuid.uuid4())})
+    assert "would migrate" in invoke("migrate", "--dry-run", "--config", namespace.config).stdout
+
+    namespace.settings["store_id"] = invoke("init", "--config", namespace.config).stdout.strip()
+    namespace.check()
+
+
+@pytest.mark.parametrize("store", ["etcd"])
+def test_placeholder_of_a_deleted_record_does_not_block_the_vm(old_namespace):
+    settings = old_namespace().settings
+    with distjob.connect(settings) as client:
+        key = f"distjob/{settings['namespace']}/record/orphan/value"
+        assert etcd_request(settings["etcd"], "deleterange", key=key)["deleted"] == "1"
+        client.begin("orphan", "modify").end()
+    assert "vm/orphan" not in [key for key, *_ in dump(settings)]
