@@ -9,13 +9,18 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import redis
 
 import distjob
 from compat.data.interrupt import after_migration_write
 from compat.data.stores import STORES, dump, etcd_request
-from compat.data.support import check_jobs, load_recording
+from compat.data.support import check_jobs, load_recording, recording_path
+from distjob.backend.appending import appended
+from distjob.rules.codec import decode, encode, sessions_to_notify
+from distjob.rules.tail import line_of
 from support.cli import invoke
 from support.fixtures.stores import settings_of
+from support.servers import DEPLOY
 
 WRITES = {"sqlite": 2, "redis": 1, "etcd": 6, "zookeeper": 7}
 """How many writes it takes to migrate the recording."""
@@ -131,3 +136,37 @@ def test_placeholder_of_a_deleted_record_does_not_block_the_vm(old_namespace):
         assert etcd_request(settings["etcd"], "deleterange", key=key)["deleted"] == "1"
         client.begin("orphan", "modify").end()
     assert "vm/orphan" not in [key for key, *_ in dump(settings)]
+
+
+@pytest.mark.parametrize("store", ["redis"])
+def test_shipped_acl_permits_the_migration(old_namespace, redis_server, fresh_namespace):
+    namespace = old_namespace()
+    _, _, *rules = (DEPLOY / "users.acl").read_text().split()
+    login = f"{fresh_namespace}:change-this-password"
+    namespace.settings["redis"] = {"url": f"redis://{login}@{redis_server.address}"}
+    with redis.Redis.from_url(redis_server.url) as admin:
+        admin.execute_command("ACL", "SETUSER", fresh_namespace, *rules)
+        try:
+            namespace.check()
+        finally:
+            admin.execute_command("ACL", "DELUSER", fresh_namespace)
+
+
+def test_moved_record_keeps_its_tokens_and_accepts_appended_lines():
+    stored = json.loads(recording_path("0.1.0", "redis").read_text())["store"]
+
+    def record_and_moved_value(vm):
+        version, _, value = stored[f"vm:{vm}"].encode().partition(b":")
+        return decode(vm, int(version), value), appended(value, int(version), b"")
+
+    later_version = 2**62
+    for vm in ("orphan", "orphan/value", "detached", "held"):
+        record, moved = record_and_moved_value(vm)
+        assert decode(vm, later_version, moved) == record
+        assert decode(vm, later_version, encode(record)) == record
+
+    (waiter,) = record.queue
+    without_waiter = record.withdraw(waiter.id, wall=0.0)
+    value = appended(moved, later_version, line_of(record, without_waiter, waiter.session))
+    assert decode("held", later_version, value) == without_waiter
+    assert sessions_to_notify("held", value) == frozenset()

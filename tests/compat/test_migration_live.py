@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -13,6 +14,7 @@ from importlib import import_module
 import pytest
 
 import distjob
+import distjob.aio
 from compat.data.stores import STORES
 from compat.data.support import OldController, check_jobs
 from compat.releases import RELEASES, ROOT
@@ -59,6 +61,11 @@ def migrate(settings, tmp_path):
     return lambda *options: invoke("migrate", "--config", config, *options)
 
 
+async def holders_on_asyncio(settings, vm):
+    async with distjob.aio.connect(settings) as client:
+        return (await client.status(vm)).holders
+
+
 def error_of(result):
     return result["error"] if isinstance(result, dict) else ""
 
@@ -83,6 +90,7 @@ def test_jobs_of_a_killed_controller_survive_the_migration(
         assert subprocess.run(command, env=environment, check=False).returncode == -signal.SIGKILL
 
     with distjob.connect(settings) as client:
+        assert asyncio.run(holders_on_asyncio(settings, "orphan"))
         check_jobs(client, written, guard, tokens=True)
     refusal = "upgrade this controller" if store == "sqlite" else "this distjob reads format 1"
     assert refusal in error_of(old_controller().call("connect"))
@@ -149,3 +157,20 @@ def test_session_opened_just_before_the_first_write_stops_the_migration(
     with pytest.raises(distjob.BackendUnavailable, match="old-controller"):
         distjob.connect(settings)
     assert old.call("try_begin vm") is True
+
+
+@pytest.mark.parametrize("store", [*STORES, "redis-cluster"])
+def test_release_0_2_0_shares_a_migrated_namespace_or_is_refused(
+    store, settings, guard, old_controller, start, tmp_path
+):
+    assert old_controller().call("open_store") is None
+    root = tmp_path / "0.2.0"
+    root.mkdir()
+    RELEASES[1].check_out(root)
+    with distjob.connect(settings) as client, client.begin("held", "modify"):
+        other = OldController(start, root, settings, guard)
+        if store in ("etcd", "redis-cluster"):  # it would look for the records under other keys
+            assert error_of(other.call("connect")).startswith("ConfigError")
+        else:
+            assert other.call("connect") is None
+            assert (other.call("try_begin held"), other.call("try_begin idle")) == (False, True)
