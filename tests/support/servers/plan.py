@@ -49,7 +49,7 @@ class Plan:
     server: Kind
     origin: str
     """``docker``, ``path`` or ``debian``; empty if the server cannot be obtained."""
-    target: str
+    target: str = ""
     """The image name or the path of the program."""
     version: str = ""
     env: Mapping[str, str] = field(default_factory=dict)
