@@ -1,4 +1,4 @@
-"""``distjob serve``: all jobs in the browser, as JSON and for Prometheus."""
+"""``distjob serve``: the command that starts the web page, JSON API and metrics server."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from distjob.cli.options import Source, store_options
 from distjob.cli.output import EX_OSERR, fail, say
 from distjob.config import load
 
-_EXTRA = ("starlette", "uvicorn", "anyio", "h11")
-_ANY = ("0.0.0.0", "::")  # noqa: S104  compared with, not bound
+_WEB_EXTRA_MODULES = ("starlette", "uvicorn", "anyio", "h11")
+_WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never bound
 
 
 @click.command()
@@ -29,14 +29,14 @@ _ANY = ("0.0.0.0", "::")  # noqa: S104  compared with, not bound
     default=8642,
     show_default=True,
     envvar="DISTJOB_SERVE_PORT",
-    help="0: any free port.",
+    help="The port to listen on; 0 picks a free one.",
 )
 @click.option(
     "--tokens",
     type=click.Path(path_type=Path),
     envvar="DISTJOB_SERVE_TOKENS",
     metavar="FILE",
-    help="Who can abort, discard and evict: one line for each person, NAME TOKEN.",
+    help="The users who can abort, discard and evict: one NAME TOKEN line per user.",
 )
 @click.option(
     "--allow-host",
@@ -44,7 +44,7 @@ _ANY = ("0.0.0.0", "::")  # noqa: S104  compared with, not bound
     multiple=True,
     envvar="DISTJOB_SERVE_ALLOW_HOST",
     metavar="NAME",
-    help="A host name that browsers use for it; can be repeated. localhost always works.",
+    help="A host name by which browsers reach this server; repeatable. localhost always works.",
 )
 @click.option(
     "--every",
@@ -53,7 +53,7 @@ _ANY = ("0.0.0.0", "::")  # noqa: S104  compared with, not bound
     show_default=True,
     envvar="DISTJOB_SERVE_EVERY",
     metavar="S",
-    help="Seconds between two reads of the store while somebody watches.",
+    help="Seconds between reads of the store while a browser is connected.",
 )
 @store_options
 def serve(
@@ -65,49 +65,49 @@ def serve(
     names: tuple[str, ...],
     every: float,
 ) -> None:
-    """Show all jobs in the browser, live: who holds a VM, who waits for whom, for how long.
+    """Serve a live web page that shows the holders and waiters of all VMs.
 
     \b
         distjob serve
         distjob serve --tokens /etc/distjob/tokens
 
-    One client reads the store, whatever the number of browsers. Everybody who reaches the port can
-    look. Only people with a token can abort, discard and evict.
+    One client reads the store, regardless of the number of browsers. Anyone who can reach the port
+    can view the jobs. Only users with a token can abort, discard and evict.
 
     \b
     /                         the page
     /v1/vms  /v1/vms/VM       JSON
-    /v1/events                server-sent events: first everything, then changes
-    /metrics                  for Prometheus
-    /healthz                  200 while this process answers
+    /v1/events                server-sent events: the full state, then changes
+    /metrics                  Prometheus metrics
+    /healthz                  200 while this process is running
     /readyz                   200 while the store can be read
 
-    While the store can't be reached it says so, and tries again. Exit code 0 after SIGTERM and
-    Ctrl-C; 71 if it can't listen on the address; 78 if the settings are wrong.
+    While the store is unreachable, the server reports the error and retries. The exit code is 0
+    after SIGTERM or Ctrl-C, 71 if the address cannot be bound, and 78 if the settings are invalid.
     """
     try:
         from distjob.serve import server
-        from distjob.serve.auth import People
-        from distjob.serve.middleware import LOOPBACK
+        from distjob.serve.auth import TokenFile
+        from distjob.serve.middleware import LOOPBACK_HOSTS
     except ModuleNotFoundError as error:
         missing = (error.name or "").partition(".")[0]
-        if missing not in _EXTRA:
+        if missing not in _WEB_EXTRA_MODULES:
             raise
         fail(f'serve needs the package {missing!r}: pip install "distjob-vm[web]"', 1)
     settings = load(source)
-    people = People(tokens) if tokens else None
+    token_file = TokenFile(tokens) if tokens else None
     try:
-        there = server.listen(host, port)
+        listener = server.listen(host, port)
     except server.CannotListen as error:
         fail(str(error), EX_OSERR)
-    server.end_by_signals()  # before it is said that it serves
-    inside = ip_address(there.getsockname()[0]).is_loopback
-    shown = "localhost" if host in _ANY else f"[{host}]" if ":" in host else host
-    what = f"tokens: {tokens}" if tokens else "reads only, no --tokens"
-    say(f"serving http://{shown}:{there.getsockname()[1]}/ ({what})")
-    if not inside and not names:
-        say(f"anybody who reaches {host} may look; nothing is encrypted: see docs/howto/serve.md")
-    known = {*LOOPBACK, *(name.lower() for name in (host, *names))}
-    allowed = known if inside or names else None
-    with there:
-        server.serve(settings, there, every=every, people=people, names=allowed)
+    server.install_signal_handlers()  # A signal may follow the message below immediately.
+    is_loopback = ip_address(listener.getsockname()[0]).is_loopback
+    url_host = "localhost" if host in _WILDCARD_ADDRESSES else f"[{host}]" if ":" in host else host
+    mode = f"tokens: {tokens}" if tokens else "read-only, no --tokens"
+    say(f"serving http://{url_host}:{listener.getsockname()[1]}/ ({mode})")
+    if not is_loopback and not names:
+        say(f"anyone who can reach {host} can view all jobs, unencrypted; see docs/howto/serve.md")
+    known = {*LOOPBACK_HOSTS, *(name.lower() for name in (host, *names))}
+    allowed = known if is_loopback or names else None
+    with listener:
+        server.serve(settings, listener, interval=every, tokens=token_file, allowed_hosts=allowed)

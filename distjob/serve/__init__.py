@@ -1,10 +1,9 @@
-"""``distjob serve``: all jobs of a namespace in the browser, as JSON, and for Prometheus.
+"""``distjob serve``: shows all jobs of a namespace as a web page, as JSON and as metrics.
 
-watcher.py picture.py    the one client that looks, for all browsers; what it saw, what has changed
-app.py guarded.py        what is answered at which address; what every answer carries
-writes.py people.py      what somebody with a token may change; whose token it is
-exposition.py server.py  what Prometheus is told; listening, and coming to an end
-page/                    what runs in the browser
+One `poller.Poller` reads the store and updates a `snapshot.NamespaceSnapshot`. All read requests
+are served from that snapshot, so the load on the store does not depend on the number of browsers.
+Only the authenticated requests in ``actions.py`` access the store directly. ``page/`` has the files
+that run in the browser.
 
-Needs the extra ``web``: starlette and uvicorn, which no other part of distjob imports.
+This package needs the ``web`` extra.
 """

@@ -1,6 +1,6 @@
-"""What somebody with a token may change: ask to abort, discard, evict.
+"""The HTTP endpoints that need a bearer token: abort, discard and evict.
 
-It decides that the owner of a job, and the log, are told who asked.
+Every action is logged with the user's name. Abort and evict also put the name in their reason.
 """
 
 from __future__ import annotations
@@ -17,30 +17,36 @@ from distjob import clock
 from distjob.aio import AsyncClient
 from distjob.errors import DistjobError, WrongJob
 from distjob.protocol.status import JobStatus
-from distjob.serve.auth import People
-from distjob.serve.poller import Watcher
+from distjob.serve.auth import TokenFile
+from distjob.serve.poller import Poller
 
 if TYPE_CHECKING:
     from starlette.requests import Request
 
 log = logging.getLogger("distjob.serve")
 
-LARGEST = 65_536
-"""Bytes of a request's body."""
+MAX_BODY_BYTES = 65_536
+"""The size limit of a request body, in bytes."""
 
 
 class Abort(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of ``POST /v1/abort``."""
+
     vm: str
     ticket: str | None = None
     reason: str = ""
 
 
 class Discard(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of ``POST /v1/discard``."""
+
     vm: str
     ticket: str | None = None
 
 
 class Evict(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of ``POST /v1/evict``."""
+
     vm: str
     tickets: list[str]
     reason: str = ""
@@ -48,100 +54,107 @@ class Evict(msgspec.Struct, forbid_unknown_fields=True):
     """The tickets that the user saw in the queue. If one holds the VM now, nothing is evicted."""
 
 
-Wish = TypeVar("Wish", Abort, Discard, Evict)
+Body = TypeVar("Body", Abort, Discard, Evict)
 
 
-class Writes:
-    """The requests that change something; ``people`` None: there are none."""
+class ActionHandlers:
+    """The handlers of the authenticated endpoints. If ``tokens`` is None, they all return 403."""
 
-    def __init__(self, watcher: Watcher, people: People | None) -> None:
-        self._watcher = watcher
-        self._people = people
+    def __init__(self, poller: Poller, tokens: TokenFile | None) -> None:
+        self._poller = poller
+        self._tokens = tokens
 
-    async def me(self, request: Request) -> Response:
-        """Whose token it is."""
-        return JSONResponse({"name": self._who(request)})
+    async def current_user(self, request: Request) -> Response:
+        """Return the name of the user to whom the request's token belongs."""
+        return JSONResponse({"name": self._authenticate(request)})
 
     async def abort(self, request: Request) -> Response:
-        """Ask the VM's async job to stop; its owner is told who asked."""
+        """Ask the VM's async job to stop. Its owner sees the user's name in the reason."""
 
-        async def do(client: AsyncClient, who: str, wish: Abort) -> list[JobStatus]:
-            reason = _reason(who, wish)
-            return [await client.abort(wish.vm, ticket=wish.ticket, reason=reason)]
+        async def action(client: AsyncClient, user: str, body: Abort) -> list[JobStatus]:
+            reason = _reason(user, body)
+            return [await client.abort(body.vm, ticket=body.ticket, reason=reason)]
 
-        return await self._do(request, Abort, do)
+        return await self._handle(request, Abort, action)
 
     async def discard(self, request: Request) -> Response:
-        """End the VM's async job, which has no owner."""
+        """End the VM's async job if it has no owner."""
 
-        async def do(client: AsyncClient, _: str, wish: Discard) -> list[JobStatus]:
-            return [await client.discard(wish.vm, ticket=wish.ticket)]
+        async def action(client: AsyncClient, _: str, body: Discard) -> list[JobStatus]:
+            return [await client.discard(body.vm, ticket=body.ticket)]
 
-        return await self._do(request, Discard, do)
+        return await self._handle(request, Discard, action)
 
     async def evict(self, request: Request) -> Response:
-        """Evict jobs."""
+        """Evict jobs by ticket, unless one that the user saw waiting has been granted since."""
 
-        async def do(client: AsyncClient, who: str, wish: Evict) -> list[JobStatus]:
-            for job in (await client.status(wish.vm)).holders if wish.waiting else ():
-                if job.ticket in wish.waiting:
-                    said = f"{job.job} of {job.controller} was waiting and holds the VM now"
-                    raise WrongJob(f"VM {wish.vm!r}: nothing was evicted: {said}")
-            return list(await client.evict(wish.vm, wish.tickets, reason=_reason(who, wish)))
+        async def action(client: AsyncClient, user: str, body: Evict) -> list[JobStatus]:
+            for job in (await client.status(body.vm)).holders if body.waiting else ():
+                if job.ticket in body.waiting:
+                    change = f"{job.job} of {job.controller} was waiting and holds the VM now"
+                    raise WrongJob(f"VM {body.vm!r}: nothing was evicted: {change}")
+            return list(await client.evict(body.vm, body.tickets, reason=_reason(user, body)))
 
-        return await self._do(request, Evict, do)
+        return await self._handle(request, Evict, action)
 
-    async def _do(
+    async def _handle(
         self,
         request: Request,
-        kind: type[Wish],
-        do: Callable[[AsyncClient, str, Wish], Awaitable[list[JobStatus]]],
+        body_type: type[Body],
+        action: Callable[[AsyncClient, str, Body], Awaitable[list[JobStatus]]],
     ) -> Response:
-        who = self._who(request)
-        wish = await _wish(request, kind)
-        picture = await self._watcher.fresh()  # by then it has tried to connect
-        client = self._watcher.client
+        """Authenticate the request, parse its body, run ``action``, and log the result."""
+        user = self._authenticate(request)
+        body = await _parse_body(request, body_type)
+        snapshot = (
+            await self._poller.fresh_snapshot()
+        )  # Ensures that the poller has tried to connect.
+        client = self._poller.client
         if client is None:
-            raise HTTPException(503, picture.trouble)
-        what = f"{kind.__name__.lower()} on VM {wish.vm!r} by {who}"
+            raise HTTPException(503, snapshot.error)
+        description = f"{body_type.__name__.lower()} on VM {body.vm!r} by {user}"
         try:
-            jobs = await do(client, who, wish)
+            jobs = await action(client, user, body)
         except DistjobError as error:
-            log.warning("%s failed: %s", what, error)
+            log.warning("%s failed: %s", description, error)
             raise
         finally:
-            self._watcher.look_soon()
-        log.warning("%s: %s", what, ", ".join(f"{j.job} of {j.controller}" for j in jobs) or "none")
+            self._poller.request_poll()
+        log.warning(
+            "%s: %s", description, ", ".join(f"{j.job} of {j.controller}" for j in jobs) or "none"
+        )
         now = clock.wall()
         data = msgspec.to_builtins(jobs)
-        return JSONResponse({"by": who, "now": now, "jobs": data})
+        return JSONResponse({"by": user, "now": now, "jobs": data})
 
-    def _who(self, request: Request) -> str:
-        if self._people is None:
-            raise HTTPException(403, "this server only shows: it was started without --tokens")
+    def _authenticate(self, request: Request) -> str:
+        """Return the user's name, or raise HTTPException with status 401 or 403."""
+        if self._tokens is None:
+            raise HTTPException(403, "this server is read-only: it was started without --tokens")
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        who = self._people.who(token.strip()) if scheme.lower() == "bearer" else None
-        if who is None:
+        user = self._tokens.user_for(token.strip()) if scheme.lower() == "bearer" else None
+        if user is None:
             if token:
-                log.warning("a wrong token was given to %s", request.url.path)
-            text = "this needs a token that is known here: Authorization: Bearer TOKEN"
+                log.warning("invalid token in a request to %s", request.url.path)
+            text = "the token is missing or invalid; send Authorization: Bearer TOKEN"
             raise HTTPException(401, text, {"www-authenticate": 'Bearer realm="distjob"'})
-        return who
+        return user
 
 
-def _reason(who: str, wish: Abort | Evict) -> str:
-    return f"{who}: {wish.reason}" if wish.reason else f"asked by {who}"
+def _reason(user: str, body: Abort | Evict) -> str:
+    return f"{user}: {body.reason}" if body.reason else f"asked by {user}"
 
 
-async def _wish(request: Request, kind: type[Wish]) -> Wish:
-    body = b""
+async def _parse_body(request: Request, body_type: type[Body]) -> Body:
+    """Decode the JSON body. Raises HTTPException with status 400, 413 or 415."""
+    raw = b""
     async for chunk in request.stream():
-        body += chunk
-        if len(body) > LARGEST:
-            raise HTTPException(413, f"more than {LARGEST} bytes")
+        raw += chunk
+        if len(raw) > MAX_BODY_BYTES:
+            raise HTTPException(413, f"the request body is larger than {MAX_BODY_BYTES} bytes")
     if request.headers.get("content-type", "").partition(";")[0] != "application/json":
-        raise HTTPException(415, "the body must be JSON, and its content type application/json")
+        raise HTTPException(415, "the request body must be JSON, with type application/json")
     try:
-        return msgspec.json.decode(body, type=kind)
+        return msgspec.json.decode(raw, type=body_type)
     except msgspec.DecodeError as error:
-        raise HTTPException(400, f"the body is not what it must be: {error}") from None
+        raise HTTPException(400, f"invalid request body: {error}") from None

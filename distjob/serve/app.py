@@ -1,7 +1,6 @@
-"""What is answered at which address.
+"""The ASGI application: routes, static files, read-only endpoints, and error status codes.
 
-It decides the addresses, and which error is which status. All that is read comes from the watcher's
-picture; only what writes.py does goes to the store by itself.
+The read-only endpoints use the poller's snapshot and never access the store themselves.
 """
 
 from __future__ import annotations
@@ -30,12 +29,12 @@ from distjob.errors import (
     WrongJob,
 )
 from distjob.protocol.status import VMStatus
-from distjob.serve.actions import Writes
-from distjob.serve.auth import People
+from distjob.serve.actions import ActionHandlers
+from distjob.serve.auth import TokenFile
 from distjob.serve.metrics import CONTENT_TYPE, exposition
-from distjob.serve.middleware import Guarded
-from distjob.serve.poller import Watcher
-from distjob.serve.snapshot import as_data
+from distjob.serve.middleware import SecurityMiddleware
+from distjob.serve.poller import Poller
+from distjob.serve.snapshot import status_to_dict
 from distjob.store import ABSENT
 from distjob.validation import check_vm
 
@@ -43,9 +42,14 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import ASGIApp
 
-MOST_STREAMS = 1_000
-_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
-_STATUS: tuple[tuple[type[DistjobError], int], ...] = (
+MAX_STREAMS = 1_000
+_MEDIA_TYPES = {
+    "html": "text/html",
+    "css": "text/css",
+    "js": "text/javascript",
+    "svg": "image/svg+xml",
+}
+_ERROR_STATUS_CODES: tuple[tuple[type[DistjobError], int], ...] = (
     (BadRequest, 400),
     (WrongJob, 409),
     (NotOwner, 409),
@@ -57,9 +61,20 @@ _STATUS: tuple[tuple[type[DistjobError], int], ...] = (
 )
 
 
-def application(watcher: Watcher, people: People | None, names: Collection[str] | None) -> ASGIApp:
-    """``people``: who may change something; None: nobody. ``names``: see `Guarded`."""
-    reads, writes = _Reads(watcher, writable=people is not None), Writes(watcher, people)
+def create_app(
+    poller: Poller, tokens: TokenFile | None, allowed_hosts: Collection[str] | None
+) -> ASGIApp:
+    """Build the ASGI application.
+
+    Args:
+        poller: The source of the job data.
+        tokens: The users who may abort, discard and evict. None makes the server read-only.
+        allowed_hosts: The accepted values of the ``Host`` header. None accepts any.
+    """
+    reads, actions = (
+        _ReadHandlers(poller, writable=tokens is not None),
+        ActionHandlers(poller, tokens),
+    )
     routes = [
         Route("/v1/vms", reads.vms),
         Route("/v1/vms/{vm:path}", reads.vm),
@@ -67,98 +82,103 @@ def application(watcher: Watcher, people: People | None, names: Collection[str] 
         Route("/metrics", reads.metrics),
         Route("/healthz", reads.healthz),
         Route("/readyz", reads.readyz),
-        Route("/v1/me", writes.me),
-        Route("/v1/abort", writes.abort, methods=["POST"]),
-        Route("/v1/discard", writes.discard, methods=["POST"]),
-        Route("/v1/evict", writes.evict, methods=["POST"]),
-        *_page(),
+        Route("/v1/me", actions.current_user),
+        Route("/v1/abort", actions.abort, methods=["POST"]),
+        Route("/v1/discard", actions.discard, methods=["POST"]),
+        Route("/v1/evict", actions.evict, methods=["POST"]),
+        *_static_routes(),
     ]
     handlers: dict[Any, Callable[[Request, Any], Response]] = {
         HTTPException: lambda _, error: JSONResponse(
             {"error": error.detail}, error.status_code, headers=error.headers
         ),
-        DistjobError: lambda _, error: JSONResponse({"error": str(error)}, _status(error)),
+        DistjobError: lambda _, error: JSONResponse({"error": str(error)}, _status_code(error)),
     }
-    return Guarded(Starlette(routes=routes, exception_handlers=handlers), names)
+    return SecurityMiddleware(Starlette(routes=routes, exception_handlers=handlers), allowed_hosts)
 
 
-def _status(error: DistjobError) -> int:
-    return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
+def _status_code(error: DistjobError) -> int:
+    return next((status for kind, status in _ERROR_STATUS_CODES if isinstance(error, kind)), 500)
 
 
-def _page() -> list[Route]:
-    """The page's files, read once."""
+def _static_routes() -> list[Route]:
+    """Return a route for each file of the web page. The files are read once, here."""
     folder = files("distjob.serve") / "page"
     return [
-        _file("/" if file.name == "index.html" else f"/{file.name}", file.read_bytes(), kind)
+        _static_route(
+            "/" if file.name == "index.html" else f"/{file.name}", file.read_bytes(), kind
+        )
         for file in folder.iterdir()
-        if (kind := _TYPES.get(file.name.rpartition(".")[2]))
+        if (kind := _MEDIA_TYPES.get(file.name.rpartition(".")[2]))
     ]
 
 
-def _file(path: str, content: bytes, kind: str) -> Route:
-    tag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
-    headers = {"etag": tag, "cache-control": "no-cache"}
+def _static_route(path: str, content: bytes, kind: str) -> Route:
+    """Return a route that serves ``content`` and supports revalidation by ETag."""
+    etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
+    headers = {"etag": etag, "cache-control": "no-cache"}
 
-    async def answer(request: Request) -> Response:
-        if request.headers.get("if-none-match") == tag:
+    async def endpoint(request: Request) -> Response:
+        if request.headers.get("if-none-match") == etag:
             return Response(status_code=304, headers=headers)
         return Response(content, media_type=kind, headers=headers)
 
-    return Route(path, answer)
+    return Route(path, endpoint)
 
 
-class _Reads:
-    def __init__(self, watcher: Watcher, *, writable: bool) -> None:
-        self._watcher = watcher
+class _ReadHandlers:
+    """The handlers of the endpoints that need no token."""
+
+    def __init__(self, poller: Poller, *, writable: bool) -> None:
+        self._poller = poller
         self._writable = writable
 
     async def vms(self, _: Request) -> Response:
-        """All VMs that are not idle; 503 if the store can't be read."""
-        picture = await self._watcher.fresh()
-        if picture.trouble:
-            raise HTTPException(503, picture.trouble)
-        return Response(picture.cut(0, clock.wall()), media_type="application/json")
+        """Return all busy VMs, or status 503 if the store cannot be read."""
+        snapshot = await self._poller.fresh_snapshot()
+        if snapshot.error:
+            raise HTTPException(503, snapshot.error)
+        return Response(snapshot.changes_since(0, clock.wall()), media_type="application/json")
 
     async def vm(self, request: Request) -> Response:
-        """One VM, idle or not."""
+        """Return one VM, even if it is idle, or status 503 if the store cannot be read."""
         vm = check_vm(request.path_params["vm"])
-        picture = await self._watcher.fresh()
-        if picture.trouble:
-            raise HTTPException(503, picture.trouble)
-        if shown := picture.vms.get(vm):
-            return Response(shown.json, media_type="application/json")
+        snapshot = await self._poller.fresh_snapshot()
+        if snapshot.error:
+            raise HTTPException(503, snapshot.error)
+        if entry := snapshot.vms.get(vm):
+            return Response(entry.json, media_type="application/json")
         idle = VMStatus(vm=vm, version=ABSENT, holders=(), waiters=(), mask=None)
-        return JSONResponse(as_data(idle, clock.wall()) | {"strip": []})
+        return JSONResponse(status_to_dict(idle, clock.wall()) | {"strip": []})
 
     async def events(self, _: Request) -> Response:
-        """Server-sent events: the whole picture, then each change of it."""
-        if self._watcher.watching >= MOST_STREAMS:
-            raise HTTPException(503, f"{MOST_STREAMS} streams are open, which is the most")
+        """Stream server-sent events: first the full snapshot, then each change."""
+        if self._poller.stream_count >= MAX_STREAMS:
+            raise HTTPException(503, f"too many open event streams; the limit is {MAX_STREAMS}")
         return StreamingResponse(
-            self._framed(), media_type="text/event-stream", headers=_UNBUFFERED
+            self._event_frames(), media_type="text/event-stream", headers=_UNBUFFERED
         )
 
-    async def _framed(self) -> AsyncIterator[bytes]:
-        hello = {"writable": self._writable, "namespace": self._watcher.namespace}
+    async def _event_frames(self) -> AsyncIterator[bytes]:
+        hello = {"writable": self._writable, "namespace": self._poller.namespace}
         yield b"event: hello\ndata: " + msgspec.json.encode(hello) + b"\n\n"
-        async for json in self._watcher.stream():
+        async for json in self._poller.stream():
             yield b"data: " + json + b"\n\n"
 
     async def metrics(self, _: Request) -> Response:
-        """For Prometheus."""
-        return Response(exposition(self._watcher), media_type=CONTENT_TYPE)
+        """Return the Prometheus metrics."""
+        return Response(exposition(self._poller), media_type=CONTENT_TYPE)
 
     async def healthz(self, _: Request) -> Response:
-        """That this process answers; a store that is away is no reason to restart it."""
+        """Liveness probe. Always succeeds: restarting the server would not fix a store outage."""
         return PlainTextResponse("ok\n")
 
     async def readyz(self, _: Request) -> Response:
-        """Whether what is shown is so; else why not, and 503."""
-        picture = self._watcher.picture
-        if self._watcher.ready:
-            return JSONResponse({"ready": True, "store": picture.store(clock.wall())})
-        return JSONResponse({"ready": False, "store": picture.store(clock.wall())}, 503)
+        """Readiness probe. Returns 503 with the store's state unless the snapshot is current."""
+        snapshot = self._poller.snapshot
+        if self._poller.ready:
+            return JSONResponse({"ready": True, "store": snapshot.store_state(clock.wall())})
+        return JSONResponse({"ready": False, "store": snapshot.store_state(clock.wall())}, 503)
 
 
-_UNBUFFERED = {"x-accel-buffering": "no"}  # nginx would else keep events back
+_UNBUFFERED = {"x-accel-buffering": "no"}  # Otherwise nginx would buffer the events.

@@ -1,7 +1,6 @@
-"""Who may change something: names and their tokens, in a file.
+"""Authenticate users with bearer tokens from a file.
 
-It decides what such a file looks like. The file is read at each request, so that a token that is
-added or struck out counts at once.
+The file is read on every request, so adding or removing a token takes effect immediately.
 """
 
 from __future__ import annotations
@@ -16,49 +15,53 @@ from distjob.errors import ConfigError
 
 log = logging.getLogger("distjob.serve")
 
-SHORTEST = 20
-"""Characters of a token: ``openssl rand -hex 20`` makes 40."""
+MIN_TOKEN_LENGTH = 20
+"""The minimum length of a token in characters. ``openssl rand -hex 20`` produces 40."""
 _NAME = re.compile(r"[\w.@+-]{1,64}")
 
 
-class People:
-    """The file of tokens: a line for each person, ``NAME TOKEN``; what follows ``#`` is a note."""
+class TokenFile:
+    """A file with one ``NAME TOKEN`` line per user. ``#`` starts a comment."""
 
     def __init__(self, file: Path) -> None:
-        """Raises ConfigError."""
+        """Check the file. Raises ConfigError if it is unreadable, invalid or has no users."""
         self._file = file
         if file.exists() and file.stat().st_mode & stat.S_IROTH:
-            log.warning("%s: everybody on this host can read these tokens: chmod 640", file)
+            log.warning("%s: every user on this host can read these tokens; run chmod 640", file)
         if not self._read():
-            raise ConfigError(f"{file}: names nobody: a line for each person, NAME TOKEN")
+            raise ConfigError(f"{file}: contains no tokens; add one NAME TOKEN line per user")
 
-    def who(self, token: str) -> str | None:
-        """Whose token it is. Raises ConfigError."""
-        given, found = token.encode(), None
+    def user_for(self, token: str) -> str | None:
+        """Return the user to whom ``token`` belongs, or None.
+
+        Raises ConfigError if the file has become unreadable or invalid.
+        """
+        presented, user = token.encode(), None
+        # No early exit, so that the response time does not depend on which token matches.
         for name, known in self._read():
-            if hmac.compare_digest(known.encode(), given):
-                found = name
-        return found
+            if hmac.compare_digest(known.encode(), presented):
+                user = name
+        return user
 
     def _read(self) -> list[tuple[str, str]]:
         try:
             lines = self._file.read_text(encoding="utf-8").splitlines()
         except (OSError, UnicodeDecodeError) as error:
-            why = error.strerror if isinstance(error, OSError) else error
-            raise ConfigError(f"{self._file}: the tokens can't be read: {why}") from None
-        found: list[tuple[str, str]] = []
+            reason = error.strerror if isinstance(error, OSError) else error
+            raise ConfigError(f"{self._file}: cannot read the token file: {reason}") from None
+        entries: list[tuple[str, str]] = []
         for number, line in enumerate(lines, 1):
-            words = line.partition("#")[0].split()
-            if not words:
+            fields = line.partition("#")[0].split()
+            if not fields:
                 continue
-            if len(words) != 2 or not _NAME.fullmatch(words[0]):
-                raise ConfigError(f"{self._file}:{number}: must be NAME TOKEN, two words")
-            if len(words[1]) < SHORTEST:
+            if len(fields) != 2 or not _NAME.fullmatch(fields[0]):
+                raise ConfigError(f"{self._file}:{number}: the line must be NAME TOKEN")
+            if len(fields[1]) < MIN_TOKEN_LENGTH:
                 raise ConfigError(
-                    f"{self._file}:{number}: the token of {words[0]} is shorter than {SHORTEST}"
-                    " characters: `openssl rand -hex 20` makes a good one"
+                    f"{self._file}:{number}: the token of {fields[0]} is shorter than"
+                    f" {MIN_TOKEN_LENGTH} characters; generate one with `openssl rand -hex 20`"
                 )
-            found.append((words[0], words[1]))
-        if len({token for _, token in found}) < len(found):
-            raise ConfigError(f"{self._file}: two people have the same token")
-        return found
+            entries.append((fields[0], fields[1]))
+        if len({token for _, token in entries}) < len(entries):
+            raise ConfigError(f"{self._file}: two users have the same token")
+        return entries

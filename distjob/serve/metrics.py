@@ -11,32 +11,32 @@ from collections.abc import Iterable, Mapping
 
 from distjob import clock
 from distjob.protocol.status import JobStatus
-from distjob.serve.poller import Watcher
+from distjob.serve.poller import Poller
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _Labels = tuple[str, str]
 
 
-def exposition(watcher: Watcher) -> str:
+def exposition(poller: Poller) -> str:
     """In Prometheus's text format, version 0.0.4."""
-    picture, wall = watcher.picture, clock.wall()
-    statuses = [shown.status for shown in picture.vms.values()]
+    snapshot, wall = poller.snapshot, clock.wall()
+    statuses = [shown.status for shown in snapshot.vms.values()]
     unreadable = sum(bool(status.unreadable) for status in statuses)
     jobs = [job for status in statuses for job in _each_once(status.holders)]
     waiting = [job for status in statuses for job in status.waiters]
-    passed = 0.0 if picture.seen is None else max(0.0, wall - picture.seen)
+    passed = 0.0 if snapshot.last_read is None else max(0.0, wall - snapshot.last_read)
     count = Counter([*(("held", job.job) for job in jobs), *(("waits", j.job) for j in waiting)])
     oldest: dict[_Labels, float] = {}
     for state, some in (("held", jobs), ("waits", waiting)):
         for job in some:
             oldest[state, job.job] = max(oldest.get((state, job.job), 0.0), job.seconds)
-    up = int(picture.seen is not None and not picture.trouble)
+    up = int(snapshot.last_read is not None and not snapshot.error)
     lines = [
         *_one("store_up", "gauge", "1 if the last look at the store succeeded.", up),
         *_one("seen_seconds", "gauge", "Since the last look that succeeded.", passed),
-        *_one("look_seconds", "gauge", "How long the last look took.", watcher.took),
-        *_one("looks_total", "counter", "Looks at the store.", watcher.looks),
-        *_one("streams", "gauge", "Browsers, and others, that watch.", watcher.watching),
+        *_one("look_seconds", "gauge", "How long the last look took.", poller.poll_seconds),
+        *_one("looks_total", "counter", "Looks at the store.", poller.poll_count),
+        *_one("streams", "gauge", "Browsers, and others, that watch.", poller.stream_count),
         *_one("vms", "gauge", "VMs that are not idle.", len(statuses)),
         *_one("unreadable", "gauge", "VMs whose record can't be read.", unreadable),
         *_one("unowned", "gauge", "Async jobs without an owner.", sum(bool(j.left) for j in jobs)),

@@ -1,7 +1,8 @@
-"""What every answer carries, and whom none is given: browsers led here by another site.
+"""Add security headers to every response, and reject requests for unknown host names.
 
-A page of another site whose name is made to lead here (DNS rebinding) would read all that this
-user can: so a server on the loopback answers to loopback names, and those it was told, alone.
+The host check prevents DNS rebinding, in which another site points its own name at this server so
+that its scripts can read the responses. A server on a loopback address therefore accepts only
+loopback names and the names given with ``--allow-host``.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from starlette.responses import JSONResponse
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-LOOPBACK = ("localhost", "127.0.0.1", "::1")
-HEADERS = {
+LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
+SECURITY_HEADERS = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
         " connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none';"
@@ -32,32 +33,35 @@ HEADERS = {
 }
 
 
-class Guarded:
-    """An application, with these headers, for these names of this host; None: for any."""
+class SecurityMiddleware:
+    """ASGI middleware that adds `SECURITY_HEADERS` and checks the ``Host`` header.
 
-    def __init__(self, app: ASGIApp, names: Collection[str] | None) -> None:
+    A host that is not in ``allowed_hosts`` gets status 421. None allows every host.
+    """
+
+    def __init__(self, app: ASGIApp, allowed_hosts: Collection[str] | None) -> None:
         self._app = app
-        self._names = names
+        self._allowed_hosts = allowed_hosts
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async def guarded(message: Message) -> None:
+        async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
-                for name, value in HEADERS.items():
+                for name, value in SECURITY_HEADERS.items():
                     headers[name] = value
                 headers.setdefault("cache-control", "no-store")
             await send(message)
 
-        host = _name(Headers(scope=scope).get("host", ""))
-        if self._names is None or host in self._names:
-            await self._app(scope, receive, guarded)
+        host = _hostname(Headers(scope=scope).get("host", ""))
+        if self._allowed_hosts is None or host in self._allowed_hosts:
+            await self._app(scope, receive, send_with_headers)
         else:
-            text = f"this server is not {host or 'without a name'}: see --allow-host"
-            await JSONResponse({"error": text}, 421)(scope, receive, guarded)
+            text = f"the host name {host!r} is not allowed; add it with --allow-host"
+            await JSONResponse({"error": text}, 421)(scope, receive, send_with_headers)
 
 
-def _name(host: str) -> str:
-    """Without the port; empty if it can't be one."""
+def _hostname(host: str) -> str:
+    """Return the name in a ``Host`` header without its port, or "" if the header is invalid."""
     try:
         return urlsplit(f"//{host}").hostname or ""
     except ValueError:

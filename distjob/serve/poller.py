@@ -1,8 +1,8 @@
-"""The one client that looks at the store, for all browsers.
+"""Poll the store with one client on behalf of all browsers.
 
-It looks every so often while somebody watches, seldom while nobody does, and rests after each look
-for at least as long as that took: so its load is bounded however many VMs, or browsers, there are.
-A store that is away ends no watch: it says so, and tries again.
+The poller reads often while an event stream is open, and rarely otherwise. After each poll it
+pauses for at least as long as the poll took, which bounds the load for any number of VMs and
+browsers. During a store outage, streams stay open: the poller reports the error and retries.
 """
 
 from __future__ import annotations
@@ -16,130 +16,142 @@ from distjob import clock
 from distjob.aio import AsyncClient, connect
 from distjob.config import Settings
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError
-from distjob.serve.snapshot import Picture
+from distjob.serve.snapshot import NamespaceSnapshot
 
 log = logging.getLogger("distjob.serve")
 
-SELDOM = 5.0
-"""Seconds between looks while nobody watches: for the strips, for metrics and readiness."""
-BEAT = 5.0
-"""Seconds after which a browser is told something, though nothing has changed."""
-STALE = 15.0
-"""Seconds without a look that succeeded, after which the server is not ready."""
+IDLE_INTERVAL = 5.0
+"""Seconds between polls while no stream is open. They keep history, metrics and readiness current.
+"""
+HEARTBEAT_INTERVAL = 5.0
+"""Seconds after which a stream sends a message even though nothing has changed."""
+STALE_AFTER = 15.0
+"""Seconds without a successful poll after which the server is no longer ready."""
 
 
-class Watcher:
-    """Looks, and tells who watches. Used in one event loop."""
+class Poller:
+    """Keeps ``snapshot`` current and streams its changes. Use it on one event loop only."""
 
-    def __init__(self, settings: Settings, every: float) -> None:
-        """``every``: seconds between two looks while somebody watches."""
-        self.picture = Picture()
+    def __init__(self, settings: Settings, interval: float) -> None:
+        """Create a poller that polls every ``interval`` seconds while a stream is open."""
+        self.snapshot = NamespaceSnapshot()
         self.namespace = settings.namespace
         self.client: AsyncClient | None = None
-        self.watching = 0
-        """How many streams there are."""
-        self.looks = 0
-        self.took = 0.0
-        """Seconds of the last look."""
+        self.stream_count = 0
+        """The number of open event streams."""
+        self.poll_count = 0
+        self.poll_seconds = 0.0
+        """The duration of the last poll, in seconds."""
         self._settings = settings
-        self._every = every
-        self._looked_at = self._tried_at = float("-inf")
-        self._asked = asyncio.Event()
-        self._turn = asyncio.Event()
+        self._interval = interval
+        self._last_success = self._last_attempt = float("-inf")
+        self._poll_requested = asyncio.Event()
+        self._poll_finished = asyncio.Event()
+        """Set and replaced after each poll attempt, to wake all tasks that wait for one."""
         self._closing = False
 
     async def run(self) -> None:
-        """Look until cancelled. Raises ConfigError."""
+        """Poll until cancelled, reconnecting as needed. Raises ConfigError for invalid settings."""
         while True:
             try:
                 async with await connect(self._settings) as client:
                     self.client = client
                     while True:
-                        await self._look(client)
-                        await self._rest()
+                        await self._poll(client)
+                        await self._pause()
             except (BackendUnavailable, ClientClosed) as error:
-                self._failed(str(error))
-                self._tell()
+                self._record_failure(str(error))
+                self._notify_waiters()
             finally:
                 self.client = None
-            await self._rest()
+            await self._pause()
 
     def close(self) -> None:
         """End all streams."""
         self._closing = True
-        self._tell()
+        self._notify_waiters()
 
     @property
     def ready(self) -> bool:
-        """Whether what is shown is what the store says now."""
-        age = clock.monotonic() - self._looked_at
-        return self.picture.seen is not None and not self.picture.trouble and age <= STALE
+        """Whether the last poll succeeded and is recent."""
+        age = clock.monotonic() - self._last_success
+        return (
+            self.snapshot.last_read is not None and not self.snapshot.error and age <= STALE_AFTER
+        )
 
-    def look_soon(self) -> None:
-        """Something is known to have changed."""
-        self._asked.set()
+    def request_poll(self) -> None:
+        """End the idle pause early, for example after a change to the store."""
+        self._poll_requested.set()
 
-    async def fresh(self) -> Picture:
-        """The picture, which is no older than it is for somebody who watches."""
-        if clock.monotonic() - self._tried_at > self._every:
-            turn = self._turn
-            self.look_soon()
-            await turn.wait()
-        return self.picture
+    async def fresh_snapshot(self) -> NamespaceSnapshot:
+        """Return the snapshot. If the last poll is older than the interval, wait for a new one."""
+        if clock.monotonic() - self._last_attempt > self._interval:
+            poll_finished = self._poll_finished
+            self.request_poll()
+            await poll_finished.wait()
+        return self.snapshot
 
     async def stream(self) -> AsyncIterator[bytes]:
-        """The whole picture, then what changes, each as JSON; nothing new every `BEAT`."""
-        with self._watched():
-            await self.fresh()
-            revision, sent = 0, float("-inf")
+        """Yield the full snapshot and then its changes, as JSON, until `close` is called.
+
+        An empty update is sent after `HEARTBEAT_INTERVAL` seconds without a change.
+        """
+        with self._count_stream():
+            await self.fresh_snapshot()
+            revision, sent_at = 0, float("-inf")
             while not self._closing:
-                turn, now = self._turn, clock.monotonic()
-                if self.picture.revision != revision or now - sent >= BEAT or not revision:
-                    json = self.picture.cut(revision, clock.wall())
-                    revision, sent = self.picture.revision, now
+                poll_finished, now = self._poll_finished, clock.monotonic()
+                if (
+                    self.snapshot.revision != revision
+                    or now - sent_at >= HEARTBEAT_INTERVAL
+                    or not revision
+                ):
+                    json = self.snapshot.changes_since(revision, clock.wall())
+                    revision, sent_at = self.snapshot.revision, now
                     yield json
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(BEAT):
-                        await turn.wait()
+                    async with asyncio.timeout(HEARTBEAT_INTERVAL):
+                        await poll_finished.wait()
 
     @contextmanager
-    def _watched(self) -> Iterator[None]:
-        self.watching += 1
+    def _count_stream(self) -> Iterator[None]:
+        self.stream_count += 1
         try:
             yield
         finally:
-            self.watching -= 1
+            self.stream_count -= 1
 
-    async def _look(self, client: AsyncClient) -> None:
+    async def _poll(self, client: AsyncClient) -> None:
         started = clock.monotonic()
         try:
-            found = await client.list()
+            statuses = await client.list()
         except (BackendUnavailable, RecordError) as error:
-            self._failed(str(error))
+            self._record_failure(str(error))
         else:
-            if self.picture.trouble:
+            if self.snapshot.error:
                 log.warning("the store can be read again")
-            self.picture.see(found, clock.wall())
-            self._looked_at = clock.monotonic()
-        self.looks += 1
-        self.took = clock.monotonic() - started
-        self._tell()
+            self.snapshot.update(statuses, clock.wall())
+            self._last_success = clock.monotonic()
+        self.poll_count += 1
+        self.poll_seconds = clock.monotonic() - started
+        self._notify_waiters()
 
-    def _failed(self, why: str) -> None:
-        if not self.picture.trouble:
-            log.warning("the store can't be read: %s", why)
-        self.picture.fail(why, clock.wall())
+    def _record_failure(self, message: str) -> None:
+        if not self.snapshot.error:
+            log.warning("cannot read the store: %s", message)
+        self.snapshot.record_error(message, clock.wall())
 
-    def _tell(self) -> None:
-        self._tried_at = clock.monotonic()
-        turn, self._turn = self._turn, asyncio.Event()
-        turn.set()
+    def _notify_waiters(self) -> None:
+        self._last_attempt = clock.monotonic()
+        poll_finished, self._poll_finished = self._poll_finished, asyncio.Event()
+        poll_finished.set()
 
-    async def _rest(self) -> None:
-        short = max(self._every, self.took)
-        await asyncio.sleep(short)
-        if not self.watching:
+    async def _pause(self) -> None:
+        """Wait until the next poll is due."""
+        min_pause = max(self._interval, self.poll_seconds)
+        await asyncio.sleep(min_pause)
+        if not self.stream_count:
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, SELDOM - short)):
-                    await self._asked.wait()
-        self._asked.clear()
+                async with asyncio.timeout(max(0.0, IDLE_INTERVAL - min_pause)):
+                    await self._poll_requested.wait()
+        self._poll_requested.clear()

@@ -1,7 +1,4 @@
-"""Listening, and coming to an end.
-
-It decides what is said of an address that can't be had, and that streams end when the server does.
-"""
+"""Open the listening socket, and run uvicorn together with the poller until shutdown."""
 
 from __future__ import annotations
 
@@ -16,62 +13,79 @@ from types import FrameType
 import uvicorn
 
 from distjob.config import Settings
-from distjob.serve.app import application
-from distjob.serve.auth import People
-from distjob.serve.poller import Watcher
+from distjob.serve.app import create_app
+from distjob.serve.auth import TokenFile
+from distjob.serve.poller import Poller
 
-_GRACE = 3
-"""Seconds that answers under way have in the end."""
+_SHUTDOWN_TIMEOUT = 3
+"""Seconds that requests in progress get to finish at shutdown."""
 
 
 class CannotListen(OSError):
-    """The address can't be had; says why, and what to do."""
+    """The address cannot be bound. The message gives the reason and a remedy."""
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Raises CannotListen."""
-    where = f"{host} port {port}"
+    """Return a socket that listens on ``host`` and ``port``. Raises CannotListen."""
+    address = f"{host} port {port}"
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server((host, port), family=family, backlog=1024)
     except socket.gaierror as error:
         raise CannotListen(f"{host}: no such host: {error.strerror}") from None
     except OSError as error:
-        why = {
-            errno.EADDRINUSE: "in use already: by another `distjob serve`? Else choose a --port",
-            errno.EACCES: "not allowed: ports below 1024 are root's. Choose another --port",
-            errno.EADDRNOTAVAIL: "no address of this host: see --host",
+        reason = {
+            errno.EADDRINUSE: "already in use; stop the other server or choose another --port",
+            errno.EACCES: "permission denied; ports below 1024 need root, so choose another --port",
+            errno.EADDRNOTAVAIL: "not an address of this host; check --host",
         }.get(error.errno or 0, str(error))
-        raise CannotListen(f"{where}: {why}") from None
+        raise CannotListen(f"{address}: {reason}") from None
 
 
-def end_by_signals() -> None:
-    """SIGTERM and SIGINT exit with 0 from now on; uvicorn raises what it got again, in the end."""
+def install_signal_handlers() -> None:
+    """Make SIGTERM and SIGINT exit with status 0.
+
+    This also covers the time while uvicorn runs: it re-raises the signal after its own shutdown.
+    """
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, _leave)
+        signal.signal(number, _exit_on_signal)
 
 
 def serve(
     settings: Settings,
-    there: socket.socket,
+    listener: socket.socket,
     *,
-    every: float,
-    people: People | None,
-    names: Collection[str] | None,
+    interval: float,
+    tokens: TokenFile | None,
+    allowed_hosts: Collection[str] | None,
 ) -> None:
-    """Until SIGTERM or SIGINT. Raises ConfigError."""
-    asyncio.run(_serve(Watcher(settings, every), there, people, names))
+    """Serve on ``listener`` until SIGTERM or SIGINT.
+
+    Args:
+        settings: The settings of the store.
+        listener: The socket from `listen`.
+        interval: Seconds between polls of the store while an event stream is open.
+        tokens: The users who may abort, discard and evict. None makes the server read-only.
+        allowed_hosts: The accepted values of the ``Host`` header. None accepts any.
+
+    Raises:
+        ConfigError: The settings are invalid.
+    """
+    asyncio.run(_serve(Poller(settings, interval), listener, tokens, allowed_hosts))
 
 
-def _leave(_number: int, _frame: FrameType | None) -> None:
+def _exit_on_signal(_number: int, _frame: FrameType | None) -> None:
     sys.exit(0)
 
 
 async def _serve(
-    watcher: Watcher, there: socket.socket, people: People | None, names: Collection[str] | None
+    poller: Poller,
+    listener: socket.socket,
+    tokens: TokenFile | None,
+    allowed_hosts: Collection[str] | None,
 ) -> None:
     config = uvicorn.Config(
-        application(watcher, people, names),
+        create_app(poller, tokens, allowed_hosts),
         http="h11",
         ws="none",
         lifespan="off",
@@ -79,33 +93,35 @@ async def _serve(
         access_log=False,
         server_header=False,
         proxy_headers=False,
-        timeout_graceful_shutdown=_GRACE,
+        timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT,
     )
-    server = _Server(config, watcher)
-    looking = asyncio.create_task(watcher.run())
-    looking.add_done_callback(lambda _: server.leave())
+    server = _Server(config, poller)
+    poll_task = asyncio.create_task(poller.run())
+    poll_task.add_done_callback(lambda _: server.stop())
     try:
-        await server.serve(sockets=[there])
+        await server.serve(sockets=[listener])
     finally:
-        if not looking.done():
-            looking.cancel()
-        await asyncio.wait([looking])
-    if not looking.cancelled() and (error := looking.exception()):
+        if not poll_task.done():
+            poll_task.cancel()
+        await asyncio.wait([poll_task])
+    if not poll_task.cancelled() and (error := poll_task.exception()):
         raise error
 
 
 class _Server(uvicorn.Server):
-    def __init__(self, config: uvicorn.Config, watcher: Watcher) -> None:
+    """A uvicorn server that closes the event streams when it shuts down."""
+
+    def __init__(self, config: uvicorn.Config, poller: Poller) -> None:
         super().__init__(config)
-        self._watcher = watcher
+        self._poller = poller
         self._loop = asyncio.get_running_loop()
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
-        """Also end the streams, which uvicorn would wait for."""
+        """Begin the shutdown and end the streams, which uvicorn would otherwise wait for."""
         super().handle_exit(sig, frame)
-        self._loop.call_soon_threadsafe(self._watcher.close)
+        self._loop.call_soon_threadsafe(self._poller.close)
 
-    def leave(self) -> None:
-        """Come to an end, the watcher has."""
+    def stop(self) -> None:
+        """Shut down because the poller has stopped."""
         self.should_exit = True
-        self._watcher.close()
+        self._poller.close()

@@ -1,7 +1,7 @@
-"""What browsers are shown: the VMs that are not idle as they were last seen, and what has changed.
+"""The last known state of all busy VMs, with revisions so that browsers can receive only changes.
 
-It decides what counts as a change, and what a browser that fell behind is sent: never more than
-the whole picture. It must not know who looks, nor how they are reached.
+A browser that has fallen too far behind gets the full state, so an update is never larger than
+that. This module does no I/O and knows nothing about HTTP.
 """
 
 from __future__ import annotations
@@ -14,133 +14,137 @@ import msgspec
 
 from distjob.protocol.status import JobStatus, VMStatus
 
-SPAN = 300.0
-"""Seconds that a VM's strip reaches back."""
-MOST_MOODS = 60
-"""Of one strip; the oldest go."""
-MOST_GONE = 5_000
-"""VMs gone idle that are remembered; a browser that missed more is sent the whole picture."""
-FRESH = 0.2
-"""Seconds for which the same JSON serves all browsers: it says what time it is."""
-Mood = Literal["held", "waited", "lost", "unreadable", "idle"]
+HISTORY_SECONDS = 300.0
+"""Seconds of history that are kept for each VM. The page draws them as a coloured strip."""
+MAX_HISTORY_ITEMS = 60
+"""The maximum number of state changes in one VM's history. The oldest are dropped."""
+MAX_IDLE_VMS = 5_000
+"""The number of newly idle VMs to remember. A browser that missed more gets the full state."""
+UPDATE_CACHE_SECONDS = 0.2
+"""Seconds for which an encoded update is reused. Keep it short: updates contain the time."""
+VMState = Literal["held", "waited", "lost", "unreadable", "idle"]
 
 
-class Shown(msgspec.Struct):
-    """A VM as it is sent: its JSON, made once for all browsers."""
+class VMEntry(msgspec.Struct):
+    """A busy VM, the revision at which it last changed, and its JSON, encoded once for all."""
 
     status: VMStatus
     revision: int
     json: bytes
 
 
-class Picture:
-    """All VMs that are not idle, and whether the store answered when it was last asked."""
+class NamespaceSnapshot:
+    """All busy VMs as of the last successful poll, and the outcome of the latest poll."""
 
     def __init__(self) -> None:
         self.revision = 0
-        """Rises with each change."""
-        self.vms: dict[str, Shown] = {}
-        self.trouble = ""
-        """Why the store could not be read; empty if it could."""
+        """Increases with every change."""
+        self.vms: dict[str, VMEntry] = {}
+        self.error = ""
+        """The error of the latest poll, or "" if it succeeded."""
         self.since: float | None = None
-        """Wall clock: since when it is so."""
-        self.seen: float | None = None
-        """Wall clock of the last look that succeeded."""
-        self._strips: OrderedDict[str, deque[tuple[float, Mood]]] = OrderedDict()
-        self._gone: deque[tuple[int, str]] = deque(maxlen=MOST_GONE)
-        self._cuts: dict[int, tuple[float, bytes]] = {}
+        """The wall-clock time at which the store last became reachable or unreachable."""
+        self.last_read: float | None = None
+        """The wall-clock time of the last successful poll."""
+        self._histories: OrderedDict[str, deque[tuple[float, VMState]]] = OrderedDict()
+        """The (time, state) changes of each VM. The least recently updated VM comes first."""
+        self._became_idle: deque[tuple[int, str]] = deque(maxlen=MAX_IDLE_VMS)
+        """The (revision, VM) of the VMs that became idle, oldest first."""
+        self._update_cache: dict[int, tuple[float, bytes]] = {}
+        """The (time, JSON) of recent results of `changes_since`, by revision."""
 
-    def see(self, found: Sequence[VMStatus], wall: float) -> None:
-        """The store was read."""
-        self._cuts.clear()
-        new = self.revision + 1
-        there = {status.vm: status for status in found}
-        for vm in [vm for vm in self.vms if vm not in there]:
+    def update(self, statuses: Sequence[VMStatus], now: float) -> None:
+        """Apply a successful poll, which found these busy VMs at wall-clock time ``now``."""
+        self._update_cache.clear()
+        next_revision = self.revision + 1
+        busy = {status.vm: status for status in statuses}
+        for vm in [vm for vm in self.vms if vm not in busy]:
             del self.vms[vm]
-            self._gone.append((new, vm))
-            self._strip(vm, "idle", wall)
-            self.revision = new
-        for vm, status in there.items():
-            before = self.vms.get(vm)
-            if before is not None and _facts(before.status) == _facts(status):
-                before.status = status  # later by what time it took
+            self._became_idle.append((next_revision, vm))
+            self._record_state(vm, "idle", now)
+            self.revision = next_revision
+        for vm, status in busy.items():
+            previous = self.vms.get(vm)
+            if previous is not None and _change_key(previous.status) == _change_key(status):
+                previous.status = status  # Only the jobs' ages have changed, so keep the revision.
             else:
-                if vm not in self._strips and status.holders:
-                    self._strip(vm, "held", wall - max(job.seconds for job in status.holders))
-                strip = self._strip(vm, mood(status), wall)
-                self.vms[vm] = Shown(status, new, _encoded(status, strip, wall))
-                self.revision = new
-        if self.trouble or self.seen is None:
-            self.trouble, self.since, self.revision = "", wall, new
-        self.seen = wall
-        self._forget(wall)
+                if vm not in self._histories and status.holders:
+                    self._record_state(vm, "held", now - max(job.seconds for job in status.holders))
+                history = self._record_state(vm, vm_state(status), now)
+                self.vms[vm] = VMEntry(status, next_revision, _encode_vm(status, history, now))
+                self.revision = next_revision
+        if self.error or self.last_read is None:
+            self.error, self.since, self.revision = "", now, next_revision
+        self.last_read = now
+        self._prune_histories(now)
 
-    def fail(self, why: str, wall: float) -> None:
-        """The store could not be read; what was seen stays."""
-        self._cuts.clear()
-        if self.trouble != why:
-            self.since = self.since if self.trouble else wall
-            self.trouble = why
+    def record_error(self, message: str, now: float) -> None:
+        """Record a failed poll. The VMs from the last successful poll are kept."""
+        self._update_cache.clear()
+        if self.error != message:
+            self.since = self.since if self.error else now
+            self.error = message
             self.revision += 1
 
-    def store(self, wall: float) -> dict[str, Any]:
-        """What is known of the store, for JSON."""
-        up = self.seen is not None and not self.trouble
+    def store_state(self, now: float) -> dict[str, Any]:
+        """Return the ``store`` object of the JSON responses: reachability and data age."""
+        up = self.last_read is not None and not self.error
         return {
             "up": up,
-            "trouble": self.trouble,
+            "trouble": self.error,
             "since": self.since,
-            "seen": self.seen,
-            "age": None if self.seen is None else round(max(0.0, wall - self.seen), 3),
+            "seen": self.last_read,
+            "age": None if self.last_read is None else round(max(0.0, now - self.last_read), 3),
         }
 
-    def cut(self, revision: int, wall: float) -> bytes:
-        """What a browser that has ``revision`` needs to have this one, as JSON; 0: all of it."""
-        made, json = self._cuts.get(revision, (0.0, b""))
-        if not 0 <= wall - made < FRESH:
-            json = self._cut(revision, wall)
-            self._cuts[revision] = (wall, json)
+    def changes_since(self, revision: int, now: float) -> bytes:
+        """Return the JSON update for a browser that has ``revision``. 0 gives the full state."""
+        encoded_at, json = self._update_cache.get(revision, (0.0, b""))
+        if not 0 <= now - encoded_at < UPDATE_CACHE_SECONDS:
+            json = self._encode_update(revision, now)
+            self._update_cache[revision] = (now, json)
         return json
 
-    def _cut(self, revision: int, wall: float) -> bytes:
-        full = len(self._gone) == MOST_GONE
-        whole = revision == 0 or (full and revision < self._gone[0][0])
-        vms = [s.json for s in self.vms.values() if whole or s.revision > revision]
-        gone = [] if whole else [vm for at, vm in self._gone if at > revision]
+    def _encode_update(self, revision: int, now: float) -> bytes:
+        may_have_overflowed = len(self._became_idle) == MAX_IDLE_VMS
+        whole = revision == 0 or (may_have_overflowed and revision < self._became_idle[0][0])
+        vms = [entry.json for entry in self.vms.values() if whole or entry.revision > revision]
+        gone = [] if whole else [vm for at, vm in self._became_idle if at > revision]
         return msgspec.json.encode(
             {
                 "revision": self.revision,
-                "now": wall,
+                "now": now,
                 "whole": whole,
-                "store": self.store(wall),
-                "span": SPAN,
+                "store": self.store_state(now),
+                "span": HISTORY_SECONDS,
                 "vms": [msgspec.Raw(json) for json in vms],
                 "gone": [vm for vm in gone if vm not in self.vms],
             }
         )
 
-    def _strip(self, vm: str, now: Mood, wall: float) -> Sequence[tuple[float, Mood]]:
-        strip = self._strips.setdefault(vm, deque(maxlen=MOST_MOODS))
-        self._strips.move_to_end(vm)
-        if not strip or strip[-1][1] != now:
-            strip.append((wall, now))
-        while len(strip) > 1 and strip[1][0] < wall - SPAN:
-            strip.popleft()
-        return strip
+    def _record_state(self, vm: str, state: VMState, now: float) -> Sequence[tuple[float, VMState]]:
+        """Add ``state`` to the VM's history if it changed, drop old items, and return it."""
+        history = self._histories.setdefault(vm, deque(maxlen=MAX_HISTORY_ITEMS))
+        self._histories.move_to_end(vm)
+        if not history or history[-1][1] != state:
+            history.append((now, state))
+        while len(history) > 1 and history[1][0] < now - HISTORY_SECONDS:
+            history.popleft()
+        return history
 
-    def _forget(self, wall: float) -> None:
-        """The strips of VMs that have been idle for long, or are too many; the longest first."""
-        for vm in list(self._strips):
-            strip = self._strips[vm]
-            few = len(self._strips) - len(self.vms) <= MOST_GONE
-            if few and strip[-1][0] >= wall - SPAN:
+    def _prune_histories(self, now: float) -> None:
+        """Drop the histories of idle VMs that are too old or too many, oldest first."""
+        for vm in list(self._histories):
+            history = self._histories[vm]
+            within_limit = len(self._histories) - len(self.vms) <= MAX_IDLE_VMS
+            if within_limit and history[-1][0] >= now - HISTORY_SECONDS:
                 return
             if vm not in self.vms:
-                del self._strips[vm]
+                del self._histories[vm]
 
 
-def mood(status: VMStatus) -> Mood:
-    """The worst that is to be said of a VM in one word."""
+def vm_state(status: VMStatus) -> VMState:
+    """Return the most severe state that applies to a busy VM."""
     if status.unreadable:
         return "unreadable"
     if any(job.left or not job.alive for job in status.holders):
@@ -148,24 +152,31 @@ def mood(status: VMStatus) -> Mood:
     return "waited" if status.waiters else "held"
 
 
-def as_data(status: VMStatus, wall: float) -> dict[str, Any]:
-    """As ``distjob status --json`` has it, but for times: since when, instead of for how long."""
+def status_to_dict(status: VMStatus, now: float) -> dict[str, Any]:
+    """Convert a status to the format of ``distjob status --json``, with one difference.
+
+    Each job has its start time ``since`` instead of its age ``seconds``, so the JSON stays valid as
+    time passes.
+    """
     data: dict[str, Any] = msgspec.to_builtins(status)
     data["unreadable"] = status.unreadable or None
     for place, job in [*((None, job) for job in data["holders"]), *enumerate(data["waiters"], 1)]:
-        job["since"] = round(wall - job.pop("seconds"), 1)
+        job["since"] = round(now - job.pop("seconds"), 1)
         job["token"], job["phase"] = job["token"] or None, job["phase"] or None
         job["place"], job["waits_for"] = place, job["waits_for"] if place else None
     return data
 
 
-def _encoded(status: VMStatus, strip: Sequence[tuple[float, Mood]], wall: float) -> bytes:
-    shown = [(round(at, 1), mood) for at, mood in strip]
-    return msgspec.json.encode(as_data(status, wall) | {"strip": shown})
+def _encode_vm(status: VMStatus, history: Sequence[tuple[float, VMState]], now: float) -> bytes:
+    strip = [(round(at, 1), state) for at, state in history]
+    return msgspec.json.encode(status_to_dict(status, now) | {"strip": strip})
 
 
-def _facts(status: VMStatus) -> tuple[object, ...]:
-    """What time alone does not change: a session may end without a new version of the record."""
+def _change_key(status: VMStatus) -> tuple[object, ...]:
+    """Return a value that changes when the VM's status does, ignoring the jobs' ages.
+
+    The record's version is not enough: a session can end without a change to the record.
+    """
     jobs: tuple[JobStatus, ...] = (*status.holders, *status.waiters)
-    lives = (*(job.alive for job in jobs), *(job.left for job in jobs))
-    return (status.version, status.unreadable, *lives)
+    liveness = (*(job.alive for job in jobs), *(job.left for job in jobs))
+    return (status.version, status.unreadable, *liveness)

@@ -23,7 +23,7 @@ from selenium.webdriver.common.by import By
 from distjob import clock, connect
 from distjob.hooks import Event, Lost, RenewalFailed, SessionLost, SessionOpened
 from distjob.hooks.logs import LogHook
-from support.fixtures.serve import Served, served
+from support.fixtures.serve import ServeProcess, run_serve
 from support.fixtures.telemetry import Samples
 from support.plugins.processes import end
 from support.wait import until
@@ -82,8 +82,8 @@ def _reader(stream: Any, tell: Callable[[str], None]) -> threading.Thread:
     return reader
 
 
-def _look(journal: Journal, samples: Samples, server: Served, browser: Any) -> None:
-    ready = server.ask("/readyz")
+def _look(journal: Journal, samples: Samples, server: ServeProcess, browser: Any) -> None:
+    ready = server.request("/readyz")
     trouble = ready.json["store"]["trouble"]
     journal.say("readyz", f"{ready.status} {trouble}".strip())
     journal.say("page", browser.find_element(By.ID, "trouble").text)
@@ -114,7 +114,7 @@ def test_a_store_is_killed_under_a_client_that_holds(
     log.addHandler(handler)
     config = tmp_path / "distjob.yaml"
     with (
-        served(settings, tmp_path) as server,
+        run_serve(settings, tmp_path) as server,
         connect(settings, hooks=[hook, LogHook(), samples.metrics]) as jobs,
     ):
         config.write_text((tmp_path / "serve.json").read_text())
@@ -143,7 +143,11 @@ def test_a_store_is_killed_under_a_client_that_holds(
                 look()
             finally:
                 redis_server.start()
-            until(lambda: look() or (server.ask("/readyz").status == 200 and samples("session_up")))
+            until(
+                lambda: (
+                    look() or (server.request("/readyz").status == 200 and samples("session_up"))
+                )
+            )
             until(lambda: not browser.find_element(By.ID, "trouble").is_displayed())
         finally:
             watching.send_signal(signal.SIGINT)

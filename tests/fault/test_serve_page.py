@@ -1,4 +1,4 @@
-"""The page of `distjob serve` in a real browser, with 2,000 VMs at work on Redis."""
+"""The web page of ``distjob serve`` in a real browser, with 2,000 busy VMs on Redis."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from selenium.webdriver.common.by import By
 from distjob import AsyncJob, Client, Job, aio, clock, connect
 from distjob.config import load, open_backend
 from distjob.store import ABSENT, Committed
-from support.fixtures.serve import TOKEN, Served, look, picture, served
+from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
 from support.leases import keep
 from support.wait import until
 
@@ -28,30 +28,30 @@ APIS = ("attach-disk", "set-memory", "change-cdrom", "detach-interface")
 pytestmark = [pytest.mark.xdist_group("browser"), pytest.mark.timeout(180)]
 
 
-class Scene(NamedTuple):
+class PageEnv(NamedTuple):
     settings: Any
     jobs: Client
-    server: Served
+    server: ServeProcess
     redis: Any
 
 
 @pytest.fixture(scope="module")
-def scene(redis_server: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
-    """2,000 VMs at work, some of them with long jobs, some waited for, and a server."""
+def env(redis_server: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PageEnv]:
+    """A server on a store with 2,000 busy VMs, some with async jobs and some with waiters."""
     folder = tmp_path_factory.mktemp("serve")
     settings = {"namespace": folder.name, "backend": "redis", "session": {"ttl": 120}}
     settings |= {"redis": {"url": redis_server.url, "timeout": 1.0}}
     with (
         start_blocking_portal() as portal,
-        portal.wrap_async_context_manager(crowd(settings)),
+        portal.wrap_async_context_manager(busy_vms(settings)),
         connect(settings | {"controller": "ctl-a"}) as jobs,
-        served(settings, folder) as server,
+        run_serve(settings, folder) as server,
     ):
-        yield Scene(settings, jobs, server, redis_server)
+        yield PageEnv(settings, jobs, server, redis_server)
 
 
 @asynccontextmanager
-async def crowd(settings: Any) -> AsyncIterator[None]:
+async def busy_vms(settings: Any) -> AsyncIterator[None]:
     names = ("ctl-a", "ctl-b", "ctl-c")
     clients = [await aio.connect(settings | {"controller": name}) for name in names]
     await asyncio.gather(*(begin(clients[number % 3], number) for number in range(BUSY)))
@@ -69,7 +69,7 @@ async def crowd(settings: Any) -> AsyncIterator[None]:
 
 
 async def begin(client: aio.AsyncClient, number: int) -> None:
-    """One job in five is a long one; one of these in four has lost its owner."""
+    """Begin the job of one VM. Every fifth is an async job, and a quarter of those are detached."""
     name = f"vm-{number:04}"
     if number % 5:
         keep(await client.begin(name, Job.MODIFY, api=APIS[number % len(APIS)]))
@@ -83,22 +83,22 @@ async def begin(client: aio.AsyncClient, number: int) -> None:
 
 
 @pytest.fixture
-def page(browser: Any, scene: Scene) -> Iterator[Any]:
-    """The page, fresh, at 1400 px; what the browser complains of fails the test."""
-    look(browser, 1400, 900)
+def page(browser: Any, env: PageEnv) -> Iterator[Any]:
+    """A freshly loaded page, 1400 px wide. A browser error, except a network error, fails it."""
+    set_screen(browser, 1400, 900)
     browser.get_log("browser")
-    shown(browser, scene, "")
+    load_page(browser, env, "")
     yield browser
     browser.execute_script("sessionStorage.clear()")
-    assert [one for one in browser.get_log("browser") if one["source"] != "network"] == []
+    assert [entry for entry in browser.get_log("browser") if entry["source"] != "network"] == []
 
 
-def shown(browser: Any, scene: Scene, query: str) -> None:
-    browser.get(scene.server.url + query)
-    until(lambda: rows(browser) and text(browser, "#state") == "live")
+def load_page(browser: Any, env: PageEnv, query: str) -> None:
+    browser.get(env.server.url + query)
+    until(lambda: row_count(browser) and text(browser, "#state") == "live")
 
 
-def rows(browser: Any) -> int:
+def row_count(browser: Any) -> int:
     return browser.execute_script("return document.querySelectorAll('#vms > li').length")
 
 
@@ -108,216 +108,220 @@ def text(browser: Any, css: str) -> str:
     )
 
 
-def one(browser: Any, css: str) -> Any:
+def find(browser: Any, css: str) -> Any:
     return browser.find_element(By.CSS_SELECTOR, css)
 
 
-def press(browser: Any, css: str) -> None:
-    """Click on what is drawn yet, or will be."""
+def click_when_present(browser: Any, css: str) -> None:
+    """Wait until the element exists, then click it."""
     until(lambda: browser.find_elements(By.CSS_SELECTOR, css))
-    one(browser, css).click()
+    find(browser, css).click()
 
 
-def only(browser: Any, words: str, count: int = 1) -> None:
-    """Filter, and wait until so many are left."""
-    field = one(browser, "#filter")
+def filter_rows(browser: Any, words: str, count: int = 1) -> None:
+    """Type ``words`` into the filter, and wait until ``count`` rows remain."""
+    field = find(browser, "#filter")
     field.send_keys(Keys.CONTROL, "a")
     field.send_keys(words)
-    until(lambda: rows(browser) == count)
+    until(lambda: row_count(browser) == count)
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize(("width", "height"), [(1400, 900), (390, 844)])
-def test_two_thousand_vms(page: Any, scene: Scene, width: int, height: int, scheme: str) -> None:
-    look(page, width, height, scheme)
+def test_page_loads_quickly_fits_the_screen_and_has_enough_contrast(
+    page: Any, env: PageEnv, width: int, height: int, scheme: str
+) -> None:
+    set_screen(page, width, height, scheme)
     started = clock.monotonic()
-    shown(page, scene, "?sort=name")
+    load_page(page, env, "?sort=name")
     assert clock.monotonic() - started < 10
     assert text(page, "#count").startswith(f"{BUSY:,} VMs, ")
-    assert rows(page) == 100
-    wide, back, fore = page.execute_script(
+    assert row_count(page) == 100
+    scroll_width, background, foreground = page.execute_script(
         "const style = getComputedStyle(document.body);"
         "return [document.documentElement.scrollWidth, style.backgroundColor, style.color]"
     )
-    assert wide <= width
-    assert (brightness(back) > brightness(fore)) == (scheme == "light")
-    assert page.execute_script(FAINT) == []
-    picture(page, f"serve-{width}-{scheme}")
+    assert scroll_width <= width
+    assert (brightness(background) > brightness(foreground)) == (scheme == "light")
+    assert page.execute_script(FIND_LOW_CONTRAST) == []
+    save_screenshot(page, f"serve-{width}-{scheme}")
 
 
-FAINT = """
-const light = (colour) => {
+FIND_LOW_CONTRAST = """
+const luminance = (colour) => {
   const parts = colour.match(/[0-9.]+/g).slice(0, 3).map((part) => part / 255);
   const [r, g, b] = parts.map((c) => (c <= 0.04045 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4));
   return 0.2126 * r + 0.7152 * g + 0.0722 * b;
 };
-const behind = (element) => {
+const background = (element) => {
   const colour = getComputedStyle(element).backgroundColor;
-  return colour.startsWith("rgba(0, 0, 0, 0") ? behind(element.parentElement) : colour;
+  return colour.startsWith("rgba(0, 0, 0, 0") ? background(element.parentElement) : colour;
 };
-const faint = [];
+const failures = [];
 for (const element of document.querySelectorAll("body *")) {
-  const words = [...element.childNodes].some((node) => node.nodeType === 3 && node.data.trim());
-  if (!words || !element.checkVisibility()) continue;
-  const [a, b] = [light(getComputedStyle(element).color), light(behind(element))].sort();
-  if ((b + 0.05) / (a + 0.05) < 4.5) faint.push(`${element.className} ${element.textContent}`);
+  const hasText = [...element.childNodes].some((node) => node.nodeType === 3 && node.data.trim());
+  if (!hasText || !element.checkVisibility()) continue;
+  const [a, b] = [getComputedStyle(element).color, background(element)].map(luminance).sort();
+  if ((b + 0.05) / (a + 0.05) < 4.5) failures.push(`${element.className} ${element.textContent}`);
 }
-return [...new Set(faint)];
+return [...new Set(failures)];
 """
-"""Text whose contrast is below 4.5, which WCAG 2.2 (1.4.3) asks for."""
+"""A script that returns the texts whose contrast is below 4.5, the minimum of WCAG 2.2 (1.4.3)."""
 
 
 def brightness(colour: str) -> int:
     return sum(map(int, colour.removeprefix("rgb(").removesuffix(")").split(",")))
 
 
-def test_everything_is_named_and_reached_by_keyboard(page: Any, scene: Scene) -> None:
+def test_controls_have_accessible_names_and_work_by_keyboard(page: Any, env: PageEnv) -> None:
     tree = page.execute_cdp_cmd("Accessibility.getFullAXTree", {})["nodes"]
     roles = ("button", "combobox", "image", "link", "progressbar", "searchbox", "textbox")
-    found = [node for node in tree if node.get("role", {}).get("value") in roles]
-    assert {node["role"]["value"] for node in found} >= {"button", "combobox", "progressbar"}
-    assert [node for node in found if not node["name"]["value"]] == []
+    controls = [node for node in tree if node.get("role", {}).get("value") in roles]
+    assert {node["role"]["value"] for node in controls} >= {"button", "combobox", "progressbar"}
+    assert [node for node in controls if not node["name"]["value"]] == []
     type_in = ActionChains(page).send_keys
     reached = []
     for _ in range(5):
         type_in(Keys.TAB).perform()
         reached.append(page.execute_script("return document.activeElement.id || 'skip'"))
-    assert reached == ["skip", "person", "filter", "only", "sort"]
+    assert reached == ["skip", "account", "filter", "only", "sort"]
     outline = page.execute_script("return getComputedStyle(document.activeElement).outlineStyle")
     assert outline != "none"
-    one(page, "#more").send_keys(Keys.ENTER)
-    until(lambda: rows(page) == 200)
+    find(page, "#more").send_keys(Keys.ENTER)
+    until(lambda: row_count(page) == 200)
     assert page.execute_script(
         "return document.activeElement === document.querySelectorAll('#vms > li')[100]"
     )
 
 
-def test_filter_show_and_sort_are_kept_in_the_address(page: Any, scene: Scene) -> None:
-    only(page, "VM-0777")
+def test_filter_and_sort_order_are_kept_in_the_url(page: Any, env: PageEnv) -> None:
+    filter_rows(page, "VM-0777")
     assert text(page, "#count").startswith(f"1 VM of {BUSY:,}")
-    one(page, "#only").send_keys("no living owner")
-    until(lambda: not rows(page))
-    assert text(page, "#none") == "No VM matches."
-    one(page, "#filter").clear()
-    one(page, "#sort").send_keys("longest held first")
-    until(lambda: rows(page) == 100)
+    find(page, "#only").send_keys("owner lost")
+    until(lambda: not row_count(page))
+    assert text(page, "#empty") == "No VM matches."
+    find(page, "#filter").clear()
+    find(page, "#sort").send_keys("longest held first")
+    until(lambda: row_count(page) == 100)
     assert text(page, "#count").startswith(f"{BUSY // 20} VMs of {BUSY:,}")
     page.refresh()
-    until(lambda: rows(page) == 100 and one(page, "#only").get_attribute("value") == "lost")
+    until(lambda: row_count(page) == 100 and find(page, "#only").get_attribute("value") == "lost")
     assert "only=lost&sort=held" in page.current_url
     size, namespace, name = page.title.split(" – ")
     assert (size, name) == (f"{BUSY:,}", "distjob")
     assert namespace
 
 
-def test_who_waits_for_whom_and_how_far_a_long_job_is(page: Any, scene: Scene) -> None:
-    with scene.jobs.begin_async("vm-long", "backup", api="nightly") as lease:
+def test_page_shows_waiters_phase_and_progress(page: Any, env: PageEnv) -> None:
+    with env.jobs.begin_async("vm-long", "backup", api="nightly") as lease:
         lease.set_phase("flush")
         lease.set_progress(30, 40, "GiB")
-        with ThreadPoolExecutor(1) as pool, connect(scene.settings | {"controller": "z"}) as other:
-            done = pool.submit(wait_once, other, "vm-long")
-            only(page, "vm-long flush")
+        with ThreadPoolExecutor(1) as pool, connect(env.settings | {"controller": "z"}) as other:
+            done = pool.submit(begin_and_end, other, "vm-long")
+            filter_rows(page, "vm-long flush")
             until(lambda: "waits for async backup of ctl-a" in text(page, ".waiters"))
             until(lambda: "75 %, 30 of 40 GiB" in text(page, ".holders"))
             assert "phase flush" in text(page, ".holders")
-            assert one(page, "progress").get_property("value") == 30
+            assert find(page, "progress").get_property("value") == 30
             lease.end()
             done.result(30)
-    until(lambda: not rows(page))
+    until(lambda: not row_count(page))
 
 
-def wait_once(client: Client, name: str) -> None:
+def begin_and_end(client: Client, name: str) -> None:
     client.begin(name, Job.MODIFY).end()
 
 
-def test_a_begin_elsewhere_is_seen_within_a_second(page: Any, scene: Scene) -> None:
+def test_new_job_appears_within_a_second(page: Any, env: PageEnv) -> None:
     """On an idle machine a read of all VMs takes 0.1 s. On a busy one the limit grows with it."""
-    one(page, "#filter").send_keys("vm-elsewhere")
+    find(page, "#filter").send_keys("vm-elsewhere")
     numbers = itertools.count()
 
     def seen_in_time() -> bool:
-        until(lambda: not rows(page))
+        until(lambda: not row_count(page))
         reading = clock.monotonic()
-        scene.jobs.list()
+        env.jobs.list()
         begun = clock.monotonic()
-        with scene.jobs.begin(f"vm-elsewhere-{next(numbers)}", Job.QUERY):
-            until(lambda: rows(page) == 1)
+        with env.jobs.begin(f"vm-elsewhere-{next(numbers)}", Job.QUERY):
+            until(lambda: row_count(page) == 1)
             return clock.monotonic() - begun < max(1.0, 10 * (begun - reading))
 
     until(seen_in_time, 60.0)
 
 
-def test_an_abort_by_somebody_with_a_token(page: Any, scene: Scene) -> None:
-    with scene.jobs.begin_async("vm-abort", "migration out") as lease:
-        only(page, "vm-abort")
+def test_signed_in_user_can_abort_a_job(page: Any, env: PageEnv) -> None:
+    with env.jobs.begin_async("vm-abort", "migration out") as lease:
+        filter_rows(page, "vm-abort")
         assert page.find_elements(By.CSS_SELECTOR, ".actions button") == []
         sign_in(page, "0" * 32)
-        until(lambda: "known here" in text(page, "#problem"))
-        one(page, "#cancel").click()
+        until(lambda: "missing or invalid" in text(page, "#dialog-error"))
+        find(page, "#cancel").click()
         sign_in(page, TOKEN)
-        until(lambda: text(page, "#person") == "Sign out anna")
-        press(page, "[data-key=abort]")
-        picture(page, "serve-abort")
-        one(page, "#reason").send_keys("the target is full", Keys.ENTER)
-        asked = lease.wait_abort(30)
-        assert asked
-        assert asked.reason == "anna: the target is full"
+        until(lambda: text(page, "#account") == "Sign out anna")
+        click_when_present(page, "[data-key=abort]")
+        save_screenshot(page, "serve-abort")
+        find(page, "#reason").send_keys("the target is full", Keys.ENTER)
+        abort_request = lease.wait_abort(30)
+        assert abort_request
+        assert abort_request.reason == "anna: the target is full"
         until(lambda: "anna: the target is full" in text(page, ".abort"))
-        assert text(page, "#said").endswith("asked to abort: async migration out of ctl-a")
-    complaints = [each["message"] for each in page.get_log("browser")]
-    assert [each for each in complaints if "401" not in each] == []  # the wrong token's
+        assert text(page, "#notice").endswith("asked to abort: async migration out of ctl-a")
+    log_messages = [message["message"] for message in page.get_log("browser")]
+    assert [
+        message for message in log_messages if "401" not in message
+    ] == []  # The wrong token causes a 401.
 
 
 def sign_in(browser: Any, token: str) -> None:
-    one(browser, "#person").click()
-    one(browser, "#token").send_keys(token, Keys.ENTER)
+    find(browser, "#account").click()
+    find(browser, "#token").send_keys(token, Keys.ENTER)
 
 
-def test_a_job_is_broken_by_force(page: Any, scene: Scene) -> None:
-    lease = scene.jobs.begin("vm-evict", Job.MODIFY)
-    only(page, "vm-evict")
+def test_signed_in_user_can_evict_a_job(page: Any, env: PageEnv) -> None:
+    lease = env.jobs.begin("vm-evict", Job.MODIFY)
+    filter_rows(page, "vm-evict")
     sign_in(page, TOKEN)
-    until(lambda: text(page, "#person") == "Sign out anna")
-    press(page, "[data-key=evict]")
-    one(page, "#yes").click()
-    until(lambda: text(page, "#problem") == "Choose at least one job.")
-    one(page, "#body input").click()
-    one(page, "#yes").click()
+    until(lambda: text(page, "#account") == "Sign out anna")
+    click_when_present(page, "[data-key=evict]")
+    find(page, "#confirm").click()
+    until(lambda: text(page, "#dialog-error") == "Choose at least one job.")
+    find(page, "#body input").click()
+    find(page, "#confirm").click()
     until(lambda: lease.lost)
-    until(lambda: not rows(page))
+    until(lambda: not row_count(page))
 
 
-def test_the_focus_comes_back_from_a_dialog(page: Any, scene: Scene) -> None:
-    """To the button that was pressed, though the VM was drawn anew; to the list, if it has gone."""
+def test_focus_returns_after_a_dialog_closes(page: Any, env: PageEnv) -> None:
+    """Focus returns to the re-rendered button, or to the filter if no row is left."""
     focused = "return document.activeElement.dataset.key ?? document.activeElement.id"
-    with scene.jobs.begin_async("vm-focus", "migration out") as lease:
-        only(page, "vm-focus")
+    with env.jobs.begin_async("vm-focus", "migration out") as lease:
+        filter_rows(page, "vm-focus")
         sign_in(page, TOKEN)
         press_by_keyboard(page, "[data-key=abort]")
         lease.set_phase("copy")
         until(lambda: "phase copy" in text(page, ".holders"))
         ActionChains(page).send_keys(Keys.ESCAPE).perform()
         until(lambda: page.execute_script(focused) == "abort")
-    until(lambda: not rows(page))
+    until(lambda: not row_count(page))
     assert page.execute_script(focused) == "filter"
 
 
 def press_by_keyboard(browser: Any, css: str) -> None:
     until(lambda: browser.find_elements(By.CSS_SELECTOR, css))
-    one(browser, css).send_keys(Keys.ENTER)
-    until(lambda: one(browser, "#dialog").get_property("open"))
+    find(browser, css).send_keys(Keys.ENTER)
+    until(lambda: find(browser, "#dialog").get_property("open"))
 
 
-def test_names_are_text_whatever_they_say(page: Any, scene: Scene) -> None:
+def test_html_in_names_is_shown_as_text(page: Any, env: PageEnv) -> None:
     name = "<img src=x onerror=alert(1)>"
-    with scene.jobs.begin(name, Job.MODIFY, api="<script>alert(2)</script>"):
-        only(page, "onerror")
+    with env.jobs.begin(name, Job.MODIFY, api="<script>alert(2)</script>"):
+        filter_rows(page, "onerror")
         assert text(page, "#vms h2") == name
         assert page.find_elements(By.CSS_SELECTOR, "#vms img, #vms script") == []
-    until(lambda: not rows(page))
+    until(lambda: not row_count(page))
 
 
-BLOCKED = """
+TRIGGER_CSP_VIOLATIONS = """
 const done = arguments[0], refused = {};
 document.addEventListener("securitypolicyviolation", (event) => {
   refused[event.violatedDirective] = true;
@@ -330,45 +334,45 @@ fetch("https://elsewhere.invalid/").catch(() => null);
 """
 
 
-def test_nothing_comes_from_elsewhere(browser: Any, scene: Scene) -> None:
-    look(browser, 1400, 900)
-    shown(browser, scene, "")
+def test_page_cannot_load_resources_from_other_origins(browser: Any, env: PageEnv) -> None:
+    set_screen(browser, 1400, 900)
+    load_page(browser, env, "")
     entries = "return performance.getEntriesByType('resource').map((entry) => entry.name)"
     names = browser.execute_script(entries)
     assert len(names) >= 5
-    assert [name for name in names if not name.startswith(scene.server.url)] == []
+    assert [name for name in names if not name.startswith(env.server.url)] == []
     refused = ["connect-src", "require-trusted-types-for", "style-src-elem"]
-    assert browser.execute_async_script(BLOCKED) == refused
+    assert browser.execute_async_script(TRIGGER_CSP_VIOLATIONS) == refused
     with pytest.raises(Exception, match="TrustedScriptURL"):
         browser.execute_script("document.createElement('script').src = 'https://elsewhere.invalid'")
     browser.get_log("browser")
 
 
-def test_a_store_that_is_killed(page: Any, scene: Scene) -> None:
-    """The last of all: the jobs stay, and so does what was seen of them."""
+def test_store_outage_is_shown_with_the_last_known_state(page: Any, env: PageEnv) -> None:
+    """This test comes late because it restarts the module's Redis server."""
     before = text(page, "#count")
-    scene.redis.kill()
+    env.redis.kill()
     until(lambda: text(page, "#state") == "store unreachable")
     assert text(page, "#trouble").startswith("The store has not answered since ")
-    assert "The page shows the state of " in text(page, "#trouble")
+    assert "The page shows the state as of " in text(page, "#trouble")
     assert text(page, "#count") == before
-    assert scene.server.ask("/readyz").status == 503
-    picture(page, "serve-away")
-    scene.redis.start()
+    assert env.server.request("/readyz").status == 503
+    save_screenshot(page, "serve-away")
+    env.redis.start()
     until(lambda: text(page, "#state") == "live")
-    assert not one(page, "#trouble").is_displayed()
-    until(lambda: json.loads(scene.server.ask("/readyz").body)["ready"])
+    assert not find(page, "#trouble").is_displayed()
+    until(lambda: json.loads(env.server.request("/readyz").body)["ready"])
 
 
-def test_a_vm_that_can_not_be_read_says_why(page: Any, scene: Scene) -> None:
-    store = open_backend(load(scene.settings))
-    session = store.open_session(60.0, "vandal")
-    broken = store.commit("vm-broken", ABSENT, b"theirs", session, ())
+def test_unreadable_vm_shows_the_reason(page: Any, env: PageEnv) -> None:
+    store = open_backend(load(env.settings))
+    session = store.open_session(60.0, "corrupter")
+    broken = store.commit("vm-broken", ABSENT, b"junk", session, ())
     assert isinstance(broken, Committed)
-    only(page, "vm-broken")
+    filter_rows(page, "vm-broken")
     assert text(page, ".badge") == "unreadable"
     assert "the store holds a broken record" in text(page, ".holders")
     store.commit("vm-broken", broken.version, None, session, ())
-    until(lambda: not rows(page))
+    until(lambda: not row_count(page))
     store.close_session(session)
     store.close()

@@ -1,4 +1,4 @@
-"""tooz's own tests of locks, on each store that is a driver of tooz's."""
+"""Run tooz's own lock tests against the distjob driver for each store."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ import pytest
 from support.fixtures.stores import section_of
 
 SCRIPT = Path(__file__).parent.parent / "scripts" / "run_tooz_suite.py"
-SHARED = {
+SHARED_LOCK_TESTS = {
     "test_get_lock_locking_exclusive_and_shared",
     "test_get_lock_locking_shared_and_exclusive",
     "test_get_shared_lock",
     "test_get_shared_lock_locking_same_lock_twice",
     "test_get_shared_lock_locking_two_lock",
 }
-"""Refused, as tooz would have it."""
-NOT_NEEDED = {"test_heartbeat", "test_heartbeat_loop"}
-ACROSS_HOSTS = {"test_connection_error_bad_host"}
+"""These tests are skipped because the driver raises tooz.NotImplemented for shared locks."""
+HEARTBEAT_TESTS = {"test_heartbeat", "test_heartbeat_loop"}
+NETWORK_TESTS = {"test_connection_error_bad_host"}
 
 
-def url_of(kind: str, request: pytest.FixtureRequest, folder: Path) -> str:
+def coordinator_url(kind: str, request: pytest.FixtureRequest, folder: Path) -> str:
     section = section_of(kind, request, folder)
     match kind:
         case "sqlite":
@@ -38,14 +38,14 @@ def url_of(kind: str, request: pytest.FixtureRequest, folder: Path) -> str:
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "etcd", "zookeeper"])
-def test_tooz_is_content_with_the_locks(
+def test_tooz_lock_suite_passes(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
     pytest.importorskip("tooz.tests.test_coordination")
-    url = url_of(kind, request, tmp_path)
+    url = coordinator_url(kind, request, tmp_path)
     separator = "&" if "?" in url else "?"
     environment = os.environ | {"TOOZ_TEST_URL": f"{url}{separator}namespace={fresh_namespace}"}
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, str(SCRIPT)],
         env=environment,
         capture_output=True,
@@ -53,12 +53,12 @@ def test_tooz_is_content_with_the_locks(
         check=True,
         timeout=100,
     )
-    told = json.loads(done.stdout)
-    assert told["failed"] == {}
-    assert {"test_get_lock", "test_get_lock_release_broken", *ACROSS_HOSTS} <= {
-        *told["passed"],
-        *(ACROSS_HOSTS if kind == "sqlite" else ()),
+    report = json.loads(result.stdout)
+    assert report["failed"] == {}
+    assert {"test_get_lock", "test_get_lock_release_broken", *NETWORK_TESTS} <= {
+        *report["passed"],
+        *(NETWORK_TESTS if kind == "sqlite" else ()),
     }
-    assert set(told["skipped"]) == SHARED | NOT_NEEDED | (
-        ACROSS_HOSTS if kind == "sqlite" else set()
+    assert set(report["skipped"]) == SHARED_LOCK_TESTS | HEARTBEAT_TESTS | (
+        NETWORK_TESTS if kind == "sqlite" else set()
     )

@@ -1,9 +1,9 @@
-"""Runs tests of tooz's own, as they were released with it, on the coordinator of a URL.
+"""Run the lock tests that ship with tooz against one coordinator URL.
 
     TOOZ_TEST_URL=distjob+redis://localhost python tests/scripts/run_tooz_suite.py
 
-prints, as JSON, which have passed, were skipped and have failed, and why. A program of its own:
-some of the tests start processes, which load the tests anew.
+Prints the passed, skipped and failed tests as JSON, with reasons. This is a separate program
+because some of tooz's tests start processes that import the test module again.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import sys
 import unittest
 from typing import Any
 
-OTHERS = ("started", "stop_first", "connection_error", "heartbeat")
-"""What else there is to a coordinator, beside its locks, that is offered."""
+OTHER_FEATURES = ("started", "stop_first", "connection_error", "heartbeat")
+"""Parts of the names of the tests of supported coordinator features other than locks."""
 
 
 def main() -> None:
@@ -24,19 +24,22 @@ def main() -> None:
     names = [
         name
         for name in loader.getTestCaseNames(test_coordination.TestAPI)
-        if "lock" in name or any(word in name for word in OTHERS)
+        if "lock" in name or any(word in name for word in OTHER_FEATURES)
     ]
     suite = unittest.TestSuite(test_coordination.TestAPI(name) for name in names)
     result = unittest.TestResult()
     suite.run(result)
 
-    def told(pairs: Any) -> dict[str, str]:
-        return {test.id().rpartition(".")[2]: str(why).strip() for test, why in pairs}
+    def reasons_by_name(pairs: Any) -> dict[str, str]:
+        return {test.id().rpartition(".")[2]: str(reason).strip() for test, reason in pairs}
 
-    skipped, failed = told(result.skipped), told([*result.errors, *result.failures])
+    skipped, failed = (
+        reasons_by_name(result.skipped),
+        reasons_by_name([*result.errors, *result.failures]),
+    )
     passed = [name for name in names if name not in skipped and name not in failed]
-    found = {"passed": passed, "skipped": skipped, "failed": failed}
-    sys.stdout.write(json.dumps(found))
+    report = {"passed": passed, "skipped": skipped, "failed": failed}
+    sys.stdout.write(json.dumps(report))
 
 
 if __name__ == "__main__":

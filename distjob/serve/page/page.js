@@ -1,208 +1,209 @@
-// Keeps what the server has told, and draws as much of it as is wanted.
+// The page's entry point: receives the server's event stream, and renders the filtered list of VMs.
 
-import * as act from "./act.js";
-import { draw, eachOnce, long, mood, strip } from "./row.js";
-import { now, plural, setClock, tick, timeOfDay } from "./words.js";
+import * as actions from "./actions.js";
+import { asyncJob, renderHistory, renderRow, uniqueJobs, vmState } from "./row.js";
+import { now, plural, setServerTime, timeOfDay, updateAges } from "./dom.js";
 
 const $ = (id) => document.getElementById(id);
-const PAGE = 100; // VMs drawn at first, and with each "more"
-const SILENT = 15_000; // ms without a word from the server, which speaks every 5 s
+const PAGE_SIZE = 100; // rows shown at first, and added by each click on "more"
+const STREAM_TIMEOUT_MS = 15_000; // the server sends a message at least every 5 s
 
-const vms = new Map();
-const items = new Map();
-const choice = { filter: "", only: "all", sort: "name" };
-let store = null;
+const vms = new Map(); // the status of each busy VM, by name
+const items = new Map(); // the <li> of each rendered VM, by name
+const controls = { filter: "", only: "all", sort: "name" };
+let store = null; // whether the server can read the store; null before the first update
 let namespace = "";
-let span = 300;
-let limit = PAGE;
-let heard = Date.now();
+let span = 300; // seconds of history
+let limit = PAGE_SIZE;
+let lastMessageAt = Date.now();
 let source = null;
-let broken = false;
-let drawn = false;
+let streamFailed = false;
+let renderPending = false;
 
-// -- what the server tells ------------------------------------------------------------------------
+// -- the event stream -----------------------------------------------------------------------------
 
-function listen() {
-  hush();
-  heard = Date.now();
+function connect() {
+  disconnect();
+  lastMessageAt = Date.now();
   source = new EventSource("v1/events");
   source.addEventListener("hello", (event) => {
-    const told = JSON.parse(event.data);
-    ({ namespace } = told);
-    if (told.writable && $("person").hidden) act.start(said);
+    const message = JSON.parse(event.data);
+    ({ namespace } = message);
+    if (message.writable && $("account").hidden) actions.init(onAction);
   });
   source.onmessage = (event) => {
-    heard = Date.now();
-    broken = false;
-    const told = JSON.parse(event.data);
-    setClock(told.now);
-    ({ store, span } = told);
-    if (told.whole) vms.clear();
-    for (const vm of told.vms) vms.set(vm.vm, vm);
-    for (const name of told.gone) vms.delete(name);
-    state();
-    redraw();
+    lastMessageAt = Date.now();
+    streamFailed = false;
+    const message = JSON.parse(event.data);
+    setServerTime(message.now);
+    ({ store, span } = message);
+    if (message.whole) vms.clear();
+    for (const vm of message.vms) vms.set(vm.vm, vm);
+    for (const name of message.gone) vms.delete(name);
+    renderStatus();
+    scheduleRender();
   };
   source.onerror = () => {
-    broken = true;
-    state();
+    streamFailed = true;
+    renderStatus();
   };
 }
 
-function hush() {
+function disconnect() {
   source?.close();
   source = null;
 }
 
-// A browser has six connections to a server, for all its tabs: those that nobody sees let go of
-// theirs, and so do pages that were left and may be come back to.
-function whileSeen() {
-  if (document.hidden) hush();
-  else if (!source) listen();
+// A browser allows six connections per server across all tabs. So hidden tabs close their stream,
+// as do pages in the back/forward cache.
+function connectIfVisible() {
+  if (document.hidden) disconnect();
+  else if (!source) connect();
 }
 
-function state() {
-  const lost = broken || Date.now() - heard > SILENT;
-  let [kind, word, text] = ["live", "live", ""];
-  if (lost && store === null) [kind, word] = ["wait", "connecting"];
-  else if (lost) [kind, word, text] = ["away", "disconnected", `distjob serve does not answer. The page shows the state of ${timeOfDay(store.seen ?? now())}.`];
+function renderStatus() {
+  const lost = streamFailed || Date.now() - lastMessageAt > STREAM_TIMEOUT_MS;
+  let [kind, label, text] = ["live", "live", ""];
+  if (lost && store === null) [kind, label] = ["connecting", "connecting"];
+  else if (lost) [kind, label, text] = ["error", "disconnected", `distjob serve is not responding. The page shows the state as of ${timeOfDay(store.seen ?? now())}.`];
   else if (!store.up) {
-    const shown = store.seen ? `The page shows the state of ${timeOfDay(store.seen)}.` : "It was never read.";
-    [kind, word, text] = ["away", "store unreachable", `The store has not answered since ${timeOfDay(store.since)}: ${store.trouble.replace(/[.]$/, "")}. ${shown}`];
+    const shown = store.seen ? `The page shows the state as of ${timeOfDay(store.seen)}.` : "No data has been read yet.";
+    [kind, label, text] = ["error", "store unreachable", `The store has not answered since ${timeOfDay(store.since)}: ${store.trouble.replace(/[.]$/, "")}. ${shown}`];
   }
   $("state").dataset.state = kind;
-  say("state", word);
-  say("trouble", text);
+  setText("state", label);
+  setText("trouble", text);
   $("trouble").hidden = text === "";
-  document.body.classList.toggle("old", kind === "away");
+  document.body.classList.toggle("stale", kind === "error");
 }
 
-function said(text) {
-  if (text) say("said", text);
-  for (const item of items.values()) item.vm = null; // the buttons have changed
-  redraw();
+function onAction(text) {
+  if (text) setText("notice", text);
+  for (const item of items.values()) item.vm = null; // the buttons have changed, so re-render every row
+  scheduleRender();
 }
 
-function say(id, text) {
+function setText(id, text) {
   if ($(id).textContent !== text) $(id).textContent = text;
 }
 
-// -- what is drawn --------------------------------------------------------------------------------
+// -- rendering ------------------------------------------------------------------------------------
 
-const KEEPS = {
+const FILTERS = {
   all: () => true,
   waited: (vm) => vm.waiters.length > 0,
-  async: (vm) => Boolean(long(vm)),
+  async: (vm) => Boolean(asyncJob(vm)),
   abort: (vm) => vm.holders.some((job) => job.abort),
-  lost: (vm) => mood(vm) === "lost",
+  lost: (vm) => vmState(vm) === "lost",
 };
 const oldest = (jobs) => Math.min(Infinity, ...jobs.map((job) => job.since));
 const byName = new Intl.Collator(undefined, { numeric: true }).compare;
-const less = (a, b) => (a === b ? 0 : a < b ? -1 : 1);
+const compare = (a, b) => (a === b ? 0 : a < b ? -1 : 1);
 const SORTS = {
   name: () => 0,
-  held: (a, b) => less(oldest(a.holders), oldest(b.holders)),
-  waiting: (a, b) => less(oldest(a.waiters), oldest(b.waiters)),
+  held: (a, b) => compare(oldest(a.holders), oldest(b.holders)),
+  waiting: (a, b) => compare(oldest(a.waiters), oldest(b.waiters)),
   crowd: (a, b) => b.waiters.length - a.waiters.length,
-  new: (a, b) => less(newest(b), newest(a)),
+  new: (a, b) => compare(newest(b), newest(a)),
 };
 const newest = (vm) => Math.max(...[...vm.holders, ...vm.waiters].map((job) => job.since));
 
-function text(vm) {
-  vm.text ??= [vm.vm, ...eachOnce([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase])]
+// Return the lower-case text that the filter searches, cached on the VM.
+function searchText(vm) {
+  vm.searchText ??= [vm.vm, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase])]
     .join("\n")
     .toLowerCase();
-  return vm.text;
+  return vm.searchText;
 }
 
-function chosen() {
-  const words = choice.filter.toLowerCase().split(/\s+/).filter(Boolean);
-  const keeps = KEEPS[choice.only];
-  const sort = SORTS[choice.sort];
+function matchingVms() {
+  const words = controls.filter.toLowerCase().split(/\s+/).filter(Boolean);
+  const passesFilter = FILTERS[controls.only];
+  const sort = SORTS[controls.sort];
   return [...vms.values()]
-    .filter((vm) => (vm.unreadable || keeps(vm)) && words.every((word) => text(vm).includes(word)))
+    .filter((vm) => (vm.unreadable || passesFilter(vm)) && words.every((word) => searchText(vm).includes(word)))
     .sort((a, b) => sort(a, b) || byName(a.vm, b.vm));
 }
 
-function redraw() {
-  if (drawn) return;
-  drawn = true;
+function scheduleRender() {
+  if (renderPending) return;
+  renderPending = true;
   requestAnimationFrame(() => {
-    drawn = false;
-    drawAll(chosen());
+    renderPending = false;
+    renderList(matchingVms());
   });
 }
 
-function drawAll(all) {
+function renderList(all) {
   const list = $("vms");
-  const some = all.slice(0, limit);
-  const names = new Set(some.map((vm) => vm.vm));
-  let left = false; // by the keyboard's focus, whose VM has gone
+  const visible = all.slice(0, limit);
+  const names = new Set(visible.map((vm) => vm.vm));
+  let focusRemoved = false; // whether a removed row had the keyboard focus
   for (const [name, item] of items) {
     if (names.has(name)) continue;
-    left ||= item.contains(document.activeElement);
+    focusRemoved ||= item.contains(document.activeElement);
     item.remove();
     items.delete(name);
   }
-  some.forEach((vm, index) => {
+  visible.forEach((vm, index) => {
     let item = items.get(vm.vm);
     if (!item) {
       items.set(vm.vm, (item = document.createElement("li")));
       item.dataset.vm = vm.vm;
     }
-    if (item.vm !== vm) draw(item, vm, span, act.actions(vm));
+    if (item.vm !== vm) renderRow(item, vm, span, actions.actionButtons(vm));
     item.vm = vm;
     if (list.children[index] !== item) list.insertBefore(item, list.children[index] ?? null);
   });
-  if (left) (some.length ? list : $("filter")).focus();
-  counts(all, some);
+  if (focusRemoved) (visible.length ? list : $("filter")).focus();
+  renderCounts(all, visible);
 }
 
-function counts(all, some) {
+function renderCounts(all, visible) {
   const waiting = all.reduce((sum, vm) => sum + vm.waiters.length, 0);
-  const of = all.length < vms.size ? ` of ${vms.size.toLocaleString()}` : "";
-  const more = all.length - some.length;
-  say("count", store ? `${plural(all.length, "VM")}${of}, ${waiting.toLocaleString()} waiting${more ? `; ${some.length.toLocaleString()} shown` : ""}` : "");
-  say("more", `Show ${Math.min(more, PAGE)} more of ${more.toLocaleString()}`);
+  const ofTotal = all.length < vms.size ? ` of ${vms.size.toLocaleString()}` : "";
+  const more = all.length - visible.length;
+  setText("count", store ? `${plural(all.length, "VM")}${ofTotal}, ${waiting.toLocaleString()} waiting${more ? `; ${visible.length.toLocaleString()} shown` : ""}` : "");
+  setText("more", `Show ${Math.min(more, PAGE_SIZE)} more of ${more.toLocaleString()}`);
   $("more").hidden = more === 0;
-  say("none", vms.size ? "No VM matches." : `All VMs are idle in namespace ${namespace}.`);
-  $("none").hidden = all.length > 0 || !store?.seen;
+  setText("empty", vms.size ? "No VM matches." : `All VMs are idle in namespace ${namespace}.`);
+  $("empty").hidden = all.length > 0 || !store?.seen;
   document.title = `${vms.size.toLocaleString()} – ${namespace} – distjob`;
 }
 
-// -- what somebody chooses ------------------------------------------------------------------------
+// -- user input and timers ------------------------------------------------------------------------
 
-function choose() {
-  for (const id of Object.keys(choice)) choice[id] = $(id).value;
-  limit = PAGE;
-  const query = new URLSearchParams(Object.entries(choice).filter(([, value]) => value && value !== "all" && value !== "name"));
+function applyControls() {
+  for (const id of Object.keys(controls)) controls[id] = $(id).value;
+  limit = PAGE_SIZE;
+  const query = new URLSearchParams(Object.entries(controls).filter(([, value]) => value && value !== "all" && value !== "name"));
   history.replaceState(null, "", query.size ? `?${query}` : location.pathname);
-  redraw();
+  scheduleRender();
 }
 
-for (const [id, value] of new URLSearchParams(location.search)) if (id in choice) $(id).value = value;
+for (const [id, value] of new URLSearchParams(location.search)) if (id in controls) $(id).value = value;
 for (const id of ["only", "sort"]) if (!$(id).value) $(id).selectedIndex = 0;
-$("choice").addEventListener("input", choose);
-$("choice").addEventListener("submit", (event) => event.preventDefault());
+$("controls").addEventListener("input", applyControls);
+$("controls").addEventListener("submit", (event) => event.preventDefault());
 $("more").addEventListener("click", () => {
   const first = limit;
-  limit += PAGE;
-  drawAll(chosen());
+  limit += PAGE_SIZE;
+  renderList(matchingVms());
   const next = $("vms").children[first];
   next?.setAttribute("tabindex", "-1");
   next?.focus();
 });
-setInterval(() => tick($("vms")), 1_000);
+setInterval(() => updateAges($("vms")), 1_000);
 setInterval(() => {
-  for (const item of items.values()) if (item.vm) strip(item, item.vm, span);
+  for (const item of items.values()) if (item.vm) renderHistory(item, item.vm, span);
 }, 5_000);
 setInterval(() => {
   if (!source) return;
-  state();
-  if (source.readyState === EventSource.CLOSED || Date.now() - heard > SILENT) listen();
+  renderStatus();
+  if (source.readyState === EventSource.CLOSED || Date.now() - lastMessageAt > STREAM_TIMEOUT_MS) connect();
 }, 3_000);
-document.addEventListener("visibilitychange", whileSeen);
-addEventListener("pagehide", hush);
-addEventListener("pageshow", whileSeen);
-choose();
-whileSeen();
+document.addEventListener("visibilitychange", connectIfVisible);
+addEventListener("pagehide", disconnect);
+addEventListener("pageshow", connectIfVisible);
+applyControls();
+connectIfVisible();

@@ -1,107 +1,110 @@
-// One VM: who holds it, who waits for whom, and a strip of its last minutes.
+// Renders one VM's row: its holders, its waiters, and a strip that shows its recent history.
 
-import { h, now, plural, since } from "./words.js";
+import { ageElement, element, now, plural } from "./dom.js";
 
-const SHOWN = 3; // who wait, before the rest is folded
+const VISIBLE_WAITERS = 3; // further waiters are collapsed
 const SVG = "http://www.w3.org/2000/svg";
-const WORDS = { held: "held", waited: "others wait", lost: "owner lost", unreadable: "unreadable", idle: "idle" };
+const STATE_LABELS = { held: "held", waited: "has waiters", lost: "owner lost", unreadable: "unreadable", idle: "idle" };
 
-export function mood(vm) {
+// Return the most severe state of a busy VM. Must match vm_state in snapshot.py.
+export function vmState(vm) {
   if (vm.unreadable) return "unreadable";
   return vm.holders.some((job) => job.left || !job.alive) ? "lost" : vm.waiters.length ? "waited" : "held";
 }
 
-export const long = (vm) => vm.holders.find((job) => job.slot === "async");
+export const asyncJob = (vm) => vm.holders.find((job) => job.slot === "async");
 
-export const eachOnce = (jobs) => [...new Map(jobs.map((job) => [job.ticket, job])).values()];
+// A job that holds two slots is listed twice. Keep one entry per ticket.
+export const uniqueJobs = (jobs) => [...new Map(jobs.map((job) => [job.ticket, job])).values()];
 
-export function draw(item, vm, span, actions) {
+export function renderRow(item, vm, span, actions) {
   const focused = item.contains(document.activeElement) ? document.activeElement.dataset.key : null;
   const open = item.querySelector("details")?.open;
-  item.className = mood(vm);
+  item.className = vmState(vm);
   item.replaceChildren(
-    h("div", { class: "name" }, h("h2", {}, vm.vm), badge(vm), h("div", { class: "strip" })),
+    element("div", { class: "name" }, element("h2", {}, vm.vm), badge(vm), element("div", { class: "strip" })),
     vm.unreadable
-      ? h("p", { class: "holders" }, vm.unreadable)
-      : h("ul", { class: "holders", "aria-label": "holds" }, ...eachOnce(vm.holders).map((job) => holder(vm, job))),
+      ? element("p", { class: "holders" }, vm.unreadable)
+      : element("ul", { class: "holders", "aria-label": "holders" }, ...uniqueJobs(vm.holders).map((job) => holder(vm, job))),
     waiters(vm, open),
-    h("div", { class: "actions" }, ...actions),
+    element("div", { class: "actions" }, ...actions),
   );
-  strip(item, vm, span);
+  renderHistory(item, vm, span);
   if (focused) item.querySelector(`[data-key="${focused}"]`)?.focus();
 }
 
-export function strip(item, vm, span) {
+// Draw the last `span` seconds of the VM's history as coloured bars.
+export function renderHistory(item, vm, span) {
   const end = now();
   const start = end - span;
   const svg = document.createElementNS(SVG, "svg");
-  const times = {};
+  const durations = {};
   svg.setAttribute("viewBox", `0 0 ${span} 8`);
   svg.setAttribute("preserveAspectRatio", "none");
   vm.strip.forEach(([at, kind], index) => {
     const from = Math.max(at, start);
     const to = Math.min(vm.strip[index + 1]?.[0] ?? end, end);
     if (to <= start || kind === "idle") return;
-    times[kind] = (times[kind] ?? 0) + to - from;
+    durations[kind] = (durations[kind] ?? 0) + to - from;
     const rect = document.createElementNS(SVG, "rect");
-    const facts = { x: from - start, width: Math.max(to - from, span / 150), height: 8, class: kind };
-    for (const [name, value] of Object.entries(facts)) rect.setAttribute(name, value);
+    const attributes = { x: from - start, width: Math.max(to - from, span / 150), height: 8, class: kind };
+    for (const [name, value] of Object.entries(attributes)) rect.setAttribute(name, value);
     svg.append(rect);
   });
-  const shares = Object.entries(times).map(([kind, time]) => `${WORDS[kind]} ${Math.round((100 * time) / span)} %`);
+  const shares = Object.entries(durations).map(([kind, time]) => `${STATE_LABELS[kind]} ${Math.round((100 * time) / span)} %`);
   svg.setAttribute("role", "img");
   svg.setAttribute("aria-label", `last ${plural(Math.round(span / 60), "minute")}: ${shares.join(", ") || "idle"}`);
   item.querySelector(".strip")?.replaceChildren(svg);
 }
 
 function badge(vm) {
-  if (vm.unreadable) return h("span", { class: "badge" }, "unreadable");
-  const left = vm.holders.find((job) => job.left)?.left;
+  if (vm.unreadable) return element("span", { class: "badge" }, "unreadable");
+  const ownerlessReason = vm.holders.find((job) => job.left)?.left;
   const text =
-    left ?? (mood(vm) === "lost" ? "session ended" : vm.waiters.length ? plural(vm.waiters.length, "waits", "wait") : "");
-  return text && h("span", { class: "badge" }, text);
+    ownerlessReason ?? (vmState(vm) === "lost" ? "session ended" : vm.waiters.length ? plural(vm.waiters.length, "waiter") : "");
+  return text && element("span", { class: "badge" }, text);
 }
 
 function holder(vm, job) {
   const slots = vm.holders.filter((other) => other.ticket === job.ticket).map((other) => other.slot);
-  const lets = job.slot === "async" && vm.mask ? `lets in ${vm.mask.join(", ")}` : "";
-  return h(
+  const maskText = job.slot === "async" && vm.mask ? `allows ${vm.mask.join(", ")}` : "";
+  return element(
     "li",
-    { class: job.left || !job.alive ? "job dead" : "job" },
-    h("p", { class: "what" }, h("strong", {}, job.job), " ", since(job.since), " ", note(`${slots.join(" + ")} slot, token ${job.token}`)),
-    h("p", { class: "who" }, ...owner(job)),
-    job.phase && h("p", {}, `phase ${job.phase}`),
+    { class: job.left || !job.alive ? "job ownerless" : "job" },
+    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`${slots.join(" + ")} slot, token ${job.token}`)),
+    element("p", { class: "owner" }, ...owner(job)),
+    job.phase && element("p", {}, `phase ${job.phase}`),
     job.progress && progress(job),
-    job.abort && h("p", { class: "abort" }, `asked to abort by ${job.abort.by.controller}`, job.abort.reason && `: ${job.abort.reason}`),
-    lets && h("p", {}, note(lets)),
+    job.abort && element("p", { class: "abort" }, `abort requested by ${job.abort.by.controller}`, job.abort.reason && `: ${job.abort.reason}`),
+    maskText && element("p", {}, note(maskText)),
   );
 }
 
 function owner(job) {
   const state = job.left ?? (job.alive ? "" : "session ended");
   const api = job.api && job.api !== job.job ? ` · ${job.api}` : "";
-  return [job.left ? "was " : "", h("b", {}, job.controller), " ", note(`${job.host}, pid ${job.pid}${api}`), state && " ", state && h("span", { class: "badge" }, state)];
+  return [job.left ? "last owner " : "", element("b", {}, job.controller), " ", note(`${job.host}, pid ${job.pid}${api}`), state && " ", state && element("span", { class: "badge" }, state)];
 }
 
 function progress({ job, progress: { done, total, unit } }) {
   const amount = (value) => Number(value.toPrecision(6)).toLocaleString();
   const text = `${amount(done)}${total == null ? "" : ` of ${amount(total)}`}${unit ? ` ${unit}` : ""}`;
   const known = total > 0;
-  const bar = h("progress", { max: known ? total : 1, value: known ? Math.min(done, total) : null, "aria-label": `progress of ${job}` });
+  const bar = element("progress", { max: known ? total : 1, value: known ? Math.min(done, total) : null, "aria-label": `progress of ${job}` });
   const share = known ? `${Math.round((100 * done) / total)} %, ` : "";
-  return h("p", { class: "progress" }, bar, " ", note(share + text));
+  return element("p", { class: "progress" }, bar, " ", note(share + text));
 }
 
 function waiters(vm, open) {
   const items = vm.waiters.map((job) => waiter(vm, job));
-  const list = (some, start) => h("ol", { class: "waiters", "aria-label": "waits", start }, ...some);
-  if (items.length <= SHOWN + 1) return items.length ? list(items, 1) : h("div", { class: "nobody" });
-  const rest = items.splice(SHOWN);
-  return h(
+  const list = (children, start) => element("ol", { class: "waiters", "aria-label": "waiters", start }, ...children);
+  if (items.length <= VISIBLE_WAITERS + 1) return items.length ? list(items, 1) : element("div", { class: "no-waiters" });
+  const rest = items.splice(VISIBLE_WAITERS);
+  return element(
     "div",
     {},
     list(items, 1),
-    h("details", { open: Boolean(open) }, h("summary", { "data-key": "rest" }, `${rest.length} more wait`), list(rest, SHOWN + 1)),
+    element("details", { open: Boolean(open) }, element("summary", { "data-key": "rest" }, `${rest.length} more waiting`), list(rest, VISIBLE_WAITERS + 1)),
   );
 }
 
@@ -110,12 +113,12 @@ function waiter(vm, job) {
     .map((ticket) => vm.holders.find((other) => other.ticket === ticket))
     .filter(Boolean)
     .map((other) => `${other.job} of ${other.controller}`);
-  return h(
+  return element(
     "li",
-    { class: job.alive ? "job" : "job dead" },
-    h("p", { class: "what" }, h("strong", {}, job.job), " ", since(job.since), " ", note(`waits for ${names.join(" and ") || "those before it"}`)),
-    h("p", { class: "who" }, ...owner(job)),
+    { class: job.alive ? "job" : "job ownerless" },
+    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`waits for ${names.join(" and ") || "earlier waiters"}`)),
+    element("p", { class: "owner" }, ...owner(job)),
   );
 }
 
-const note = (text) => h("small", {}, text);
+const note = (text) => element("small", {}, text);

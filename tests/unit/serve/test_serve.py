@@ -1,4 +1,4 @@
-"""What browsers are sent, who may change something, and what Prometheus reads."""
+"""The parts of ``distjob serve`` that need no server: snapshot, token file and metrics."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from distjob.config import load
 from distjob.errors import ConfigError, RecordError
 from distjob.protocol.status import JobStatus, VMStatus, unreadable_status
 from distjob.rules.jobs import Slot
-from distjob.serve import snapshot as pictures
-from distjob.serve.auth import People
+from distjob.serve import snapshot as snapshot_module
+from distjob.serve.auth import TokenFile
 from distjob.serve.metrics import exposition
-from distjob.serve.poller import Watcher
-from distjob.serve.snapshot import MOST_MOODS, SPAN, Picture
+from distjob.serve.poller import Poller
+from distjob.serve.snapshot import HISTORY_SECONDS, MAX_HISTORY_ITEMS, NamespaceSnapshot
 
-TODAY = 1_700_000_000.0
+NOW = 1_700_000_000.0
 
 
-def job(ticket: str = "t", *, seconds: float = 0.0, **facts: Any) -> JobStatus:
-    who: dict[str, Any] = {"controller": "a", "host": "h", "pid": 7, "session": "s"}
-    given = {"job": "modify", "slot": Slot.SYNC, "token": 5, "api": "x", "alive": True} | facts
-    return JobStatus(ticket=ticket, seconds=seconds, **(who | given))
+def job(ticket: str = "t", *, seconds: float = 0.0, **overrides: Any) -> JobStatus:
+    owner: dict[str, Any] = {"controller": "a", "host": "h", "pid": 7, "session": "s"}
+    fields = {"job": "modify", "slot": Slot.SYNC, "token": 5, "api": "x", "alive": True} | overrides
+    return JobStatus(ticket=ticket, seconds=seconds, **(owner | fields))
 
 
 def vm(name: str, version: int = 1, *holders: JobStatus, waiters: int = 0) -> VMStatus:
@@ -35,167 +35,169 @@ def vm(name: str, version: int = 1, *holders: JobStatus, waiters: int = 0) -> VM
     return VMStatus(vm=name, version=version, holders=held, waiters=waiting, mask=None)
 
 
-def cut(picture: Picture, revision: int, today: float = TODAY) -> Any:
-    return json.loads(picture.cut(revision, today))
+def changes(snapshot: NamespaceSnapshot, revision: int, now: float = NOW) -> Any:
+    return json.loads(snapshot.changes_since(revision, now))
 
 
-def test_a_browser_is_sent_the_whole_picture_and_then_what_changed() -> None:
-    picture = Picture()
-    picture.see([vm("a"), vm("b")], TODAY)
-    first = cut(picture, 0)
+def test_first_update_is_the_full_state_and_later_ones_are_changes() -> None:
+    snapshot = NamespaceSnapshot()
+    snapshot.update([vm("a"), vm("b")], NOW)
+    first = changes(snapshot, 0)
     assert first["whole"]
-    assert [one["vm"] for one in first["vms"]] == ["a", "b"]
-    picture.see([vm("a", 2), vm("c")], TODAY + 1)
-    then = cut(picture, first["revision"])
-    assert (then["whole"], then["gone"]) == (False, ["b"])
-    assert [one["vm"] for one in then["vms"]] == ["a", "c"]
-    assert cut(picture, then["revision"])["vms"] == []
+    assert [item["vm"] for item in first["vms"]] == ["a", "b"]
+    snapshot.update([vm("a", 2), vm("c")], NOW + 1)
+    second = changes(snapshot, first["revision"])
+    assert (second["whole"], second["gone"]) == (False, ["b"])
+    assert [item["vm"] for item in second["vms"]] == ["a", "c"]
+    assert changes(snapshot, second["revision"])["vms"] == []
 
 
-def test_a_vm_is_as_the_command_prints_it_but_for_the_time() -> None:
-    picture, status = Picture(), vm("a", 1, job(seconds=3), waiters=2)
-    picture.see([status], TODAY)
-    (told,) = cut(picture, 0)["vms"]
+def test_vm_json_matches_the_status_command_except_for_times() -> None:
+    snapshot, status = NamespaceSnapshot(), vm("a", 1, job(seconds=3), waiters=2)
+    snapshot.update([status], NOW)
+    (sent,) = changes(snapshot, 0)["vms"]
     (printed,) = json.loads(status_json([status]))["vms"]
-    assert told.pop("strip")
-    for one in (*printed["holders"], *printed["waiters"]):
-        one["since"] = TODAY - one.pop("seconds")
-    assert told == printed
+    assert sent.pop("strip")
+    for item in (*printed["holders"], *printed["waiters"]):
+        item["since"] = NOW - item.pop("seconds")
+    assert sent == printed
 
 
-def test_time_alone_is_no_change_and_the_end_of_a_session_is() -> None:
-    picture = Picture()
-    picture.see([vm("a", 1, job(seconds=3))], TODAY)
-    revision = picture.revision
-    picture.see([vm("a", 1, job(seconds=4))], TODAY + 1)
-    assert picture.revision == revision
-    picture.see([vm("a", 1, job(seconds=5, alive=False))], TODAY + 2)
-    (told,) = cut(picture, revision)["vms"]
-    assert told["holders"][0]["alive"] is False
-    assert told["holders"][0]["since"] == TODAY - 3
+def test_ended_session_is_a_change_but_passing_time_is_not() -> None:
+    snapshot = NamespaceSnapshot()
+    snapshot.update([vm("a", 1, job(seconds=3))], NOW)
+    revision = snapshot.revision
+    snapshot.update([vm("a", 1, job(seconds=4))], NOW + 1)
+    assert snapshot.revision == revision
+    snapshot.update([vm("a", 1, job(seconds=5, alive=False))], NOW + 2)
+    (sent,) = changes(snapshot, revision)["vms"]
+    assert sent["holders"][0]["alive"] is False
+    assert sent["holders"][0]["since"] == NOW - 3
 
 
-def test_a_vm_that_came_back_is_not_gone() -> None:
-    picture = Picture()
-    picture.see([vm("a")], TODAY)
-    revision = picture.revision
-    picture.see([], TODAY + 1)
-    picture.see([vm("a", 3)], TODAY + 2)
-    assert cut(picture, revision)["gone"] == []
+def test_vm_that_is_busy_again_is_not_reported_as_gone() -> None:
+    snapshot = NamespaceSnapshot()
+    snapshot.update([vm("a")], NOW)
+    revision = snapshot.revision
+    snapshot.update([], NOW + 1)
+    snapshot.update([vm("a", 3)], NOW + 2)
+    assert changes(snapshot, revision)["gone"] == []
 
 
-def test_a_browser_that_fell_too_far_behind_is_sent_the_whole(monkeypatch: Any) -> None:
-    monkeypatch.setattr(pictures, "MOST_GONE", 3)
-    picture = Picture()
-    picture.see([vm("stays")], TODAY)
-    revision = picture.revision
+def test_browser_that_fell_too_far_behind_gets_the_full_state(monkeypatch: Any) -> None:
+    monkeypatch.setattr(snapshot_module, "MAX_IDLE_VMS", 3)
+    snapshot = NamespaceSnapshot()
+    snapshot.update([vm("stays")], NOW)
+    revision = snapshot.revision
     for number in range(5):
-        picture.see([vm("stays"), vm(f"vm-{number}")], TODAY)
-        picture.see([vm("stays")], TODAY)
-    told = cut(picture, revision)
-    assert told["whole"]
-    assert [one["vm"] for one in told["vms"]] == ["stays"]
+        snapshot.update([vm("stays"), vm(f"vm-{number}")], NOW)
+        snapshot.update([vm("stays")], NOW)
+    sent = changes(snapshot, revision)
+    assert sent["whole"]
+    assert [item["vm"] for item in sent["vms"]] == ["stays"]
 
 
-def test_a_store_that_is_away_keeps_what_was_seen() -> None:
-    picture = Picture()
-    picture.see([vm("a")], TODAY)
-    revision = picture.revision
-    picture.fail("no route", TODAY + 1)
-    picture.fail("refused", TODAY + 2)
-    told = cut(picture, revision, TODAY + 3)
-    store = {"up": False, "trouble": "refused", "since": TODAY + 1, "seen": TODAY, "age": 3.0}
-    assert told["store"] == store
-    assert cut(picture, 0)["vms"]
-    picture.see([vm("a")], TODAY + 4)
-    assert cut(picture, told["revision"], TODAY + 4)["store"]["up"]
+def test_failed_poll_keeps_the_last_known_vms() -> None:
+    snapshot = NamespaceSnapshot()
+    snapshot.update([vm("a")], NOW)
+    revision = snapshot.revision
+    snapshot.record_error("no route", NOW + 1)
+    snapshot.record_error("refused", NOW + 2)
+    sent = changes(snapshot, revision, NOW + 3)
+    store = {"up": False, "trouble": "refused", "since": NOW + 1, "seen": NOW, "age": 3.0}
+    assert sent["store"] == store
+    assert changes(snapshot, 0)["vms"]
+    snapshot.update([vm("a")], NOW + 4)
+    assert changes(snapshot, sent["revision"], NOW + 4)["store"]["up"]
 
 
-def test_a_strip_tells_of_the_last_minutes_and_is_bounded() -> None:
-    picture = Picture()
-    picture.see([vm("a", 1, job(seconds=9))], TODAY)
-    picture.see([vm("a", 2, waiters=1)], TODAY + 1)
-    picture.see([], TODAY + 2)
-    picture.see([vm("a", 4, job(alive=False))], TODAY + 3)
-    (told,) = cut(picture, 0)["vms"]
-    moods = [(TODAY - 9, "held"), (TODAY + 1, "waited"), (TODAY + 2, "idle"), (TODAY + 3, "lost")]
-    assert told["strip"] == [list(one) for one in moods]
-    for number in range(3 * MOST_MOODS):
-        picture.see([vm("a", 5 + number, waiters=number % 2)], TODAY + 4)
-    assert len(cut(picture, 0, TODAY + 5)["vms"][0]["strip"]) == MOST_MOODS
+def test_history_records_state_changes_up_to_a_limit() -> None:
+    snapshot = NamespaceSnapshot()
+    snapshot.update([vm("a", 1, job(seconds=9))], NOW)
+    snapshot.update([vm("a", 2, waiters=1)], NOW + 1)
+    snapshot.update([], NOW + 2)
+    snapshot.update([vm("a", 4, job(alive=False))], NOW + 3)
+    (sent,) = changes(snapshot, 0)["vms"]
+    states = [(NOW - 9, "held"), (NOW + 1, "waited"), (NOW + 2, "idle"), (NOW + 3, "lost")]
+    assert sent["strip"] == [list(item) for item in states]
+    for number in range(3 * MAX_HISTORY_ITEMS):
+        snapshot.update([vm("a", 5 + number, waiters=number % 2)], NOW + 4)
+    assert len(changes(snapshot, 0, NOW + 5)["vms"][0]["strip"]) == MAX_HISTORY_ITEMS
 
 
-def test_strips_of_vms_long_idle_are_forgotten() -> None:
-    picture = Picture()
-    picture.see([vm("a"), vm("b")], TODAY)
-    picture.see([vm("b")], TODAY + 1)
-    picture.see([vm("b")], TODAY + SPAN + 2)
-    assert set(picture._strips) == {"b"}
+def test_history_of_a_long_idle_vm_is_dropped() -> None:
+    snapshot = NamespaceSnapshot()
+    snapshot.update([vm("a"), vm("b")], NOW)
+    snapshot.update([vm("b")], NOW + 1)
+    snapshot.update([vm("b")], NOW + HISTORY_SECONDS + 2)
+    assert set(snapshot._histories) == {"b"}
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
-        ("", "names nobody"),
-        ("anna\n", "tokens:1: must be NAME TOKEN"),
+        ("", "contains no tokens"),
+        ("anna\n", "tokens:1: the line must be NAME TOKEN"),
         ("# night shift\nanna short\n", "tokens:2: the token of anna is shorter than 20"),
-        (f"anna {'a' * 20}\nbob {'a' * 20}\n", "two people have the same token"),
+        (f"anna {'a' * 20}\nbob {'a' * 20}\n", "two users have the same token"),
         (f"a/b {'a' * 20}\n", "must be NAME TOKEN"),
     ],
 )
-def test_a_file_of_tokens_that_can_not_be(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_token_file_is_refused_without_showing_tokens(
+    tmp_path: Path, text: str, message: str
+) -> None:
     file = tmp_path / "tokens"
     file.write_text(text)
-    with pytest.raises(ConfigError, match=said) as caught:
-        People(file)
+    with pytest.raises(ConfigError, match=message) as caught:
+        TokenFile(file)
     assert "aaaaaaaa" not in str(caught.value)
 
 
-def test_a_file_of_tokens_that_is_missing(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="can't be read"):
-        People(tmp_path / "tokens")
+def test_missing_token_file_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="cannot read the token file"):
+        TokenFile(tmp_path / "tokens")
 
 
-def test_who_has_which_token_is_read_anew(tmp_path: Path, caplog: Any) -> None:
+def test_token_file_is_read_on_every_lookup(tmp_path: Path, caplog: Any) -> None:
     file = tmp_path / "tokens"
     file.write_text(f"anna {'a' * 20}\n\nbob {'b' * 20} # until May\n")
     file.chmod(0o644)
-    people = People(file)
-    assert "everybody on this host can read" in caplog.text
-    assert (people.who("a" * 20), people.who("b" * 20), people.who("é" * 20)) == (
+    tokens = TokenFile(file)
+    assert "every user on this host can read" in caplog.text
+    assert (tokens.user_for("a" * 20), tokens.user_for("b" * 20), tokens.user_for("é" * 20)) == (
         "anna",
         "bob",
         None,
     )
     file.write_text(f"bob {'b' * 20}\n")
-    assert people.who("a" * 20) is None
+    assert tokens.user_for("a" * 20) is None
 
 
-def test_prometheus_can_read_it() -> None:
-    watcher = Watcher(load({}), 0.5)
+def test_metrics_count_vms_and_jobs() -> None:
+    poller = Poller(load({}), 0.5)
     both = (job("both", seconds=3), job("both", slot=Slot.AGENT, seconds=3))
-    watcher.picture.see([vm("a", 1, *both, waiters=2), vm("b", 1, job("c", seconds=8))], TODAY)
-    found = {
+    poller.snapshot.update([vm("a", 1, *both, waiters=2), vm("b", 1, job("c", seconds=8))], NOW)
+    samples = {
         (sample.name.removeprefix("distjob_serve_"), *sample.labels.values()): sample.value
-        for family in text_string_to_metric_families(exposition(watcher))
+        for family in text_string_to_metric_families(exposition(poller))
         for sample in family.samples
     }
-    assert found["store_up",] == 1
-    assert found["vms",] == 2
-    assert (found["jobs", "held", "modify"], found["jobs", "waits", "modify"]) == (2, 2)
-    assert found["oldest_seconds", "held", "modify"] == 8
-    assert found["unreadable",] == 0
+    assert samples["store_up",] == 1
+    assert samples["vms",] == 2
+    assert (samples["jobs", "held", "modify"], samples["jobs", "waits", "modify"]) == (2, 2)
+    assert samples["oldest_seconds", "held", "modify"] == 8
+    assert samples["unreadable",] == 0
 
 
-def test_a_vm_that_can_not_be_read_says_why() -> None:
-    watcher = Watcher(load({}), 0.5)
+def test_unreadable_vm_is_reported_with_the_reason() -> None:
+    poller = Poller(load({}), 0.5)
     broken = unreadable_status("b", RecordError("it is broken"))
-    watcher.picture.see([vm("a"), vm("b")], TODAY)
-    revision = watcher.picture.revision
-    watcher.picture.see([vm("a"), broken], TODAY + 1)
-    (told,) = cut(watcher.picture, revision)["vms"]
-    assert (told["vm"], told["unreadable"], told["holders"]) == ("b", "it is broken", [])
-    assert told["strip"][-1] == [TODAY + 1, "unreadable"]
-    assert "\ndistjob_serve_unreadable 1\n" in exposition(watcher)
-    watcher.picture.see([vm("a"), unreadable_status("b", RecordError("it is too new"))], TODAY + 2)
-    assert cut(watcher.picture, revision)["vms"][0]["unreadable"] == "it is too new"
+    poller.snapshot.update([vm("a"), vm("b")], NOW)
+    revision = poller.snapshot.revision
+    poller.snapshot.update([vm("a"), broken], NOW + 1)
+    (sent,) = changes(poller.snapshot, revision)["vms"]
+    assert (sent["vm"], sent["unreadable"], sent["holders"]) == ("b", "it is broken", [])
+    assert sent["strip"][-1] == [NOW + 1, "unreadable"]
+    assert "\ndistjob_serve_unreadable 1\n" in exposition(poller)
+    poller.snapshot.update([vm("a"), unreadable_status("b", RecordError("it is too new"))], NOW + 2)
+    assert changes(poller.snapshot, revision)["vms"][0]["unreadable"] == "it is too new"

@@ -1,0 +1,127 @@
+// Sign-in, and the dialogs for abort, discard and evict. The token is kept until the tab is closed.
+
+import { element } from "./dom.js";
+import { asyncJob, uniqueJobs } from "./row.js";
+
+const $ = (id) => document.getElementById(id);
+const TOKEN_KEY = "distjob token";
+let userName = "";
+let onChange = () => {}; // called after a sign-in, sign-out or action, with a notice or ""
+
+export const signedIn = () => userName !== "";
+
+async function callApi(path, token, body) {
+  const headers = { authorization: `Bearer ${token}` };
+  if (body) headers["content-type"] = "application/json";
+  const response = await fetch(path, { method: body ? "POST" : "GET", headers, body: body && JSON.stringify(body) });
+  const data = await response.json();
+  if (!response.ok) throw new Error(data.error);
+  return data;
+}
+
+export async function init(callback) {
+  onChange = callback;
+  $("account").hidden = false;
+  $("account").addEventListener("click", () => (signedIn() ? signOut() : signIn()));
+  $("cancel").addEventListener("click", () => $("dialog").close());
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  if (token) await authenticate(token).catch(signOut);
+}
+
+async function authenticate(token) {
+  userName = (await callApi("v1/me", token)).name;
+  sessionStorage.setItem(TOKEN_KEY, token);
+  $("account").textContent = `Sign out ${userName}`;
+  onChange("");
+}
+
+function signOut() {
+  userName = "";
+  sessionStorage.removeItem(TOKEN_KEY);
+  $("account").textContent = "Sign in";
+  onChange("");
+}
+
+// Return the focus to the button that opened the dialog. Its row may have been re-rendered since.
+function restoreFocus(vm, key) {
+  const focused = document.activeElement;
+  if (focused !== document.body && !$("dialog").contains(focused)) return;
+  const item = document.querySelector(`#vms > [data-vm="${CSS.escape(vm)}"]`);
+  (item?.querySelector(`[data-key="${key}"]`) ?? $("vms")).focus();
+}
+
+function showDialog(title, confirmLabel, content, onConfirm) {
+  const { key } = document.activeElement.dataset;
+  const vm = document.activeElement.closest("[data-vm]")?.dataset.vm;
+  $("title").textContent = title;
+  $("confirm").textContent = confirmLabel;
+  $("body").replaceChildren(...content);
+  $("dialog-error").hidden = true;
+  $("form").onsubmit = async (event) => {
+    event.preventDefault();
+    $("confirm").disabled = true;
+    try {
+      await onConfirm();
+      $("dialog").close();
+    } catch (error) {
+      $("dialog-error").textContent = error.message;
+      $("dialog-error").hidden = false;
+    } finally {
+      $("confirm").disabled = false;
+    }
+  };
+  $("dialog").onclose = () => vm && restoreFocus(vm, key);
+  $("dialog").showModal();
+  $("body").querySelector("input")?.focus();
+}
+
+function signIn() {
+  const input = element("input", { type: "password", id: "token", autocomplete: "off" });
+  showDialog("Sign in", "Sign in", [element("label", {}, "Token ", input)], () => authenticate(input.value.trim()));
+}
+
+async function runAction(path, body, resultPrefix) {
+  const { jobs } = await callApi(path, sessionStorage.getItem(TOKEN_KEY), body);
+  onChange(`VM ${body.vm}: ${jobs.length ? `${resultPrefix} ${jobs.map((job) => `${job.job} of ${job.controller}`).join(", ")}` : "the selected jobs had already ended"}`);
+}
+
+function abort(vm, job) {
+  const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
+  const text = `${job.job} of ${job.controller} will be asked to stop. Its owner sees that ${userName} sent the request, and decides whether to stop.`;
+  showDialog(`Abort on ${vm.vm}`, "Ask to abort", [element("p", {}, text), element("label", {}, "Reason ", reason)], () =>
+    runAction("v1/abort", { vm: vm.vm, ticket: job.ticket, reason: reason.value }, "asked to abort:"),
+  );
+}
+
+function discard(vm, job) {
+  const text = `${job.job} has no owner; its last owner was ${job.controller}. Discarding ends the job. It does not undo the job's changes.`;
+  showDialog(`Discard on ${vm.vm}`, "Discard", [element("p", {}, text)], () => runAction("v1/discard", { vm: vm.vm, ticket: job.ticket }, "discarded:"));
+}
+
+function evict(vm) {
+  const jobs = [...uniqueJobs(vm.holders), ...vm.waiters];
+  const boxes = jobs.map((job) => element("input", { type: "checkbox", value: job.ticket }));
+  const labels = jobs.map((job, index) =>
+    element("label", { class: "check" }, boxes[index], ` ${job.job} of ${job.controller} (${job.host}, pid ${job.pid}), ${job.slot ? `holds, token ${job.token}` : "waits"}`),
+  );
+  const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
+  const text = "Stop the holder first if you can. It may still be changing the VM, and only a guard at the resource can refuse it.";
+  showDialog(`Evict jobs on ${vm.vm}`, "Evict by force", [element("p", {}, text), ...labels, element("label", {}, "Reason (shown to evicted waiters) ", reason)], async () => {
+    const tickets = boxes.filter((box) => box.checked).map((box) => box.value);
+    if (!tickets.length) throw new Error("Choose at least one job.");
+    const waiting = vm.waiters.map((job) => job.ticket).filter((ticket) => tickets.includes(ticket));
+    await runAction("v1/evict", { vm: vm.vm, tickets, waiting, reason: reason.value }, "evicted:");
+  });
+}
+
+// Return the buttons for the actions that the signed-in user can take on this VM.
+export function actionButtons(vm) {
+  if (!signedIn() || vm.unreadable) return [];
+  const job = asyncJob(vm);
+  const button = (text, key, onclick) => element("button", { type: "button", "data-key": key, "aria-label": `${text} on ${vm.vm}`, onclick }, text);
+  return [
+    job && !job.abort && button("Abort", "abort", () => abort(vm, job)),
+    job?.left && button("Discard", "discard", () => discard(vm, job)),
+    button("Evict", "evict", () => evict(vm)),
+  ].filter(Boolean);
+}

@@ -1,0 +1,55 @@
+// Helpers that build DOM elements and format times and counts.
+
+// Create an element. String children become text nodes, so they are never parsed as HTML.
+// Attributes and children that are false, null or undefined are skipped.
+export function element(tag, attributes = {}, ...children) {
+  const node = document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) {
+    if (name === "onclick") node.addEventListener("click", value);
+    else if (value === true) node.setAttribute(name, "");
+    else if (value !== false && value != null) node.setAttribute(name, value);
+  }
+  node.append(...children.filter((child) => child !== "" && child != null && child !== false));
+  return node;
+}
+
+const UNITS = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
+
+// Format a duration with at most two units, such as "3 min 5 s".
+export function formatDuration(seconds) {
+  const total = Math.max(0, Math.floor(seconds));
+  const index = UNITS.findIndex(([size]) => total >= size);
+  if (index < 0) return "0 s";
+  const [size, unit] = UNITS[index];
+  const text = `${Math.floor(total / size)} ${unit}`;
+  const [nextSize, nextUnit] = UNITS[index + 1] ?? [0, ""];
+  const remainder = nextSize ? Math.floor((total % size) / nextSize) : 0;
+  return remainder ? `${text} ${remainder} ${nextUnit}` : text;
+}
+
+let clockOffset = 0; // the server's clock minus the browser's, in seconds
+
+export function setServerTime(serverTime) {
+  clockOffset = serverTime - Date.now() / 1000;
+}
+
+// The current time on the server's clock, in seconds.
+export const now = () => Date.now() / 1000 + clockOffset;
+
+// Format a server timestamp as a time of day on the browser's clock.
+export const timeOfDay = (timestamp) => new Date((timestamp - clockOffset) * 1000).toLocaleTimeString();
+
+// Create a <time> element that shows the time since a server timestamp. updateAges refreshes it.
+export function ageElement(timestamp) {
+  return element("time", { "data-since": timestamp, title: timeOfDay(timestamp) }, formatDuration(now() - timestamp));
+}
+
+export function updateAges(root) {
+  for (const time of root.querySelectorAll("time[data-since]")) {
+    const text = formatDuration(now() - Number(time.dataset.since));
+    if (time.textContent !== text) time.textContent = text;
+  }
+}
+
+export const plural = (count, singularForm, pluralForm = `${singularForm}s`) =>
+  `${count.toLocaleString()} ${count === 1 ? singularForm : pluralForm}`;
