@@ -11,7 +11,7 @@ from distjob.cli.options import Source, store_options
 from distjob.cli.output import EX_OSERR, fail, say
 from distjob.config import load
 
-_WEB_EXTRA_MODULES = ("starlette", "uvicorn", "anyio", "h11")
+_WEB_EXTRA_MODULES = ("starlette", "uvicorn", "anyio", "h11", "prometheus_client")
 _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never bound
 
 

@@ -1,72 +1,79 @@
-"""What Prometheus is told at ``/metrics``: the whole namespace, seen from outside.
+"""The Prometheus metrics at ``/metrics``. They describe the whole namespace.
 
-Labels are types of jobs, never VMs: their number is bounded. `distjob.hooks.metrics` is what a
-controller counts of its own jobs; these names are others.
+Metrics are labelled by job type and never by VM, which keeps the number of series bounded. Their
+names start with ``distjob_serve_``, unlike the per-controller metrics of `distjob.hooks.metrics`.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
 
 from distjob import clock
 from distjob.protocol.status import JobStatus
 from distjob.serve.poller import Poller
 
+# The format of generate_latest(). The library's CONTENT_TYPE_LATEST depends on its version.
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-_Labels = tuple[str, str]
+_PREFIX = "distjob_serve_"
 
 
 def exposition(poller: Poller) -> str:
-    """In Prometheus's text format, version 0.0.4."""
-    snapshot, wall = poller.snapshot, clock.wall()
-    statuses = [shown.status for shown in snapshot.vms.values()]
-    unreadable = sum(bool(status.unreadable) for status in statuses)
-    jobs = [job for status in statuses for job in _each_once(status.holders)]
-    waiting = [job for status in statuses for job in status.waiters]
-    passed = 0.0 if snapshot.last_read is None else max(0.0, wall - snapshot.last_read)
-    count = Counter([*(("held", job.job) for job in jobs), *(("waits", j.job) for j in waiting)])
-    oldest: dict[_Labels, float] = {}
-    for state, some in (("held", jobs), ("waits", waiting)):
-        for job in some:
-            oldest[state, job.job] = max(oldest.get((state, job.job), 0.0), job.seconds)
-    up = int(snapshot.last_read is not None and not snapshot.error)
-    lines = [
-        *_one("store_up", "gauge", "1 if the last look at the store succeeded.", up),
-        *_one("seen_seconds", "gauge", "Since the last look that succeeded.", passed),
-        *_one("look_seconds", "gauge", "How long the last look took.", poller.poll_seconds),
-        *_one("looks_total", "counter", "Looks at the store.", poller.poll_count),
-        *_one("streams", "gauge", "Browsers, and others, that watch.", poller.stream_count),
-        *_one("vms", "gauge", "VMs that are not idle.", len(statuses)),
-        *_one("unreadable", "gauge", "VMs whose record can't be read.", unreadable),
-        *_one("unowned", "gauge", "Async jobs without an owner.", sum(bool(j.left) for j in jobs)),
-        *_one("abort_requests", "gauge", "Asked to abort.", sum(bool(j.abort) for j in jobs)),
-        *_many("jobs", "Jobs by what they do.", count),
-        *_many("oldest_seconds", "How long the oldest of them is held, or waits.", oldest),
-    ]
-    return "\n".join(lines) + "\n"
+    """Return the poller's current metrics in the Prometheus text format."""
+    registry = CollectorRegistry()
+    registry.register(_PollerCollector(poller))
+    return generate_latest(registry).decode()
 
 
-def _each_once(holders: Iterable[JobStatus]) -> Iterable[JobStatus]:
-    """A job in two slots counts once."""
-    return {job.ticket: job for job in holders}.values()
+class _PollerCollector(Collector):
+    """Computes the metrics from the poller's snapshot, without reading the store."""
+
+    def __init__(self, poller: Poller) -> None:
+        self._poller = poller
+
+    def collect(self) -> Iterator[Metric]:
+        poller, snapshot = self._poller, self._poller.snapshot
+        last_read = snapshot.last_read
+        up = last_read is not None and not snapshot.error
+        age = 0.0 if last_read is None else max(0.0, clock.wall() - last_read)
+        yield _gauge("store_up", "1 if the last read of the store succeeded.", up)
+        yield _gauge("seen_seconds", "Time since the last successful read.", age)
+        yield _gauge("look_seconds", "Duration of the last read.", poller.poll_seconds)
+        yield CounterMetricFamily(f"{_PREFIX}looks", "Reads of the store.", poller.poll_count)
+        yield _gauge("streams", "Open event streams.", poller.stream_count)
+
+        vms = [entry.status for entry in snapshot.vms.values()]
+        # A job that holds two slots is listed twice, but counts once.
+        held = [job for vm in vms for job in {job.ticket: job for job in vm.holders}.values()]
+        waiting = [job for vm in vms for job in vm.waiters]
+        unreadable = sum(bool(vm.unreadable) for vm in vms)
+        unowned = sum(bool(job.left) for job in held)
+        aborting = sum(bool(job.abort) for job in held)
+        yield _gauge("vms", "Busy VMs.", len(vms))
+        yield _gauge("unreadable", "VMs whose record cannot be read.", unreadable)
+        yield _gauge("unowned", "Async jobs without an owner.", unowned)
+        yield _gauge("abort_requests", "Async jobs with an abort request.", aborting)
+        yield from _job_gauges(held, waiting)
 
 
-def _one(name: str, kind: str, text: str, value: float) -> list[str]:
-    return [*_head(name, kind, text), f"distjob_serve_{name} {value:.12g}"]
+def _gauge(name: str, description: str, value: float) -> Metric:
+    return GaugeMetricFamily(_PREFIX + name, description, value)
 
 
-def _many(name: str, text: str, values: Mapping[_Labels, float]) -> list[str]:
-    lines = [
-        f'distjob_serve_{name}{{state="{state}",type="{_escaped(job)}"}} {value:.12g}'
-        for (state, job), value in sorted(values.items())
-    ]
-    return [*_head(name, "gauge", text), *lines]
-
-
-def _head(name: str, kind: str, text: str) -> list[str]:
-    return [f"# HELP distjob_serve_{name} {text}", f"# TYPE distjob_serve_{name} {kind}"]
-
-
-def _escaped(text: str) -> str:
-    return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+def _job_gauges(held: Sequence[JobStatus], waiting: Sequence[JobStatus]) -> list[Metric]:
+    """Return the number of jobs and the age of the oldest job, by state and job type."""
+    ages: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
+    for state, jobs in (("held", held), ("waits", waiting)):
+        for job in jobs:
+            ages[state, job.job].append(job.seconds)
+    labels = ("state", "type")
+    count = GaugeMetricFamily(f"{_PREFIX}jobs", "Held and waiting jobs.", labels=labels)
+    oldest = GaugeMetricFamily(f"{_PREFIX}oldest_seconds", "Age of the oldest job.", labels=labels)
+    for label_values, seconds in sorted(ages.items()):
+        count.add_metric(label_values, len(seconds))
+        oldest.add_metric(label_values, max(0.0, *seconds))
+    return [count, oldest]

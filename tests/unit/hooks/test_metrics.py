@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import re
 import subprocess
 import sys
@@ -13,9 +12,11 @@ from functools import partial
 import pytest
 import yaml
 from prometheus_client import generate_latest
+from prometheus_client.parser import text_string_to_metric_families
 
 from distjob import clock
 from distjob.aio import AsyncClient
+from distjob.config import load
 from distjob.hooks import (
     Begun,
     Blocker,
@@ -33,6 +34,7 @@ from distjob.hooks import (
 from distjob.rules.jobs import Slot
 from distjob.rules.ticket import Owner
 from distjob.serve.metrics import exposition
+from distjob.serve.poller import Poller
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
 from support.fixtures.telemetry import Samples
 from support.servers.plan import DEPLOYMENTS
@@ -163,8 +165,8 @@ def test_shipped_alerts_and_dashboard_use_only_exported_metrics(
     text = (DEPLOYMENTS / file).read_text()
     assert yaml.safe_load(text)
     exported = {metric.name for metric in samples.registry.collect()}
-    shown = re.findall(r'_(?:one|many)\("(\w+?)(?:_total)?"', inspect.getsource(exposition))
-    exported |= {f"distjob_serve_{name}" for name in shown}
+    served = text_string_to_metric_families(exposition(Poller(load({}), 0.5)))
+    exported |= {family.name for family in served}
     referenced = set(re.findall(r"\bdistjob_\w+?(?=_total|_bucket|\b)", text))
     assert referenced
     assert referenced <= exported

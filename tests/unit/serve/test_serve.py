@@ -198,6 +198,6 @@ def test_unreadable_vm_is_reported_with_the_reason() -> None:
     (sent,) = changes(poller.snapshot, revision)["vms"]
     assert (sent["vm"], sent["unreadable"], sent["holders"]) == ("b", "it is broken", [])
     assert sent["strip"][-1] == [NOW + 1, "unreadable"]
-    assert "\ndistjob_serve_unreadable 1\n" in exposition(poller)
+    assert "\ndistjob_serve_unreadable 1.0\n" in exposition(poller)
     poller.snapshot.update([vm("a"), unreadable_status("b", RecordError("it is too new"))], NOW + 2)
     assert changes(poller.snapshot, revision)["vms"][0]["unreadable"] == "it is too new"
