@@ -67,7 +67,8 @@ def parse(command: click.Command, name: str, args: list[str]) -> None:
     """Parse a command line down to its last subcommand, without running it."""
     with command.make_context(name, args) as context:
         if isinstance(command, click.Group):
-            rest = [*getattr(context, "_protected_args", ()), *context.args]
+            key = "_protected_args" if "_protected_args" in vars(context) else "protected_args"
+            rest = [*getattr(context, key), *context.args]  # click 8.2 renamed the attribute
             _, subcommand, rest_args = command.resolve_command(context, rest)
             parse(subcommand, rest[0], rest_args)
 
