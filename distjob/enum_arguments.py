@@ -77,7 +77,7 @@ def _find_in_other_enums(expected: type[StrEnum], value: object) -> StrEnum | No
 def _describe_usage(expected: type[StrEnum], member: Enum) -> str:
     """Describe where ``member`` can be used, as the rest of a sentence that starts with it."""
     if _is_internal(member):
-        return "cannot be requested directly; use begin_async() or nested()"
+        return "is an internal job type; use begin_async() or nested()"
     for enum, (noun, calls) in _USAGE.items():
         if isinstance(member, enum):
             return f"is {noun}; pass it to {calls}"

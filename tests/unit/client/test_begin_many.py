@@ -122,9 +122,9 @@ def test_a_collection_of_leases() -> None:
         ({"a": "modify", "": "modify"}, "is empty"),
         ({"a": "modify", b"b": "modify"}, "decode bytes"),
         ({"a": "modfy"}, "did you mean 'modify'"),
-        ({"a": Job.ASYNC}, "cannot be requested directly"),
+        ({"a": Job.ASYNC}, "is an internal job type"),
         ({"a": (Job.MODIFY, Job.QUERY)}, "Job.QUERY is a sync job"),
-        ({"a": (AsyncJob.SAVE, AgentJob.QUERY)}, "for begin_async"),
+        ({"a": (AsyncJob.SAVE, AgentJob.QUERY)}, "pass it to begin_async"),
         ({"a": None}, "None is not a sync job"),
     ],
 )

@@ -53,7 +53,7 @@ KNOWN = {
 SYNC = "is a sync job; pass it to begin(), try_begin() or allow()"
 AGENT = "is a guest agent job; pass it to begin_agent() or begin(..., agent=...)"
 ASYNC = "is an async job; pass it to begin_async() or adopt()"
-MADE = "cannot be requested directly; use begin_async() or nested()"
+MADE = "is an internal job type; use begin_async() or nested()"
 POLICY = "is an on_owner_loss policy; pass it to begin_async(..., on_owner_loss=...)"
 FOREIGN = "is not from a distjob enum; pass a member of {kinds} or its string value"
 HOMES: list[tuple[object, str, str]] = [
@@ -64,7 +64,7 @@ HOMES: list[tuple[object, str, str]] = [
     (AgentJob.QUERY, "AgentJob.QUERY", AGENT),
     (AsyncJob.SAVE, "AsyncJob.SAVE", ASYNC),
     (OnOwnerLoss.RELEASE, "OnOwnerLoss.RELEASE", POLICY),
-    (Slot.SYNC, "Slot.SYNC", "is a slot, for distjob.fencing.Guard"),
+    (Slot.SYNC, "Slot.SYNC", "is a slot; pass it to distjob.fencing.Guard"),
     (Mine.MODIFY, "Mine.MODIFY", FOREIGN),
     (Mine.SAVE, "Mine.SAVE", FOREIGN),
     (Mine.RELEASE, "Mine.RELEASE", FOREIGN),
