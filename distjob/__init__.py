@@ -1,29 +1,21 @@
-"""distjob: begin and end jobs on virtual machines, from several controllers on several machines.
+"""distjob: a distributed job lock for virtual machines, with libvirt's job semantics.
 
-    rules/                      the rules, pure: begin with rules/record.py
-    protocol/                   every operation as a generator of effects, sans IO
-    drive/                      what may be asked; who runs the generators: in threads, on a loop
-    client.py lease.py leases.py  Client, and what begin returns, of one VM and of several
-    facts.py                    what a lease knows without asking anybody
-    sharded.py                  connect; a client over several stores
-    aio/                        the same on asyncio
-    libvirt/ tooz/              libvirt's domains, whose calls take jobs; locks by tooz
-    store.py                    THE boundary: what a store must do
-    backend/                    how a backend does it: waits, listens, fails
-    hooks/                      what a client tells of its jobs, and three that listen
-    config/ redact.py           YAML -> typed, checked settings; what of them may be shown
-    fencing.py files/           the guard for the resource's side, and the file it is kept in
-    errors.py clock.py          how it fails; the two clocks
-    patience.py                 how long a caller waits, for all that waits below
-    foreign.py                  another project's package in our folder
-    cli/ serve/                 the command; the same for browsers
-    testing/                    contract suite, memory store, simulation, replay
+Example::
 
-What is promised: one holder a slot as long as the store keeps its word and the holder heeds its
-lease's deadline. A holder that was stopped for longer, or a store that lost acknowledged writes,
-can leave two who believe they hold: the fence tells the resource who is right, always. Waits and
-deadlines are measured on one machine's clock; no two machines' clocks are ever compared, only
-their rates must agree within a few per cent. Not promised: exactly-once effects without a guard.
+    with distjob.connect("redis://localhost") as jobs:
+        with jobs.begin("vm-42", distjob.Job.MODIFY) as lease:
+            attach_disk("vm-42", fence=lease.fence)
+
+`connect` returns a `Client`; `distjob.aio` has the same API for asyncio.
+
+Each slot of a VM has at most one holder, provided that the store keeps its guarantees and that
+holders stop at their lease's deadline. If a holder is paused past its deadline, or the store loses
+acknowledged writes, two controllers can both believe that they hold a job. A guard
+(`distjob.fencing`) then uses their fences to reject the older one. Without a guard, distjob does
+not guarantee that a change is applied exactly once.
+
+Timeouts and deadlines use the local clock. Clocks of different machines are never compared; only
+their rates must agree, to within a few percent.
 """
 
 from __future__ import annotations
@@ -51,22 +43,38 @@ from distjob.errors import (
 
 if TYPE_CHECKING:
     from distjob import aio
-    from distjob.client import Client
-    from distjob.lease import AsyncJobLease, Lease
-    from distjob.leases import Leases
+    from distjob.client import Client, connect
+    from distjob.lease import AsyncJobLease, Lease, Leases
     from distjob.protocol.status import JobStatus, VMStatus
     from distjob.rules.fence import Fence
     from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
     from distjob.rules.ticket import AbortRequest, Holder, Left, Owner, Progress, Ticket
-    from distjob.sharded import connect
 
     __version__: str
 
-_HOMES = (
-    *("rules.jobs", "rules.ticket", "rules.fence"),
-    *("protocol.status", "lease", "leases", "client", "sharded"),
-)
-"""Where the names below come from that are imported when they are first asked for."""
+_LAZY_NAMES = {
+    "Client": "distjob.client",
+    "connect": "distjob.client",
+    "AsyncJobLease": "distjob.lease",
+    "Lease": "distjob.lease",
+    "Leases": "distjob.lease",
+    "JobStatus": "distjob.protocol.status",
+    "VMStatus": "distjob.protocol.status",
+    "Fence": "distjob.rules.fence",
+    "AgentJob": "distjob.rules.jobs",
+    "AsyncJob": "distjob.rules.jobs",
+    "Job": "distjob.rules.jobs",
+    "OnOwnerLoss": "distjob.rules.jobs",
+    "Slot": "distjob.rules.jobs",
+    "AbortRequest": "distjob.rules.ticket",
+    "Holder": "distjob.rules.ticket",
+    "Left": "distjob.rules.ticket",
+    "Owner": "distjob.rules.ticket",
+    "Progress": "distjob.rules.ticket",
+    "Ticket": "distjob.rules.ticket",
+}
+"""The module that defines each public name that is imported on first use."""
+_LAZY_MODULES = {"aio", "client", "lease", "sharded"}
 
 __all__ = [
     "AbortRequest",
@@ -110,22 +118,23 @@ __all__ = [
 if not TYPE_CHECKING:  # type checkers see the imports above
 
     def __getattr__(name: str) -> object:
-        """What was not asked for is not imported: errors, guards and `distjob --help` need little,
-        a blocking program no asyncio.
+        """Import a public name on first use.
+
+        This keeps startup fast. Errors, guards and ``distjob --help`` need few modules, and a
+        blocking program never imports asyncio.
         """
         if name == "__version__":
             from importlib.metadata import version
 
-            found = version("distjob-vm")
-        elif name in {"aio", "lease", "client", "sharded"}:
+            value = version("distjob-vm")
+        elif name in _LAZY_MODULES:
             return import_module(f"distjob.{name}")
-        elif name in __all__:
-            homes = (import_module(f"distjob.{home}") for home in _HOMES)
-            found = next(getattr(home, name) for home in homes if hasattr(home, name))
+        elif name in _LAZY_NAMES:
+            value = getattr(import_module(_LAZY_NAMES[name]), name)
         else:
             raise AttributeError(f"module 'distjob' has no attribute {name!r}")
-        globals()[name] = found
-        return found
+        globals()[name] = value
+        return value
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__all__, "__version__"})

@@ -1,32 +1,36 @@
-"""What a job that is held, and a client, know without asking anybody: blocking and on asyncio.
+"""Base classes shared by the blocking and asyncio APIs.
 
-A lease knows when it is lost by itself: its deadline is on the local clock. It holds nothing but
-its facts and its client; renewal is the session's, whatever the number of leases.
+They contain everything that needs no request to the store. In particular, a lease can tell from the
+local clock that it has expired. Leases are not renewed individually: the client renews its one
+session, however many leases there are.
 """
 
 from __future__ import annotations
 
 import logging
+import threading
 import warnings
-from collections.abc import Callable
-from typing import NoReturn, Protocol, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 from distjob.drivers.arguments import check_callback
-from distjob.protocol import async_job as owning
-from distjob.protocol import lease as holding
+from distjob.protocol import async_job as async_job_ops
+from distjob.protocol import lease as lease_ops
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState, HeldJob
+from distjob.protocol.status import VMStatus
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job, Slot
 from distjob.rules.messages import job_name
 from distjob.rules.ticket import AbortRequest, Progress
+from distjob.store import Guarantees
 
 T = TypeVar("T")
 log = logging.getLogger("distjob")
 
 
-class Steps(Protocol):
-    """What a driver offers to its leases: operations that wait for nothing."""
+class RunnerLike(Protocol):
+    """The non-blocking methods that the runners of both drivers have."""
 
     state: ClientState
 
@@ -37,42 +41,46 @@ class Steps(Protocol):
 
     def drop(self, held: HeldJob) -> bool: ...
 
-    def step(self, op: Op[T]) -> T: ...
+    def run_immediate(self, op: Op[T]) -> T: ...
 
 
-class LeaseFacts:
-    """What is known of a job that is held, without asking anybody."""
+class BaseLease:
+    """The attributes and local checks of a lease."""
 
-    __slots__ = ("_held", "_keeps", "_runner")
+    __slots__ = ("_held", "_parent", "_runner")
 
     _held: HeldJob
-    """Not there before the job is held."""
-    _keeps: object
-    """What must not be garbage before it: its client, or the lease that it is a step of."""
-    _runner: Steps
+    """The protocol's state of the job. This attribute does not exist until the job is granted."""
+    _parent: object
+    """The client, or the async job of a nested job. The reference prevents its finalization."""
+    _runner: RunnerLike
 
-    def _take(self, held: HeldJob) -> None:
+    def _attach(self, held: HeldJob) -> None:
+        """Store the granted job.
+
+        The protocol calls this in the same atomic step as the grant. With a return value instead,
+        an exception from a signal handler could leave a job that no lease refers to.
+        """
         self._held = held
 
     @property
-    def _is_held(self) -> bool:
-        """Whether the job was granted."""
+    def _granted(self) -> bool:
         return hasattr(self, "_held")
 
     def _drop(self) -> bool:
-        """Have the job ended in the background if it is held; whether it was."""
+        """Schedule the end of the job in the background. Return whether it was still held."""
         held = getattr(self, "_held", None)
         return held is not None and not held.ended and self._runner.drop(held)
 
-    def _broken_off(self, *, detaches: bool) -> None:
-        """Have the background end the job, or detach it: the call that should was broken off."""
+    def _finish_in_background(self, *, detach: bool) -> None:
+        """Schedule the end or detach of the job, after a call that should do so was interrupted."""
         if not self._held.ended:
-            self._held.detaches = detaches
+            self._held.detaches = detach
             self._drop()
 
     def _renew_every(self, seconds: float) -> None:
         """Renew the session more often, for a holder that must stop well before its deadline."""
-        self._runner.step(holding.renew_every(self._runner.state, self._held, seconds))
+        self._runner.run_immediate(lease_ops.renew_every(self._runner.state, self._held, seconds))
 
     def __del__(self) -> None:
         """End the job of a garbage-collected lease in the background, and warn.
@@ -97,16 +105,17 @@ class LeaseFacts:
 
     @property
     def vm(self) -> str:
+        """The name of the VM."""
         return self._held.vm
 
     @property
     def job(self) -> str:
-        """The job's name: ``modify``, ``agent query``, ``async migration out``, ..."""
+        """The job's name, such as ``modify``, ``agent query`` or ``async migration out``."""
         return job_name(self._held.ticket)
 
     @property
     def token(self) -> int:
-        """The number of this grant. It is larger than that of every earlier grant of this slot.
+        """The fencing token, which is larger than that of every earlier grant of this slot.
 
         It identifies the grant in `Client.status` and in logs. A guard needs `fence` instead.
         """
@@ -114,8 +123,9 @@ class LeaseFacts:
 
     @property
     def fence(self) -> Fence:
-        """Pass it to a guard with each change: the guard refuses earlier holders
-        (`distjob.fencing`).
+        """The value to pass to a guard with each change to the VM.
+
+        The guard uses it to reject earlier holders; see `distjob.fencing`.
         """
         return self._held.fence
 
@@ -126,9 +136,7 @@ class LeaseFacts:
 
     @property
     def remaining(self) -> float:
-        """For so many seconds you surely hold the job, even if it can't be renewed; 0.0 if you do
-        not.
-        """
+        """The seconds for which the lease stays valid without a renewal; 0.0 if invalid."""
         if self.ended or self._held.evicted or not self._held.session.alive or self._runner.forked:
             return 0.0
         return max(0.0, self._held.deadline - self._runner.state.clock.monotonic())
@@ -137,120 +145,289 @@ class LeaseFacts:
     def lost(self) -> bool:
         """Whether the job was lost before it was ended.
 
-        Its session has ended, or could not be renewed in time; somebody took it away by force; or
-        it was held for as long as ``hold`` allows. A forked child never holds its parent's job.
+        A job is lost if its session ends or is not renewed in time, if it is evicted, or if its
+        ``hold`` limit passes. In a forked child, all of the parent's jobs count as lost.
         """
         return not self.ended and self.remaining <= 0
 
     @property
     def slot(self) -> Slot:
-        """The slot of the job; the sync slot if it has the agent's, too."""
+        """The slot that the job occupies. For a combined sync and agent job, the sync slot."""
         job = self._held.ticket.job
         if job is Job.ASYNC:
             return Slot.ASYNC
         return Slot.AGENT if job is None else Slot.SYNC
 
     def check(self) -> None:
-        """Return if the job is held at this moment, without a round trip.
+        """Raise an error unless the job is held now. Does not contact the store.
 
-        Raises LeaseLost (the job may be another's by now), NotOwner (it was ended), ClientClosed
-        (in a forked child, or another event loop, where nobody renews it).
+        Raises:
+            LeaseLost: The job was lost. Another controller may already hold it.
+            NotOwner: The job was ended.
+            ClientClosed: Called in a forked child or in another event loop.
         """
         self._runner.check_process()
-        holding.check(self._runner.state, self._held)
+        lease_ops.check(self._runner.state, self._held)
 
     def _check_in_any_thread(self) -> None:
         """Raise as `check` does, also in a worker thread of an asyncio client."""
         if self._runner.forked:
             self._runner.check_process()
-        holding.check(self._runner.state, self._held)
+        lease_ops.check(self._runner.state, self._held)
 
     def on_lost(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once, in the background, if the job is lost.
+        """Register a function to be called once if the job is lost.
 
-        If it is lost already, this calls it at once. It may take its time, but then other callbacks
-        and the closing of this client wait for it. On asyncio it runs in the event loop, and must
-        not block. It is not called if you end the job. Raises NotOwner (it was ended),
-        ClientClosed, BadRequest (it is no plain function).
+        The callback runs in the background, or immediately if the job is already lost. It is not
+        called if you end the job. It may block, but other callbacks and `Client.close` then wait
+        for it. On asyncio it runs in the event loop and must not block.
+
+        Args:
+            callback: A function without arguments. An exception from it is logged, unless it is
+                called immediately.
+
+        Raises:
+            NotOwner: The job was ended.
+            ClientClosed: Called in a forked child or in another event loop.
+            BadRequest: ``callback`` is not callable, or is a coroutine function.
         """
-        check_callback("a callback of on_lost", callback)
-        if not self._runner.step(holding.on_lost(self._runner.state, self._held, callback)):
+        check_callback("the on_lost callback", callback)
+        op = lease_ops.on_lost(self._runner.state, self._held, callback)
+        if not self._runner.run_immediate(op):
             callback()
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
-            "a lease can't be copied or pickled: it belongs to its client, which renews it; pass on"
-            " lease.vm and str(lease.fence)"
+            "cannot copy or pickle a lease, because it belongs to its client;"
+            " pass lease.vm and str(lease.fence) instead"
         )
 
     def __repr__(self) -> str:
-        state = "ended" if self.ended else "lost" if self.lost else f"{self.remaining:.1f} s left"
-        return f"<{type(self).__name__} {self.job} of VM {self.vm!r}, token {self.token}, {state}>"
+        status = "ended" if self.ended else "lost" if self.lost else f"{self.remaining:.1f} s left"
+        return f"<{type(self).__name__} {self.job} of VM {self.vm!r}, token {self.token}, {status}>"
 
 
-class LongFacts(LeaseFacts):
-    """The same of an async job."""
+class BaseAsyncJobLease(BaseLease):
+    """The additional attributes and local checks of an async job's lease."""
 
     __slots__ = ()
 
     @property
     def kind(self) -> AsyncJob:
-        """The type of the job."""
+        """The type of the async job."""
         kind = self._held.ticket.kind
         if kind is None:
-            raise AssertionError("an async job has a type")
+            raise AssertionError("the ticket of an async job has no type")
         return kind
 
     @property
     def phase(self) -> str:
-        """The phase that was set last, by you or by an earlier owner."""
+        """The latest phase set by this owner or an earlier one."""
         return self._held.phase
 
     @property
     def progress(self) -> Progress | None:
-        """How far the job has come, as its owner said last; None if nobody has."""
+        """The latest progress set by this owner or an earlier one, or None."""
         return self._held.progress
 
     @property
     def abort_requested(self) -> AbortRequest | None:
-        """Who has asked the job to stop, and why; None if nobody has."""
+        """The request to stop this job, with its sender and reason, or None if there is none."""
         return self._held.abort
 
-    def _claim(self) -> None:
-        """As `check`, for what needs the store."""
+    def _require_held(self) -> None:
+        """Raise as `check` does, but raise ClientClosed if closing the client ended the job."""
         self._runner.check_process()
-        holding.require_held(self._runner.state, self._held)
+        lease_ops.require_held(self._runner.state, self._held)
 
     def on_abort(self, callback: Callable[[AbortRequest], None]) -> None:
-        """Call ``callback`` once, in the background, when somebody asks the job to stop.
+        """Register a function to be called once when the job is asked to stop.
 
-        If somebody has already, this calls it at once. The rest is as for `on_lost`. Raises
-        NotOwner, LeaseLost, ClientClosed, BadRequest.
+        The callback runs in the background, or immediately if an abort was already requested. The
+        rules for blocking are the same as for `on_lost`.
+
+        Args:
+            callback: A function that takes the `AbortRequest`.
+
+        Raises:
+            NotOwner: The job was ended.
+            LeaseLost: The job was lost.
+            ClientClosed: Called in a forked child or in another event loop.
+            BadRequest: ``callback`` is not callable, or is a coroutine function.
         """
-        check_callback("a callback of on_abort", callback)
-        if not self._runner.step(owning.on_abort(self._runner.state, self._held, callback)):
+        check_callback("the on_abort callback", callback)
+        op = async_job_ops.on_abort(self._runner.state, self._held, callback)
+        if not self._runner.run_immediate(op):
             request = self._held.abort
             if request is not None:
                 callback(request)
 
 
-class ClientFacts:
-    """What a client says of itself; and that it closes itself once nobody has it."""
+L = TypeVar("L", bound=BaseLease)
 
-    _state: ClientState
 
-    def __repr__(self) -> str:
-        owner, background = self._state.owner, getattr(self, "_background", None)
-        state = "closed" if self._state.closing else "open" if background else "not open yet"
-        who = f"{owner.controller} ({owner.host}, pid {owner.pid})"
-        return f"<{type(self).__name__} {who}, {state}>"
+class BaseLeases(Mapping[str, L], Generic[L]):
+    """A mapping from VM name to lease, with local checks that cover all of the leases.
+
+    The checks ignore leases that were ended individually.
+    """
+
+    __slots__ = ("_leases",)
+
+    def __init__(self, leases: Mapping[str, L]) -> None:
+        self._leases = leases
+
+    def __getitem__(self, vm: str) -> L:
+        """Return the lease for ``vm``. For an async job it is an `AsyncJobLease`."""
+        return self._leases[vm]
+
+    def __iter__(self) -> Iterator[str]:
+        """Iterate over the VM names in the order in which they were passed to ``begin_many``."""
+        return iter(self._leases)
+
+    def __len__(self) -> int:
+        return len(self._leases)
+
+    @property
+    def ended(self) -> bool:
+        """Whether all of the jobs were ended."""
+        return not self._not_ended()
+
+    @property
+    def remaining(self) -> float:
+        """The seconds for which all leases stay valid without a renewal.
+
+        This is 0.0 if any job is lost, or if all were ended.
+        """
+        return min((lease.remaining for lease in self._not_ended()), default=0.0)
+
+    @property
+    def lost(self) -> bool:
+        """Whether any of the jobs was lost before it was ended."""
+        return any(lease.lost for lease in self._not_ended())
+
+    def check(self) -> None:
+        """Raise an error unless all of the jobs are held now. Does not contact the store.
+
+        Raises:
+            LeaseLost: A job was lost. Another controller may already hold it.
+            NotOwner: All of the jobs were ended.
+            ClientClosed: Called in a forked child or in another event loop.
+        """
+        for lease in self._not_ended() or self._leases.values():
+            lease.check()
+
+    def on_lost(self, callback: Callable[[], None]) -> None:
+        """Register a function to be called once if any of the jobs is lost.
+
+        Args:
+            callback: A function without arguments. It runs as described for `Lease.on_lost`.
+
+        Raises:
+            NotOwner: All of the jobs were ended.
+            ClientClosed: Called in a forked child or in another event loop.
+            BadRequest: ``callback`` is not callable, or is a coroutine function.
+        """
+        check_callback("the on_lost callback", callback)
+        called = threading.Lock()  # a lock, because two shards can report a loss concurrently
+
+        def call_once() -> None:
+            if called.acquire(blocking=False):
+                callback()
+
+        for lease in self._not_ended() or self._leases.values():
+            lease.on_lost(call_once)
+
+    def _drop(self) -> None:
+        """Schedule the end of all jobs that are still held, after `end` failed part-way."""
+        for lease in self._leases.values():
+            lease._drop()  # noqa: SLF001
+
+    def _not_ended(self) -> list[L]:
+        return [lease for lease in self._leases.values() if not lease.ended]
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a client can't be copied or pickled: connect anew, in each process")
+        raise TypeError("cannot copy or pickle leases, because they belong to their client")
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {list(self._leases.values())!r}>"
+
+
+def drop_unreturned(leases: Iterable[BaseLease]) -> None:
+    """Schedule the end of any granted jobs among leases that a failed call will not return."""
+    for lease in leases:
+        if lease._drop():  # noqa: SLF001
+            del lease._held  # noqa: SLF001  so that the finalizer does not warn
+
+
+class ConnectionLike(Protocol):
+    """The attributes that the connections of both drivers have."""
+
+    state: ClientState
+    store: Any
+
+    def drop(self) -> bool: ...
+
+
+class RouterLike(Protocol):
+    """The non-blocking methods that all routers have."""
+
+    @property
+    def first(self) -> ConnectionLike: ...
+
+    def opened(self) -> Sequence[ConnectionLike]: ...
+
+    def describe(self) -> str: ...
+
+
+class BaseClient:
+    """The attributes and the finalizer of a client."""
+
+    _router: RouterLike
+    """Picks the connection for each VM. This attribute does not exist if ``__init__`` failed."""
+
+    @property
+    def _state(self) -> ClientState:
+        """The protocol state of the first connection. All connections have the same options."""
+        return self._router.first.state
+
+    @property
+    def _store(self) -> Any:
+        """The store of the first connection."""
+        return self._router.first.store
+
+    @property
+    def guarantees(self) -> Guarantees:
+        """The guarantees that the store gives, as determined when the client connected."""
+        guarantees: Guarantees = self._store.guarantees
+        return guarantees
+
+    def __repr__(self) -> str:
+        description = self._router.describe() if hasattr(self, "_router") else "not open yet"
+        return f"<{type(self).__name__} {description}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("cannot copy or pickle a client; connect again in each process")
 
     def __del__(self) -> None:
-        """A client that is garbage, with all its leases, closes itself in the background."""
-        background = getattr(self, "_background", None)
-        if background is not None and background.drop():
-            text = f"{self!r} is garbage, and was never closed: it is closed in the background"
-            warnings.warn(text, ResourceWarning, stacklevel=2, source=self)
+        """Close a garbage-collected client in the background, and warn.
+
+        Each lease refers to its client, so this cannot happen while a lease is in use.
+        """
+        if not hasattr(self, "_router"):
+            return
+        was_open = [connection.drop() for connection in self._router.opened()]
+        if any(was_open):
+            message = (
+                f"{self!r} was garbage-collected and was never closed: it is closed in the"
+                " background. Call close(), or use the client as a context manager"
+            )
+            warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
+
+
+def merge_statuses(per_shard: Sequence[Sequence[VMStatus]]) -> Sequence[VMStatus]:
+    """Merge the results of several shards, sorted by VM name. A single result is left as it is."""
+    if len(per_shard) == 1:
+        return per_shard[0]
+    merged = (status for statuses in per_shard for status in statuses)
+    return sorted(merged, key=lambda status: status.vm)

@@ -1,42 +1,57 @@
-"""The blocking client: a thin shell that runs the protocol's operations in the caller's thread.
+"""The blocking client, and `connect`.
 
-It adds to them the threads in the background, the process check after a fork, and the arguments'
-checks. All rules are in rules/, all waiting and retrying in protocol/.
+Each method validates its arguments, picks the connection for the VM, and runs a protocol operation
+in the caller's thread. The job rules are in `distjob.rules`; waiting and retrying are in
+`distjob.protocol`.
 """
 
 from __future__ import annotations
 
+import math
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from os import PathLike
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Any, Never, Self
 
-from distjob._base import ClientFacts
+from distjob import clock
+from distjob._base import BaseClient, drop_unreturned, merge_statuses
+from distjob.config import Settings, identities_of, load, open_backend
+from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
-from distjob.drivers.background import Background
-from distjob.drivers.blocking import Bell, Runner
-from distjob.drivers.cancelling import cancel_of
+from distjob.drivers.blocking import Cancellation, Connection, run_plan
 from distjob.errors import DistjobError
 from distjob.hooks import Hook
-from distjob.lease import AsyncJobLease, Lease
-from distjob.leases import BeginsMany
-from distjob.protocol.begin import JobSpec
-from distjob.protocol.keepalive import open_first_session
+from distjob.lease import AsyncJobLease, Lease, Leases
+from distjob.protocol.begin_many import begin_many
+from distjob.protocol.effects import Op
+from distjob.protocol.state import ClientState
 from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
 from distjob.protocol.sweep import sweep
-from distjob.rules.jobs import AgentJobLike, AsyncJobLike, JobLike, OnOwnerLoss, OnOwnerLossLike
-from distjob.store import Guarantees, Store
-from distjob.validation import Seconds, check_vm
+from distjob.rules.jobs import (
+    AgentJobLike,
+    AnyJobLike,
+    AsyncJobLike,
+    JobLike,
+    OnOwnerLoss,
+    OnOwnerLossLike,
+)
+from distjob.sharded import ShardRouter, SingleRouter
+from distjob.store import Store
+from distjob.validation import Seconds, check_hold, check_vm, check_wait
 
-L = TypeVar("L", bound=Lease)
 
+class Client(BaseClient):
+    """Begins, inspects and manages the jobs of all VMs in one namespace.
 
-class Client(ClientFacts, BeginsMany):
-    """A controller's access to the jobs on all VMs of a namespace. It has one session in the store.
+    Create a client with `connect`, or directly from a store that you have opened. The client keeps
+    one session per shard alive in background threads. Close it with `close` or a ``with`` block.
 
-    `connect` makes one, or you do, for a store that you have. At the end of a ``with`` block it
-    closes itself. Thread-safe, but a forked child must connect anew.
+    A client is thread-safe. It cannot be used after a fork: the child must connect again.
     """
+
+    _router: SingleRouter | ShardRouter
 
     def __init__(
         self,
@@ -48,45 +63,36 @@ class Client(ClientFacts, BeginsMany):
         max_queued: int = 0,
         hooks: Iterable[Hook] = (),
     ) -> None:
-        """Open a session on ``store``. Closing the client closes the store, too.
+        """Open a session in ``store``.
 
-        ``controller``: the name that people see for this process; the host's name by default.
-        ``ttl``: if this process dies or is cut off, its jobs end after so many seconds. ``wait``: a
-        begin waits for so many seconds by default. ``max_queued``: a begin is refused if so many
-        jobs of the VM are held or waited for; 0: no limit. ``hooks``: see `distjob.hooks`.
+        Args:
+            store: An open store. The client closes it in `close`, or if this call fails.
+            controller: The name of this process, for display. The default is the host name.
+            ttl: The session's lifetime in seconds. If this process dies or is cut off from the
+                store, its jobs end after this time.
+            wait: The default timeout of `begin` and related methods, in seconds.
+            max_queued: A begin raises QueueFull if the VM already has this many holders and
+                waiters. 0 means no limit.
+            hooks: Functions that receive the client's events; see `distjob.hooks`.
 
-        Raises BackendUnavailable, BadRequest. The store is closed then.
+        Raises:
+            BackendUnavailable: The store is unreachable.
+            BadRequest: An argument is invalid.
         """
-        if hasattr(store, "commit") and not hasattr(store, "settle"):
-            from distjob._compat.store import adapt
-
-            store = adapt(store)
-        self._store = store
-        self._closed = False
-        try:
-            self._state = arguments.controller(
-                store.guarantees,
-                threading.Event,
-                Bell,
-                name=controller,
-                ttl=ttl,
-                wait=wait,
-                max_queued=max_queued,
-                hooked=bool(hooks := arguments.hooks_of(hooks)),
+        self._router = SingleRouter(
+            Connection(
+                store, controller=controller, ttl=ttl, wait=wait, max_queued=max_queued, hooks=hooks
             )
-            self._runner = Runner(self._state, store, hooks)
-            self._runner.run(open_first_session(self._state))
-        except BaseException:
-            store.close()
-            raise
-        self._background = Background(self._runner, store)
+        )
 
-    @property
-    def guarantees(self) -> Guarantees:
-        """What the store promises, and what not, as it was found at connect."""
-        return self._store.guarantees
+    @classmethod
+    def _from_shards(cls, openers: Sequence[Callable[[], Store]], **options: Any) -> Self:
+        """Create a client for several shards. The arguments are those of `ShardRouter`."""
+        client = cls.__new__(cls)
+        client._router = ShardRouter(openers, **options)
+        return client
 
-    # -- jobs ----------------------------------------------------------------------------------
+    # -- beginning jobs ----------------------------------------------------------------------------
 
     def begin(
         self,
@@ -99,22 +105,40 @@ class Client(ClientFacts, BeginsMany):
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
     ) -> Lease:
-        """Begin a sync job. This waits until the job may start, and returns its lease.
+        """Begin a sync job, waiting until it is granted.
 
-        ``vm``: 1 to 255 bytes of UTF-8. ``job``: a `Job` or its text, but for the two request-only
-        types. ``agent``: an agent job to hold together with it. ``api``: what you are doing, for
-        those who wait for you; the job's name by default. ``wait``: seconds or a timedelta, for all
-        waiting together; None: the client's default (30). ``hold``: the lease is lost after so many
-        seconds, though its session lives; for code that may hang. ``cancel``: set this event to end
-        the wait (on asyncio, cancel the task).
+        If this raises, you do not hold the job. After OutcomeUnknown or Ctrl-C, the client
+        withdraws the request in the background. The libvirt equivalent is ``virDomainObjBeginJob``.
 
-        If this raises, you do not hold the job: JobTimeout (it says who is in the way), QueueFull,
-        JobEvicted (an operator removed the request), JobCancelled, BadRequest, BackendUnavailable,
-        RecordError, ClientClosed. After OutcomeUnknown, or Ctrl-C, the client withdraws the request
-        in the background. Source: ``virDomainObjBeginJob``.
+        Args:
+            vm: The VM's name, 1 to 255 bytes of UTF-8.
+            job: A `Job` or its string value. `Job.ASYNC` and `Job.ASYNC_NESTED` are not allowed.
+            agent: A guest agent job to hold together with the sync job.
+            api: A description of your operation, shown to callers that wait for you. The default is
+                the job's name.
+            wait: The timeout for all waiting in this call, in seconds or as a timedelta. None means
+                the client's default, which is 30 s unless configured.
+            hold: A time limit, in seconds or as a timedelta, after which the lease is lost even
+                though the session is alive. Use it for code that might hang. None means no limit.
+            cancel: An event that cancels the wait when it is set. Only the blocking API has this
+                argument; on asyncio, cancel the task.
+
+        Returns:
+            The lease. End it with `Lease.end`, or use it as a context manager.
+
+        Raises:
+            JobTimeout: The job was not granted in time. The error names the blocking holders.
+            QueueFull: The VM's queue is at its limit.
+            JobEvicted: An operator removed the request.
+            JobCancelled: ``cancel`` was set.
+            BadRequest: An argument is invalid.
+            BackendUnavailable: The store is unreachable.
+            OutcomeUnknown: The store did not reply to the request.
+            RecordError: The VM's record cannot be read.
+            ClientClosed: The client is closed.
         """
-        wish = arguments.sync(vm, job, agent, api)
-        return self._begin(Lease(self._runner, self), vm, wish, cancel, wait, hold)
+        lease = Lease(self._router.route(vm).runner, self)
+        return lease._begin(vm, arguments.sync_spec(vm, job, agent, api), wait, hold, cancel)
 
     def try_begin(
         self,
@@ -125,16 +149,30 @@ class Client(ClientFacts, BeginsMany):
         api: str = "",
         hold: Seconds | None = None,
     ) -> Lease | None:
-        """Begin a sync job if it may start now. Otherwise return None, without waiting.
+        """Begin a sync job if it can start now, without waiting.
 
-        Arguments and errors are those of `begin`, but it never raises JobTimeout. ``max_queued``
-        counts here, too. While Redis pauses grants after a fail-over, the result is None. Source:
-        ``virDomainObjBeginJobNowait``.
+        The libvirt equivalent is ``virDomainObjBeginJobNowait``.
+
+        Args:
+            vm: The VM's name.
+            job: A `Job` or its string value.
+            agent: A guest agent job to hold together with the sync job.
+            api: A description of your operation, as for `begin`.
+            hold: The time limit of the lease, as for `begin`.
+
+        Returns:
+            The lease, or None if the job would have to wait. The result is also None while Redis
+            pauses grants after a failover.
+
+        Raises:
+            QueueFull: The VM's queue is at its limit. ``max_queued`` applies here too.
+            DistjobError: Any other error of `begin` except JobTimeout. The job is not held.
         """
-        lease = Lease(self._runner, self)
-        wish = arguments.sync(vm, job, agent, api).with_on_granted(lease._take)
-        lease._begun(arguments.begin_now(self._state, vm, wish, hold))
-        return lease if lease._is_held else None
+        connection = self._router.route(vm)
+        lease = Lease(connection.runner, self)
+        spec = arguments.sync_spec(vm, job, agent, api).with_on_granted(lease._attach)
+        lease._acquire(arguments.begin_now(connection.state, vm, spec, hold))
+        return lease if lease._granted else None
 
     def begin_agent(
         self,
@@ -146,12 +184,26 @@ class Client(ClientFacts, BeginsMany):
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
     ) -> Lease:
-        """Begin a job of the guest agent. No async job keeps it waiting.
+        """Begin a guest agent job, waiting until it is granted.
 
-        Arguments and errors are those of `begin`. Source: ``virDomainObjBeginAgentJob``.
+        Async jobs never block it. The libvirt equivalent is ``virDomainObjBeginAgentJob``.
+
+        Args:
+            vm: The VM's name.
+            job: An `AgentJob` or its string value.
+            api: A description of your operation, as for `begin`.
+            wait: The timeout, as for `begin`.
+            hold: The time limit of the lease, as for `begin`.
+            cancel: An event that cancels the wait, as for `begin`.
+
+        Returns:
+            The lease.
+
+        Raises:
+            DistjobError: Any error of `begin`. The job is not held.
         """
-        wish = arguments.agent(vm, job, api)
-        return self._begin(Lease(self._runner, self), vm, wish, cancel, wait, hold)
+        lease = Lease(self._router.route(vm).runner, self)
+        return lease._begin(vm, arguments.agent_spec(vm, job, api), wait, hold, cancel)
 
     def begin_async(
         self,
@@ -165,49 +217,124 @@ class Client(ClientFacts, BeginsMany):
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
     ) -> AsyncJobLease:
-        """Begin a long job. Others may only do what its mask allows, until it ends.
+        """Begin an async job, such as a migration, waiting until it is granted.
 
-        Its own work is done in nested steps: see `AsyncJobLease.nested`. It starts when the sync
-        slot is free, and does not take that slot. ``mask``: the sync jobs that may start while it
-        runs; ``query, destroy, abort`` by default. `Job.DESTROY` is always among them.
-        `AsyncJobLease.allow` replaces the mask. ``on_owner_loss``: what happens when this
-        controller dies or closes, or ``hold`` is over: "release" frees the VM; "orphan" keeps the
-        job, with its mask, until somebody adopts or discards it. The rest is as for `begin`, but
-        ``max_queued`` never refuses it. Source: ``virDomainObjBeginAsyncJob``.
+        "Async" is libvirt's term for a long-running job and is unrelated to asyncio. The job starts
+        when the sync slot is free, but does not occupy that slot. Do its work in steps with
+        `AsyncJobLease.nested`. ``max_queued`` does not apply to it. The libvirt equivalent is
+        ``virDomainObjBeginAsyncJob``.
+
+        Args:
+            vm: The VM's name.
+            kind: An `AsyncJob` or its string value.
+            mask: The sync jobs that others can begin while this job runs. The default is
+                ``query, destroy, abort``. `Job.DESTROY` is always allowed. You can change the mask
+                later with `AsyncJobLease.allow`.
+            on_owner_loss: What happens if this client dies or closes, or if ``hold`` expires.
+                "release" ends the job. "orphan" keeps the job and its mask until a controller calls
+                `adopt` or `discard`.
+            api: A description of your operation, as for `begin`.
+            wait: The timeout, as for `begin`.
+            hold: The time limit of the lease, as for `begin`.
+            cancel: An event that cancels the wait, as for `begin`.
+
+        Returns:
+            The lease of the async job.
+
+        Raises:
+            DistjobError: Any error of `begin`. The job is not held.
         """
-        wish = arguments.long(vm, kind, mask, on_owner_loss, api)
-        return self._begin(AsyncJobLease(self._runner, self), vm, wish, cancel, wait, hold)
+        lease = AsyncJobLease(self._router.route(vm).runner, self)
+        spec = arguments.async_spec(vm, kind, mask, on_owner_loss, api)
+        return lease._begin(vm, spec, wait, hold, cancel)
 
-    def _begin(
+    def begin_many(
         self,
-        lease: L,
-        vm: str,
-        wish: JobSpec,
-        cancel: threading.Event | None,
-        *limits: Seconds | None,
-    ) -> L:
-        op = arguments.begin(self._state, vm, wish.with_on_granted(lease._take), *limits)
-        return lease._begun(op, cancel_of(cancel, vm, wish))
+        jobs: Mapping[str, AnyJobLike],
+        *,
+        api: str = "",
+        wait: Seconds | None = None,
+        hold: Seconds | None = None,
+        cancel: threading.Event | None = None,
+    ) -> Leases:
+        """Begin one job on each of several VMs, either all of them or none.
 
-    # -- async jobs of others ------------------------------------------------------------------
+        The jobs are begun one at a time, sorted by VM name. All clients use this order, so calls of
+        this method cannot deadlock with each other. Do not hold other jobs that they may wait for.
+
+        A job that is lost during the wait for a later one is requested again. A sync job is also
+        released and requested again if, during that wait, it would block the steps of an async job
+        for more than 0.5 s.
+
+        If this raises, you hold none of the jobs. After OutcomeUnknown or Ctrl-C, the client
+        withdraws the requests in the background.
+
+        Args:
+            jobs: The job for each VM name. A job is a `Job` or its string value, an `AgentJob`, a
+                ``(Job, AgentJob)`` pair to hold together, or an `AsyncJob` or its string value. An
+                async job is released if its owner dies.
+            api: A description of your operation, as for `begin`. It applies to all of the jobs.
+            wait: The timeout for all of the jobs together, as for `begin`.
+            hold: The time limit of the leases, as for `begin`. It starts when all jobs are held.
+            cancel: An event that cancels the wait, as for `begin`.
+
+        Returns:
+            The leases, by VM name.
+
+        Raises:
+            LeaseLost: A job was lost, and no time was left to request it again.
+            DistjobError: Any error of `begin`, for the VM that failed. JobTimeout and QueueFull
+                name that VM in ``vm`` and its holders in ``blockers``.
+        """
+        started = clock.monotonic()
+        parts = arguments.many_specs(jobs, api)
+        timeout = self._state.wait if wait is None else check_wait(wait)
+        hold_limit = math.inf if hold is None else check_hold(hold)
+        leases: dict[str, Lease] = {}
+        requests = []
+        for part in parts:
+            runner = self._router.route(part.vm).runner
+            lease_class = AsyncJobLease if part.spec.kind else Lease
+            lease = leases[part.vm] = lease_class(runner, self)
+            requests.append((runner, part.with_on_granted(lease._attach)))
+        cancellation = None if cancel is None else Cancellation.for_many(cancel, parts)
+        try:
+            run_plan(begin_many(requests, started, timeout, hold_limit), cancellation)
+        except BaseException:
+            drop_unreturned(leases.values())
+            raise
+        return Leases({vm: leases[vm] for vm in jobs})
+
+    # -- jobs of other controllers -----------------------------------------------------------------
 
     def adopt(
         self, vm: str, kind: AsyncJobLike, *, ticket: str | None = None, api: str = ""
     ) -> AsyncJobLease:
-        """Take over an async job of type ``kind`` that was detached, or whose owner is dead.
+        """Take over an async job that was detached or whose owner has died.
 
-        ``ticket``: the job that you mean (`JobStatus.ticket`); None: whichever runs. Phase,
-        progress, mask and ``on_owner_loss`` stay as they were; the token is new, and larger. This
-        does not wait.
+        This does not wait in the queue. The job keeps its phase, progress, mask and
+        ``on_owner_loss``, and gets a new, larger token. If this raises, you do not hold the job. If
+        the call is cancelled, the job remains without an owner, possibly with a new ticket. The
+        libvirt equivalent is ``qemuDomainObjStartJobPhase``.
 
-        If this raises, you do not hold the job: NotOwner (its owner lives, or somebody was faster),
-        WrongJob (there is none, or another one), or what `begin` raises. If it is cancelled, the
-        job is left as it was, but perhaps with a new ticket. Source:
-        ``qemuDomainObjStartJobPhase``.
+        Args:
+            vm: The VM's name.
+            kind: The expected type of the job, an `AsyncJob` or its string value.
+            ticket: The expected `JobStatus.ticket` of the job. None accepts any ticket.
+            api: A description of your operation, as for `begin`.
+
+        Returns:
+            The lease of the async job.
+
+        Raises:
+            NotOwner: The job's owner is alive, or another controller adopted the job first.
+            WrongJob: No async job is running, or it has another type or ticket.
+            DistjobError: Any other error of `begin`.
         """
-        lease = AsyncJobLease(self._runner, self)
-        wish = arguments.heir(vm, kind, ticket, api).with_on_granted(lease._take)
-        return lease._begun(arguments.adopt(self._state, vm, wish))
+        connection = self._router.route(vm)
+        lease = AsyncJobLease(connection.runner, self)
+        spec = arguments.adopt_spec(vm, kind, ticket, api).with_on_granted(lease._attach)
+        return lease._acquire(arguments.adopt(connection.state, vm, spec))
 
     def abort(
         self,
@@ -218,110 +345,176 @@ class Client(ClientFacts, BeginsMany):
         api: str = "",
         wait: Seconds | None = None,
     ) -> JobStatus:
-        """Ask the VM's async job to stop. Its owner is told at once, and decides.
+        """Ask the VM's async job to stop.
 
-        This needs no slot and does not wait, even if a step is under way. ``ticket``: as for
-        `adopt`. ``reason``: for people, at most 255 printable characters. A job without an owner
-        keeps the request for whoever adopts it. ``api`` and ``wait`` are deprecated: with either,
-        the call waits like ``begin(vm, "abort")`` if the mask does not allow an abort.
+        The owner is notified immediately and decides whether to stop. This call needs no slot and
+        does not wait, even while a step is running. If the job has no owner, the request is kept
+        for the controller that adopts it. The libvirt equivalent is ``virDomainAbortJob``.
 
-        Returns the job as it was before: its ``abort`` is None, or the request of somebody who has
-        asked earlier. Then that one stands, and not yours.
+        Args:
+            vm: The VM's name.
+            ticket: The expected `JobStatus.ticket` of the job. None accepts any ticket.
+            reason: An explanation for display, at most 255 printable characters.
+            api: Deprecated. If ``api`` or ``wait`` is given and the mask does not allow an abort,
+                the call waits like ``begin(vm, "abort")``.
+            wait: Deprecated; see ``api``.
 
-        Raises WrongJob (no async job runs, or another one), JobTimeout (its mask does not allow an
-        abort now; ``begin(vm, "abort")`` waits until it does), BackendUnavailable (it was not
-        asked), OutcomeUnknown (call it again). Source: ``virDomainAbortJob``.
+        Returns:
+            The job's status before this request. Its ``abort`` is None unless there was an earlier
+            request. In that case the earlier request stays in effect instead of yours.
+
+        Raises:
+            WrongJob: No async job is running, or it has another ticket.
+            JobTimeout: The mask does not allow an abort now. ``begin(vm, "abort")`` waits until it
+                does.
+            BackendUnavailable: The store is unreachable. The abort was not requested.
+            OutcomeUnknown: The store did not reply. It is safe to call this again.
         """
         if api or wait is not None:
             from distjob._compat.abort import abort_waiting, warn_abort_arguments
 
             warn_abort_arguments()
             return abort_waiting(self, vm, ticket=ticket, reason=reason, api=api, wait=wait)
-        return self._runner.run(arguments.abort(self._state, vm, reason, ticket))
+        connection = self._router.route(vm)
+        return connection.runner.run(arguments.abort(connection.state, vm, reason, ticket))
 
     def discard(self, vm: str, *, ticket: str | None = None) -> JobStatus:
-        """End the VM's async job if it has no owner: it was detached, or its owner is dead.
+        """End an async job that was detached or whose owner has died.
 
-        ``ticket``: as for `adopt`. Its steps end with it, by force. Returns what was discarded.
-        Raises WrongJob (no async job runs, or another one), NotOwner (its owner lives),
-        BackendUnavailable, OutcomeUnknown (call it again).
+        Its nested jobs are evicted with it.
+
+        Args:
+            vm: The VM's name.
+            ticket: The expected `JobStatus.ticket` of the job. None accepts any ticket.
+
+        Returns:
+            The status of the discarded job.
+
+        Raises:
+            WrongJob: No async job is running, or it has another ticket.
+            NotOwner: The job's owner is alive.
+            BackendUnavailable: The store is unreachable. Nothing has changed.
+            OutcomeUnknown: The store did not reply. It is safe to call this again.
         """
-        return self._runner.run(arguments.discard(self._state, vm, ticket))
+        connection = self._router.route(vm)
+        return connection.runner.run(arguments.discard(connection.state, vm, ticket))
 
     def evict(self, vm: str, tickets: Iterable[str], *, reason: str = "") -> Sequence[JobStatus]:
-        """Take jobs away by force, from those who hold them or wait for them.
+        """Remove held jobs or waiting requests by force. This is meant for operators.
 
-        ``tickets``: of the jobs that you mean (`JobStatus.ticket`). This is for operators. The
-        holders lose their leases, and are told at once. But they may be at work, and only a guard
-        can keep them off the VM. An async job takes its steps with it. Those who wait get
-        JobEvicted, with the ``reason``. Returns the jobs that were there. Raises BadRequest,
-        BackendUnavailable, OutcomeUnknown.
+        Holders lose their leases and are notified immediately. They may still be working on the VM,
+        and only a guard can stop them. Evicting an async job also evicts its nested jobs. Waiters
+        get JobEvicted.
+
+        Args:
+            vm: The VM's name.
+            tickets: The `JobStatus.ticket` of each job or request to remove.
+            reason: An explanation that waiters receive, at most 255 printable characters.
+
+        Returns:
+            The status of each job that was found and removed.
+
+        Raises:
+            BadRequest: ``tickets`` is empty, or an argument is invalid.
+            BackendUnavailable: The store is unreachable. Nothing has changed.
+            OutcomeUnknown: The store did not reply. The jobs may have been removed.
         """
-        return self._runner.run(arguments.evict(self._state, vm, tickets, reason))
+        connection = self._router.route(vm)
+        return connection.runner.run(arguments.evict(connection.state, vm, tickets, reason))
 
-    # -- looking -------------------------------------------------------------------------------
+    # -- inspection and cleanup --------------------------------------------------------------------
 
     def status(self, vm: str) -> VMStatus:
-        """Who holds jobs on this VM, and who waits. This takes no job, and two round trips.
+        """Read the holders and waiters of one VM. This needs no job and takes two round trips.
 
-        Raises BackendUnavailable, RecordError, BadRequest, ClientClosed.
+        Args:
+            vm: The VM's name.
+
+        Returns:
+            A snapshot of the VM's jobs.
+
+        Raises:
+            BadRequest: The name is invalid.
+            BackendUnavailable: The store is unreachable.
+            RecordError: The VM's record cannot be read.
+            ClientClosed: The client is closed.
         """
-        return self._runner.run(status(self._state, check_vm(vm)))
+        connection = self._router.route(vm)
+        return connection.runner.run(status(connection.state, check_vm(vm)))
 
     def list(self) -> Sequence[VMStatus]:
-        """The status of every VM that is not idle, by name. They are not all read at one moment.
+        """Read the status of every VM that has a holder or a waiter.
 
-        One whose record can't be read is among them, and says why: `VMStatus.unreadable`. Raises
-        BackendUnavailable, ClientClosed; RecordError if all of the store is damaged.
+        The VMs are not all read at the same instant.
+
+        Returns:
+            The statuses, sorted by VM name. A VM whose record cannot be read is included, with the
+            reason in `VMStatus.unreadable`.
+
+        Raises:
+            BackendUnavailable: The store, or one of its shards, is unreachable.
+            RecordError: The store as a whole is damaged.
+            ClientClosed: The client is closed.
         """
-        return self._runner.run(statuses(self._state))
+        return self._run_on_all_shards(statuses)
 
     def orphans(self) -> Sequence[VMStatus]:
-        """The status of every VM whose async job has no owner: somebody can adopt or discard it.
+        """Find the VMs whose async job has no owner, and can be adopted or discarded.
 
-        Those whose record can't be read are left out. Raises as `list`.
+        Returns:
+            The status of each such VM. VMs whose records cannot be read are omitted.
+
+        Raises:
+            DistjobError: Any error of `list`.
         """
-        return self._runner.run(orphans(self._state))
+        return self._run_on_all_shards(orphans)
 
     def sweep(self) -> Sequence[VMStatus]:
-        """Remove what dead controllers have left behind, on all VMs.
+        """Remove the jobs and requests of expired sessions from all VMs.
 
-        Each request does this for its own VM. One client of each namespace does it for all, every
-        minute or so. An async job that outlives its owner stays, as an orphan; so does a record
-        that can't be read. Returns, for each VM, what was removed. Raises BackendUnavailable,
-        OutcomeUnknown, ClientClosed.
+        You rarely need to call this. Each request does the same for its own VM, and one client per
+        namespace sweeps about once a minute. Async jobs with ``on_owner_loss="orphan"`` are kept as
+        orphans. Records that cannot be read are left unchanged.
+
+        Returns:
+            For each affected VM, a status that lists the removed jobs and requests.
+
+        Raises:
+            BackendUnavailable: The store, or one of its shards, is unreachable.
+            OutcomeUnknown: The store did not reply.
+            ClientClosed: The client is closed.
         """
-        return self._runner.run(sweep(self._state))
+        return self._run_on_all_shards(sweep)
 
-    # -- end -----------------------------------------------------------------------------------
+    def _run_on_all_shards(
+        self, operation: Callable[[ClientState], Op[Sequence[VMStatus]]]
+    ) -> Sequence[VMStatus]:
+        results = [
+            connection.runner.run(operation(connection.state))
+            for connection in self._router.open_all()
+        ]
+        return merge_statuses(results)
+
+    # -- closing -----------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """End the session, and with it, at once, all jobs and requests of this client.
+        """End the session, which immediately ends all jobs and requests of this client.
 
-        Calls that wait in other threads raise ClientClosed. You can close it twice. In a forked
-        child this does nothing. If the store does not answer, this raises BackendUnavailable or
-        OutcomeUnknown: the client is closed all the same, and its jobs end with the TTL. In a
-        callback of this client it raises BadRequest, and the client stays open. In a signal's
-        handler that has interrupted a call of this client it returns at once, and a thread closes
-        the client.
+        Calls that are waiting in other threads or tasks raise ClientClosed. Closing a client again,
+        or in a forked child, does nothing. If a signal handler interrupts a call of a blocking
+        client and closes that client, this returns immediately and a thread completes the work.
+
+        Raises:
+            BackendUnavailable: The store is unreachable. The client is closed anyway, and its jobs
+                end when the TTL expires.
+            OutcomeUnknown: The store did not reply. The effect is the same.
+            BadRequest: Called from a callback of this blocking client. The client stays open.
         """
-        if self._runner.forked:
-            return
-        self._background.refuse_callback()
-        if self._runner.at_work_here():  # all that the threads wait for may be this one's
-            self._background.aside(self.close)
-            return
-        with self._runner.lock:
-            if self._closed:
-                return
-            self._closed = True
-            self._state.close()
-        self._background.close()
+        self._router.close()
 
     def __enter__(self) -> Self:
-        """Raises ClientClosed if it is closed already."""
-        self._runner.check_process()
-        self._state.check_open()
+        """Return the client. Raise ClientClosed if it is already closed."""
+        self._router.check_open()
         return self
 
     def __exit__(
@@ -330,12 +523,63 @@ class Client(ClientFacts, BeginsMany):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        """Close the client. An exception from the block is never replaced."""
         try:
             self.close()
-        except DistjobError as also:
+        except DistjobError as close_error:
             if error is None:
                 raise
-            error.add_note(f"and then closing the client failed: {also}")
+            error.add_note(f"closing the client also failed: {close_error}")
 
-    def _of(self, vm: str) -> Client:  # noqa: ARG002  there is but this one
-        return self
+
+def connect(
+    source: str | PathLike[str] | Mapping[str, Any] | Settings | None = None,
+    *,
+    hooks: Iterable[Hook] = (),
+    **unknown: Never,
+) -> Client:
+    """Connect to a store and return a client.
+
+    If the store has several shards, this connects to the first reachable one, and the client
+    connects to each of the others on first use.
+
+    Args:
+        source: The path of a YAML settings file, a dict of the same shape, a store URL such as
+            ``redis://localhost``, or loaded settings; see docs/reference/configuration.md. None
+            means the file named by the environment variable ``DISTJOB_CONFIG``. Without that
+            variable, it means a per-user SQLite file, whose folder is created if necessary. That
+            file is ``/var/lib/distjob/jobs.db`` for root, and otherwise
+            ``$XDG_STATE_HOME/distjob/jobs.db`` or ``~/.local/state/distjob/jobs.db``.
+        hooks: Functions that receive the client's events; see `distjob.hooks`.
+        **unknown: Rejected with a TypeError that explains how to pass settings.
+
+    Returns:
+        An open client. Close it when you are done, or use it as a context manager.
+
+    Raises:
+        ConfigError: The settings are invalid. The message names the file, key and expected value.
+        BackendUnavailable: The store is unreachable.
+    """
+    if unknown:
+        refuse_keywords(unknown)
+    settings = load(source)
+    options = client_options(settings, hooks)
+    identities = identities_of(settings)
+    if len(identities) == 1:
+        return Client(open_backend(settings), **options)
+    openers = [
+        partial(open_backend, settings, shard, identity)
+        for shard, identity in enumerate(identities)
+    ]
+    return Client._from_shards(openers, **options)
+
+
+def client_options(settings: Settings, hooks: Iterable[Hook]) -> dict[str, Any]:
+    """Convert settings and hooks to the keyword arguments of `Client`."""
+    return {
+        "controller": settings.controller,
+        "ttl": settings.session.ttl,
+        "wait": settings.job.wait,
+        "max_queued": settings.job.max_queued,
+        "hooks": arguments.check_hooks(hooks),
+    }

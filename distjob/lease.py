@@ -1,6 +1,6 @@
-"""What begin returns: the job while it is held.
+"""The leases of the blocking API. A lease represents a job for as long as you hold it.
 
-What is known of it without asking anybody is in facts.py, and the same for leases on asyncio.
+The attributes and checks that need no request to the store are inherited from `distjob._base`.
 """
 
 from __future__ import annotations
@@ -9,26 +9,29 @@ import threading
 from types import TracebackType
 from typing import Any, Self
 
-from distjob._base import LeaseFacts, LongFacts
+from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases
 from distjob.drivers import arguments
-from distjob.drivers.blocking import Runner
-from distjob.drivers.cancelling import Cancel, cancel_of
+from distjob.drivers.blocking import Cancellation, Runner, run_plan
 from distjob.errors import DistjobError
-from distjob.protocol import async_job as owning
-from distjob.protocol import lease as holding
+from distjob.protocol import async_job as async_job_ops
+from distjob.protocol import lease as lease_ops
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.begin_many import end_many
 from distjob.protocol.effects import Op
 from distjob.protocol.update import GRACE
 from distjob.rules.jobs import JobLike
 from distjob.rules.ticket import AbortRequest
-from distjob.validation import Seconds, check_wait
+from distjob.validation import Seconds, check_label, check_wait
 
 
-class Lease(LeaseFacts):
-    """A job that you hold until `end`, or until the end of the ``with`` block.
+class Lease(BaseLease):
+    """A job that you hold until you call `end` or leave the ``with`` block.
 
-    Thread-safe. A program that was frozen for longer than the TTL has lost the job, and can't know
-    it in time. So pass `fence` to a guard with each change that you make to the VM: see
-    `distjob.fencing`.
+    `Client.begin` and related methods return leases; do not create one yourself. A lease is
+    thread-safe. Keep a reference to it, because a garbage-collected lease ends its job.
+
+    A process that is paused for longer than the TTL loses its job and may not notice in time. To be
+    safe against that, pass `fence` to a guard with each change to the VM; see `distjob.fencing`.
     """
 
     __slots__ = ()
@@ -36,50 +39,70 @@ class Lease(LeaseFacts):
 
     def __init__(self, runner: Runner, keeps: object) -> None:
         self._runner = runner
-        self._keeps = keeps
+        self._parent = keeps
 
-    def _begun(self, op: Op[Any], cancel: Cancel | None = None) -> Self:
-        """Run ``op``, which takes the job; whatever is raised, even then, nobody holds it."""
+    def _begin(
+        self,
+        vm: str,
+        spec: JobSpec,
+        wait: Seconds | None,
+        hold: Seconds | None,
+        cancel: threading.Event | None,
+    ) -> Self:
+        """Request the job described by ``spec``, wait for the grant, and return this lease."""
+        op = arguments.begin(self._runner.state, vm, spec.with_on_granted(self._attach), wait, hold)
+        return self._acquire(op, None if cancel is None else Cancellation.for_job(cancel, vm, spec))
+
+    def _acquire(self, op: Op[Any], cancellation: Cancellation | None = None) -> Self:
+        """Run ``op``, which acquires the job. If anything raises after the grant, end the job."""
         try:
-            self._runner.run(op, cancel)
+            self._runner.run(op, cancellation)
         except BaseException:
             if self._drop():
-                del self._held
+                del self._held  # so that the finalizer does not warn
             raise
         return self
 
     def check(self, *, ask: bool = False) -> None:
-        """Return if you hold the job at this moment, else raise. This takes no round trip.
+        """Raise an error unless the job is held now.
 
-        With ``ask=True`` it asks the store as well, in two round trips. So it also notices if the
-        job was taken away a moment ago, by force or because the store lost its data. On asyncio,
-        await it then.
+        Args:
+            ask: If false, check only local state, without a round trip. If true, also ask the
+                store, in two round trips. This detects a very recent eviction, or a store that has
+                lost its data. On asyncio, await the call if ``ask`` is true.
 
-        Raises LeaseLost (somebody else may hold the job by now), NotOwner (it was ended),
-        ClientClosed (in a forked child or another event loop, where nobody renews it); with ``ask``
-        also BackendUnavailable: then nobody knows.
+        Raises:
+            LeaseLost: The job was lost. Another controller may already hold it.
+            NotOwner: The job was ended.
+            ClientClosed: Called in a forked child or in another event loop.
+            BackendUnavailable: ``ask`` is true and the store is unreachable, so it is unknown
+                whether the job is held.
         """
         super().check()
         if ask:
-            self._runner.run(holding.check_in_store(self._runner.state, self._held))
+            self._runner.run(lease_ops.check_in_store(self._runner.state, self._held))
 
     def end(self) -> None:
-        """End the job. The next request gets the VM in the same round trip.
+        """End the job. The next waiter is granted its job in the same round trip.
 
-        You do not hold the job afterwards, even if this raises: NotOwner (it was ended before,
-        nothing has changed), LeaseLost (it was lost before), ClientClosed (closing the client has
-        ended it), OutcomeUnknown (the store did not answer for half a TTL). After that error, or
-        Ctrl-C, the client ends the job in the background, at the latest with its session. Source:
-        ``virDomainObjEndJob``.
+        You no longer hold the job afterwards, even if this raises. After OutcomeUnknown or Ctrl-C,
+        the client ends the job in the background, at the latest when its session ends. The libvirt
+        equivalent is ``virDomainObjEndJob``.
+
+        Raises:
+            NotOwner: The job was already ended. Nothing has changed.
+            LeaseLost: The job was lost before this call.
+            ClientClosed: Closing the client has already ended the job.
+            OutcomeUnknown: The store did not respond for half of the TTL.
         """
         try:
-            self._runner.run(holding.end(self._runner.state, self._held))
+            self._runner.run(lease_ops.end(self._runner.state, self._held))
         except BaseException:
-            self._broken_off(detaches=False)
+            self._finish_in_background(detach=False)
             raise
 
     def __enter__(self) -> Self:
-        """Enter the block if the job is held. Otherwise raise as `check` does, before the body."""
+        """Call `check`, so that the block runs only if the job is held."""
         self.check()
         return self
 
@@ -89,7 +112,7 @@ class Lease(LeaseFacts):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """End the job, unless the block did. What the block raised is never replaced."""
+        """End the job unless it was ended. An exception from the block is never replaced."""
         if self.ended:
             return
         if error is None:
@@ -97,12 +120,16 @@ class Lease(LeaseFacts):
             return
         try:
             self.end()
-        except DistjobError as also:
-            error.add_note(f"and then ending the job failed: {also}")
+        except DistjobError as end_error:
+            error.add_note(f"ending the job also failed: {end_error}")
 
 
-class AsyncJobLease(Lease, LongFacts):
-    """A long job that you hold. It runs in nested steps, and others may do what its mask allows."""
+class AsyncJobLease(Lease, BaseAsyncJobLease):
+    """The lease of an async job, such as a migration or a backup.
+
+    `Client.begin_async` and `Client.adopt` return it. Do the work in steps with `nested`. Between
+    steps, other callers can begin the sync jobs that the mask allows.
+    """
 
     __slots__ = ()
 
@@ -114,68 +141,161 @@ class AsyncJobLease(Lease, LongFacts):
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
     ) -> Lease:
-        """Begin a step of this job. It takes the sync slot, whatever the mask says.
+        """Begin a nested job, which is one step of this async job.
 
-        ``api``: what the step does, for people. ``wait``, ``hold``, ``cancel``: as for
-        `Client.begin`; a step ends with its job at the latest. Raises what `Client.begin` raises,
-        NotOwner if this job was ended, LeaseLost if it was lost. Source:
-        ``virDomainObjBeginNestedJob``.
+        The step takes the sync slot regardless of the mask. It ends at the latest when the async
+        job ends. The libvirt equivalent is ``virDomainObjBeginNestedJob``.
+
+        Args:
+            api: A description of the step, for display.
+            wait: The timeout, as for `Client.begin`.
+            hold: The time limit of the step, as for `Client.begin`.
+            cancel: An event that cancels the wait, as for `Client.begin`.
+
+        Returns:
+            The lease of the step.
+
+        Raises:
+            NotOwner: The async job was ended.
+            LeaseLost: The async job was lost.
+            DistjobError: Any error of `Client.begin`. The step is not held.
         """
-        self._claim()
-        lease = Lease(self._runner, self)
-        wish = arguments.step(self._held, api).with_on_granted(lease._take)
-        op = arguments.begin(self._runner.state, self.vm, wish, wait, hold)
-        return lease._begun(op, cancel_of(cancel, self.vm, wish))
+        self._require_held()
+        spec = arguments.nested_spec(self._held, api)
+        return Lease(self._runner, self)._begin(self.vm, spec, wait, hold, cancel)
 
     def allow(self, *jobs: JobLike) -> None:
-        """Allow others these sync jobs, and `Job.DESTROY`, from now on. Those that wait start at
-        once.
+        """Replace the mask, which lists the sync jobs that others can begin during this job.
 
-        This replaces the mask, which is ``query, destroy, abort`` at first. If this raises, the
-        mask is as before: LeaseLost, NotOwner (the job was ended), ClientClosed, BadRequest (not a
-        sync job), BackendUnavailable. Only after OutcomeUnknown it may have changed. Source:
+        Waiting requests that the new mask allows can start immediately. If this raises, the mask is
+        unchanged, except after OutcomeUnknown. The libvirt equivalent is
         ``virDomainObjSetAsyncJobMask``.
+
+        Args:
+            *jobs: The sync jobs to allow. `Job.DESTROY` is always allowed. The default mask is
+                ``query, destroy, abort``.
+
+        Raises:
+            BadRequest: An argument is not a sync job.
+            LeaseLost: The job was lost.
+            NotOwner: The job was ended.
+            ClientClosed: The client is closed.
+            BackendUnavailable: The store is unreachable.
+            OutcomeUnknown: The store did not reply. The mask may have changed.
         """
-        mask, state = arguments.mask(self.vm, jobs), self._runner.state
-        self._runner.run(owning.update_job(state, self._held, mask=mask, timeout=GRACE))
+        mask, state = arguments.parse_mask(self.vm, jobs), self._runner.state
+        self._runner.run(async_job_ops.update_job(state, self._held, mask=mask, timeout=GRACE))
 
     def set_phase(self, phase: str) -> None:
-        """Say which phase the job has reached. Others see it, and the next owner.
+        """Record the job's current phase, for `Client.status` and for a later owner.
 
-        ``phase``: at most 255 printable characters, which mean nothing to distjob. Raises as
-        `allow`. Source: ``qemuDomainObjSetJobPhase``.
+        The libvirt equivalent is ``qemuDomainObjSetJobPhase``.
+
+        Args:
+            phase: At most 255 printable characters. distjob does not interpret them.
+
+        Raises:
+            BadRequest: ``phase`` is invalid.
+            DistjobError: Any other error of `allow`, with the same meaning.
         """
-        name, state = arguments.phase(phase), self._runner.state
-        self._runner.run(owning.update_job(state, self._held, phase=name, timeout=GRACE))
+        phase, state = check_label("phase", phase), self._runner.state
+        self._runner.run(async_job_ops.update_job(state, self._held, phase=phase, timeout=GRACE))
 
     def set_progress(self, done: float, total: float | None = None, unit: str = "") -> None:
-        """Say how far the job has come, for `Client.status`. Call it as often as you like.
+        """Record the job's progress, for `Client.status`.
 
-        ``total``: None if it is not known. At most once a second this writes the value, and waits
-        for the store. Otherwise it returns at once, and the client writes the latest value in the
-        background. Raises as `allow`. Source: ``virDomainGetJobStats``.
+        You can call this as often as you like. At most once a second, it writes to the store and
+        waits for the reply. Otherwise it returns immediately, and the client writes the latest
+        value in the background. The libvirt counterpart is ``virDomainGetJobStats``.
+
+        Args:
+            done: The amount of work completed, a finite number of 0 or more.
+            total: The total amount of work, or None if it is unknown.
+            unit: The unit of both numbers, such as "bytes", for display.
+
+        Raises:
+            BadRequest: An argument is invalid.
+            DistjobError: Any other error of `allow`, with the same meaning.
         """
-        progress, state = arguments.progress(self.vm, done, total, unit), self._runner.state
-        self._runner.run(owning.set_progress(state, self._held, progress, timeout=GRACE))
+        progress, state = arguments.parse_progress(self.vm, done, total, unit), self._runner.state
+        self._runner.run(async_job_ops.set_progress(state, self._held, progress, timeout=GRACE))
 
     def wait_abort(self, timeout: Seconds | None = None) -> AbortRequest | None:
-        """Wait until somebody asks the job to stop. After ``timeout`` seconds, return None.
+        """Wait until the job is asked to stop with `Client.abort`. Does not poll the store.
 
-        This takes no round trip. Raises LeaseLost as soon as the job is lost, NotOwner (another
-        thread or task has ended it), ClientClosed.
+        Args:
+            timeout: The longest time to wait, in seconds or as a timedelta. None means no limit.
+
+        Returns:
+            The abort request, or None after the timeout.
+
+        Raises:
+            LeaseLost: The job was lost. This is raised as soon as the client notices.
+            NotOwner: Another thread or task ended the job.
+            ClientClosed: The client is closed.
         """
         seconds = None if timeout is None else check_wait(timeout)
-        return self._runner.run(owning.wait_abort(self._runner.state, self._held, seconds))
+        return self._runner.run(async_job_ops.wait_abort(self._runner.state, self._held, seconds))
 
     def detach(self) -> None:
-        """Give the job up without ending it, so that another controller can `Client.adopt` it.
+        """Give up ownership without ending the job, so that it can be taken with `Client.adopt`.
 
-        It keeps its slot, mask, phase and progress. You do not hold it afterwards. Steps that still
-        wait are refused. A step that is under way keeps the sync slot until it ends. Raises as
-        `end`. Source: ``qemuDomainObjReleaseAsyncJob``.
+        The job keeps its slot, mask, phase and progress, but you no longer hold it. Steps that are
+        still waiting fail. A running step keeps the sync slot until it ends. The libvirt equivalent
+        is ``qemuDomainObjReleaseAsyncJob``.
+
+        Raises:
+            DistjobError: Any error of `end`, with the same meaning.
         """
         try:
-            self._runner.run(owning.detach_job(self._runner.state, self._held))
+            self._runner.run(async_job_ops.detach_job(self._runner.state, self._held))
         except BaseException:
-            self._broken_off(detaches=True)
+            self._finish_in_background(detach=True)
             raise
+
+
+class Leases(BaseLeases[Lease]):
+    """The jobs from `Client.begin_many`, as a read-only mapping from VM name to `Lease`.
+
+    Leaving the ``with`` block ends all of the jobs. The object is thread-safe.
+    """
+
+    __slots__ = ()
+
+    def end(self) -> None:
+        """End all of the jobs that have not been ended yet.
+
+        An error for one job does not prevent the others from being ended.
+
+        Raises:
+            NotOwner: All of the jobs were already ended.
+            DistjobError: Any error of `Lease.end`. If there are several, LeaseLost takes priority
+                and the others are attached as notes.
+        """
+        leases = [self._leases[vm] for vm in sorted(self._leases)]
+        try:
+            run_plan(end_many([(lease._runner, lease._held) for lease in leases]))
+        except BaseException:
+            self._drop()
+            raise
+
+    def __enter__(self) -> Self:
+        """Call `check`, so that the block runs only if all of the jobs are held."""
+        self.check()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """End the remaining jobs. An exception from the block is never replaced."""
+        if self.ended:
+            return
+        try:
+            self.end()
+        except DistjobError as end_error:
+            if error is None:
+                raise
+            error.add_note(f"ending the jobs also failed: {end_error}")

@@ -1,44 +1,58 @@
-"""The asyncio client: a thin shell that runs the protocol's operations in the caller's task.
+"""The asyncio client, and `connect`.
 
-It adds to them the tasks in the background, the check of the loop, and the arguments' checks.
-All rules are in rules/, all waiting and retrying in protocol/.
+Each method validates its arguments, picks the connection for the VM, and runs a protocol operation
+in the caller's task. The methods get their full docstrings from `distjob.client` at import time.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Generator, Iterable, Sequence
+import math
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
+from functools import partial
+from os import PathLike
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Never, Self
 
 from distjob import client as blocking
-from distjob._base import ClientFacts
-from distjob.aio.background import AsyncBackground
-from distjob.aio.lease import AsyncJobLease, Lease
-from distjob.aio.leases import BeginsMany
-from distjob.aio.opening import like, opens
+from distjob import clock
+from distjob._base import BaseClient, drop_unreturned, merge_statuses
+from distjob.aio.lease import AsyncJobLease, Lease, Leases
+from distjob.aio.opening import copy_doc, returns_opening
+from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
+from distjob.config import Settings, identities_of, load, open_backend_async
+from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
-from distjob.drivers.aio import AsyncRunner, Signal
-from distjob.errors import ClientClosed, DistjobError
+from distjob.drivers.aio import AsyncConnection, run_plan
+from distjob.errors import DistjobError
 from distjob.hooks import Hook
-from distjob.protocol.begin import JobSpec
-from distjob.protocol.keepalive import open_first_session
+from distjob.protocol.begin_many import begin_many
+from distjob.protocol.effects import Op
+from distjob.protocol.state import ClientState
 from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
 from distjob.protocol.sweep import sweep
-from distjob.rules.jobs import AgentJobLike, AsyncJobLike, JobLike, OnOwnerLoss, OnOwnerLossLike
-from distjob.store import AsyncStore, Guarantees
-from distjob.validation import Seconds, check_vm
+from distjob.rules.jobs import (
+    AgentJobLike,
+    AnyJobLike,
+    AsyncJobLike,
+    JobLike,
+    OnOwnerLoss,
+    OnOwnerLossLike,
+)
+from distjob.store import AsyncStore
+from distjob.validation import Seconds, check_hold, check_vm, check_wait
 
-L = TypeVar("L", bound=Lease)
 
+class AsyncClient(BaseClient):
+    """Begins, inspects and manages the jobs of all VMs in one namespace, on asyncio.
 
-class AsyncClient(ClientFacts, BeginsMany):
-    """A controller's access to the jobs on all VMs of a namespace. It has one session in the store.
+    Create a client with `connect`. If you have opened a store yourself, use
+    ``async with AsyncClient(store) as jobs`` or ``jobs = await AsyncClient(store)``. The client
+    keeps one session per shard alive in background tasks.
 
-    `connect` makes one. If you have a store, you can also make it yourself, with ``async with
-    AsyncClient(store) as jobs`` or ``jobs = await AsyncClient(store)``. It belongs to one event
-    loop, and refuses to work elsewhere.
+    A client belongs to the event loop in which it was opened, and raises ClientClosed elsewhere.
     """
+
+    _router: AsyncSingleRouter | AsyncShardRouter
 
     def __init__(
         self,
@@ -50,39 +64,40 @@ class AsyncClient(ClientFacts, BeginsMany):
         max_queued: int = 0,
         hooks: Iterable[Hook] = (),
     ) -> None:
-        """Make a client for ``store``, which it closes in the end. The arguments are those of
-        `Client`.
+        """Create a client for ``store``. The session is opened when you await or enter the client.
 
-        This sends nothing. The session is opened when you enter or await the client. Raises
-        BadRequest; the store is not closed then.
+        Args:
+            store: An open store. The client closes it in `close`, or if opening the session fails.
+            controller: The name of this process, for display. The default is the host name.
+            ttl: The session's lifetime in seconds. If this process dies or is cut off from the
+                store, its jobs end after this time.
+            wait: The default timeout of `begin` and related methods, in seconds.
+            max_queued: A begin raises QueueFull if the VM already has this many holders and
+                waiters. 0 means no limit.
+            hooks: Functions that receive the client's events; see `distjob.hooks`.
+
+        Raises:
+            BadRequest: An argument is invalid. The store is not closed in this case.
         """
-        if hasattr(store, "commit") and not hasattr(store, "settle"):
-            from distjob._compat.store import adapt_async
-
-            store = adapt_async(store)
-        self._store = store
-        self._state = arguments.controller(
-            store.guarantees,
-            Signal,
-            Signal,
-            name=controller,
-            ttl=ttl,
-            wait=wait,
-            max_queued=max_queued,
-            hooked=bool(hooks := arguments.hooks_of(hooks)),
+        self._router = AsyncSingleRouter(
+            AsyncConnection(
+                store, controller=controller, ttl=ttl, wait=wait, max_queued=max_queued, hooks=hooks
+            )
         )
-        self._runner = AsyncRunner(self._state, store, hooks)
-        self._background: AsyncBackground | None = None
 
-    @property
-    def guarantees(self) -> Guarantees:
-        """What the store promises, and what not, as it was found at connect."""
-        return self._store.guarantees
+    @classmethod
+    def _from_shards(
+        cls, openers: Sequence[Callable[[], Awaitable[AsyncStore]]], **options: Any
+    ) -> Self:
+        """Create a client for several shards. The arguments are those of `AsyncShardRouter`."""
+        client = cls.__new__(cls)
+        client._router = AsyncShardRouter(openers, **options)
+        return client
 
-    # -- jobs ----------------------------------------------------------------------------------
+    # -- beginning jobs ----------------------------------------------------------------------------
 
-    @opens
-    @like(blocking.Client.begin)
+    @returns_opening
+    @copy_doc(blocking.Client.begin)
     async def begin(
         self,
         vm: str,
@@ -93,11 +108,12 @@ class AsyncClient(ClientFacts, BeginsMany):
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> Lease:
-        """Begin a sync job. This waits until the job may start, and returns its lease."""
-        wish = arguments.sync(vm, job, agent, api)
-        return await self._begin(Lease(self._runner, self), vm, wish, wait, hold)
+        """Begin a sync job, waiting until it is granted."""
+        connection = await self._router.route(vm)
+        spec = arguments.sync_spec(vm, job, agent, api)
+        return await Lease(connection.runner, self)._begin(vm, spec, wait, hold)
 
-    @like(blocking.Client.try_begin)
+    @copy_doc(blocking.Client.try_begin)
     async def try_begin(
         self,
         vm: str,
@@ -107,14 +123,15 @@ class AsyncClient(ClientFacts, BeginsMany):
         api: str = "",
         hold: Seconds | None = None,
     ) -> Lease | None:
-        """Begin a sync job if it may start now. Otherwise return None, without waiting."""
-        lease = Lease(self._runner, self)
-        wish = arguments.sync(vm, job, agent, api).with_on_granted(lease._take)
-        await lease._begun(arguments.begin_now(self._state, vm, wish, hold))
-        return lease if lease._is_held else None
+        """Begin a sync job if it can start now, without waiting."""
+        connection = await self._router.route(vm)
+        lease = Lease(connection.runner, self)
+        spec = arguments.sync_spec(vm, job, agent, api).with_on_granted(lease._attach)
+        await lease._acquire(arguments.begin_now(connection.state, vm, spec, hold))
+        return lease if lease._granted else None
 
-    @opens
-    @like(blocking.Client.begin_agent)
+    @returns_opening
+    @copy_doc(blocking.Client.begin_agent)
     async def begin_agent(
         self,
         vm: str,
@@ -124,12 +141,13 @@ class AsyncClient(ClientFacts, BeginsMany):
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> Lease:
-        """Begin a job of the guest agent. No async job keeps it waiting."""
-        wish = arguments.agent(vm, job, api)
-        return await self._begin(Lease(self._runner, self), vm, wish, wait, hold)
+        """Begin a guest agent job, waiting until it is granted."""
+        connection = await self._router.route(vm)
+        spec = arguments.agent_spec(vm, job, api)
+        return await Lease(connection.runner, self)._begin(vm, spec, wait, hold)
 
-    @opens
-    @like(blocking.Client.begin_async)
+    @returns_opening
+    @copy_doc(blocking.Client.begin_async)
     async def begin_async(
         self,
         vm: str,
@@ -141,29 +159,54 @@ class AsyncClient(ClientFacts, BeginsMany):
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> AsyncJobLease:
-        """Begin a long job. Others may only do what its mask allows, until it ends."""
-        wish = arguments.long(vm, kind, mask, on_owner_loss, api)
-        return await self._begin(AsyncJobLease(self._runner, self), vm, wish, wait, hold)
+        """Begin an async job, such as a migration, waiting until it is granted."""
+        connection = await self._router.route(vm)
+        spec = arguments.async_spec(vm, kind, mask, on_owner_loss, api)
+        return await AsyncJobLease(connection.runner, self)._begin(vm, spec, wait, hold)
 
-    def _begin(
-        self, lease: L, vm: str, wish: JobSpec, wait: Seconds | None, hold: Seconds | None
-    ) -> Awaitable[L]:
-        wish = wish.with_on_granted(lease._take)
-        return lease._begun(arguments.begin(self._state, vm, wish, wait, hold))
+    @returns_opening
+    @copy_doc(blocking.Client.begin_many)
+    async def begin_many(
+        self,
+        jobs: Mapping[str, AnyJobLike],
+        *,
+        api: str = "",
+        wait: Seconds | None = None,
+        hold: Seconds | None = None,
+    ) -> Leases:
+        """Begin one job on each of several VMs, either all of them or none."""
+        started = clock.monotonic()
+        parts = arguments.many_specs(jobs, api)
+        timeout = self._state.wait if wait is None else check_wait(wait)
+        hold_limit = math.inf if hold is None else check_hold(hold)
+        leases: dict[str, Lease] = {}
+        requests = []
+        for part in parts:
+            runner = (await self._router.route(part.vm)).runner
+            lease_class = AsyncJobLease if part.spec.kind else Lease
+            lease = leases[part.vm] = lease_class(runner, self)
+            requests.append((runner, part.with_on_granted(lease._attach)))
+        try:
+            await run_plan(begin_many(requests, started, timeout, hold_limit))
+        except BaseException:
+            drop_unreturned(leases.values())
+            raise
+        return Leases({vm: leases[vm] for vm in jobs})
 
-    # -- async jobs of others ------------------------------------------------------------------
+    # -- jobs of other controllers -----------------------------------------------------------------
 
-    @opens
-    @like(blocking.Client.adopt)
+    @returns_opening
+    @copy_doc(blocking.Client.adopt)
     async def adopt(
         self, vm: str, kind: AsyncJobLike, *, ticket: str | None = None, api: str = ""
     ) -> AsyncJobLease:
-        """Take over an async job of type ``kind`` that was detached, or whose owner is dead."""
-        lease = AsyncJobLease(self._runner, self)
-        wish = arguments.heir(vm, kind, ticket, api).with_on_granted(lease._take)
-        return await lease._begun(arguments.adopt(self._state, vm, wish))
+        """Take over an async job that was detached or whose owner has died."""
+        connection = await self._router.route(vm)
+        lease = AsyncJobLease(connection.runner, self)
+        spec = arguments.adopt_spec(vm, kind, ticket, api).with_on_granted(lease._attach)
+        return await lease._acquire(arguments.adopt(connection.state, vm, spec))
 
-    @like(blocking.Client.abort)
+    @copy_doc(blocking.Client.abort)
     async def abort(
         self,
         vm: str,
@@ -173,7 +216,7 @@ class AsyncClient(ClientFacts, BeginsMany):
         api: str = "",
         wait: Seconds | None = None,
     ) -> JobStatus:
-        """Ask the VM's async job to stop. Its owner is told at once, and decides."""
+        """Ask the VM's async job to stop."""
         if api or wait is not None:
             from distjob._compat.abort import abort_waiting_async, warn_abort_arguments
 
@@ -181,77 +224,72 @@ class AsyncClient(ClientFacts, BeginsMany):
             return await abort_waiting_async(
                 self, vm, ticket=ticket, reason=reason, api=api, wait=wait
             )
-        return await self._runner.run(arguments.abort(self._state, vm, reason, ticket))
+        connection = await self._router.route(vm)
+        return await connection.runner.run(arguments.abort(connection.state, vm, reason, ticket))
 
-    @like(blocking.Client.discard)
+    @copy_doc(blocking.Client.discard)
     async def discard(self, vm: str, *, ticket: str | None = None) -> JobStatus:
-        """End the VM's async job if it has no owner: it was detached, or its owner is dead."""
-        return await self._runner.run(arguments.discard(self._state, vm, ticket))
+        """End an async job that was detached or whose owner has died."""
+        connection = await self._router.route(vm)
+        return await connection.runner.run(arguments.discard(connection.state, vm, ticket))
 
-    @like(blocking.Client.evict)
+    @copy_doc(blocking.Client.evict)
     async def evict(
         self, vm: str, tickets: Iterable[str], *, reason: str = ""
     ) -> Sequence[JobStatus]:
-        """Take jobs away by force, from those who hold them or wait for them."""
-        return await self._runner.run(arguments.evict(self._state, vm, tickets, reason))
+        """Remove held jobs or waiting requests by force. This is meant for operators."""
+        connection = await self._router.route(vm)
+        return await connection.runner.run(arguments.evict(connection.state, vm, tickets, reason))
 
-    # -- looking -------------------------------------------------------------------------------
+    # -- inspection and cleanup --------------------------------------------------------------------
 
-    @like(blocking.Client.status)
+    @copy_doc(blocking.Client.status)
     async def status(self, vm: str) -> VMStatus:
-        """Who holds jobs on this VM, and who waits. This takes no job, and two round trips."""
-        return await self._runner.run(status(self._state, check_vm(vm)))
+        """Read the holders and waiters of one VM. This needs no job and takes two round trips."""
+        connection = await self._router.route(vm)
+        return await connection.runner.run(status(connection.state, check_vm(vm)))
 
-    @like(blocking.Client.list)
+    @copy_doc(blocking.Client.list)
     async def list(self) -> Sequence[VMStatus]:
-        """The status of every VM that is not idle, by name. They are not all read at one moment."""
-        return await self._runner.run(statuses(self._state))
+        """Read the status of every VM that has a holder or a waiter."""
+        return await self._run_on_all_shards(statuses)
 
-    @like(blocking.Client.orphans)
+    @copy_doc(blocking.Client.orphans)
     async def orphans(self) -> Sequence[VMStatus]:
-        """The status of every VM whose async job has no owner: somebody can adopt or discard it."""
-        return await self._runner.run(orphans(self._state))
+        """Find the VMs whose async job has no owner, and can be adopted or discarded."""
+        return await self._run_on_all_shards(orphans)
 
-    @like(blocking.Client.sweep)
+    @copy_doc(blocking.Client.sweep)
     async def sweep(self) -> Sequence[VMStatus]:
-        """Remove what dead controllers have left behind, on all VMs."""
-        return await self._runner.run(sweep(self._state))
+        """Remove the jobs and requests of expired sessions from all VMs."""
+        return await self._run_on_all_shards(sweep)
 
-    # -- beginning and end ---------------------------------------------------------------------
+    async def _run_on_all_shards(
+        self, operation: Callable[[ClientState], Op[Sequence[VMStatus]]]
+    ) -> Sequence[VMStatus]:
+        results = [
+            await connection.runner.run(operation(connection.state))
+            for connection in await self._router.open_all()
+        ]
+        return merge_statuses(results)
+
+    # -- opening and closing -----------------------------------------------------------------------
 
     async def _open(self) -> Self:
-        """Open the session, once; if that fails, the store is closed, and so is the client."""
-        self._state.check_open()
-        if self._background:
-            self._runner.check_process()
-            return self
-        if self._runner.loop is not None:
-            raise ClientClosed("this client is not open yet: another task is opening it")
-        self._runner.loop = asyncio.get_running_loop()
-        try:
-            await self._runner.run(open_first_session(self._state))
-        except BaseException:
-            self._state.close()
-            await self._store.close()
-            raise
-        self._background = AsyncBackground(self._runner, self._store)
+        await self._router.open()
         return self
 
-    @like(blocking.Client.close)
+    @copy_doc(blocking.Client.close)
     async def close(self) -> None:
-        """End the session, and with it, at once, all jobs and requests of this client."""
-        if self._runner.forked or not self._background:
-            return
-        self._runner.check_process()
-        await self._background.close()
-
-    async def _of(self, vm: str) -> AsyncClient:  # noqa: ARG002  there is but this one
-        return self
+        """End the session, which immediately ends all jobs and requests of this client."""
+        await self._router.close()
 
     def __await__(self) -> Generator[Any, Any, Self]:
+        """Open the session unless it is open, and return the client."""
         return self._open().__await__()
 
     async def __aenter__(self) -> Self:
+        """Open the session unless it is open, and return the client."""
         return await self._open()
 
     async def __aexit__(
@@ -260,9 +298,39 @@ class AsyncClient(ClientFacts, BeginsMany):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        """Close the client. An exception from the block is never replaced."""
         try:
             await self.close()
-        except DistjobError as also:
+        except DistjobError as close_error:
             if error is None:
                 raise
-            error.add_note(f"and then closing the client failed: {also}")
+            error.add_note(f"closing the client also failed: {close_error}")
+
+
+@returns_opening
+@copy_doc(blocking.connect)
+async def connect(
+    source: str | PathLike[str] | Mapping[str, Any] | Settings | None = None,
+    *,
+    hooks: Iterable[Hook] = (),
+    **unknown: Never,
+) -> AsyncClient:
+    """Connect to a store and return a client."""
+    if unknown:
+        refuse_keywords(unknown)
+    settings = load(source)
+    options = blocking.client_options(settings, hooks)
+    identities = identities_of(settings)
+    if len(identities) > 1:
+        openers = [
+            partial(open_backend_async, settings, shard, identity)
+            for shard, identity in enumerate(identities)
+        ]
+        return await AsyncClient._from_shards(openers, **options)
+    store = await open_backend_async(settings)
+    try:
+        client = AsyncClient(store, **options)
+    except BaseException:
+        await store.close()
+        raise
+    return await client

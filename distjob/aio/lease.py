@@ -1,34 +1,39 @@
-"""Leases on asyncio: those of `distjob.lease`, whose methods that take time are awaited."""
+"""The leases of the asyncio API. They mirror `distjob.lease`, with awaitable methods."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, overload
 
 from distjob import lease as blocking
-from distjob._base import LeaseFacts, LongFacts
-from distjob.aio.opening import like, opens
+from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases
+from distjob.aio.opening import copy_doc, returns_opening
 from distjob.drivers import arguments
-from distjob.drivers.aio import AsyncRunner
+from distjob.drivers.aio import AsyncRunner, run_plan
 from distjob.errors import DistjobError, LeaseLost
-from distjob.protocol import async_job as owning
-from distjob.protocol import lease as holding
+from distjob.protocol import async_job as async_job_ops
+from distjob.protocol import lease as lease_ops
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.begin_many import end_many
 from distjob.protocol.effects import Op
 from distjob.protocol.update import GRACE
 from distjob.rules.jobs import JobLike
 from distjob.rules.ticket import AbortRequest
-from distjob.validation import Seconds, check_wait
+from distjob.validation import Seconds, check_label, check_wait
 
 
-class Lease(LeaseFacts):
-    """A job that you hold until `end`, or until the end of the ``async with`` block.
+class Lease(BaseLease):
+    """A job that you hold until you await `end` or leave the ``async with`` block.
 
-    For the tasks of one event loop. A program that was frozen for longer than the TTL has lost the
-    job, and can't know it in time. So pass `fence` to a guard with each change that you make to the
-    VM: see `distjob.fencing`.
+    `AsyncClient.begin` and related methods return leases; do not create one yourself. Any task of
+    the client's event loop can use a lease. Keep a reference to it, because a garbage-collected
+    lease ends its job.
+
+    A process that is paused for longer than the TTL loses its job and may not notice in time. To be
+    safe against that, pass `fence` to a guard with each change to the VM; see `distjob.fencing`.
     """
 
     __slots__ = ()
@@ -36,15 +41,22 @@ class Lease(LeaseFacts):
 
     def __init__(self, runner: AsyncRunner, keeps: object) -> None:
         self._runner = runner
-        self._keeps = keeps
+        self._parent = keeps
 
-    async def _begun(self, op: Op[Any]) -> Self:
-        """Run ``op``, which takes the job; whatever is raised, even then, nobody holds it."""
+    def _begin(
+        self, vm: str, spec: JobSpec, wait: Seconds | None, hold: Seconds | None
+    ) -> Awaitable[Self]:
+        """Request the job described by ``spec``, wait for the grant, and return this lease."""
+        op = arguments.begin(self._runner.state, vm, spec.with_on_granted(self._attach), wait, hold)
+        return self._acquire(op)
+
+    async def _acquire(self, op: Op[Any]) -> Self:
+        """Run ``op``, which acquires the job. If anything raises after the grant, end the job."""
         try:
             await self._runner.run(op)
         except BaseException:
             if self._drop():
-                del self._held
+                del self._held  # so that the finalizer does not warn
             raise
         return self
 
@@ -54,40 +66,43 @@ class Lease(LeaseFacts):
     @overload
     def check(self, *, ask: Literal[True]) -> Coroutine[Any, Any, None]: ...
 
-    @like(blocking.Lease.check)
+    @copy_doc(blocking.Lease.check)
     def check(self, *, ask: bool = False) -> Coroutine[Any, Any, None] | None:
-        """Return if you hold the job at this moment, else raise. This takes no round trip."""
+        """Raise an error unless the job is held now."""
         super().check()
         if not ask:
             return None
-        return self._runner.run(holding.check_in_store(self._runner.state, self._held))
+        return self._runner.run(lease_ops.check_in_store(self._runner.state, self._held))
 
-    @like(blocking.Lease.end)
+    @copy_doc(blocking.Lease.end)
     async def end(self) -> None:
-        """End the job. The next request gets the VM in the same round trip."""
+        """End the job. The next waiter is granted its job in the same round trip."""
         try:
-            await self._runner.run(holding.end(self._runner.state, self._held))
+            await self._runner.run(lease_ops.end(self._runner.state, self._held))
         except DistjobError:
             raise
         except BaseException:
-            self._broken_off(detaches=False)
+            self._finish_in_background(detach=False)
             raise
 
     def cancel_if_lost(self) -> AbstractAsyncContextManager[Lease]:
-        """Cancel the task that is in this block if the job is lost; the block raises LeaseLost::
+        """Return a context manager that cancels its block if the job is lost.
+
+        It works like `asyncio.timeout`. The block gets CancelledError at its next ``await``, and
+        the context manager converts that to LeaseLost. Other cancellations propagate unchanged::
 
             async with jobs.begin("vm-42", Job.MODIFY) as lease, lease.cancel_if_lost():
                 ...
 
-        As `asyncio.timeout` does with its deadline: the body sees CancelledError at its next
-        await, and the block turns that into LeaseLost. A cancellation by anybody else stays one.
-        Raises LeaseLost at once if the job is lost already, NotOwner (it was ended).
+        Raises:
+            LeaseLost: The job was lost before or during the block.
+            NotOwner: The job was ended before the block.
         """
         return CancelIfLost(self, f"the lease of {self.job}")
 
-    @like(blocking.Lease.__enter__)
+    @copy_doc(blocking.Lease.__enter__)
     async def __aenter__(self) -> Self:
-        """Enter the block if the job is held; else raise as `check` does, before the body."""
+        """Call `check`, so that the block runs only if the job is held."""
         self.check()
         return self
 
@@ -97,7 +112,7 @@ class Lease(LeaseFacts):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """End the job, unless the block did. What the block raised is never replaced."""
+        """End the job unless it was ended. An exception from the block is never replaced."""
         if self.ended:
             return
         if error is None:
@@ -105,45 +120,105 @@ class Lease(LeaseFacts):
             return
         try:
             await self.end()
-        except DistjobError as also:
-            error.add_note(f"and then ending the job failed: {also}")
+        except DistjobError as end_error:
+            error.add_note(f"ending the job also failed: {end_error}")
 
 
-class Losable(Protocol):
-    """What can be lost."""
+class AsyncJobLease(Lease, BaseAsyncJobLease):
+    """The lease of an async job, such as a migration or a backup.
 
-    def check(self) -> None: ...
+    `AsyncClient.begin_async` and `AsyncClient.adopt` return it. Do the work in steps with `nested`.
+    Between steps, other callers can begin the sync jobs that the mask allows.
+    """
 
-    def on_lost(self, callback: Callable[[], None]) -> None: ...
+    __slots__ = ()
+
+    @returns_opening
+    @copy_doc(blocking.AsyncJobLease.nested)
+    async def nested(
+        self, *, api: str = "", wait: Seconds | None = None, hold: Seconds | None = None
+    ) -> Lease:
+        """Begin a nested job, which is one step of this async job."""
+        self._require_held()
+        spec = arguments.nested_spec(self._held, api)
+        return await Lease(self._runner, self)._begin(self.vm, spec, wait, hold)
+
+    @copy_doc(blocking.AsyncJobLease.allow)
+    async def allow(self, *jobs: JobLike) -> None:
+        """Replace the mask, which lists the sync jobs that others can begin during this job."""
+        mask, state = arguments.parse_mask(self.vm, jobs), self._runner.state
+        await self._runner.run(
+            async_job_ops.update_job(state, self._held, mask=mask, timeout=GRACE)
+        )
+
+    @copy_doc(blocking.AsyncJobLease.set_phase)
+    async def set_phase(self, phase: str) -> None:
+        """Record the job's current phase, for `Client.status` and for a later owner."""
+        phase, state = check_label("phase", phase), self._runner.state
+        op = async_job_ops.update_job(state, self._held, phase=phase, timeout=GRACE)
+        await self._runner.run(op)
+
+    @copy_doc(blocking.AsyncJobLease.set_progress)
+    async def set_progress(self, done: float, total: float | None = None, unit: str = "") -> None:
+        """Record the job's progress, for `Client.status`."""
+        progress, state = arguments.parse_progress(self.vm, done, total, unit), self._runner.state
+        op = async_job_ops.set_progress(state, self._held, progress, timeout=GRACE)
+        await self._runner.run(op)
+
+    @copy_doc(blocking.AsyncJobLease.wait_abort)
+    async def wait_abort(self, timeout: Seconds | None = None) -> AbortRequest | None:
+        """Wait until the job is asked to stop with `Client.abort`. Does not poll the store."""
+        seconds = None if timeout is None else check_wait(timeout)
+        op = async_job_ops.wait_abort(self._runner.state, self._held, seconds)
+        return await self._runner.run(op)
+
+    @copy_doc(blocking.AsyncJobLease.detach)
+    async def detach(self) -> None:
+        """Give up ownership without ending the job, so that it can be taken with `Client.adopt`."""
+        try:
+            await self._runner.run(async_job_ops.detach_job(self._runner.state, self._held))
+        except DistjobError:
+            raise
+        except BaseException:
+            self._finish_in_background(detach=True)
+            raise
 
 
-L = TypeVar("L", bound=Losable)
+class Leases(BaseLeases[Lease]):
+    """The jobs from `AsyncClient.begin_many`, as a read-only mapping from VM name to `Lease`.
 
+    Leaving the ``async with`` block ends all of the jobs. Any task of the client's event loop can
+    use the object.
+    """
 
-class CancelIfLost(Generic[L]):
-    """A block whose task is cancelled if ``lease`` is lost; ``what`` it is, for the reason."""
+    __slots__ = ()
 
-    def __init__(self, lease: L, what: str) -> None:
-        self._lease = lease
-        self._what = what
-        self._inside = False
-        self._cancelled = False
+    @copy_doc(blocking.Leases.end)
+    async def end(self) -> None:
+        """End all of the jobs that have not been ended yet."""
+        leases = [self._leases[vm] for vm in sorted(self._leases)]
+        try:
+            await run_plan(end_many([(lease._runner, lease._held) for lease in leases]))
+        except BaseException:
+            self._drop()
+            raise
 
-    async def __aenter__(self) -> L:
-        task = asyncio.current_task()
-        if task is None:
-            raise AssertionError("a coroutine is run by a task")
-        self._task = task
-        self._before = task.cancelling()
-        self._lease.check()
-        self._inside = True
-        self._lease.on_lost(self._cancel)
-        return self._lease
+    def cancel_if_lost(self) -> AbstractAsyncContextManager[Leases]:
+        """Return a context manager that cancels its block if any of the jobs is lost.
 
-    def _cancel(self) -> None:
-        if self._inside and not self._cancelled:
-            self._cancelled = True
-            self._task.cancel(f"{self._what} is lost")
+        It works like the method of the same name on a single lease.
+
+        Raises:
+            LeaseLost: A job was lost before or during the block.
+            NotOwner: All of the jobs were ended before the block.
+        """
+        return CancelIfLost(self, "one of several leases")
+
+    @copy_doc(blocking.Leases.__enter__)
+    async def __aenter__(self) -> Self:
+        """Call `check`, so that the block runs only if all of the jobs are held."""
+        self.check()
+        return self
 
     async def __aexit__(
         self,
@@ -151,75 +226,75 @@ class CancelIfLost(Generic[L]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._inside = False
+        """End the remaining jobs. An exception from the block is never replaced."""
+        if self.ended:
+            return
+        try:
+            await self.end()
+        except DistjobError as end_error:
+            if error is None:
+                raise
+            error.add_note(f"ending the jobs also failed: {end_error}")
+
+
+class LeaseLike(Protocol):
+    """The methods of `Lease` and `Leases` that `CancelIfLost` needs."""
+
+    def check(self) -> None: ...
+
+    def on_lost(self, callback: Callable[[], None]) -> None: ...
+
+
+L = TypeVar("L", bound=LeaseLike)
+
+
+class CancelIfLost(Generic[L]):
+    """The context manager that `Lease.cancel_if_lost` returns."""
+
+    def __init__(self, lease: L, description: str) -> None:
+        self._lease = lease
+        self._description = description
+        """Names the lease in the cancellation message."""
+        self._in_block = False
+        self._cancelled = False
+
+    async def __aenter__(self) -> L:
+        task = asyncio.current_task()
+        if task is None:
+            raise AssertionError("cancel_if_lost() must be used inside a task")
+        self._task = task
+        self._cancellations_before = task.cancelling()
+        self._lease.check()
+        self._in_block = True
+        self._lease.on_lost(self._cancel)
+        return self._lease
+
+    def _cancel(self) -> None:
+        if self._in_block and not self._cancelled:
+            self._cancelled = True
+            self._task.cancel(f"{self._description} is lost")
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._in_block = False
         if not self._cancelled:
             return
-        late: asyncio.CancelledError | None = None
+        pending: asyncio.CancelledError | None = None
         if not isinstance(error, asyncio.CancelledError):
             try:
-                await asyncio.sleep(0)  # the body never came to see it
+                await asyncio.sleep(0)  # the block ended before it received the cancellation
             except asyncio.CancelledError as raised:
-                late = raised
-        others = self._task.uncancel() > self._before
-        if others and late is not None:
-            raise late  # by somebody else, who must see it
-        if others or not (error is None or isinstance(error, asyncio.CancelledError)):
+                pending = raised
+        cancelled_by_others = self._task.uncancel() > self._cancellations_before
+        if cancelled_by_others and pending is not None:
+            raise pending  # do not swallow a cancellation that other code requested
+        if cancelled_by_others or not (error is None or isinstance(error, asyncio.CancelledError)):
             return
         try:
             self._lease.check()
         except LeaseLost as lost:
             raise lost from error
-
-
-class AsyncJobLease(Lease, LongFacts):
-    """A long job that is held: it runs in nested steps, and lets in what its mask allows."""
-
-    __slots__ = ()
-
-    @opens
-    @like(blocking.AsyncJobLease.nested)
-    async def nested(
-        self, *, api: str = "", wait: Seconds | None = None, hold: Seconds | None = None
-    ) -> Lease:
-        """Begin a step of this job. It takes the sync slot, whatever the mask says."""
-        self._claim()
-        lease = Lease(self._runner, self)
-        wish = arguments.step(self._held, api).with_on_granted(lease._take)
-        return await lease._begun(arguments.begin(self._runner.state, self.vm, wish, wait, hold))
-
-    @like(blocking.AsyncJobLease.allow)
-    async def allow(self, *jobs: JobLike) -> None:
-        """Allow others these sync jobs, and `Job.DESTROY`, from now on. Those that wait start at
-        once.
-        """
-        mask, state = arguments.mask(self.vm, jobs), self._runner.state
-        await self._runner.run(owning.update_job(state, self._held, mask=mask, timeout=GRACE))
-
-    @like(blocking.AsyncJobLease.set_phase)
-    async def set_phase(self, phase: str) -> None:
-        """Say which phase the job has reached. Others see it, and the next owner."""
-        name, state = arguments.phase(phase), self._runner.state
-        await self._runner.run(owning.update_job(state, self._held, phase=name, timeout=GRACE))
-
-    @like(blocking.AsyncJobLease.set_progress)
-    async def set_progress(self, done: float, total: float | None = None, unit: str = "") -> None:
-        """Say how far the job has come, for `Client.status`. Call it as often as you like."""
-        progress, state = arguments.progress(self.vm, done, total, unit), self._runner.state
-        await self._runner.run(owning.set_progress(state, self._held, progress, timeout=GRACE))
-
-    @like(blocking.AsyncJobLease.wait_abort)
-    async def wait_abort(self, timeout: Seconds | None = None) -> AbortRequest | None:
-        """Wait until somebody asks the job to stop. After ``timeout`` seconds, return None."""
-        seconds = None if timeout is None else check_wait(timeout)
-        return await self._runner.run(owning.wait_abort(self._runner.state, self._held, seconds))
-
-    @like(blocking.AsyncJobLease.detach)
-    async def detach(self) -> None:
-        """Give the job up without ending it, so that another controller can `Client.adopt` it."""
-        try:
-            await self._runner.run(owning.detach_job(self._runner.state, self._held))
-        except DistjobError:
-            raise
-        except BaseException:
-            self._broken_off(detaches=True)
-            raise

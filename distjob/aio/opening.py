@@ -1,9 +1,4 @@
-"""What begin and connect return: a coroutine whose result can be entered at once.
-
-lease = await jobs.begin("vm-42", Job.MODIFY)
-async with jobs.begin("vm-42", Job.MODIFY) as lease: ...
-task = tasks.create_task(jobs.begin("vm-42", Job.MODIFY))
-"""
+"""`Opening`, the result of ``begin`` and ``connect``, and two decorators for the asyncio API."""
 
 from __future__ import annotations
 
@@ -13,57 +8,67 @@ from functools import wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
-_HOW = "await it, '{0} = await {1}(...)', or enter it, 'async with {1}(...) as {0}:'"
+_USAGE = "use '{name} = await {call}(...)' or 'async with {call}(...) as {name}:'"
 P = ParamSpec("P")
 C = TypeVar("C", bound=AbstractAsyncContextManager[Any])
 F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Opening(Coroutine[Any, Any, C], Generic[C]):
-    """A coroutine that can be entered in its result's stead."""
+    """A coroutine that is also an async context manager for its result.
 
-    __slots__ = ("_opened", "_steps")
+    ``connect`` and the ``begin`` methods return one, so all of these forms work::
+
+        lease = await jobs.begin("vm-42", Job.MODIFY)
+        async with jobs.begin("vm-42", Job.MODIFY) as lease: ...
+        task = asyncio.create_task(jobs.begin("vm-42", Job.MODIFY))
+    """
+
+    __slots__ = ("_coroutine", "_result")
 
     def __init__(self, steps: Coroutine[Any, Any, C]) -> None:
-        self._steps = steps
-        self._opened: C | None = None
+        self._coroutine = steps
+        self._result: C | None = None
 
-    if not TYPE_CHECKING:  # a type checker says it by itself
+    if not TYPE_CHECKING:  # hidden so that type checkers report these mistakes themselves
 
         def __getattr__(self, name: str) -> Any:
-            """Called for what it does not have, as for the lease's attributes."""
+            """Explain the missing ``await`` when an attribute of the result is accessed."""
             raise AttributeError(
-                f"{name!r} belongs to the result, and this was not awaited yet: {self._how()}"
+                f"cannot access {name!r} because the call was not awaited; {self._usage()}"
             )
 
         def __enter__(self) -> Any:
             self.close()
-            raise TypeError(f"'with' can't wait: {self._how()}")
+            raise TypeError(f"a plain 'with' cannot await this call; {self._usage()}")
 
         def __exit__(self, *error: object) -> None:
-            """Never called: without it Python would not get as far as `__enter__`."""
+            """Do nothing. Python only calls `__enter__` if this method exists."""
 
-    def _how(self) -> str:
-        if getattr(self._steps, "__name__", "") == "connect":
-            return _HOW.format("jobs", "distjob.aio.connect")
-        return _HOW.format("lease", "jobs.begin")
+    def _usage(self) -> str:
+        if getattr(self._coroutine, "__name__", "") == "connect":
+            return _USAGE.format(name="jobs", call="distjob.aio.connect")
+        return _USAGE.format(name="lease", call="jobs.begin")
 
     def send(self, value: Any) -> Any:
-        return self._steps.send(value)
+        """Resume the wrapped coroutine."""
+        return self._coroutine.send(value)
 
     def throw(self, *error: Any) -> Any:
-        return self._steps.throw(*error)
+        """Raise an exception in the wrapped coroutine."""
+        return self._coroutine.throw(*error)
 
     def close(self) -> None:
-        self._steps.close()
+        """Close the wrapped coroutine. This does not close or end its result."""
+        self._coroutine.close()
 
     def __await__(self) -> Generator[Any, Any, C]:
-        return self._steps.__await__()
+        return self._coroutine.__await__()
 
     async def __aenter__(self) -> C:
-        self._opened = opened = await self._steps
-        await opened.__aenter__()
-        return opened
+        self._result = result = await self._coroutine
+        await result.__aenter__()
+        return result
 
     async def __aexit__(
         self,
@@ -71,29 +76,29 @@ class Opening(Coroutine[Any, Any, C], Generic[C]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool | None:
-        if self._opened is None:
-            raise AssertionError("it was never entered")
-        return await self._opened.__aexit__(kind, error, trace)
+        if self._result is None:
+            raise AssertionError("__aexit__ was called without __aenter__")
+        return await self._result.__aexit__(kind, error, trace)
 
 
-def opens(method: Callable[P, Coroutine[Any, Any, C]]) -> Callable[P, Opening[C]]:
-    """Make a coroutine function one that returns an `Opening`."""
+def returns_opening(method: Callable[P, Coroutine[Any, Any, C]]) -> Callable[P, Opening[C]]:
+    """Decorate a coroutine function so that it returns an `Opening`."""
 
     @wraps(method)
-    def opening(*args: P.args, **kwargs: P.kwargs) -> Opening[C]:
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> Opening[C]:
         return Opening(method(*args, **kwargs))
 
-    return opening
+    return wrapper
 
 
-def like(blocking: Callable[..., Any]) -> Callable[[F], F]:
-    """Take over what a blocking method says of itself: it is true here word for word.
+def copy_doc(blocking: Callable[..., Any]) -> Callable[[F], F]:
+    """Decorate an asyncio method so that it gets the docstring of its blocking counterpart.
 
-    Its first sentence stands in the source, too: editors show that, and run nothing.
+    The method should repeat the first paragraph in its source, for editors that do not run code.
     """
 
-    def take_over(method: F) -> F:
+    def decorate(method: F) -> F:
         method.__doc__ = blocking.__doc__
         return method
 
-    return take_over
+    return decorate

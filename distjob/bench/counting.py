@@ -9,10 +9,10 @@ from typing import Any, cast
 import msgspec
 
 from distjob.aio import AsyncClient
+from distjob.client import client_options
 from distjob.config import Settings, open_backend_async, shards_of
 from distjob.hooks import Hook
 from distjob.rules.shards import shard_of
-from distjob.sharded import options_of
 from distjob.store import AsyncStore
 
 _WRITE_METHODS = frozenset(("commit", "append"))
@@ -74,4 +74,4 @@ async def counted_client(settings: Settings, vm: str, counts: Counts, *hooks: Ho
     """
     shard = shard_of(vm, shards_of(settings))
     store = _CountingStore(await open_backend_async(settings, shard), counts)
-    return AsyncClient(cast("AsyncStore", store), **options_of(settings, hooks))
+    return AsyncClient(cast("AsyncStore", store), **client_options(settings, hooks))

@@ -6,9 +6,9 @@ import click
 
 from distjob.cli.options import Seconds, Source, store_options, ticket_option, vm_argument
 from distjob.cli.output import mute_for_readers, printable, terminable
+from distjob.client import connect
 from distjob.protocol.status import JobStatus
 from distjob.rules.messages import owner_name
-from distjob.sharded import connect
 
 
 @click.command()

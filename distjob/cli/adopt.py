@@ -25,11 +25,11 @@ from distjob.cli.output import mute_evictions, mute_for_readers, printable, say,
 from distjob.cli.rows import facts_of
 from distjob.cli.run.execute import check_system, connected, hold, inherited_descriptors
 from distjob.cli.run.watchdog import Policy
+from distjob.client import connect
 from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease
 from distjob.rules.jobs import AsyncJob
-from distjob.sharded import connect
 
 
 @click.command(cls=Runs)

@@ -21,9 +21,9 @@ from distjob.cli.output import (
     terminable,
 )
 from distjob.cli.rows import facts_of
+from distjob.client import connect
 from distjob.protocol.status import JobStatus, VMStatus
 from distjob.rules.jobs import Slot
-from distjob.sharded import connect
 
 
 @click.command()

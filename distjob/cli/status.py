@@ -10,8 +10,8 @@ from distjob.cli.filters import column_options, looked_at
 from distjob.cli.options import Source, complete_vms, store_options, where_of
 from distjob.cli.output import mute_for_readers, remark
 from distjob.cli.rows import leave_if_unreadable, show
+from distjob.client import connect
 from distjob.config import load
-from distjob.sharded import connect
 
 
 @click.command()

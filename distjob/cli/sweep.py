@@ -7,7 +7,7 @@ import click
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import mute_evictions, mute_for_readers, printable, remark, terminable
 from distjob.cli.rows import facts_of
-from distjob.sharded import connect
+from distjob.client import connect
 
 
 @click.command()

@@ -1,9 +1,7 @@
-"""Between a caller and the protocol: what may be asked, and who runs the protocol's generators.
+"""Drivers that run the protocol's operations with real I/O.
 
-blocking.py tasks.py    run a generator's effects: in threads, on an event loop
-arguments.py choices.py what both clients are asked, checked; a job of one enum or of another
-names.py                what names of VMs and texts may be
-background.py           the threads of a blocking client, and how they end
-cancelling.py           an event of the caller's that ends a wait
-forgotten.py            clients that nobody closed
+An operation in `distjob.protocol` is a generator that yields effects, such as "commit this record"
+or "wait one second". A driver performs each effect and sends the result back to the generator.
+`blocking` does this in threads and `aio` on an asyncio event loop; `common` has the code that they
+share. `arguments` validates the arguments of client calls and builds the operations.
 """

@@ -1,142 +1,167 @@
-"""The asyncio driver: runs an operation of the protocol in the caller's task.
+"""The asyncio driver, which runs protocol operations in the caller's task.
 
-The loop itself makes the steps between two effects atomic: it runs one at a time. An exception that
-an effect raises, a cancellation among them, is thrown into the operation, which tidies up and lets
-it out again. It decides nothing.
+An operation is a generator that yields effects. The code between two effects is called a step.
+Steps are atomic without a lock, because the event loop runs one at a time. An exception from an
+effect, including CancelledError, is thrown into the generator so that the operation can clean up.
+
+`AsyncConnection` combines a runner with a store, a session and the background tasks. The driver
+makes no decisions about jobs.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from math import inf
 from typing import Any, TypeVar
 
 from distjob import deadline
-from distjob.drivers.blocking import call_back, check_fork, deliver, report, translated
-from distjob.errors import ClientClosed
+from distjob.drivers import arguments
+from distjob.drivers.common import (
+    BACKGROUND_LOOPS,
+    call_safely,
+    check_fork,
+    deliver_events,
+    log,
+    log_unexpected,
+    register_for_exit,
+    translate_error,
+    unregister_for_exit,
+)
+from distjob.errors import ClientClosed, DistjobError
 from distjob.hooks import Hook
+from distjob.protocol import shutdown
+from distjob.protocol.begin_many import Plan
 from distjob.protocol.effects import Op
+from distjob.protocol.housekeeping import run_callbacks
+from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.store import AsyncStore, Entry
 
 T = TypeVar("T")
 
+NOT_OPEN = "this client is not open: use 'async with', or await it"
 
-class Signal:
-    """A sticky flag that tasks of one loop wait for."""
 
-    __slots__ = ("_set", "_waiting")
+class AsyncEvent:
+    """An event for the tasks of one loop. Unlike `asyncio.Event`, its `wait` takes a timeout."""
+
+    __slots__ = ("_is_set", "_waiters")
 
     def __init__(self) -> None:
-        self._set = False
-        self._waiting: list[asyncio.Future[None]] = []
+        self._is_set = False
+        self._waiters: list[asyncio.Future[None]] = []
 
     def set(self) -> None:
-        self._set = True
-        for waiting in self._waiting:
-            _wake(waiting)
+        self._is_set = True
+        for waiter in self._waiters:
+            _wake(waiter)
 
     def clear(self) -> None:
-        self._set = False
+        self._is_set = False
 
     async def wait(self, seconds: float) -> None:
-        """Until it is set, at most ``seconds``; the other tasks have their turn in any case."""
-        if self._set or seconds <= 0:
+        """Wait until the event is set, for at most ``seconds``. Always lets other tasks run."""
+        if self._is_set or seconds <= 0:
             await asyncio.sleep(0)
             return
         loop = asyncio.get_running_loop()
-        waiting: asyncio.Future[None] = loop.create_future()
-        timer = loop.call_later(seconds, _wake, waiting)
-        self._waiting.append(waiting)
+        waiter: asyncio.Future[None] = loop.create_future()
+        timer = loop.call_later(seconds, _wake, waiter)
+        self._waiters.append(waiter)
         try:
-            await waiting
+            await waiter
         finally:
             timer.cancel()
-            self._waiting.remove(waiting)
+            self._waiters.remove(waiter)
 
 
-def _wake(waiting: asyncio.Future[None]) -> None:
-    if not waiting.done():
-        waiting.set_result(None)
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 class AsyncIO:
-    """Performs effects with asyncio's means: what takes time is returned to be awaited."""
+    """Performs effects on the event loop. Methods that take time return an awaitable."""
 
     def __init__(
         self, store: AsyncStore, run: Callable[[Op[None]], Coroutine[Any, Any, None]]
     ) -> None:
         self.store = store
-        self.beside: set[asyncio.Task[None]] = set()
-        """Tasks of operations that go on beside those which have spawned them."""
+        self.spawned: set[asyncio.Task[None]] = set()
+        """The tasks of spawned operations that are still running."""
         self._run = run
 
     def scan(self) -> Any:
         return self._scan()
 
     async def _scan(self) -> list[Entry]:
-        return [found async for found in self.store.scan()]
+        return [entry async for entry in self.store.scan()]
 
-    def wait(self, signal: Signal | None, seconds: float) -> Any:
+    def wait(self, signal: AsyncEvent | None, seconds: float) -> Any:
         return asyncio.sleep(max(0.0, seconds)) if signal is None else signal.wait(seconds)
 
     def within(self, until: float) -> None:
         deadline.wait_until(until)
 
     def spawn(self, op: Op[None]) -> None:
-        task = asyncio.create_task(self._live(op), name="distjob-beside")
-        self.beside.add(task)
-        task.add_done_callback(self.beside.discard)
+        task = asyncio.create_task(self._run_spawned(op), name="distjob-worker")
+        self.spawned.add(task)
+        task.add_done_callback(self.spawned.discard)
 
-    async def _live(self, op: Op[None]) -> None:
+    async def _run_spawned(self, op: Op[None]) -> None:
         try:
             await self._run(op)
-        except Exception as error:  # noqa: BLE001  nobody else hears of it
-            report("an operation in the background", error)
+        except Exception as error:  # noqa: BLE001  there is no caller to raise it to
+            log_unexpected("a background operation", error)
 
     def call(self, callbacks: Sequence[Callable[[], None]]) -> None:
-        call_back(callbacks, asyncio.CancelledError)
+        call_safely(callbacks, asyncio.CancelledError)
 
     def report(self, what: str, error: Exception) -> None:
-        report(what, error)
+        log_unexpected(what, error)
 
 
 class AsyncRunner:
-    """Runs the operations of one controller, in tasks of the loop that ``loop`` names."""
+    """Runs the operations of one connection, in any task of the connection's event loop."""
 
     def __init__(self, state: ClientState, store: AsyncStore, hooks: Sequence[Hook] = ()) -> None:
         self.state = state
         self.hooks = hooks
         self.loop: asyncio.AbstractEventLoop | None = None
-        """Set when the client is opened."""
+        """The event loop that the connection was opened in, or None before that."""
         self._io = AsyncIO(store, self.run)
         self._pid = os.getpid()
 
     @property
     def forked(self) -> bool:
+        """Whether this process is a forked child of the one that created the runner."""
         return os.getpid() != self._pid
 
     def check_process(self) -> None:
-        """Raises ClientClosed elsewhere than in the loop, and the process, it was opened in."""
+        """Raise ClientClosed unless the connection was opened in this process and event loop."""
         check_fork(self._pid)
         if self.loop is None:
-            raise ClientClosed("this client is not open: use 'async with', or await it")
+            raise ClientClosed(NOT_OPEN)
         try:
-            here = asyncio.get_running_loop() is self.loop
+            same_loop = asyncio.get_running_loop() is self.loop
         except RuntimeError:
-            here = False
-        if not here:
-            raise ClientClosed("this client belongs to another event loop: connect one in each")
+            same_loop = False
+        if not same_loop:
+            raise ClientClosed(
+                "this client belongs to another event loop; connect a separate client in each loop"
+            )
 
     async def run(self, op: Op[T]) -> T:
-        """Run ``op`` to its end and return its result."""
+        """Run ``op`` to completion and return its result."""
         try:
             self.check_process()
             return await self._run(op)
         except BaseException:
-            op.close()  # this task is given up, or a signal's handler has raised between two steps
+            # The operation does not see the exception if this coroutine was closed, or if a signal
+            # handler raised between two steps. Closing the generator runs its cleanup.
+            op.close()
             if self.state.cleanup.pending:
                 self.state.outbox.callback_wakeup.set()
             raise
@@ -156,34 +181,23 @@ class AsyncRunner:
                     return result
                 finally:
                     if outbox.events:
-                        self.tell()
+                        self.flush_events()
                 reply = error = None
                 try:
                     reply = effect.perform(self._io)
-                    if reply is not None:  # all that has a result takes time
+                    if reply is not None:  # every effect that has a result returns an awaitable
                         reply = await reply
-                except GeneratorExit:  # without another chance to await
+                except GeneratorExit:  # this coroutine is being closed and cannot await again
                     raise
-                except BaseException as raised:  # noqa: BLE001  the operation decides what follows
-                    error = translated(self.state, effect, raised)
+                except BaseException as raised:  # noqa: BLE001  thrown into the operation
+                    error = translate_error(self.state, effect, raised)
         finally:
-            error = None  # in a circle with this frame, it would keep the lease from its finalizer
+            # Break the reference cycle between the exception and this frame; it would delay the
+            # lease's finalizer.
+            error = None
 
-    def drop(self, held: HeldJob) -> bool:
-        """As `distjob.drivers.blocking.Runner.drop`; in any thread."""
-        loop = self.loop
-        if self.forked or loop is None or loop.is_closed() or not self.state.drop(held):
-            return False
-        loop.call_soon_threadsafe(self.state.outbox.callback_wakeup.set)
-        return True
-
-    async def join(self) -> None:
-        """Wait for the end of all that was spawned."""
-        if self._io.beside:
-            await asyncio.wait(self._io.beside)
-
-    def step(self, op: Op[T]) -> T:
-        """Run an ``op`` that waits for nothing."""
+    def run_immediate(self, op: Op[T]) -> T:
+        """Run an operation that yields no effects, and return its result."""
         self.check_process()
         try:
             op.send(None)
@@ -191,11 +205,188 @@ class AsyncRunner:
             result: T = stop.value
             return result
         finally:
-            self.tell()
+            self.flush_events()
         op.close()
-        raise AssertionError("this operation waits for something")
+        raise AssertionError("the operation yielded an effect")
 
-    def tell(self) -> None:
-        """Tell the hooks what has happened."""
-        told, self.state.outbox.events = self.state.outbox.events, []
-        deliver(self.hooks, told)
+    async def join(self) -> None:
+        """Wait for all spawned operations to finish."""
+        if self._io.spawned:
+            await asyncio.wait(self._io.spawned)
+
+    def drop(self, held: HeldJob) -> bool:
+        """Schedule the end of a job in the background. Return whether the job was still held.
+
+        Safe in any thread, so finalizers can call it.
+        """
+        loop = self.loop
+        if self.forked or loop is None or loop.is_closed() or not self.state.drop(held):
+            return False
+        loop.call_soon_threadsafe(self.state.outbox.callback_wakeup.set)
+        return True
+
+    def flush_events(self) -> None:
+        """Deliver the pending events to the hooks."""
+        events, self.state.outbox.events = self.state.outbox.events, []
+        deliver_events(self.hooks, events)
+
+
+async def run_plan(plan: Plan[AsyncRunner, T]) -> T:
+    """Run a plan that spans several shards: a generator of ``(runner, operation)`` pairs."""
+    reply: Any = None
+    error: BaseException | None = None
+    try:
+        while True:
+            try:
+                runner, op = plan.send(reply) if error is None else plan.throw(error)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            reply = error = None
+            try:
+                reply = await runner.run(op)
+            except GeneratorExit:  # this coroutine is being closed and cannot await again
+                raise
+            except BaseException as raised:  # noqa: BLE001  thrown into the plan
+                error = raised
+    finally:
+        error = None  # break the reference cycle between the exception and this frame
+
+
+class AsyncConnection:
+    """A session in one store, with its runner and its background tasks.
+
+    The tasks refer to the connection but never to the `AsyncClient`. An unused client can therefore
+    be garbage-collected, and its finalizer makes the tasks close the connection. If the tasks are
+    cancelled, as they are when the event loop shuts down, they end the session first.
+    """
+
+    def __init__(
+        self,
+        store: AsyncStore,
+        *,
+        controller: str,
+        ttl: float,
+        wait: float,
+        max_queued: int,
+        hooks: Iterable[Hook],
+    ) -> None:
+        """Validate the arguments, which are those of `AsyncClient`. Sends nothing to the store."""
+        if hasattr(store, "commit") and not hasattr(store, "settle"):  # written for distjob 0.1
+            from distjob._compat.store import adapt_async
+
+            store = adapt_async(store)
+        self.store = store
+        hooks = arguments.check_hooks(hooks)
+        self.state = arguments.client_state(
+            store.guarantees,
+            AsyncEvent,
+            AsyncEvent,
+            controller=controller,
+            ttl=ttl,
+            wait=wait,
+            max_queued=max_queued,
+            has_hooks=bool(hooks),
+        )
+        self.runner = AsyncRunner(self.state, store, hooks)
+        self._tasks: list[asyncio.Task[None]] = []
+        """The background tasks. Empty until the session is open."""
+        self._close_task: asyncio.Task[None] | None = None
+
+    async def open(self) -> None:
+        """Open the session unless it is open. On failure, close the connection and the store."""
+        self.state.check_open()
+        if self._tasks:
+            self.runner.check_process()
+            return
+        if self.runner.loop is not None:
+            raise ClientClosed("this client is not open yet: another task is opening it")
+        self.runner.loop = asyncio.get_running_loop()
+        try:
+            await self.runner.run(open_first_session(self.state))
+        except BaseException:
+            self.state.close()
+            await self.store.close()
+            raise
+        self._tasks = [
+            asyncio.create_task(self._run_loop(name), name=name) for name in BACKGROUND_LOOPS
+        ]
+        register_for_exit(self.state, None)
+
+    async def close(self) -> None:
+        """Stop the tasks, end the session and its jobs, and close the store."""
+        if self.runner.forked or not self._tasks:
+            return
+        self.runner.check_process()
+        if self._close_task is not None and self._close_task.done():
+            return
+        if self._close_task is None:
+            self.state.close()
+            self._close_task = asyncio.create_task(self._shut_down(), name="distjob-close")
+        await asyncio.shield(self._close_task)  # closing continues if the caller is cancelled
+
+    def drop(self) -> bool:
+        """Make the background tasks close the connection. Return whether it was still open.
+
+        Safe in any thread, so finalizers can call it.
+        """
+        loop = self.runner.loop
+        if self.runner.forked or self.state.closing or loop is None or loop.is_closed():
+            return False
+        self.state.dropped = True
+        loop.call_soon_threadsafe(self.state.outbox.callback_wakeup.set)
+        return True
+
+    def describe(self) -> str:
+        """Describe the connection for the client's ``repr``."""
+        owner = self.state.owner
+        status = "closed" if self.state.closing else "open" if self._tasks else "not open yet"
+        return f"{owner.controller} ({owner.host}, pid {owner.pid}), {status}"
+
+    async def _run_loop(self, name: str) -> None:
+        """Run one background loop. Leases depend on it, so if it crashes they are all lost."""
+        state = self.state
+        try:
+            await self.runner.run(BACKGROUND_LOOPS[name](state))
+        except asyncio.CancelledError:  # usually because the event loop is shutting down
+            if not state.closing:
+                state.close()
+                reason = f"the task {name} was cancelled"
+                await _log_close_failure(self._end_session(reason, lost=True))
+            raise
+        except BaseException:  # noqa: BLE001  asyncio would store it in the task, unreported
+            log.exception("distjob: %s has died; all leases of this client are lost", name)
+            if state.session:
+                state.lose_session(state.session, f"the task {name} has died, see the log")
+            state.close()
+            await self.runner.run(run_callbacks(state))
+        if state.dropped and not state.closing:
+            state.close()
+            await _log_close_failure(self._shut_down())
+
+    async def _shut_down(self) -> None:
+        """Wait for the other background tasks to stop, then end the session."""
+        current = asyncio.current_task()
+        self.store.interrupt()
+        await asyncio.wait([task for task in self._tasks if task is not current])
+        await self._end_session("this client was closed", lost=False)
+
+    async def _end_session(self, reason: str, *, lost: bool) -> None:
+        """End the session and close the store. ``lost`` reports a lost session, not a close."""
+        state = self.state
+        unregister_for_exit(state)
+        try:
+            await self.runner.run(shutdown.close(state, reason, "session" if lost else "closed"))
+        finally:
+            await self.runner.run(run_callbacks(state))
+            state.store_closed = True
+            await self.store.close()
+            await self.runner.join()  # last: a spawned sweep fails quickly once the store is closed
+
+
+async def _log_close_failure(closing: Coroutine[Any, Any, None]) -> None:
+    """Await ``closing`` and log its error, for which there is no caller."""
+    try:
+        await closing
+    except DistjobError as error:
+        log.warning("distjob: closing an abandoned client failed: %s", error)

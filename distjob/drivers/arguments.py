@@ -1,6 +1,8 @@
-"""The arguments of both clients' calls, checked, and made into what the protocol is asked for.
+"""Validates the arguments of client calls and builds protocol operations from them.
 
-Raises BadRequest, naming the VM, before anything is sent. Runs nothing: see the drivers.
+The blocking and asyncio clients share this module. Its functions raise BadRequest for an invalid
+argument, before anything is sent to the store. They return operations without running them. Most
+take ``vm`` so that the error message can name it.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.hooks import Hook
 from distjob.protocol import admin
-from distjob.protocol import begin as beginning
+from distjob.protocol import begin as begin_ops
 from distjob.protocol.begin import JobSpec
 from distjob.protocol.begin_many import Part
 from distjob.protocol.effects import Op, Signal
@@ -31,205 +33,222 @@ from distjob.store import Guarantees
 from distjob.validation import Seconds, check_hold, check_label, check_ttl, check_vm, check_wait
 
 
-def controller(
+def client_state(
     guarantees: Guarantees,
-    signal: Callable[[], Signal],
-    bell: Callable[[], Signal],
+    new_event: Callable[[], Signal],
+    new_reentrant_event: Callable[[], Signal],
     *,
-    name: str,
+    controller: str,
     ttl: float,
     wait: float,
     max_queued: int,
-    hooked: bool,
+    has_hooks: bool,
 ) -> ClientState:
-    """The state of a client of this process, its arguments checked. Raises BadRequest."""
+    """Validate a client's options and create its protocol state.
+
+    ``new_event`` and ``new_reentrant_event`` create the driver's event objects. The second kind is
+    set by finalizers. The other options are described in `Client`.
+    """
     if max_queued < 0:
-        raise BadRequest(f"max_queued is {max_queued}: 0 (no limit) or more is right")
+        raise BadRequest(f"max_queued must be 0 (no limit) or more, got {max_queued}")
     host = socket.gethostname()
     return ClientState(
-        Owner(check_label("a controller's name", name or host), host, os.getpid()),
+        Owner(check_label("controller", controller or host), host, os.getpid()),
         ttl=check_ttl(ttl),
         wait=check_wait(wait),
         max_queued=max_queued,
         pushed=guarantees.wakes == "push",
         pauses=guarantees.pauses,
         clock=clock,
-        signal=signal,
-        callback_signal=bell,
-        has_hooks=hooked,
+        signal=new_event,
+        callback_signal=new_reentrant_event,
+        has_hooks=has_hooks,
         reports_ends=guarantees.ends == "told",
         max_record_size=guarantees.largest_value or math.inf,
     )
 
 
-def check_callback(what: str, callback: object) -> None:
-    """Refuse now what could not be called, or would not run, on the day on which it is needed.
+def check_callback(name: str, callback: object) -> None:
+    """Raise BadRequest unless ``callback`` is a plain callable. The message calls it ``name``.
 
-    ``what`` it is, for the error. Raises BadRequest.
+    Callbacks run rarely, so without this check a mistake would only show during a failure.
     """
     if not callable(callback):
-        told = f"not {type(callback).__name__}: was it called where it is passed?"
+        problem = f"{type(callback).__name__}; pass the function without calling it"
     elif iscoroutinefunction(callback):
-        told = "not one that must be awaited, which nobody would do: start a task in it"
+        problem = "a coroutine function, which would never be awaited; start a task instead"
     else:
         return
-    raise BadRequest(f"{what} is a function, {told}")
+    raise BadRequest(f"{name} must be a function, got {problem}")
 
 
-def hooks_of(hooks: Iterable[Hook]) -> tuple[Hook, ...]:
-    """All of them, checked. Raises BadRequest."""
+def check_hooks(hooks: Iterable[Hook]) -> tuple[Hook, ...]:
+    """Validate ``hooks`` and return them as a tuple."""
     if not isinstance(hooks, Iterable):
-        raise BadRequest("hooks are several, as in hooks=[Metrics()]")
-    for hook in (several := tuple(hooks)):
+        raise BadRequest(
+            f"hooks must be an iterable of callables, got {type(hooks).__name__};"
+            " use a list, as in hooks=[Metrics()]"
+        )
+    checked = tuple(hooks)
+    for hook in checked:
         check_callback("a hook", hook)
         if isinstance(hook, type):
-            raise BadRequest(f"a hook is one {hook.__name__}(...), not the class itself")
-    return several
+            name = hook.__name__
+            raise BadRequest(f"a hook must be an instance, got the class {name}; use {name}(...)")
+    return checked
 
 
-# -- operations -----------------------------------------------------------------------------------
+# -- operations ------------------------------------------------------------------------------------
 
 
 def begin(
-    state: ClientState, vm: str, wish: JobSpec, wait: Seconds | None, hold: Seconds | None
+    state: ClientState, vm: str, spec: JobSpec, wait: Seconds | None, hold: Seconds | None
 ) -> Op[HeldJob]:
-    """Begin, waiting ``wait`` seconds or the client's default: it is never refused as busy."""
-    return beginning.begin(state, check_vm(vm), _held(wish, hold), _patience(state, wait))
+    """Build the operation that begins a job and waits ``wait`` seconds, or the client's default."""
+    return begin_ops.begin(state, check_vm(vm), _with_hold(spec, hold), _timeout(state, wait))
 
 
 def begin_now(
-    state: ClientState, vm: str, wish: JobSpec, hold: Seconds | None
+    state: ClientState, vm: str, spec: JobSpec, hold: Seconds | None
 ) -> Op[HeldJob | None]:
-    """Begin without waiting; None if it is busy."""
-    return beginning.begin_now(state, check_vm(vm), _held(wish, hold))
+    """Build the operation that begins a job without waiting, and returns None if it is blocked."""
+    return begin_ops.begin_now(state, check_vm(vm), _with_hold(spec, hold))
 
 
-def _held(wish: JobSpec, hold: Seconds | None) -> JobSpec:
-    return wish if hold is None else replace(wish, hold=check_hold(hold))
-
-
-def adopt(state: ClientState, vm: str, wish: JobSpec) -> Op[HeldJob]:
-    """Become the owner of an async job that was left."""
-    return beginning.adopt(state, check_vm(vm), wish)
+def adopt(state: ClientState, vm: str, spec: JobSpec) -> Op[HeldJob]:
+    """Build the operation that takes over an async job without an owner."""
+    return begin_ops.adopt(state, check_vm(vm), spec)
 
 
 def abort(state: ClientState, vm: str, reason: str, ticket: str | None) -> Op[JobStatus]:
-    """Ask the async job to stop."""
-    why = check_label("a reason", reason)
-    return admin.abort(state, check_vm(vm), why, _meant(vm, ticket))
+    """Build the operation that asks the async job to stop."""
+    reason = check_label("reason", reason)
+    return admin.abort(state, check_vm(vm), reason, _optional_ticket(vm, ticket))
 
 
 def discard(state: ClientState, vm: str, ticket: str | None) -> Op[JobStatus]:
-    """End the async job, if it has no owner."""
-    return admin.discard(state, check_vm(vm), _meant(vm, ticket))
+    """Build the operation that ends an async job without an owner."""
+    return admin.discard(state, check_vm(vm), _optional_ticket(vm, ticket))
 
 
 def evict(state: ClientState, vm: str, tickets: Iterable[str], reason: str) -> Op[list[JobStatus]]:
-    """Evict jobs."""
-    named, why = _tickets(vm, tickets), check_label("a reason", reason)
-    return admin.evict(state, check_vm(vm), named, why)
+    """Build the operation that removes jobs and requests by force."""
+    tickets, reason = _check_tickets(vm, tickets), check_label("reason", reason)
+    return admin.evict(state, check_vm(vm), tickets, reason)
 
 
-def _patience(state: ClientState, wait: Seconds | None) -> float:
+def _with_hold(spec: JobSpec, hold: Seconds | None) -> JobSpec:
+    return spec if hold is None else replace(spec, hold=check_hold(hold))
+
+
+def _timeout(state: ClientState, wait: Seconds | None) -> float:
     return state.wait if wait is None else check_wait(wait)
 
 
-# -- what is asked for ----------------------------------------------------------------------------
+# -- job specifications ----------------------------------------------------------------------------
 
 
-def sync(vm: str, job: object, agent: object, api: str) -> JobSpec:
-    kind = parse_enum(Job, job, vm)
-    both = None if agent is None else parse_enum(AgentJob, agent, vm)
-    return JobSpec(_label(api or kind), job=kind, agent=both)
+def sync_spec(vm: str, job: object, agent: object, api: str) -> JobSpec:
+    """Describe a sync job, combined with an agent job unless ``agent`` is None."""
+    sync_job = parse_enum(Job, job, vm)
+    agent_job = None if agent is None else parse_enum(AgentJob, agent, vm)
+    return JobSpec(_check_api(api or sync_job), job=sync_job, agent=agent_job)
 
 
-def agent(vm: str, job: object, api: str) -> JobSpec:
-    kind = parse_enum(AgentJob, job, vm)
-    return JobSpec(_label(api or kind), agent=kind)
+def agent_spec(vm: str, job: object, api: str) -> JobSpec:
+    """Describe a guest agent job."""
+    agent_job = parse_enum(AgentJob, job, vm)
+    return JobSpec(_check_api(api or agent_job), agent=agent_job)
 
 
-def long(
-    vm: str, kind: object, lets_in: Iterable[object] | None, on_owner_loss: object, api: str
+def async_spec(
+    vm: str, kind: object, mask: Iterable[object] | None, on_owner_loss: object, api: str
 ) -> JobSpec:
+    """Describe an async job. If ``mask`` is None, the job gets the default mask."""
     kind = parse_enum(AsyncJob, kind, vm)
     policy = parse_enum(OnOwnerLoss, on_owner_loss, vm)
-    jobs = None if lets_in is None else mask(vm, lets_in)
-    return JobSpec(_label(api or kind), job=Job.ASYNC, kind=kind, mask=jobs, on_owner_loss=policy)
+    allowed = None if mask is None else parse_mask(vm, mask)
+    return JobSpec(
+        _check_api(api or kind), job=Job.ASYNC, kind=kind, mask=allowed, on_owner_loss=policy
+    )
 
 
-def heir(vm: str, kind: object, ticket: str | None, api: str) -> JobSpec:
-    kind, last = parse_enum(AsyncJob, kind, vm), _meant(vm, ticket)
-    return JobSpec(_label(api or kind), job=Job.ASYNC, kind=kind, adopts=True, last_ticket=last)
+def adopt_spec(vm: str, kind: object, ticket: str | None, api: str) -> JobSpec:
+    """Describe the adoption of an async job."""
+    kind, ticket = parse_enum(AsyncJob, kind, vm), _optional_ticket(vm, ticket)
+    return JobSpec(
+        _check_api(api or kind), job=Job.ASYNC, kind=kind, adopts=True, last_ticket=ticket
+    )
 
 
-def any_job(vm: str, job: object, api: str) -> JobSpec:
-    """What `begin_many` is told of one VM."""
-    match job:
-        case AgentJob():
-            return agent(vm, job, api)
-        case (plain, of_the_agent):
-            return sync(vm, plain, of_the_agent, api)
-        case AsyncJob():
-            return long(vm, job, None, OnOwnerLoss.RELEASE, api)
-        case str() if not isinstance(job, Enum) and job in {*AsyncJob}:
-            return long(vm, job, None, OnOwnerLoss.RELEASE, api)
-    return sync(vm, job, None, api)
+def nested_spec(parent: HeldJob, api: str) -> JobSpec:
+    """Describe a nested job of the async job ``parent``."""
+    kind = parent.ticket.kind
+    api = _check_api(api or f"{kind} step")
+    return JobSpec(
+        api, job=Job.ASYNC_NESTED, kind=kind, parent=parent.ticket.id, hold_until=parent.hold_until
+    )
 
 
-def many(jobs: Mapping[str, object], api: str) -> list[Part]:
-    """What is asked for together, in the order in which everybody begins it: of the VMs' names."""
+def many_specs(jobs: Mapping[str, object], api: str) -> list[Part]:
+    """Describe the jobs of ``begin_many``, sorted by VM name, which is the locking order."""
     if not isinstance(jobs, Mapping):
         raise BadRequest(f"begin_many takes {{vm: job, ...}}, not {type(jobs).__name__}")
     if not jobs:
-        raise BadRequest("begin_many was given no VM, so that nothing would be held")
-    return [Part(vm, any_job(vm, jobs[vm], api)) for vm in sorted(map(check_vm, jobs))]
+        raise BadRequest("begin_many needs at least one VM, got an empty mapping")
+    return [Part(vm, _infer_spec(vm, jobs[vm], api)) for vm in sorted(map(check_vm, jobs))]
 
 
-def step(held: HeldJob, api: str) -> JobSpec:
-    kind, parent = held.ticket.kind, held.ticket.id
-    label = _label(api or f"{kind} step")
-    return JobSpec(
-        label, job=Job.ASYNC_NESTED, kind=kind, parent=parent, hold_until=held.hold_until
-    )
+def _infer_spec(vm: str, job: object, api: str) -> JobSpec:
+    """Describe one job of ``begin_many``. The type of ``job`` selects the kind of job."""
+    match job:
+        case AgentJob():
+            return agent_spec(vm, job, api)
+        case (sync_job, agent_job):
+            return sync_spec(vm, sync_job, agent_job, api)
+        case AsyncJob():
+            return async_spec(vm, job, None, OnOwnerLoss.RELEASE, api)
+        case str() if not isinstance(job, Enum) and job in {*AsyncJob}:
+            return async_spec(vm, job, None, OnOwnerLoss.RELEASE, api)
+    return sync_spec(vm, job, None, api)
 
 
-def mask(vm: str, jobs: Iterable[object]) -> Mask:
+# -- other arguments -------------------------------------------------------------------------------
+
+
+def parse_mask(vm: str, jobs: Iterable[object]) -> Mask:
+    """Convert sync jobs, or their names, to the mask of an async job."""
     if isinstance(jobs, str):
-        raise BadRequest(f"VM {vm!r}: a mask is several jobs, as in mask=[{jobs!r}]")
+        raise BadRequest(f"VM {vm!r}: mask must be a list of jobs, got a str; use mask=[{jobs!r}]")
     return mask_of(parse_enum(Job, job, vm) for job in jobs)
 
 
-def phase(name: str) -> str:
-    return check_label("a phase", name)
-
-
-def progress(vm: str, done: float, total: float | None, unit: str) -> Progress:
+def parse_progress(vm: str, done: float, total: float | None, unit: str) -> Progress:
+    """Convert the arguments of ``set_progress`` to a `Progress`."""
     for value in (done, 0.0 if total is None else total):
         if isinstance(value, bool) or not isinstance(value, int | float):
-            raise BadRequest(f"VM {vm!r}: progress is numbers, not {type(value).__name__}")
+            raise BadRequest(f"VM {vm!r}: progress must be a number, got {type(value).__name__}")
         if not 0 <= value < math.inf:
-            raise BadRequest(f"VM {vm!r}: progress is finite numbers of 0 or more")
-    return Progress(
-        float(done), None if total is None else float(total), check_label("a unit", unit)
-    )
+            raise BadRequest(f"VM {vm!r}: progress must be a finite number of 0 or more")
+    return Progress(float(done), None if total is None else float(total), check_label("unit", unit))
 
 
-def _tickets(vm: str, ids: Iterable[str]) -> tuple[str, ...]:
-    if isinstance(ids, str) or not (named := tuple(ids)):
-        raise BadRequest(f"VM {vm!r}: name the tickets to evict, as status() shows them")
-    return tuple(_ticket(vm, one) for one in named)
+def _check_tickets(vm: str, tickets: Iterable[str]) -> tuple[str, ...]:
+    if isinstance(tickets, str) or not (tickets := tuple(tickets)):
+        raise BadRequest(f"VM {vm!r}: tickets must be a non-empty list of tickets from status()")
+    return tuple(_check_ticket(vm, ticket) for ticket in tickets)
 
 
-def _meant(vm: str, ticket: str | None) -> str:
-    """The ticket of the async job that is meant; empty: whichever runs."""
-    return "" if ticket is None else _ticket(vm, ticket)
+def _optional_ticket(vm: str, ticket: str | None) -> str:
+    """Validate ``ticket``. None becomes "", which matches any async job."""
+    return "" if ticket is None else _check_ticket(vm, ticket)
 
 
-def _ticket(vm: str, ticket: object) -> str:
+def _check_ticket(vm: str, ticket: object) -> str:
     if isinstance(ticket, str) and ticket:
         return ticket
-    raise BadRequest(f"VM {vm!r}: a ticket is a str, as status() shows it, not {ticket!r}")
+    raise BadRequest(f"VM {vm!r}: a ticket must be a non-empty str from status(), got {ticket!r}")
 
 
-def _label(api: str) -> str:
+def _check_api(api: str) -> str:
     return check_label("api", api)

@@ -1,191 +1,260 @@
-"""The blocking driver: runs an operation of the protocol in the caller's thread.
+"""The blocking driver, which runs protocol operations in the caller's thread.
 
-One lock a controller makes the steps between two effects atomic; no effect is performed under it.
-An exception that an effect raises, Ctrl-C among them, is thrown into the operation, which tidies
-up and lets it out again. It decides nothing.
+An operation is a generator that yields effects. The code between two effects is called a step.
+`Runner` holds one lock per connection during each step, which makes steps atomic, and releases it
+while it performs an effect. An exception from an effect, including KeyboardInterrupt, is thrown
+into the generator so that the operation can clean up.
+
+`Connection` combines a runner with a store, a session and the background threads. The driver makes
+no decisions about jobs.
 """
 
 from __future__ import annotations
 
-import logging
 import os
-import re
 import sys
 import threading
 import time
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from math import inf
 from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any, TypeVar
 
-from distjob import deadline as patience
-from distjob.drivers.cancelling import Cancel
-from distjob.errors import BackendUnavailable, BadRequest, ClientClosed
-from distjob.hooks import Event, Hook, StoreFailed
-from distjob.hooks.logs import warn
-from distjob.protocol.effects import Effect, Op
-from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
-from distjob.protocol.keepalive import keepalive_loop
-from distjob.protocol.state import CLOSED, ClientState, HeldJob
+from distjob import clock, deadline
+from distjob.drivers import arguments
+from distjob.drivers.common import (
+    BACKGROUND_LOOPS,
+    call_safely,
+    check_fork,
+    deliver_events,
+    log,
+    log_unexpected,
+    register_for_exit,
+    translate_error,
+    unregister_for_exit,
+)
+from distjob.errors import BackendUnavailable, BadRequest, DistjobError, JobCancelled
+from distjob.hooks import Hook
+from distjob.protocol import shutdown
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.begin_many import Part, Plan
+from distjob.protocol.effects import DriverIO, Effect, Op, Receive, Wait
+from distjob.protocol.housekeeping import run_callbacks
+from distjob.protocol.keepalive import open_first_session
+from distjob.protocol.state import ClientState, HeldJob
+from distjob.rules.messages import job_name
 from distjob.store import Entry, Store
 
 T = TypeVar("T")
-log = logging.getLogger("distjob")
 
-BACKGROUND: dict[str, Callable[[ClientState], Op[None]]] = {
-    "distjob-session": keepalive_loop,
-    "distjob-chores": housekeeping_loop,
-    "distjob-calls": callback_loop,
-}
-"""What a client does in the background, each in a thread or task of its own, by its name."""
+CANCEL_POLL_INTERVAL = 0.1
+"""Seconds between two checks of a ``cancel`` event."""
+_CANCELLED = "was cancelled by its caller; it is not held, and is withdrawn when the store responds"
 
 
-class Bell:
-    """A sticky flag that can be set at any moment, also by a finalizer in the midst of setting it.
+class ReentrantEvent:
+    """An event that a finalizer can set even if it interrupts another call of `set`.
 
-    A `threading.Event` has a lock that would be taken twice. Source: `queue.SimpleQueue.put` is
-    reentrant.
+    `threading.Event` would deadlock on its own lock in that case. `queue.SimpleQueue.put` is
+    documented as reentrant.
     """
 
     def __init__(self) -> None:
-        self._rung: SimpleQueue[None] = SimpleQueue()
+        self._queue: SimpleQueue[None] = SimpleQueue()
 
     def set(self) -> None:
-        self._rung.put(None)
+        self._queue.put(None)
 
     def clear(self) -> None:
         with suppress(Empty):
             while True:
-                self._rung.get_nowait()
+                self._queue.get_nowait()
 
     def wait(self, seconds: float) -> None:
-        """Until it is set, at most ``seconds``."""
+        """Block until the event is set, for at most ``seconds``. The event stays set."""
         with suppress(Empty):
-            self._rung.get(timeout=max(0.0, seconds))
-            self._rung.put(None)
+            self._queue.get(timeout=max(0.0, seconds))
+            self._queue.put(None)
+
+
+class Cancellation:
+    """Interrupts a waiting begin when the caller sets its ``cancel`` event.
+
+    A begin waits for the store and cannot wait for the event at the same time, so long waits are
+    split into short ones with a check in between. A job that is granted immediately pays nothing
+    for this. JobCancelled is raised only once, so that the operation's cleanup is not interrupted.
+    """
+
+    def __init__(
+        self, event: threading.Event, message: str, *, vm: str = "", job: str = ""
+    ) -> None:
+        if not callable(getattr(event, "is_set", None)):
+            raise BadRequest(f"cancel must be a threading.Event, got {type(event).__name__}")
+        self._event = event
+        self._error: JobCancelled | None = JobCancelled(message, vm=vm, job=job)
+
+    @classmethod
+    def for_job(cls, event: threading.Event, vm: str, spec: JobSpec) -> Cancellation:
+        """Create the cancellation for the begin of one job."""
+        job = job_name(spec)
+        return cls(event, f"VM {vm!r}: {job} {_CANCELLED}", vm=vm, job=job)
+
+    @classmethod
+    def for_many(cls, event: threading.Event, parts: Sequence[Part]) -> Cancellation:
+        """Create the cancellation for a call of ``begin_many``."""
+        vms = ", ".join(repr(part.vm) for part in parts)
+        return cls(event, f"VMs {vms}: the set of jobs {_CANCELLED}")
+
+    def check(self) -> None:
+        """Raise JobCancelled if the event is set and the error has not been raised yet."""
+        if self._error is not None and self._event.is_set():
+            error, self._error = self._error, None
+            raise error
+
+    def perform(self, effect: Effect[Any], io: DriverIO) -> Any:
+        """Perform ``effect``. If it waits, check the event at every `CANCEL_POLL_INTERVAL`."""
+        match effect:
+            case Receive(session, timeout) if self._error is not None:
+                self.check()
+                return Receive(session, min(timeout, CANCEL_POLL_INTERVAL)).perform(io)
+            case Wait(seconds, signal):
+                until = clock.monotonic() + seconds
+                while self._error is not None and until - clock.monotonic() > CANCEL_POLL_INTERVAL:
+                    self.check()
+                    Wait(CANCEL_POLL_INTERVAL, signal).perform(io)
+                    if signal is not None and signal.is_set():
+                        return None
+                return Wait(max(0.0, until - clock.monotonic()), signal).perform(io)
+        return effect.perform(io)
 
 
 class BlockingIO:
-    """Performs effects with threads' means."""
+    """Performs effects with blocking calls and threads. Implements `DriverIO`."""
 
     def __init__(self, store: Store, run: Callable[[Op[None]], None]) -> None:
         self.store = store
-        self.beside: set[threading.Thread] = set()
-        """Threads of operations that go on beside those which have spawned them."""
+        self.spawned: set[threading.Thread] = set()
+        """The threads of spawned operations that are still running."""
         self._run = run
 
     def scan(self) -> Sequence[Entry]:
         return list(self.store.scan())
 
-    def wait(self, signal: threading.Event | Bell | None, seconds: float) -> None:
+    def wait(self, signal: threading.Event | ReentrantEvent | None, seconds: float) -> None:
         if signal is None:
             time.sleep(seconds)
         else:
             signal.wait(seconds)
 
     def within(self, until: float) -> None:
-        patience.wait_until(until)
+        deadline.wait_until(until)
 
     def spawn(self, op: Op[None]) -> None:
-        thread = threading.Thread(target=self._live, args=(op,), name="distjob-beside", daemon=True)
-        self.beside.add(thread)
+        thread = threading.Thread(
+            target=self._run_spawned, args=(op,), name="distjob-worker", daemon=True
+        )
+        self.spawned.add(thread)
         try:
             thread.start()
-        except RuntimeError:  # there are too many, or the interpreter ends: do it here
-            self._live(op)
-            self.beside.discard(thread)
+        except RuntimeError:  # too many threads, or the interpreter is exiting: run it inline
+            self._run_spawned(op)
+            self.spawned.discard(thread)
 
-    def _live(self, op: Op[None]) -> None:
+    def _run_spawned(self, op: Op[None]) -> None:
         try:
             self._run(op)
-        except Exception as error:  # noqa: BLE001  nobody else hears of it
-            report("an operation in the background", error)
+        except Exception as error:  # noqa: BLE001  there is no caller to raise it to
+            log_unexpected("a background operation", error)
         finally:
-            self.beside.discard(threading.current_thread())
+            self.spawned.discard(threading.current_thread())
 
     def call(self, callbacks: Sequence[Callable[[], None]]) -> None:
-        call_back(callbacks)
+        call_safely(callbacks)
 
     def report(self, what: str, error: Exception) -> None:
-        report(what, error)
+        log_unexpected(what, error)
 
 
 class Runner:
-    """Runs the operations of one controller, in any thread of the process that made it."""
+    """Runs the operations of one connection, in any thread of the process that created it."""
 
     def __init__(self, state: ClientState, store: Store, hooks: Sequence[Hook] = ()) -> None:
         self.state = state
         self.hooks = hooks
-        self.lock = threading.RLock()  # of two threads it keeps one out; see `check_thread`
-        self._stepping: Op[Any] | None = None
-        """Whose step was taken last, or is being taken."""
+        # Reentrant, so that a signal handler cannot deadlock; `_check_reentry` rejects its call.
+        self.lock = threading.RLock()
+        self._current_op: Op[Any] | None = None
+        """The operation whose step is running, or ran last."""
         self._io = BlockingIO(store, self.run)
         self._pid = os.getpid()
-        self._warned = False
+        self._warned_about_loop = False
 
     @property
     def forked(self) -> bool:
+        """Whether this process is a forked child of the one that created the runner."""
         return os.getpid() != self._pid
 
     def check_process(self) -> None:
-        """Raises ClientClosed in a child: its copy of the session is nobody's to renew."""
+        """Raise ClientClosed in a forked child, where no thread renews the session."""
         check_fork(self._pid)
 
-    def at_work_here(self) -> bool:
-        """Whether this thread is in a call already, so that a signal's handler, or a hook, asks."""
-        frame: FrameType | None = sys._getframe()  # noqa: SLF001  as `_outside`
+    def is_running_in_this_thread(self) -> bool:
+        """Return whether the caller interrupted an operation, as a signal handler or hook does."""
+        frame: FrameType | None = sys._getframe()  # noqa: SLF001  documented despite its name
         while frame is not None:
             if frame.f_code is Runner._run.__code__ and frame.f_locals.get("self") is self:
                 return True
             frame = frame.f_back
         return False
 
-    def check_thread(self) -> None:
-        """Raises BadRequest in a signal's handler that has come in the midst of a step.
+    def _check_reentry(self) -> None:
+        """Raise BadRequest if called by a signal handler that interrupted a step.
 
-        It would wait for the thread that it has interrupted, which is its own.
+        The handler's call could wait forever for the interrupted step, which is in the same thread.
         """
         with self.lock:
-            if getattr(self._stepping, "gi_running", False):
+            if getattr(self._current_op, "gi_running", False):
                 raise BadRequest(
-                    "a signal's handler has called this client while it was at work in the same"
-                    " thread: raise an exception there, as sys.exit() does, and call it afterwards"
+                    "a signal handler cannot call the client that it interrupted; raise an"
+                    " exception in the handler, as sys.exit() does, and call the client afterwards"
                 )
 
-    def run(self, op: Op[T], cancel: Cancel | None = None) -> T:
-        """Run ``op`` to its end and return its result; ``cancel`` may end it while it waits."""
-        self.check_process()  # in a child no lock may be asked for: perhaps nobody there has it
+    def run(self, op: Op[T], cancellation: Cancellation | None = None) -> T:
+        """Run ``op`` to completion and return its result. ``cancellation`` can interrupt waits."""
+        self.check_process()  # first: in a forked child, the lock may be held by a vanished thread
         try:
-            self.check_thread()
-            if not self._warned and _in_a_loop():
-                self._warned = True
-                _warn_of_the_loop()
-            if cancel is not None:
-                cancel.look()
-            result = self._run(op, cancel)
+            self._check_reentry()
+            if not self._warned_about_loop and _in_event_loop():
+                self._warned_about_loop = True
+                _warn_about_event_loop()
+            if cancellation is not None:
+                cancellation.check()
+            result = self._run(op, cancellation)
         except BaseException:
-            with self.lock:  # what was raised between two steps, as by a signal's handler, ends it
-                self._stepping = op
+            # A signal handler can raise between two steps, where the operation does not see the
+            # exception. Closing the generator runs its cleanup.
+            with self.lock:
+                self._current_op = op
                 op.close()
             if self.state.cleanup.pending:
                 self.state.outbox.callback_wakeup.set()
-            self.tell()
+            self.flush_events()
             raise
         finally:
-            patience.wait_until(inf)
-        self.tell()
+            deadline.wait_until(inf)
+        self.flush_events()
         return result
 
-    def _run(self, op: Op[T], cancel: Cancel | None) -> T:
+    def _run(self, op: Op[T], cancellation: Cancellation | None) -> T:
         reply: Any = None
         error: BaseException | None = None
         try:
             while True:
                 with self.lock:
-                    self._stepping = op
+                    self._current_op = op
                     try:
                         effect = op.send(reply) if error is None else op.throw(error)
                     except StopIteration as stop:
@@ -194,41 +263,227 @@ class Runner:
                 reply = error = None
                 try:
                     if self.state.outbox.events:
-                        self.tell()
+                        self.flush_events()
                     io = self._io
-                    reply = cancel.perform(effect, io) if cancel else effect.perform(io)
-                except BaseException as raised:  # noqa: BLE001  the operation decides what follows
+                    reply = cancellation.perform(effect, io) if cancellation else effect.perform(io)
+                except BaseException as raised:  # noqa: BLE001  thrown into the operation
                     with self.lock:
-                        error = translated(self.state, effect, raised)
+                        error = translate_error(self.state, effect, raised)
         finally:
-            error = None  # in a circle with this frame, it would keep the lease from its finalizer
+            # Break the reference cycle between the exception and this frame; it would delay the
+            # lease's finalizer.
+            error = None
 
-    def step(self, op: Op[T]) -> T:
-        """Run an ``op`` that waits for nothing."""
+    def run_immediate(self, op: Op[T]) -> T:
+        """Run an operation that yields no effects, and return its result."""
         return self.run(op)
 
     def join(self) -> None:
-        """Wait for the end of all that was spawned."""
-        for thread in self._io.beside - {threading.current_thread()}:
+        """Wait for all spawned operations to finish."""
+        for thread in self._io.spawned - {threading.current_thread()}:
             thread.join()
 
     def drop(self, held: HeldJob) -> bool:
-        """Have a job ended whose lease is garbage; whether it was held. Takes no lock."""
+        """Schedule the end of a job in the background. Return whether the job was still held.
+
+        Takes no lock, so finalizers can call it.
+        """
         if self.forked or not self.state.drop(held):
             return False
         self.state.outbox.callback_wakeup.set()
         return True
 
-    def tell(self) -> None:
-        """Tell the hooks what has happened."""
+    def flush_events(self) -> None:
+        """Deliver the pending events to the hooks."""
         if self.state.outbox.events:
             with self.lock:
-                told, self.state.outbox.events = self.state.outbox.events, []
-            deliver(self.hooks, told)
+                events, self.state.outbox.events = self.state.outbox.events, []
+            deliver_events(self.hooks, events)
 
 
-def _in_a_loop() -> bool:
-    """Whether an event loop runs in this thread. asyncio is not imported for this."""
+def run_plan(plan: Plan[Runner, T], cancellation: Cancellation | None = None) -> T:
+    """Run a plan that spans several shards: a generator of ``(runner, operation)`` pairs.
+
+    ``cancellation`` interrupts waits, but not the cleanup that follows an error.
+    """
+    reply: Any = None
+    error: BaseException | None = None
+    try:
+        while True:
+            try:
+                runner, op = plan.send(reply) if error is None else plan.throw(error)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            reply = error = None
+            try:
+                reply = runner.run(op, cancellation)
+            except BaseException as raised:  # noqa: BLE001  thrown into the plan
+                error, cancellation = raised, None
+    finally:
+        error = None  # break the reference cycle between the exception and this frame
+
+
+class Connection:
+    """A session in one store, with its runner and its background threads.
+
+    The threads refer to the connection but never to the `Client`. An unused client can therefore be
+    garbage-collected, and its finalizer makes the threads close the connection.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        *,
+        controller: str,
+        ttl: float,
+        wait: float,
+        max_queued: int,
+        hooks: Iterable[Hook],
+    ) -> None:
+        """Open a session, or close ``store`` and raise. The arguments are those of `Client`."""
+        if hasattr(store, "commit") and not hasattr(store, "settle"):  # written for distjob 0.1
+            from distjob._compat.store import adapt
+
+            store = adapt(store)
+        self.store = store
+        self._closed = False
+        self._closing_in_thread = False
+        try:
+            hooks = arguments.check_hooks(hooks)
+            self.state = arguments.client_state(
+                store.guarantees,
+                threading.Event,
+                ReentrantEvent,
+                controller=controller,
+                ttl=ttl,
+                wait=wait,
+                max_queued=max_queued,
+                has_hooks=bool(hooks),
+            )
+            self.runner = Runner(self.state, store, hooks)
+            self.runner.run(open_first_session(self.state))
+        except BaseException:
+            store.close()
+            raise
+        self.threads = [
+            threading.Thread(target=self._run_loop, args=(name,), name=name, daemon=True)
+            for name in BACKGROUND_LOOPS
+        ]
+        for thread in self.threads:
+            thread.start()
+        register_for_exit(self.state, self._close_at_exit)
+
+    def check_open(self) -> None:
+        """Raise ClientClosed if the connection is closed or belongs to another process."""
+        self.runner.check_process()
+        self.state.check_open()
+
+    def check_not_in_callback(self) -> None:
+        """Raise BadRequest in a background thread of this connection, which `close` would join."""
+        if threading.current_thread() in self.threads:
+            raise BadRequest(
+                "cannot close a client from one of its own callbacks; close it in another thread"
+            )
+
+    def close(self) -> None:
+        """Close the connection, as described for `Client.close`."""
+        if self.runner.forked:
+            return
+        self.check_not_in_callback()
+        if self.runner.is_running_in_this_thread():
+            # The background threads may be waiting for the interrupted call, so joining them here
+            # could deadlock.
+            self.close_in_thread()
+            return
+        with self.runner.lock:
+            if self._closed:
+                return
+            self._closed = True
+            self.state.close()
+        self._shut_down()
+
+    def close_in_thread(self) -> None:
+        """Call `close` in a new thread. The interpreter waits for that thread at exit."""
+
+        def close_and_log() -> None:
+            try:
+                self.close()
+            except DistjobError as error:
+                log.warning("distjob: closing a client failed: %s", error)
+
+        threading.Thread(target=close_and_log, name="distjob-close").start()
+        self._closing_in_thread = True
+
+    def drop(self) -> bool:
+        """Make the background threads close the connection. Return whether it was still open.
+
+        Takes no lock, so finalizers can call it.
+        """
+        if self.runner.forked or self.state.closing or self._closing_in_thread:
+            return False
+        self.state.dropped = True
+        self.state.outbox.callback_wakeup.set()
+        return True
+
+    def describe(self) -> str:
+        """Describe the connection for the client's ``repr``."""
+        owner = self.state.owner
+        status = "closed" if self.state.closing else "open"
+        return f"{owner.controller} ({owner.host}, pid {owner.pid}), {status}"
+
+    def _run_loop(self, name: str) -> None:
+        """Run one background loop. Leases depend on it, so if it crashes they are all lost."""
+        state = self.state
+        try:
+            self.runner.run(BACKGROUND_LOOPS[name](state))
+        except BaseException:
+            log.exception("distjob: %s has died; all leases of this client are lost", name)
+            with self.runner.lock:
+                if state.session:
+                    state.lose_session(state.session, f"{name} has died, see the log")
+                state.close()
+            self.runner.run(run_callbacks(state))
+            raise
+        if state.dropped and not state.closing:
+            with self.runner.lock:
+                state.close()
+            try:
+                self._shut_down()
+            except DistjobError as error:
+                log.warning("distjob: closing a garbage-collected client failed: %s", error)
+
+    def _shut_down(self) -> None:
+        """Stop the threads, end the session and its jobs, and close the store."""
+        unregister_for_exit(self.state)
+        try:
+            self._interrupt_receive()
+            for thread in self.threads:
+                if thread is not threading.current_thread():
+                    thread.join()
+            self.runner.run(shutdown.close(self.state))
+        finally:
+            self.runner.run(run_callbacks(self.state))
+            self.state.store_closed = True
+            self.store.close()
+            self.runner.join()  # last: a spawned sweep fails quickly once the store is closed
+
+    def _close_at_exit(self) -> None:
+        """End the session at interpreter exit. Waits briefly for the store, but for no thread."""
+        with self.runner.lock:
+            self.state.close()
+        self.runner.run(shutdown.close(self.state))
+
+    def _interrupt_receive(self) -> None:
+        """Wake the thread that is waiting for notifications from the store."""
+        try:
+            self.store.interrupt()
+        except BackendUnavailable as error:
+            log.info("distjob: could not wake the background threads while closing: %s", error)
+
+
+def _in_event_loop() -> bool:
+    """Return whether an event loop is running in this thread, without importing asyncio."""
     asyncio = sys.modules.get("asyncio")
     if asyncio is None:
         return False
@@ -239,75 +494,18 @@ def _in_a_loop() -> bool:
     return True
 
 
-def _warn_of_the_loop() -> None:
+def _warn_about_event_loop() -> None:
     warnings.warn(
-        "a blocking client of distjob is used in a running event loop. While it waits, for 30 s"
-        " perhaps, no other task runs: use distjob.aio, or call it in a thread",
+        "a blocking distjob client is being used in a running event loop. While it waits (30 s by"
+        " default), no other task runs: use distjob.aio, or call the client in a thread",
         RuntimeWarning,
-        stacklevel=_outside(),
+        stacklevel=_user_stacklevel(),
     )
 
 
-def _outside() -> int:
-    """The stack level, for the caller's warning, of the first frame that is not distjob's own."""
-    frame, level = sys._getframe(1), 1  # noqa: SLF001  as `warnings` itself finds it
+def _user_stacklevel() -> int:
+    """Return the ``stacklevel`` that attributes a warning to the first frame outside distjob."""
+    frame, level = sys._getframe(1), 1  # noqa: SLF001  documented despite its name
     while frame.f_back and frame.f_globals.get("__name__", "").startswith("distjob."):
         frame, level = frame.f_back, level + 1
     return level
-
-
-def translated(state: ClientState, effect: Effect[Any], raised: BaseException) -> BaseException:
-    """What an operation is told of an effect's error; an outage is told to the hooks, too.
-
-    That a store which was closed with its client is not there is no outage. A change of which
-    nobody knows whether it was made stays one.
-    """
-    if not isinstance(raised, BackendUnavailable):
-        return raised
-    if state.store_closed and not raised.unanswered:
-        return ClientClosed(CLOSED)
-    verb = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", type(effect).__name__).lower()
-    state.outbox.emit(StoreFailed(verb=verb, error=str(raised), unanswered=raised.unanswered))
-    return raised
-
-
-def check_fork(pid: int) -> None:
-    """Raises ClientClosed in a process other than ``pid``, which made the client."""
-    if os.getpid() != pid:
-        raise ClientClosed(
-            f"this client belongs to process {pid}, and this is process {os.getpid()},"
-            " forked from it: jobs and session are the parent's. Connect anew after a fork"
-        )
-
-
-def deliver(hooks: Sequence[Hook], events: Sequence[Event]) -> None:
-    """Log what is grave and tell each hook each event; one that fails is logged, that is all.
-
-    A hook may ask this client, or begin a task that does, in the midst of a call with a deadline.
-    """
-    with patience.suspended():
-        for event in events:
-            warn(event)
-            for hook in hooks:
-                try:
-                    hook(event)
-                except Exception:
-                    log.exception("distjob: the hook %r failed at %r", hook, event)
-
-
-def report(what: str, error: Exception) -> None:
-    """Log an error that nobody expected."""
-    log.error("distjob: %s has failed, and is tried again", what, exc_info=error)
-
-
-def call_back(callbacks: Sequence[Callable[[], None]], *also: type[BaseException]) -> None:
-    """The users' callbacks; one that fails is logged, and ends nothing but itself.
-
-    ``also``: errors that are no `Exception`, and would be taken for something else.
-    """
-    caught: tuple[type[BaseException], ...] = (Exception, SystemExit, *also)
-    for callback in callbacks:
-        try:
-            callback()
-        except caught:
-            log.exception("distjob: a lease's callback failed")

@@ -1,48 +1,127 @@
-"""Clients that nobody closed: when the interpreter ends they are told, and closed if they can be.
-
-Else their jobs would be held until the TTL has passed. The event loop of an asyncio client is gone
-by then; `asyncio.run` cancels the client's tasks before, which closes it.
-"""
+"""Code shared by the blocking and asyncio drivers: hooks, callbacks, and fork and exit checks."""
 
 from __future__ import annotations
 
 import atexit
+import logging
 import os
+import re
 import warnings
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import Any
 
-from distjob.errors import DistjobError
+from distjob import deadline
+from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
+from distjob.hooks import Event, Hook, StoreFailed
+from distjob.hooks.logs import warn
+from distjob.protocol.effects import Effect, Op
+from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
+from distjob.protocol.keepalive import keepalive_loop
+from distjob.protocol.state import CLOSED, ClientState
 
-if TYPE_CHECKING:
-    from distjob.protocol.state import ClientState
+log = logging.getLogger("distjob")
 
-_open: dict[ClientState, Callable[[], None] | None] = {}
+BACKGROUND_LOOPS: dict[str, Callable[[ClientState], Op[None]]] = {
+    "distjob-session": keepalive_loop,
+    "distjob-housekeeping": housekeeping_loop,
+    "distjob-callbacks": callback_loop,
+}
+"""The loops that each connection runs in the background, by the name of their thread or task."""
 
 
-def watch(client: ClientState, close: Callable[[], None] | None) -> None:
-    """From now on; ``close`` ends its session, if that can be done when the interpreter ends."""
-    _open[client] = close
+def translate_error(state: ClientState, effect: Effect[Any], error: BaseException) -> BaseException:
+    """Return the exception to throw into an operation whose ``effect`` raised ``error``.
+
+    An outage also emits a `StoreFailed` event. If the store is unavailable because the client has
+    closed it, the result is ClientClosed instead, unless a change may have been applied.
+    """
+    if not isinstance(error, BackendUnavailable):
+        return error
+    if state.store_closed and not error.unanswered:
+        return ClientClosed(CLOSED)
+    verb = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", type(effect).__name__).lower()  # in snake_case
+    state.outbox.emit(StoreFailed(verb=verb, error=str(error), unanswered=error.unanswered))
+    return error
 
 
-def forget(client: ClientState) -> None:
-    """It is being closed."""
-    _open.pop(client, None)
+def check_fork(pid: int) -> None:
+    """Raise ClientClosed unless this is process ``pid``, which created the client."""
+    if os.getpid() != pid:
+        raise ClientClosed(
+            f"this client belongs to process {pid} and cannot be used in the forked process"
+            f" {os.getpid()}; connect again after a fork"
+        )
+
+
+def deliver_events(hooks: Sequence[Hook], events: Sequence[Event]) -> None:
+    """Log the events that need a warning, and pass every event to every hook.
+
+    An exception from a hook is logged and otherwise ignored.
+    """
+    # A hook can call the client, or start a task that does. Such a call must neither inherit nor
+    # reset the deadline of the call that emitted the event.
+    with deadline.suspended():
+        for event in events:
+            warn(event)
+            for hook in hooks:
+                try:
+                    hook(event)
+                except Exception:
+                    log.exception("distjob: the hook %r failed on %r", hook, event)
+
+
+def log_unexpected(activity: str, error: Exception) -> None:
+    """Log an unexpected error in a background ``activity``, with its traceback."""
+    log.error("distjob: %s failed and will be retried", activity, exc_info=error)
+
+
+def call_safely(callbacks: Sequence[Callable[[], None]], *also_catch: type[BaseException]) -> None:
+    """Call user callbacks. If one raises, log the exception and continue with the next.
+
+    ``also_catch`` adds exceptions that do not derive from `Exception`, and that would otherwise
+    stop the background loop.
+    """
+    caught: tuple[type[BaseException], ...] = (Exception, SystemExit, *also_catch)
+    for callback in callbacks:
+        try:
+            callback()
+        except caught:
+            log.exception("distjob: a lease's callback failed")
+
+
+# -- clients that are still open at interpreter exit -----------------------------------------------
+
+_open_clients: dict[ClientState, Callable[[], None] | None] = {}
+
+
+def register_for_exit(state: ClientState, close: Callable[[], None] | None) -> None:
+    """Warn at interpreter exit if this client is still open, and end its session with ``close``.
+
+    Without that, its jobs would stay held until the TTL expires. An asyncio client passes None
+    because its event loop is gone by then. It is normally closed earlier, when `asyncio.run`
+    cancels its tasks.
+    """
+    _open_clients[state] = close
+
+
+def unregister_for_exit(state: ClientState) -> None:
+    """Undo `register_for_exit` for a client that is being closed."""
+    _open_clients.pop(state, None)
 
 
 @atexit.register
-def _tell() -> None:
-    for client, close in list(_open.items()):
-        if client.session is None or client.closing or client.owner.pid != os.getpid():
+def _close_open_clients() -> None:
+    for state, close in list(_open_clients.items()):
+        if state.session is None or state.closing or state.owner.pid != os.getpid():
             continue
         if close is not None:
-            what = "it is closed now"
+            outcome = "it is closed now"
             try:
                 close()
             except DistjobError as error:
-                what = f"closing it now has failed: {error}"
+                outcome = f"closing it at exit failed: {error}"
         else:
-            what = f"what it holds stays held until its session ends, {client.ttl:g} s at most"
-        owner = client.owner
-        text = f"the client of {owner.controller} (pid {owner.pid}) was never closed: {what}"
-        warnings.warn(text, ResourceWarning, stacklevel=1)
+            outcome = f"its jobs stay held for up to {state.ttl:g} s, until its session expires"
+        owner = state.owner
+        message = f"the client of {owner.controller} (pid {owner.pid}) was never closed: {outcome}"
+        warnings.warn(message, ResourceWarning, stacklevel=1)

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from distjob.aio.client import AsyncClient
-from distjob.aio.opening import like
+from distjob.aio.opening import copy_doc
 from distjob.errors import DistjobError
 from distjob.libvirt import blocking, proxy
 from distjob.libvirt.destroy import TwoStepDestroy
@@ -60,15 +60,15 @@ class AsyncDomains:
         """
         self._settings = DomainSettings(AsyncClient, jobs, wait, guard, unknown)
 
-    @like(blocking.Domains.domain)
+    @copy_doc(blocking.Domains.domain)
     def domain(self, dom: Any) -> AsyncDomain:
         return AsyncDomain(self._settings, dom)
 
-    @like(blocking.Domains.createXML)
+    @copy_doc(blocking.Domains.createXML)
     async def createXML(self, conn: Any, xml: str, flags: int = 0) -> AsyncDomain:  # noqa: N802
         return await self._create(proxy.plan_create(conn, xml, flags))
 
-    @like(blocking.Domains.restore)
+    @copy_doc(blocking.Domains.restore)
     async def restore(
         self, conn: Any, file: str, dxml: str | None = None, flags: int = 0
     ) -> AsyncDomain:
@@ -135,7 +135,7 @@ class AsyncDomain(AsyncPart):
     Cancellation aborts a long call.
     """
 
-    @like(blocking.Domain.job)
+    @copy_doc(blocking.Domain.job)
     def job(
         self,
         job: JobLike | AsyncJobLike | None = None,
@@ -158,7 +158,7 @@ class AsyncDomain(AsyncPart):
             with self._enter_block(held):
                 yield held
 
-    @like(blocking.Domain.adopt)
+    @copy_doc(blocking.Domain.adopt)
     @asynccontextmanager
     async def adopt(self, kind: AsyncJobLike, *, api: str = "") -> AsyncIterator[Held]:
         jobs, runner = self._settings.jobs, _CallRunner(self._settings, self.vm, self._domain)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from distjob.drivers.arguments import mask as mask_of_jobs
+from distjob.drivers.arguments import parse_mask
 from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import MASK_BY_KIND, RequiredJobs
@@ -132,7 +132,7 @@ def jobs_for_block(
         return RequiredJobs(
             kind=kind,
             agent=agent_job,
-            mask=MASK_BY_KIND[kind] if mask is None else mask_of_jobs(vm, mask),
+            mask=MASK_BY_KIND[kind] if mask is None else parse_mask(vm, mask),
         )
     if mask is not None:
         raise BadRequest(f"VM {vm!r}: only an async job has a mask; remove mask= for {job!r}")

@@ -13,10 +13,9 @@ import tooz
 from tooz import coordination, utils
 from tooz.coordination import Characteristics
 
-from distjob.client import Client
+from distjob.client import Client, connect
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.hooks.logs import LogHook
-from distjob.sharded import connect
 from distjob.tooz.lock import Lock, tooz_errors
 from distjob.tooz.naming import settings_from_url
 

@@ -315,7 +315,7 @@ def test_a_mask_given_at_begin_is_in_force_from_the_grant(clients, pool):
     assert a.status("vm").mask == (Job.DESTROY, Job.SUSPEND)
     waiting.result(PATIENCE).end()
     queries.result(PATIENCE).end()
-    with pytest.raises(BadRequest, match="a mask is several jobs"):
+    with pytest.raises(BadRequest, match="mask must be a list of jobs"):
         a.begin_async("vm", OUT, mask="suspend")
     assert a.list() == []
 

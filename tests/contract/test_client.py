@@ -24,7 +24,7 @@ from distjob import (
     Slot,
     clock,
 )
-from distjob.drivers.blocking import BACKGROUND
+from distjob.drivers.common import BACKGROUND_LOOPS
 from distjob.testing.replay import PATIENCE, replay
 from distjob.testing.sync_adapter import ProxyClient
 from support.leases import keep
@@ -455,7 +455,7 @@ def test_a_forked_copy_refuses_to_work(clients, request):
         told = json.load(pipe)
     assert len(told) == 4
     assert all(
-        f"belongs to process {os.getpid()}" in text and "Connect anew" in text for text in told
+        f"belongs to process {os.getpid()}" in text and "connect again" in text for text in told
     )
     lease.end()
     assert a.list() == []
@@ -476,7 +476,7 @@ def test_three_background_threads_whatever_the_number_of_leases(clients):
     its = set(threading.enumerate()) - before
     on_asyncio = isinstance(a, ProxyClient)  # then it is a task
     names = {thread.name for thread in its}
-    assert names.issuperset(BACKGROUND) != on_asyncio
+    assert names.issuperset(BACKGROUND_LOOPS) != on_asyncio
     leases = [a.begin(f"vm-{number}", "modify") for number in range(50)]
     assert set(threading.enumerate()) - before == its
     for lease in leases:

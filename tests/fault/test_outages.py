@@ -162,7 +162,7 @@ def test_whose_session_is_ended_learns_of_it_before_another_is_let_in(
     lost = threading.Event()
     lease.on_lost(lost.set)
     until(lambda: a._state.waiting.receiver is HOUSEKEEPING)
-    with a._runner.lock:
+    with a._router.first.runner.lock:
         session = a._state.session
         assert session is not None
         session.next_renewal = session.deadline = clock.monotonic() + 3600

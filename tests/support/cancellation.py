@@ -25,7 +25,7 @@ class Cancelling:
 
     def count_waits_of(self, client: AsyncClient) -> None:
         """Waits for signals, too, that no verb is asked for."""
-        io: Any = client._runner._io
+        io: Any = client._router.first.runner._io
         wait = io.wait
         io.wait = lambda signal, seconds: self._counted(wait(signal, seconds))
 

@@ -2,16 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from distjob import BackendUnavailable
+from distjob import BackendUnavailable, Client
+from distjob.aio import AsyncClient
 from distjob.rules.shards import shard_of
 from distjob.store import AsyncStore, Store
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 
 TTL = 0.5
 VMS = [f"vm-{number}" for number in range(60)]
+_DEFAULT_OPTIONS = {"controller": "", "ttl": 10.0, "wait": 30.0, "max_queued": 0, "hooks": ()}
+
+
+def sharded_client(openers: Sequence[Callable[[], Store]], **options: Any) -> Client:
+    """Connect a blocking client to the shards that ``openers`` open."""
+    return Client._from_shards(openers, **(_DEFAULT_OPTIONS | options))
+
+
+def async_sharded_client(
+    openers: Sequence[Callable[[], Awaitable[AsyncStore]]], **options: Any
+) -> AsyncClient:
+    """Create an asyncio client for the shards that ``openers`` open. It is not open yet."""
+    return AsyncClient._from_shards(openers, **(_DEFAULT_OPTIONS | options))
 
 
 class Shards:

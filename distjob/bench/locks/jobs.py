@@ -8,11 +8,10 @@ from contextlib import asynccontextmanager, contextmanager
 from distjob import aio
 from distjob.aio import AsyncClient
 from distjob.bench.locks.lock import AsyncLock, Lock
-from distjob.client import Client
+from distjob.client import Client, connect
 from distjob.config import Settings
 from distjob.lease import Lease
 from distjob.rules.jobs import Job
-from distjob.sharded import connect
 
 ACQUIRE_TIMEOUT = 100.0
 """Seconds that an acquire waits for the lock."""

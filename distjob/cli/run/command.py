@@ -20,7 +20,7 @@ from distjob.cli.output import terminable
 from distjob.cli.run.execute import check_system, connected, hold, inherited_descriptors
 from distjob.cli.run.watchdog import Policy
 from distjob.config import load
-from distjob.leases import Leases
+from distjob.lease import Leases
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AnyJobLike, AsyncJob, Job
 
 

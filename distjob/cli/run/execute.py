@@ -18,15 +18,13 @@ from pathlib import Path
 from distjob.cli.output import EX_LOST, EX_OSERR, EX_TEMPFAIL, fail, say
 from distjob.cli.run.supervise import RENEWAL, Outcome, supervise
 from distjob.cli.run.watchdog import Policy, restore_locale
-from distjob.client import Client
+from distjob.client import Client, connect
 from distjob.config import Settings
 from distjob.errors import DistjobError, LeaseLost
 from distjob.hooks import Event, Waiting
 from distjob.hooks.logs import LogHook
-from distjob.lease import AsyncJobLease, Lease
-from distjob.leases import Leases
+from distjob.lease import AsyncJobLease, Lease, Leases
 from distjob.rules.messages import owner_name
-from distjob.sharded import connect
 
 _TOLD = re.compile(r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TOKEN|FENCE)(_\d+)?)")
 """Variables that a `run` or an `adopt` around this one has set, of a job of its own."""

@@ -20,8 +20,7 @@ from typing import NamedTuple
 from distjob import clock
 from distjob.cli.run import watchdog
 from distjob.errors import LeaseLost
-from distjob.lease import AsyncJobLease, Lease
-from distjob.leases import Leases
+from distjob.lease import AsyncJobLease, Lease, Leases
 from distjob.rules.messages import owner_name
 
 FORWARDED = (

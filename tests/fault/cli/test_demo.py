@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from distjob import clock
-from distjob.sharded import connect
+from distjob.client import connect
 from support.plugins.processes import started
 
 DEMO = (sys.executable, "-c", "from distjob.cli import main; main()", "demo")

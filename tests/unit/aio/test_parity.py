@@ -10,16 +10,15 @@ import pytest
 
 import distjob
 import distjob.aio
-from distjob import client, lease, leases
+from distjob import client, lease
 from distjob.aio import client as aio_client
 from distjob.aio import lease as aio_lease
-from distjob.aio import leases as aio_leases
 
 PAIRS = [
     (client.Client, aio_client.AsyncClient),
     (lease.Lease, aio_lease.Lease),
     (lease.AsyncJobLease, aio_lease.AsyncJobLease),
-    (leases.Leases, aio_leases.Leases),
+    (lease.Leases, aio_lease.Leases),
 ]
 OF_THREADS = {"cancel"}
 """An argument that only they need: a task is cancelled by itself."""

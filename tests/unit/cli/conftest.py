@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from distjob.client import Client
-from distjob.sharded import connect
+from distjob.client import Client, connect
 
 
 @pytest.fixture

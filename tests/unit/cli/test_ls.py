@@ -16,9 +16,8 @@ import pytest
 
 from distjob.cli.filters import SORTS
 from distjob.cli.rows import COLUMNS, show
-from distjob.client import Client
+from distjob.client import Client, connect
 from distjob.config import load, open_backend
-from distjob.sharded import connect
 from distjob.store import ABSENT
 from support.cli import invoke
 from support.leases import keep

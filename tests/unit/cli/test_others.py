@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from distjob import errors
-from distjob.client import Client
-from distjob.sharded import connect
+from distjob.client import Client, connect
 from support.cli import invoke, process
 from support.leases import keep
 from support.wait import until

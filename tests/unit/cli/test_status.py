@@ -17,8 +17,7 @@ from rich.console import Console
 from distjob.cli.json_output import DoctorData, StatusData, schema_of
 from distjob.cli.rows import COLUMNS, rows_of
 from distjob.cli.table import Jobs
-from distjob.client import Client
-from distjob.sharded import connect
+from distjob.client import Client, connect
 from support.cli import invoke
 
 if TYPE_CHECKING:

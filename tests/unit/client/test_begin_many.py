@@ -117,7 +117,7 @@ def test_a_collection_of_leases() -> None:
 @pytest.mark.parametrize(
     ("jobs", "told"),
     [
-        ({}, "no VM"),
+        ({}, "at least one VM"),
         (["a"], "takes {vm: job, ...}, not list"),
         ({"a": "modify", "": "modify"}, "is empty"),
         ({"a": "modify", b"b": "modify"}, "decode bytes"),
@@ -345,7 +345,7 @@ def test_what_the_body_raised_is_never_replaced(clients: Any) -> None:
         other.evict("b", [of("b", other).ticket])
         until(lambda: leases["b"].lost)
         raise KeyError("mine")
-    assert "ending the jobs failed" in caught.value.__notes__[0]
+    assert "ending the jobs also failed" in caught.value.__notes__[0]
     assert other.list() == []
 
 

@@ -79,7 +79,7 @@ def test_a_loss_is_told_once_by_state_error_and_callback(server, store):
         late = []
         lease.on_lost(lambda: late.append(threading.current_thread()))
         assert late == [threading.current_thread()]
-        assert calls == ["distjob-calls"]
+        assert calls == ["distjob-callbacks"]
         client.begin("vm", Job.MODIFY).end()  # with the next session
 
 
@@ -100,7 +100,7 @@ def test_a_callback_that_fails_is_logged_and_harms_nobody(server, store, caplog)
         assert "a lease's callback failed" in caplog.text
         assert "KeyError: 'mine'" in caplog.text
         assert "SystemExit: mine, too" in caplog.text
-        assert "can't be closed in a callback of its own" in caplog.text
+        assert "cannot close a client from one of its own callbacks" in caplog.text
         client.begin("vm", Job.MODIFY).end()
 
 
@@ -115,7 +115,7 @@ def test_what_the_body_raised_is_never_replaced(store):
 
     with pytest.raises(KeyError, match="mine") as caught:
         body()
-    assert any("ending the job failed" in note for note in caught.value.__notes__)
+    assert any("ending the job also failed" in note for note in caught.value.__notes__)
     store.failing = {}
     client.close()
 
@@ -185,7 +185,7 @@ def test_closing_without_an_answer_does_not_replace_an_error(store):
 
     with pytest.raises(KeyError) as caught:
         body()
-    assert any("closing the client failed" in note for note in caught.value.__notes__)
+    assert any("closing the client also failed" in note for note in caught.value.__notes__)
 
 
 def test_an_outcome_that_stays_unknown(store):
@@ -237,7 +237,7 @@ def test_the_heart_outlives_any_error_and_a_loss_names_the_last_one(store, caplo
         assert told.wait(PATIENCE)
         with pytest.raises(LeaseLost, match="not be renewed in time: a bug in a backend"):
             lease.check()
-        assert "renewing the session has failed" in caplog.text
+        assert "renewing the session failed" in caplog.text
         assert "ZeroDivisionError: a bug in a backend" in caplog.text
         store.failing = {}
         client.begin("vm", Job.MODIFY).end()  # with the next session
@@ -255,7 +255,7 @@ def test_the_heart_does_not_die_silently(store, caplog):
         lease.check()
     with pytest.raises(ClientClosed):
         client.begin("vm", Job.MODIFY)
-    for thread in client._background.threads:
+    for thread in client._router.first.threads:
         thread.join(PATIENCE)
     assert "distjob-session has died" in caplog.text
     assert "somebody ends this thread" in caplog.text

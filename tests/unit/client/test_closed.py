@@ -272,7 +272,7 @@ def test_a_loss_is_told_by_a_client_that_closes_before_its_threads_woke(
     client = Client(MemoryStore(MemoryServer()), ttl=60.0, hooks=[told.append])
     lease = client.begin("vm", "modify", hold=60)
     one = over(lease._held)
-    setattr(one, "deadline" if how == "session" else "until", clock.monotonic())
+    setattr(one, "deadline" if how == "session" else "hold_until", clock.monotonic())
     client._state.holdings.next_limit = clock.monotonic()
     client.close()
     lost = [(event.how, event.why) for event in told if isinstance(event, Lost)]

@@ -140,14 +140,14 @@ def test_a_step_keeps_its_async_job_and_a_lease_its_client(
 def test_a_client_has_no_copy(make: Callable[[object], object], server: MemoryServer) -> None:
     """Which would be garbage some day, and close what it has in common with the first."""
     with Client(MemoryStore(server)) as jobs, jobs.begin("vm", Job.MODIFY) as lease:
-        with pytest.raises(TypeError, match="connect anew"):
+        with pytest.raises(TypeError, match="connect again"):
             make(jobs)
         gc.collect()
         lease.check()
 
     async def steps() -> None:
         async with AsyncClient(AsyncMemoryStore(server)) as jobs, jobs.begin("vm", Job.MODIFY):
-            with pytest.raises(TypeError, match="connect anew"):
+            with pytest.raises(TypeError, match="connect again"):
                 make(jobs)
 
     asyncio.run(steps())
@@ -155,7 +155,7 @@ def test_a_client_has_no_copy(make: Callable[[object], object], server: MemorySe
 
 def test_a_client_that_is_garbage_is_closed(server: MemoryServer, other: Client) -> None:
     dropped = Client(MemoryStore(server), ttl=60.0)
-    background = dropped._background
+    background = dropped._router.first
     with pytest.warns(ResourceWarning, match="Client .* was never closed"):
         del dropped
     for thread in background.threads:

@@ -277,7 +277,7 @@ def test_one_that_is_set_already_asks_for_nothing(jobs: Client, server: MemorySe
         jobs.begin("vm", "modify", cancel=stop)
     assert (told.value.vm, told.value.job) == ("vm", "modify")
     assert server.read("vm") == before
-    with pytest.raises(BadRequest, match=r"cancel is a threading\.Event, not str"):
+    with pytest.raises(BadRequest, match=r"cancel must be a threading\.Event, got str"):
         jobs.begin("vm", "modify", cancel="now")  # type: ignore[arg-type]
 
 

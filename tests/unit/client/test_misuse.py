@@ -133,9 +133,9 @@ async def _later() -> None: ...
 def test_what_could_not_be_called_when_it_is_needed(client: Client, callback: Any) -> None:
     with client.begin_async("vm", "save") as lease, client.begin_many({"a": "modify"}) as several:
         for register in (lease.on_lost, lease.on_abort, several.on_lost):
-            with pytest.raises(BadRequest, match=r"a callback of on_\w+ is a function, not"):
+            with pytest.raises(BadRequest, match=r"on_\w+ callback must be a function, got"):
                 register(callback)
-    with pytest.raises(BadRequest, match="a hook is a function, not"):
+    with pytest.raises(BadRequest, match="a hook must be a function, got"):
         connect("memory://hooks", hooks=[callback])
 
 
@@ -144,7 +144,7 @@ def test_hooks_are_several_objects() -> None:
     with pytest.raises(BadRequest, match=r"as in hooks=\[Metrics\(\)\]"):
         connect("memory://hooks", hooks=hooks)
     hooks = [LogHook]
-    with pytest.raises(BadRequest, match=r"one LogHook\(\.\.\.\), not the class"):
+    with pytest.raises(BadRequest, match=r"got the class LogHook; use LogHook\(\.\.\.\)"):
         connect("memory://hooks", hooks=hooks)
 
 
@@ -182,7 +182,10 @@ def test_a_begin_that_was_not_awaited_says_so() -> None:
             opening: Any = jobs.begin("vm", Job.MODIFY)
             with pytest.raises(AttributeError, match=r"'token' .*lease = await jobs\.begin"):
                 _ = opening.token
-            with pytest.raises(TypeError, match=r"'with' can't wait: .*async with"), opening:
+            with (
+                pytest.raises(TypeError, match=r"'with' cannot await this call; .*async with"),
+                opening,
+            ):
                 pass
             async with jobs.begin("vm", Job.MODIFY) as lease:
                 assert lease.token

@@ -12,16 +12,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from distjob import BackendUnavailable, Client, ClientClosed, Job, LeaseLost, OutcomeUnknown
-from distjob.aio import AsyncClient
-from distjob.aio.sharded import AsyncShardedClient
-from distjob.aio.sharded import connect as connect_async
+from distjob import BackendUnavailable, ClientClosed, Job, LeaseLost, OutcomeUnknown
+from distjob.aio.client import connect as connect_async
+from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
+from distjob.client import connect as connect_blocking
 from distjob.config import backends, load, open_backend, shards_of
 from distjob.rules.shards import shard_of
-from distjob.sharded import ShardedClient
-from distjob.sharded import connect as connect_blocking
+from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import AsyncStore, Backend, Store
-from support.shards import TTL, VMS, Shards
+from support.shards import TTL, VMS, Shards, async_sharded_client, sharded_client
 from support.wait import until
 
 
@@ -65,8 +64,8 @@ def test_one_shard_more_takes_its_share_and_moves_nothing_else() -> None:
 
 def test_a_vm_is_always_in_the_same_shard(shards: Shards) -> None:
     with (
-        ShardedClient(shards.opens, ttl=TTL) as jobs,
-        ShardedClient(shards.opens, ttl=TTL) as other,
+        sharded_client(shards.opens, ttl=TTL) as jobs,
+        sharded_client(shards.opens, ttl=TTL) as other,
     ):
         leases = {vm: jobs.begin(vm, Job.MODIFY) for vm in VMS}
         for vm in VMS:
@@ -82,7 +81,7 @@ def test_a_vm_is_always_in_the_same_shard(shards: Shards) -> None:
 
 
 def test_the_loss_of_a_shard_loses_what_was_on_it_and_nothing_else(shards: Shards) -> None:
-    jobs = ShardedClient(shards.opens, ttl=TTL)
+    jobs = sharded_client(shards.opens, ttl=TTL)
     leases = [jobs.begin(shards.vm(number), Job.MODIFY) for number in range(3)]
     told = threading.Event()
     leases[1].on_lost(told.set)
@@ -105,15 +104,20 @@ def test_the_loss_of_a_shard_loses_what_was_on_it_and_nothing_else(shards: Shard
 
 
 @pytest.mark.parametrize(
-    ("sharded", "plain"), [(ShardedClient, Client), (AsyncShardedClient, AsyncClient)]
+    ("sharded", "single"), [(ShardRouter, SingleRouter), (AsyncShardRouter, AsyncSingleRouter)]
 )
-def test_every_method_is_routed(sharded: type, plain: type) -> None:
-    """None of the plain client's, which knows one store, is left; the arguments are the same."""
-    public = {name for name in vars(plain) if not name.startswith("_")}
-    assert public <= set(vars(sharded))
-    for name in public - {"guarantees"}:
-        mine, its = (inspect.signature(getattr(kind, name)) for kind in (sharded, plain))
-        assert mine == its, name
+def test_both_routers_have_the_same_methods(sharded: type, single: type) -> None:
+    def methods(router: type) -> set[str]:
+        functions = inspect.getmembers(router, inspect.isfunction)
+        return {name for name, _ in functions if not name.startswith("_")}
+
+    assert methods(sharded) == methods(single)
+
+
+def test_connect_can_be_imported_from_the_sharded_module() -> None:
+    from distjob.sharded import connect
+
+    assert connect is connect_blocking
 
 
 # -- asyncio --------------------------------------------------------------------------------------
@@ -125,7 +129,7 @@ def run(steps: Callable[[], Any]) -> None:
 
 def test_on_asyncio_too(shards: Shards) -> None:
     async def steps() -> None:
-        jobs = AsyncShardedClient(shards.opens_async, ttl=TTL)
+        jobs = async_sharded_client(shards.opens_async, ttl=TTL)
         with pytest.raises(ClientClosed, match="not open"):
             await jobs.begin("vm", Job.MODIFY)
         async with jobs, jobs.begin(shards.vm(2), Job.MODIFY) as lease:
@@ -156,7 +160,7 @@ def test_on_asyncio_too(shards: Shards) -> None:
 def test_jobs_of_several_shards_are_begun_together(shards: Shards) -> None:
     """In one order whatever the store; one that does not answer costs that call alone."""
     vms = {shards.vm(number): Job.MODIFY for number in (2, 0, 1)}
-    with ShardedClient(shards.opens, ttl=0.5) as jobs:
+    with sharded_client(shards.opens, ttl=0.5) as jobs:
         with jobs.begin_many(vms) as leases:
             assert [len(server.scan()) for server in shards.servers] == [1, 1, 1]
             assert list(leases) == list(vms)
@@ -173,7 +177,7 @@ def test_jobs_of_several_shards_are_begun_together(shards: Shards) -> None:
 
 def test_nothing_is_begun_of_several_if_a_shard_can_not_be_reached(shards: Shards) -> None:
     vms = {shards.vm(number): Job.MODIFY for number in range(3)}
-    with ShardedClient(shards.opens) as jobs:
+    with sharded_client(shards.opens) as jobs:
         shards.dead.add(2)
         with pytest.raises(BackendUnavailable, match="shard 2"):
             jobs.begin_many(vms)
@@ -184,7 +188,7 @@ def test_jobs_of_several_shards_are_begun_together_on_asyncio(shards: Shards) ->
     vms = {shards.vm(number): Job.MODIFY for number in range(3)}
 
     async def steps() -> None:
-        async with AsyncShardedClient(shards.opens_async) as jobs:
+        async with async_sharded_client(shards.opens_async) as jobs:
             async with jobs.begin_many(vms):
                 assert [len(server.scan()) for server in shards.servers] == [1, 1, 1]
             assert await jobs.list() == []
@@ -226,13 +230,13 @@ def test_the_settings_say_how_many(shards: Shards, monkeypatch: pytest.MonkeyPat
     open_backend(settings, shard=2).close()
     assert asked == [2]
     with connect_blocking(settings) as jobs:
-        assert isinstance(jobs, ShardedClient)
+        assert isinstance(jobs._router, ShardRouter)
         jobs.begin(shards.vm(1), Job.MODIFY).end()
     assert asked == [2, 0, 1]
 
     async def steps() -> None:
         async with connect_async(settings) as jobs:
-            assert isinstance(jobs, AsyncShardedClient)
+            assert isinstance(jobs._router, AsyncShardRouter)
             await (await jobs.begin(shards.vm(2), Job.MODIFY)).end()
 
     run(steps)

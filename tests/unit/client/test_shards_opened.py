@@ -12,12 +12,10 @@ import pytest
 
 import distjob
 from distjob import BackendUnavailable, BadRequest, ClientClosed, Job
-from distjob.aio.sharded import AsyncShardedClient
 from distjob.rules.shards import shard_of
-from distjob.sharded import ShardedClient
 from distjob.store import AsyncStore, Store
 from support.leases import keep
-from support.shards import TTL, VMS, Shards
+from support.shards import TTL, VMS, Shards, async_sharded_client, sharded_client
 from support.wait import until
 
 
@@ -30,7 +28,7 @@ def shards() -> Shards:
 
 
 def test_a_shard_is_opened_when_it_is_first_used(shards: Shards) -> None:
-    with ShardedClient(shards.opens, ttl=TTL) as jobs:
+    with sharded_client(shards.opens, ttl=TTL) as jobs:
         assert shards.opened == [0]
         for _ in range(3):
             jobs.begin(shards.vm(2), Job.MODIFY).end()
@@ -46,7 +44,7 @@ def test_a_shard_is_opened_when_it_is_first_used(shards: Shards) -> None:
 
 def test_what_is_away_at_first_costs_its_own_vms_only(shards: Shards) -> None:
     shards.dead.add(0)
-    with ShardedClient(shards.opens, ttl=TTL) as jobs:
+    with sharded_client(shards.opens, ttl=TTL) as jobs:
         with pytest.raises(BackendUnavailable, match="shard 0"):
             jobs.begin(shards.vm(0), Job.MODIFY)
         jobs.begin(shards.vm(1), Job.MODIFY).end()
@@ -54,7 +52,7 @@ def test_what_is_away_at_first_costs_its_own_vms_only(shards: Shards) -> None:
         jobs.begin(shards.vm(0), Job.MODIFY).end()
     shards.dead.update(range(3))
     with pytest.raises(BackendUnavailable, match="shard 2"):
-        ShardedClient(shards.opens, ttl=TTL)
+        sharded_client(shards.opens, ttl=TTL)
 
 
 class Door:
@@ -81,16 +79,16 @@ def test_who_waits_for_a_shard_that_can_not_be_opened_fails_with_it(shards: Shar
         until(lambda: door.came == 10)
         raise BackendUnavailable("no answer")
 
-    with ShardedClient([shards.opens[0], hangs, shards.opens[2]], ttl=TTL) as jobs:
+    with sharded_client([shards.opens[0], hangs, shards.opens[2]], ttl=TTL) as jobs:
         door = Door()
-        jobs._locks[1] = door  # type: ignore[call-overload]
+        jobs._router._locks[1] = door  # type: ignore[call-overload]
         with ThreadPoolExecutor(10) as pool:
             calls = [pool.submit(jobs.try_begin, shards.vm(1), Job.MODIFY) for _ in range(10)]
             for call in calls:
                 with pytest.raises(BackendUnavailable, match="no answer"):
                     call.result()
         assert len(tried) == 1
-        jobs._opens = shards.opens
+        jobs._router._openers = shards.opens
         jobs.begin(shards.vm(1), Job.MODIFY).end()
 
 
@@ -105,12 +103,12 @@ def test_tasks_that_wait_for_a_shard_fail_with_it(shards: Shards) -> None:
 
     async def steps() -> None:
         opens = [shards.opens_async[0], hangs, shards.opens_async[2]]
-        async with AsyncShardedClient(opens, ttl=TTL) as jobs:
+        async with async_sharded_client(opens, ttl=TTL) as jobs:
             calls = [jobs.try_begin(shards.vm(1), Job.MODIFY) for _ in range(10)]
             said = await asyncio.gather(*calls, return_exceptions=True)
             assert {str(one) for one in said} == {"no answer"}
             assert len(tried) == 1
-            jobs._opens = shards.opens_async
+            jobs._router._openers = shards.opens_async
             await (await jobs.begin(shards.vm(1), Job.MODIFY)).end()
 
     asyncio.run(steps())
@@ -131,11 +129,11 @@ def test_a_signals_handler_can_close_the_client_while_it_opens_a_shard(
 
     def handler(_number: int, _frame: object) -> None:
         if first:
-            jobs._opens = shards.opens
+            jobs._router._openers = shards.opens
             keep(jobs.begin(shards.vm(1), Job.QUERY))
         jobs.close()
 
-    jobs = ShardedClient([shards.opens[0], interrupted, shards.opens[2]], ttl=60.0)
+    jobs = sharded_client([shards.opens[0], interrupted, shards.opens[2]], ttl=60.0)
     before = signal.signal(signal.SIGUSR2, handler)
     try:
         with pytest.raises(ClientClosed):
@@ -146,7 +144,7 @@ def test_a_signals_handler_can_close_the_client_while_it_opens_a_shard(
 
 
 def test_close_ends_all_sessions_and_is_for_ever(shards: Shards) -> None:
-    jobs = ShardedClient(shards.opens, ttl=60.0)
+    jobs = sharded_client(shards.opens, ttl=60.0)
     for vm in VMS:
         keep(jobs.begin(vm, Job.MODIFY))
     lost = jobs.begin("callback", Job.MODIFY)
@@ -173,7 +171,7 @@ def test_close_ends_all_sessions_and_is_for_ever(shards: Shards) -> None:
 
 
 def test_a_shard_that_is_dead_at_close_does_not_keep_the_others_open(shards: Shards) -> None:
-    jobs = ShardedClient(shards.opens, ttl=TTL)
+    jobs = sharded_client(shards.opens, ttl=TTL)
     for number in range(3):
         keep(jobs.begin(shards.vm(number), Job.MODIFY))
     shards.dead.add(0)
@@ -185,7 +183,7 @@ def test_a_shard_that_is_dead_at_close_does_not_keep_the_others_open(shards: Sha
 def test_a_close_that_is_interrupted_leaves_no_shard_open(
     shards: Shards, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    jobs = ShardedClient(shards.opens, ttl=60.0)
+    jobs = sharded_client(shards.opens, ttl=60.0)
     for number in range(3):
         keep(jobs.begin(shards.vm(number), Job.MODIFY))
 
@@ -193,20 +191,20 @@ def test_a_close_that_is_interrupted_leaves_no_shard_open(
         monkeypatch.undo()
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(jobs._clients[0], "close", interrupted)
+    monkeypatch.setattr(jobs._router._connections[0], "close", interrupted)
     with pytest.raises(KeyboardInterrupt):
         jobs.close()
     until(lambda: not any(server.scan() for server in shards.servers))
 
 
 def test_a_forked_child_is_refused(shards: Shards) -> None:
-    jobs = ShardedClient(shards.opens, ttl=TTL)
-    jobs._pid = os.getpid() + 1  # as a child sees it
+    jobs = sharded_client(shards.opens, ttl=TTL)
+    jobs._router._pid = os.getpid() + 1  # as a child sees it
     for call in (lambda: jobs.begin(shards.vm(1), Job.MODIFY), jobs.__enter__):
         with pytest.raises(ClientClosed, match="fork"):
             call()
     jobs.close()  # which changes nothing
-    jobs._pid = os.getpid()
+    jobs._router._pid = os.getpid()
     jobs.begin(shards.vm(1), Job.MODIFY).end()
     jobs.close()
 
@@ -215,17 +213,17 @@ def test_a_close_that_is_cancelled_goes_on(shards: Shards, monkeypatch: pytest.M
     """As that of one client does: nobody else could end the jobs on the other shards."""
 
     async def steps() -> None:
-        jobs = await AsyncShardedClient(shards.opens_async, ttl=60.0)
+        jobs = await async_sharded_client(shards.opens_async, ttl=60.0)
         for number in range(3):
             keep(await jobs.begin(shards.vm(number), Job.MODIFY))
-        hangs, goes_on, close = asyncio.Event(), asyncio.Event(), jobs._clients[0].close
+        hangs, goes_on, close = asyncio.Event(), asyncio.Event(), jobs._router._connections[0].close
 
         async def slow() -> None:
             hangs.set()
             await goes_on.wait()
             await close()
 
-        monkeypatch.setattr(jobs._clients[0], "close", slow)
+        monkeypatch.setattr(jobs._router._connections[0], "close", slow)
         closing = asyncio.create_task(jobs.close())
         await hangs.wait()
         closing.cancel()

@@ -56,6 +56,6 @@ def test_a_handler_is_refused_all_else_in_the_midst_of_a_step(
 ) -> None:
     with Client(MemoryStore(MemoryServer())) as client:
         interrupted(lambda: client.status("vm"))
-        with pytest.raises(BadRequest, match="a signal's handler has called this client"):
+        with pytest.raises(BadRequest, match="a signal handler cannot call the client"):
             client.begin("vm", "modify")
         client.begin("vm", "modify").end()

@@ -102,7 +102,7 @@ def test_a_chore_that_hangs_does_not_stop_renewal(connect: Connect) -> None:
     honest = store.commit
 
     def commit(*given: Any) -> Reply:
-        if threading.current_thread().name == "distjob-chores":
+        if threading.current_thread().name == "distjob-housekeeping":
             hangs.set()
             assert free.wait(PATIENCE)
         reply: Reply = honest(*given)
@@ -153,7 +153,7 @@ def test_the_hands_outlive_any_error(
     honest, broken = Holdings.apply_record, threading.Event()
 
     def judge(self: Holdings, *given: Any) -> None:
-        if threading.current_thread().name == "distjob-chores" and not broken.is_set():
+        if threading.current_thread().name == "distjob-housekeeping" and not broken.is_set():
             broken.set()
             raise ZeroDivisionError("a bug of ours")
         honest(self, *given)
@@ -165,7 +165,7 @@ def test_the_hands_outlive_any_error(
         long.on_abort(lambda _: heard.set())
         monkeypatch.setattr(Holdings, "apply_record", judge)
         with caplog.at_level(logging.ERROR, "distjob"):
-            with jobs._runner.lock:
+            with jobs._router.first.runner.lock:
                 jobs._state.holdings.request_read("vm")
             other.abort("long")
             assert broken.wait(PATIENCE)

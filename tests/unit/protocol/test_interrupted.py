@@ -278,7 +278,9 @@ def test_wherever_a_store_is_interrupted_others_go_on(
     """Whoever is broken off in a store leaves its locks: another thread begins and ends."""
     places = Places()
     protocol = tuple(str(OURS / folder) for folder in ("testing", "rules", "protocol", "drivers"))
-    shells = tuple(str(OURS / file) for file in ("client.py", "lease.py", "facts.py", "clock.py"))
+    shells = tuple(
+        str(OURS / file) for file in ("client.py", "lease.py", "_base.py", "sharded.py", "clock.py")
+    )
     section = {"sqlite": {"path": str(tmp_path / "jobs.db")}}
     store = MemoryStore(server) if kind == "memory" else open_backend(load(section))
     with warnings.catch_warnings(), Client(store) as jobs, ThreadPoolExecutor(1) as pool:

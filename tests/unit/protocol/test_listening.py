@@ -50,7 +50,7 @@ def test_an_abort_is_heard_while_another_waits_for_a_vm_that_can_not_be_reached(
         waiting = pool.submit(jobs.begin, "far", Job.MODIFY, wait=2 * PATIENCE)
         until(lambda: other.status("far").waiters)
         store.read = read
-        with jobs._runner.lock:
+        with jobs._router.first.runner.lock:
             jobs._state.waiting.request_read("far")
         assert tried.wait(PATIENCE)
         other.abort("vm")

@@ -44,7 +44,7 @@ for _verb in ("read", "commit", "append", "settle", "remaining", "scan"):
 
 def cost_of_a_turn(jobs: Client, store: CountingStore) -> dict[str, int]:
     store.asked.clear()
-    jobs._runner.run(periodic_sweep(jobs._state))
+    jobs._router.first.runner.run(periodic_sweep(jobs._state))
     return dict(store.asked)
 
 
@@ -101,7 +101,7 @@ def test_where_nobody_may_wait_the_others_are_refused_in_silence() -> None:
 
 def test_so_does_one_that_fails_after_long() -> None:
     with Client(MemoryStore(MemoryServer())) as jobs:
-        jobs._runner.run(periodic_sweep(jobs._state))
+        jobs._router.first.runner.run(periodic_sweep(jobs._state))
         state = jobs._state
         steps = periodic_sweep(state)
         assert isinstance(next(steps), Within)
@@ -131,5 +131,5 @@ def test_a_sweep_takes_a_hundredth_of_the_time() -> None:
         now = state.clock.monotonic()
         assert PERIOD <= next_sweep(state) - now <= 3.1 * PERIOD
         assert next_sweep(state, took=10.0) - now >= 1000.0
-        jobs._runner.run(periodic_sweep(state))
+        jobs._router.first.runner.run(periodic_sweep(state))
         assert next_sweep(state) - state.clock.monotonic() <= PERIOD, "the sweeper keeps to it"
