@@ -79,11 +79,17 @@ class Client(BaseClient):
             BackendUnavailable: The store is unreachable.
             BadRequest: An argument is invalid.
         """
-        self._router = SingleRouter(
-            Connection(
-                store, controller=controller, ttl=ttl, wait=wait, max_queued=max_queued, hooks=hooks
-            )
-        )
+        options: dict[str, Any] = {
+            "controller": controller,
+            "ttl": ttl,
+            "wait": wait,
+            "max_queued": max_queued,
+            "hooks": hooks,
+        }
+        if openers := getattr(store, "shard_openers", None):  # see distjob._compat.handover
+            self._router = ShardRouter(openers, **options | {"hooks": arguments.check_hooks(hooks)})
+        else:
+            self._router = SingleRouter(Connection(store, **options))
 
     @classmethod
     def _from_shards(cls, openers: Sequence[Callable[[], Store]], **options: Any) -> Self:

@@ -6,10 +6,12 @@ translates its arguments into a settings section.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from distjob.backend.opened import Blocking
-from distjob.config import SessionSettings, Settings, backends, open_backend
+from distjob.config import SessionSettings, Settings, backends, identities_of, open_backend
 
 
 def settings_for(backend: str, section: Any, namespace: str, ttl: float) -> Settings:
@@ -27,6 +29,19 @@ class ConfiguredStore(Blocking):
     def __init__(self, settings: Settings) -> None:
         store: Any = open_backend(settings)
         super().__init__(store.verbs)
+
+
+class ShardedStore:
+    """Stands for all shards of a Redis Cluster, which were one store in 0.1.0.
+
+    It is only good for creating a client, which opens a store for each shard with `shard_openers`.
+    """
+
+    def __init__(self, settings: Settings, open_shard: Callable[..., Any]) -> None:
+        self.shard_openers = [
+            partial(open_shard, settings, shard, identity)
+            for shard, identity in enumerate(identities_of(settings))
+        ]
 
 
 class SqliteStore(ConfiguredStore):

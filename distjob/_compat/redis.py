@@ -11,10 +11,9 @@ from typing import Any
 import redis
 import redis.asyncio
 
-from distjob._compat.handover import ConfiguredStore, settings_for
-from distjob.config import Settings, open_backend_async
+from distjob._compat.handover import ConfiguredStore, ShardedStore, settings_for
+from distjob.config import Settings, open_backend, open_backend_async, shards_of
 from distjob.errors import ConfigError
-from distjob.store import AsyncStore
 from distjob_redis import ClusterSettings, RedisRecipe, SentinelSettings
 from distjob_redis.settings import SHARDS
 
@@ -26,15 +25,21 @@ _POOL_PREFIXES = ("orig_", "maint_", "oss_", "himport_")
 class RedisStore(ConfiguredStore):
     """A store on the servers of ``client``: a `redis.Redis` or a `redis.RedisCluster`."""
 
+    def __new__(cls, client: Any, namespace: str, ttl: float, *, shards: int = SHARDS) -> Any:
+        if isinstance(client, redis.RedisCluster) and shards > 1:
+            return ShardedStore(_settings(redis, client, namespace, ttl, shards), open_backend)
+        return super().__new__(cls)
+
     def __init__(self, client: Any, namespace: str, ttl: float, *, shards: int = SHARDS) -> None:
         super().__init__(_settings(redis, client, namespace, ttl, shards))
 
 
-async def open_store(
-    client: Any, namespace: str, ttl: float, *, shards: int = SHARDS
-) -> AsyncStore:
+async def open_store(client: Any, namespace: str, ttl: float, *, shards: int = SHARDS) -> Any:
     """Open an asyncio store on the servers of ``client``, a client of `redis.asyncio`."""
-    return await open_backend_async(_settings(redis.asyncio, client, namespace, ttl, shards))
+    settings = _settings(redis.asyncio, client, namespace, ttl, shards)
+    if shards_of(settings) > 1:
+        return ShardedStore(settings, open_backend_async)
+    return await open_backend_async(settings)
 
 
 def _settings(module: Any, client: Any, namespace: str, ttl: float, shards: int) -> Settings:
@@ -75,11 +80,6 @@ def _sentinel_section(module: Any, pool: Any) -> RedisRecipe:
 
 
 def _cluster_section(module: Any, client: Any, shards: int) -> RedisRecipe:
-    if shards > 1:
-        raise ConfigError(
-            f"a store serves one shard of a Redis Cluster, not {shards}: use"
-            " connect(Settings(backend='redis', section=RedisRecipe(cluster=..., make=...)))"
-        )
     nodes = (*client.get_nodes(), *client.nodes_manager.startup_nodes.values())
     hosts = dict.fromkeys(_address({"host": node.host, "port": node.port}) for node in nodes)
     if module is redis:

@@ -79,11 +79,19 @@ class AsyncClient(BaseClient):
         Raises:
             BadRequest: An argument is invalid. The store is not closed in this case.
         """
-        self._router = AsyncSingleRouter(
-            AsyncConnection(
-                store, controller=controller, ttl=ttl, wait=wait, max_queued=max_queued, hooks=hooks
+        options: dict[str, Any] = {
+            "controller": controller,
+            "ttl": ttl,
+            "wait": wait,
+            "max_queued": max_queued,
+            "hooks": hooks,
+        }
+        if openers := getattr(store, "shard_openers", None):  # see distjob._compat.handover
+            self._router = AsyncShardRouter(
+                openers, **options | {"hooks": arguments.check_hooks(hooks)}
             )
-        )
+        else:
+            self._router = AsyncSingleRouter(AsyncConnection(store, **options))
 
     @classmethod
     def _from_shards(

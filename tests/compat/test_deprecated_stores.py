@@ -82,6 +82,8 @@ def test_store_class_shares_jobs_with_a_configured_client(kind, request, tmp_pat
             store = store_class(client, fresh_namespace, 10.0)
             with Client(store) as jobs, jobs.begin("vm", Job.MODIFY):
                 assert other.try_begin("vm", Job.MODIFY) is None
+                with jobs.begin_many(dict.fromkeys("abcdef", Job.MODIFY)):  # several shards
+                    assert not any(other.status(vm).idle for vm in "abcdef")
                 if name == "zookeeper":
                     assert store.forget() == 0
     client.close()
