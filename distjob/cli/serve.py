@@ -107,7 +107,7 @@ def serve(
     say(f"serving http://{url_host}:{listener.getsockname()[1]}/ ({mode})")
     if not is_loopback and not names:
         say(f"anyone who can reach {host} can view all jobs, unencrypted; see docs/howto/serve.md")
-    known = {*LOOPBACK_HOSTS, *(name.lower() for name in (host, *names))}
-    allowed = known if is_loopback or names else None
+    own_hosts = {*LOOPBACK_HOSTS, *(name.lower() for name in (host, *names))}
+    allowed = own_hosts if is_loopback or names else None
     with listener:
         server.serve(settings, listener, interval=every, tokens=token_file, allowed_hosts=allowed)

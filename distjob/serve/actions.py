@@ -106,9 +106,8 @@ class ActionHandlers:
         """Authenticate the request, parse its body, run ``action``, and log the result."""
         user = self._authenticate(request)
         body = await _parse_body(request, body_type)
-        snapshot = (
-            await self._poller.fresh_snapshot()
-        )  # Ensures that the poller has tried to connect.
+        # Waiting for a snapshot ensures that the poller has tried to connect.
+        snapshot = await self._poller.fresh_snapshot()
         client = self._poller.client
         if client is None:
             raise HTTPException(503, snapshot.error)
@@ -120,9 +119,8 @@ class ActionHandlers:
             raise
         finally:
             self._poller.request_poll()
-        log.warning(
-            "%s: %s", description, ", ".join(f"{j.job} of {j.controller}" for j in jobs) or "none"
-        )
+        affected = ", ".join(f"{job.job} of {job.controller}" for job in jobs)
+        log.warning("%s: %s", description, affected or "none")
         now = clock.wall()
         data = msgspec.to_builtins(jobs)
         return JSONResponse({"by": user, "now": now, "jobs": data})

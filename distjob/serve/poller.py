@@ -21,8 +21,7 @@ from distjob.serve.snapshot import NamespaceSnapshot
 log = logging.getLogger("distjob.serve")
 
 IDLE_INTERVAL = 5.0
-"""Seconds between polls while no stream is open. They keep history, metrics and readiness current.
-"""
+"""Seconds between polls while no stream is open, for the history, metrics and readiness."""
 HEARTBEAT_INTERVAL = 5.0
 """Seconds after which a stream sends a message even though nothing has changed."""
 STALE_AFTER = 15.0

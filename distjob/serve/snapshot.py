@@ -23,10 +23,11 @@ MAX_IDLE_VMS = 5_000
 UPDATE_CACHE_SECONDS = 0.2
 """Seconds for which an encoded update is reused. Keep it short: updates contain the time."""
 VMState = Literal["held", "waited", "lost", "unreadable", "idle"]
+"""A VM's state in the history. "waited": it has waiters. "lost": a job has no live owner."""
 
 
 class VMEntry(msgspec.Struct):
-    """A busy VM, the revision at which it last changed, and its JSON, encoded once for all."""
+    """A busy VM, the revision at which it last changed, and its cached JSON."""
 
     status: VMStatus
     revision: int
@@ -147,6 +148,7 @@ def vm_state(status: VMStatus) -> VMState:
     """Return the most severe state that applies to a busy VM."""
     if status.unreadable:
         return "unreadable"
+    # job.left is set if an async job was detached or orphaned.
     if any(job.left or not job.alive for job in status.holders):
         return "lost"
     return "waited" if status.waiters else "held"

@@ -7,6 +7,7 @@ const SVG = "http://www.w3.org/2000/svg";
 const STATE_LABELS = { held: "held", waited: "has waiters", lost: "owner lost", unreadable: "unreadable", idle: "idle" };
 
 // Return the most severe state of a busy VM. Must match vm_state in snapshot.py.
+// job.left is set if an async job was detached or orphaned.
 export function vmState(vm) {
   if (vm.unreadable) return "unreadable";
   return vm.holders.some((job) => job.left || !job.alive) ? "lost" : vm.waiters.length ? "waited" : "held";

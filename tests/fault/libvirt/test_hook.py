@@ -69,7 +69,7 @@ def test_unreachable_store_refuses_or_allows_the_start_as_configured(
     libvirtd: Libvirtd, tmp_path: Path, choice: str, status: int
 ) -> None:
     settings = tmp_path / "distjob.yaml"
-    settings.write_text(f"backend: redis\nredis: {{url: 'unix://{tmp_path}/nobody'}}\n")
+    settings.write_text(f"backend: redis\nredis: {{url: 'unix://{tmp_path}/missing.sock'}}\n")
     choices = {"DISTJOB_CONFIG": str(settings), "DISTJOB_HOOK_NO_STORE": choice}
     hook = HookRunner(libvirtd, tmp_path, **choices)
     exit_status, stderr = hook.run("prepare begin")
