@@ -63,6 +63,7 @@ def test_current_program_does_not_load_the_forwards(settings):
     assert python("-c", program, settings).returncode == 0
 
 
+@pytest.mark.second_tier
 def test_simulation_runs_under_its_old_module_name():
     result = python("-m", "distjob.testing.world", "--seed", 7, "--profile", "storm")
     assert result.returncode == 0, result.stderr
@@ -161,6 +162,7 @@ def test_run_without_separator_sets_the_slot_and_takes_a_short_wait(settings):
     assert "put -- before 'printenv'" in result.stderr
 
 
+@pytest.mark.second_tier
 def test_abort_with_wait_and_adopt_without_separator(settings):
     with distjob.connect(settings) as jobs:
         jobs.begin_async("vm", "backup").detach()
