@@ -95,9 +95,29 @@ def reference(
     module, around = node.get("py:module"), node.get("py:class")
     places = [".".join((module, around)) if module and around else "", module, "distjob", ""]
     places.append("distjob.rules.ticket")  # of which errors import nothing but types
+    places.append("distjob.backend.migration")  # imported by distjob.store for type checking only
     known = hasattr(builtins, target) or any(exists(f"{p}.{target}".lstrip(".")) for p in places)
     return content if known or re.fullmatch(r"[\d.]+", target) else None  # bounds of a setting
 
 
+def protect_attribute_docstrings(app: Sphinx) -> None:
+    """Keep napoleon from reading the text before a colon as the type of an attribute.
+
+    Napoleon's listener has priority 500. The listeners around it save and restore the lines.
+    """
+    saved: list[str] = []
+
+    def save(*event: Any) -> None:
+        saved[:] = event[-1]
+
+    def restore(_app: Sphinx, what: str, *event: Any) -> None:
+        if what in {"attribute", "data", "property"}:
+            event[-1][:] = saved
+
+    app.connect("autodoc-process-docstring", save, priority=499)
+    app.connect("autodoc-process-docstring", restore, priority=501)
+
+
 def setup(app: Sphinx) -> None:
+    protect_attribute_docstrings(app)
     app.connect("missing-reference", reference)
