@@ -74,9 +74,8 @@ class JobMonitor(Generic[EventT]):
 
     def poll(self) -> Progress | None:
         """Abort libvirt's job if `stop` was called. Otherwise return its progress, if available."""
-        if (
-            self._domain is None or not self._still_held()
-        ):  # None: the domain is still being created.
+        # The domain is None while it is being created.
+        if self._domain is None or not self._still_held():
             return None
         if self.stopping:
             self._abort()

@@ -119,6 +119,5 @@ def test_no_increment_is_lost_when_a_controller_is_killed(
     assert second == ROUNDS
     # The killed controller may have applied one increment that it did not report.
     assert controllers.increments - (read + rest + second) in (0, 1)
-    assert (
-        controllers.domain_is_running
-    )  # even if the controller was killed between suspend and resume
+    # This holds even if the controller was killed between suspend and resume.
+    assert controllers.domain_is_running
