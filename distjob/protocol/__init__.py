@@ -1,19 +1,45 @@
-"""Every operation of a client as a generator of effects: it does no IO and knows no driver.
+"""The client's side of the locking protocol, written without I/O.
 
-effects.py      what may be asked of the world
-state.py        the state that a client's operations share; parts.py: what it is made of
-holdings.py     what is held, and who must be told of it; limits.py: for how long, at most
-change.py tries.py    the loop that every change of a record goes through; what follows if it fails
-begin.py waiting.py   asking for a job, and waiting in line
-held.py owner.py      what a holder, and an async job's owner, does with it
-outside.py look.py    what may be done to others' jobs; looking without a job
-heart.py hands.py     renewal; what else is done in the background
-hearing.py lately.py  what the store sends by itself; what was told a moment ago is not asked for
-turns.py        operations of one client don't collide
-refusing.py telling.py   what is said of a begin that is not granted, and to the hooks of each
-closing.py beside.py  the end of a client; many small operations at a time
-leaving.py sharing.py   taking tickets out of a record; one operation does it for many
-many.py         jobs of several VMs, all or none
-recovery.py     held jobs are verified after the store may have lost writes
-sweep.py        what dead controllers have left
+Theory of operation
+-------------------
+
+The store keeps one *record* for each VM, which lists the holders of its jobs and a queue of
+waiters. Each request is a *ticket* that belongs to the *session* of a client. The store knows
+nothing about jobs: it offers compare-and-set on records, sessions that expire, and wake-up
+messages. `distjob.rules` computes the next record; this package gets it into the store.
+
+Every operation is a generator that yields *effects*, such as "read this record", and receives their
+replies. A driver performs the effects in threads, on asyncio, or in a simulation. The code between
+two yields runs atomically, so all operations of a client share one `ClientState` without locks.
+
+Safety rests on three rules:
+
+1. Every grant is a compare-and-set commit, which the store accepts only from a live session.
+2. A holder considers its jobs lost at a local deadline, before the store can expire its session.
+3. A commit whose reply is lost is *in doubt*. The client draws no conclusion about that VM until it
+   has *settled* the session, after which the store rejects the commit if it has not arrived yet.
+
+Caches, wake-up messages and local locks only save time.
+
+Modules
+-------
+
+    effects.py        the effects, and the interface of a driver
+    state/            the state that the operations share
+    update.py         the compare-and-set loop, with retries and in-doubt commits
+    begin.py          acquire one job
+    begin_many.py     acquire jobs on several VMs, all or none
+    wait.py           wait in the queue and dispatch wake-ups
+    withdraw.py       remove timed-out and abandoned tickets
+    lease.py          check, end and expire a held job
+    async_job.py      mask, phase, progress, abort requests and detaching
+    admin.py          abort, discard or evict the jobs of other clients
+    status.py         read-only queries
+    keepalive.py      open and renew the session
+    recovery.py       verify held jobs after the store may have lost writes
+    housekeeping.py   the background loops for cleanup and user callbacks
+    sweep.py          remove the tickets of expired sessions from all VMs
+    shutdown.py       close the client
+    coalesce.py       run one request for many concurrent callers
+    fanout.py         run many small operations concurrently
 """

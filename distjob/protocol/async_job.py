@@ -1,4 +1,4 @@
-"""What an async job's owner does with it: mask, phase, progress, heeding an abort, detaching."""
+"""Operations of an async job's owner: set mask, phase and progress, wait for an abort, detach."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from distjob.errors import LeaseLost, NotOwner, RecordError
 from distjob.protocol.effects import KeepAlive, Op, Wait, Within, perform
 from distjob.protocol.lease import check, not_held_error, release, require_held
 from distjob.protocol.state import ClientState, HeldJob
-from distjob.protocol.update import GRACE, SessionEnded, lose_session, update_record
+from distjob.protocol.update import ENDED_BY_STORE, GRACE, SessionEnded, lose_session, update_record
 from distjob.rules.async_job import amend, detach
 from distjob.rules.jobs import Mask
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, Progress
 
 PROGRESS_INTERVAL = 1.0
-"""Seconds between two writes of a job's progress, at least."""
+"""Minimum number of seconds between two writes of a job's progress."""
 
 
 def update_job(
@@ -26,100 +26,109 @@ def update_job(
     mask: Mask | None = None,
     phase: str | None = None,
 ) -> Op[None]:
-    """Set what is given, and the progress that was not written yet, in one commit.
+    """Write the mask and the phase, where given, and any pending progress, in one commit.
 
-    Raises LeaseLost, NotOwner, ClientClosed, BackendUnavailable (nothing changed), OutcomeUnknown.
+    ``timeout`` is the number of seconds to retry while the store is unreachable.
+
+    Raises:
+        LeaseLost: The job was lost.
+        NotOwner: The job was ended.
+        ClientClosed: The client was closed.
+        BackendUnavailable: The store is unreachable. Nothing was changed.
+        OutcomeUnknown: The change may have been applied.
     """
-    if timeout:  # somebody waits for it, and not only the hands
+    if timeout:  # housekeeping passes 0, and its long-running loop must not get a deadline
         yield from perform(Within(state.clock.monotonic() + timeout + GRACE))
     require_held(state, held)
     progress = held.pending_progress
 
     def edit(record: JobRecord) -> tuple[JobRecord, None]:
         wall = state.clock.wall()
-        ticket = held.ticket.id
-        new = amend(record, ticket, wall=wall, mask=mask, phase=phase, progress=progress)
+        new = amend(record, held.ticket.id, wall=wall, mask=mask, phase=phase, progress=progress)
         return new or record, None
 
-    until = min(state.clock.monotonic() + timeout, held.session.deadline)
+    deadline = min(state.clock.monotonic() + timeout, held.session.deadline)
     try:
-        changed = yield from update_record(state, held.session, held.vm, edit, deadline=until)
-        if not changed.snapshot.record.owned(held.ticket.id):
+        update = yield from update_record(state, held.session, held.vm, edit, deadline=deadline)
+        if not update.snapshot.record.owned(held.ticket.id):
             if not (yield from perform(KeepAlive(held.session.id))):
                 raise SessionEnded
             if held.ended:
-                raise NotOwner(f"VM {held.vm!r}: the async job has ended meanwhile")
+                raise NotOwner(f"VM {held.vm!r}: the async job was ended during this call")
             state.holdings.mark_missing(held)
             raise not_held_error(held)
     except SessionEnded:
-        yield from lose_session(state, held.session, "the store ended it")
+        yield from lose_session(state, held.session, ENDED_BY_STORE)
         raise not_held_error(held) from None
     if phase is not None:
         held.phase = phase
     if progress is not None:
         held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
-        if held.pending_progress is progress:
+        if held.pending_progress is progress:  # otherwise newer progress was set during the commit
             held.pending_progress = None
-            state.holdings.with_pending_progress.discard(held)
+            state.holdings.unqueue_progress(held)
 
 
 def set_progress(
     state: ClientState, held: HeldJob, progress: Progress, *, timeout: float
 ) -> Op[None]:
-    """Write it, at most once in `PACE` seconds: what comes in between is written by the hands."""
+    """Set the job's progress. Raises as `update_job`.
+
+    Within `PROGRESS_INTERVAL` of the last write, the value is left for housekeeping to write.
+    """
     require_held(state, held)
-    held.progress = held.pending_progress = progress
-    if held not in state.holdings.with_pending_progress:
-        state.holdings.with_pending_progress.add(held)
-        state.cleanup.housekeeping_wakeup.set()
+    state.holdings.queue_progress(held, progress)
     if state.clock.monotonic() >= held.progress_due:
         held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
         yield from update_job(state, held, timeout=timeout)
 
 
 def flush_progress(state: ClientState) -> Op[None]:
-    """The hands' part of it. Raises BackendUnavailable, OutcomeUnknown: it is said later."""
+    """Write all pending progress that is due.
+
+    Raises `BackendUnavailable` or `OutcomeUnknown` if the store fails. The progress stays pending.
+    """
     for held in tuple(state.holdings.with_pending_progress):
         if held.progress_due <= state.clock.monotonic():
             held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
             try:
                 yield from update_job(state, held, timeout=0.0)
             except (LeaseLost, NotOwner):
-                state.holdings.with_pending_progress.discard(held)
+                state.holdings.unqueue_progress(held)
             except RecordError:
-                pass  # it is tried again
+                pass  # retried after the next interval
 
 
 def detach_job(state: ClientState, held: HeldJob) -> Op[None]:
-    """Leave the job to whoever adopts it; it is not held any more. The errors of `end`."""
+    """Write any pending progress and leave the job for adoption. Raises as `lease.end`."""
     progress = held.pending_progress
 
-    def leave(record: JobRecord) -> tuple[JobRecord, None]:
+    def edit(record: JobRecord) -> tuple[JobRecord, None]:
         wall = state.clock.wall()
-        said = amend(record, held.ticket.id, wall=wall, progress=progress) or record
-        return detach(said, held.ticket.id, wall=wall) or record, None
+        updated = amend(record, held.ticket.id, wall=wall, progress=progress) or record
+        return detach(updated, held.ticket.id, wall=wall) or record, None
 
-    yield from release(state, held, leave, detaches=True)
+    yield from release(state, held, edit, detaches=True)
 
 
-def wait_abort(state: ClientState, held: HeldJob, seconds: float | None) -> Op[AbortRequest | None]:
-    """Until the job is asked to abort; None after ``seconds``.
+def wait_abort(state: ClientState, held: HeldJob, timeout: float | None) -> Op[AbortRequest | None]:
+    """Wait for a request to abort the job and return it; return None after ``timeout`` seconds.
 
-    Raises LeaseLost, NotOwner, ClientClosed.
+    Raises `LeaseLost`, `NotOwner` or `ClientClosed` if the job is no longer held.
     """
-    until = None if seconds is None else state.clock.monotonic() + seconds
+    deadline = None if timeout is None else state.clock.monotonic() + timeout
     signal = state.new_signal()
     held.watchers += (signal,)
     try:
         while held.abort is None:
             require_held(state, held)
             now = state.clock.monotonic()
-            if until is not None and now >= until:
+            if deadline is not None and now >= deadline:
                 return None
             signal.clear()
             seconds = held.deadline - now
-            if until is not None:
-                seconds = min(seconds, until - now)
+            if deadline is not None:
+                seconds = min(seconds, deadline - now)
             yield from perform(Wait(seconds, signal))
         return held.abort
     finally:
@@ -129,8 +138,11 @@ def wait_abort(state: ClientState, held: HeldJob, seconds: float | None) -> Op[A
 def on_abort(
     state: ClientState, held: HeldJob, callback: Callable[[AbortRequest], None]
 ) -> Op[bool]:
-    """Have ``callback`` called with the request; False if there is one, so that the caller does."""
-    yield from ()
+    """Register a callback for a request to abort the job.
+
+    Return False if there already is a request; the caller must then run the callback itself.
+    """
+    yield from ()  # a generator without effects, which the driver runs as one atomic step
     check(state, held)
     if held.abort is not None:
         return False

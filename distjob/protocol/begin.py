@@ -1,7 +1,17 @@
-"""Begin: ask, wait in line if need be, be let in, or be told who is in the way.
+"""Acquire one job.
 
-It decides which refusals are final: nobody is told "busy" or "full" on account of the dead. What a
-begin that fails or is cancelled has put into the record is taken out again.
+A begin creates a ticket and adds it to the VM's record. The record's rules return a verdict:
+
+    GRANTED     the job is held
+    WAITING     the ticket is in the queue; wait until it is granted or the deadline passes
+    any other   the request is refused
+
+A refusal is final only after a probe has shown that all sessions in the record are alive, including
+the caller's own. So an expired session never causes a "busy" or "queue full" error.
+
+A ticket belongs to one session. If that session ends, the begin starts a new attempt with a new
+ticket, at the end of the queue. A begin that fails or is cancelled removes its ticket from the
+record: at once if possible, otherwise in the background.
 """
 
 from __future__ import annotations
@@ -33,13 +43,13 @@ from distjob.protocol.update import (
     GRACE,
     NO_SESSIONS,
     SessionEnded,
-    abandon_later,
     live_session,
     lose_session,
+    no_edit,
     update_record,
 )
 from distjob.protocol.wait import probe, wait_in_queue
-from distjob.protocol.withdraw import abandon_now, withdraw_tickets
+from distjob.protocol.withdraw import abandon_later, abandon_now, withdraw_tickets
 from distjob.rules import async_job
 from distjob.rules.eviction import eviction_of
 from distjob.rules.fence import fence_of
@@ -53,37 +63,39 @@ from distjob.rules.messages import (
     unadoptable_text,
 )
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import Eviction, Owner, Ticket, Verdict
-from distjob.store import ABSENT
+from distjob.rules.ticket import Owner, Ticket, Verdict
 
 
 class JobSpec(msgspec.Struct, frozen=True):
-    """What a begin call asks for, before it has a ticket."""
+    """The validated arguments of a begin call."""
 
     api: str
+    """What the caller is doing; for display only."""
     job: Job | None = None
     agent: AgentJob | None = None
     kind: AsyncJob | None = None
+    """The type of the async job to begin or adopt, or of the one that a step belongs to."""
     parent: str = ""
+    """For a step, the ticket id of its async job."""
     mask: Mask | None = None
     on_owner_loss: OnOwnerLoss = OnOwnerLoss.RELEASE
     adopts: bool = False
-    """It asks for an async job whose owner is gone."""
+    """Take over an async job that has no owner, instead of beginning a new one."""
     last_ticket: str = ""
-    """The last owner's ticket, by which that job is meant; empty: whichever runs."""
+    """Adopt only the job whose last owner had this ticket id. Empty means any."""
     hold: float = math.inf
-    """Seconds after which it is lost, though its session lives."""
+    """Seconds after the grant at which the job is lost even though its session is alive."""
     hold_until: float = math.inf
-    """When that is at the latest, on the local clock: a step goes with its async job."""
+    """The same limit as a time on the local clock. A step inherits it from its async job."""
     on_granted: Callable[[HeldJob], None] = lambda _: None
-    """Hands the job to its lease, in the step in which it is held."""
+    """Hands the job to its lease, in the same atomic step in which the job becomes held."""
 
-    def with_on_granted(self, take: Callable[[HeldJob], None]) -> JobSpec:
-        """The same wish, for the lease that has this `take`."""
-        return msgspec.structs.replace(self, on_granted=take)
+    def with_on_granted(self, on_granted: Callable[[HeldJob], None]) -> JobSpec:
+        """Return a copy with this `on_granted` callback."""
+        return msgspec.structs.replace(self, on_granted=on_granted)
 
     def ticket(self, session: Session, owner: Owner, wall: float) -> Ticket:
-        """The request for it, a new one each time; ``wall``: the wall clock, for people."""
+        """Return a ticket with a new id. ``wall`` is the wall-clock time of the request."""
         return Ticket(
             id=session.next_ticket_id(),
             session=session.id,
@@ -100,108 +112,435 @@ class JobSpec(msgspec.Struct, frozen=True):
 
 
 def new_ticket(state: ClientState, session: Session, spec: JobSpec) -> Ticket:
+    """Return a new ticket of this client for ``spec``."""
     return spec.ticket(session, state.owner, state.clock.wall())
 
 
-def refuse(
-    state: ClientState, vm: str, ticket: Ticket, record: JobRecord, verdict: Verdict
-) -> NoReturn:
-    """Raise what ``verdict`` on a request means that was made of ``record``."""
-    name = job_name(ticket)
-    if verdict is Verdict.FULL:
-        state.outbox.emit(Refused(vm=vm, job=name, ticket=ticket.id, depth=record.count()))
-        raise QueueFull(
-            full_text(vm, record, ticket, state.max_queued, state.clock.wall()),
-            vm=vm,
-            job=name,
-            blockers=tuple(holder for _, holder in record.blockers(ticket)),
-            libvirt_text=libvirt_text(record, ticket, full=True),
+class Busy(Exception):
+    """The job cannot start now, and the caller does not want to wait."""
+
+
+def begin(state: ClientState, vm: str, spec: JobSpec, wait: float) -> Op[HeldJob]:
+    """Begin a job, waiting for at most ``wait`` seconds. After any error the job is not held."""
+    return _begin(state, vm, spec, wait)
+
+
+def begin_now(state: ClientState, vm: str, spec: JobSpec) -> Op[HeldJob | None]:
+    """Begin a job if it can start now; otherwise return None."""
+    try:
+        return (yield from _begin(state, vm, spec, None))
+    except Busy:
+        return None
+
+
+def adopt(state: ClientState, vm: str, spec: JobSpec) -> Op[HeldJob]:
+    """Become the owner of an async job that has none, without waiting."""
+    return _begin(state, vm, spec, None)
+
+
+def _begin(state: ClientState, vm: str, spec: JobSpec, wait: float | None) -> Op[HeldJob]:
+    """Make one attempt for each session. With ``wait=None``, never join the queue."""
+    started_at = state.clock.monotonic()
+    deadline = started_at + (GRACE if wait is None else wait)
+    yield from perform(Within(started_at + (wait or 0.0) + 2 * GRACE))
+    previous_id = ""
+    while True:
+        session = yield from live_session(state, deadline)
+        attempt = _Attempt(
+            state, session, vm, spec, wait=wait, started_at=started_at, previous_id=previous_id
         )
-    if verdict is Verdict.WRONG_JOB:
-        running = record.async_.ticket if record.async_ else ticket
-        raise WrongJob(f"VM {vm!r}: {name}: the {job_name(running)} job runs")
-    raise NotOwner(f"VM {vm!r}: {name}: that async job is not (any more) yours")
+        previous_id = attempt.ticket.id
+        try:
+            return (yield from attempt.run())
+        except SessionEnded:
+            pass
+        yield from lose_session(state, session, "the session ended during a request for a job")
+        state.check_open()
+        if spec.parent:
+            msg = f"VM {vm!r}: the session that owns the async {spec.kind} has ended"
+            raise LeaseLost(msg, vm=vm)
 
 
-def refuse_heir(
-    state: ClientState, vm: str, ticket: Ticket, record: JobRecord, verdict: Verdict, *, last: str
-) -> NoReturn:
-    """The same of a request to adopt; ``last``: the ticket by which the job was meant."""
-    if verdict is Verdict.BUSY:
-        raise BackendUnavailable(f"VM {vm!r}: {job_name(ticket)} was not adopted: {_pause(state)}")
-    text = unadoptable_text(vm, record, ticket, last, state.clock.wall())
-    raise (NotOwner if verdict is Verdict.NOT_OWNER else WrongJob)(text)
+class _Attempt:
+    """The life of one ticket, from its request to a grant, a refusal or its withdrawal."""
 
-
-def timed_out(
-    state: ClientState, vm: str, ticket: Ticket, record: JobRecord, waited: float
-) -> JobTimeout:
-    """What is raised of a begin whose time is up, and which was kept waiting by ``record``."""
-    paused = state.paused_until > state.clock.monotonic() - waited
-    pause = _pause(state) if paused else ""
-    return JobTimeout(
-        timeout_text(vm, record, ticket, waited, state.clock.wall(), pause=pause),
-        vm=vm,
-        job=job_name(ticket),
-        blockers=tuple(holder for _, holder in record.blockers(ticket)),
-        libvirt_text=libvirt_text(record, ticket),
+    __slots__ = (
+        "confirming",
+        "deadline",
+        "has_verdict",
+        "no_room",
+        "outcome_event_due",
+        "previous_id",
+        "queued",
+        "recoveries",
+        "session",
+        "spec",
+        "started_at",
+        "state",
+        "ticket",
+        "verdict",
+        "vm",
+        "wait",
     )
 
-
-def _pause(protocol_state: ClientState) -> str:
-    """Describe the store's last pause for an error message."""
-    left = protocol_state.paused_until - protocol_state.clock.monotonic()
-    state = f"are paused for another {left:.1f} s" if left > 0 else "were paused"
-    return f"grants {state} because {protocol_state.pause_reason}"
-
-
-def refuse_evicted(state: ClientState, vm: str, ticket: Ticket, why: Eviction) -> NoReturn:
-    """Say who took it out of the line; that is heard now, and the hands take it out, too."""
-    state.schedule_cleanup(vm, why.ticket)
-    text = evicted_text(vm, ticket, why, state.clock.wall())
-    raise JobEvicted(text, vm=vm, job=job_name(ticket), by=why.by, reason=why.reason)
-
-
-def unknown(state: ClientState, vm: str, ticket: Ticket, error: Exception) -> OutcomeUnknown:
-    """What is raised of a begin of which nobody knows what became of it, for ``error``."""
-    name = job_name(ticket)
-    at_last = (
-        "or by the next session of this client"
-        if ticket.stays
-        else f"at the latest within {state.ttl:g} s, when this session ends without it"
-    )
-    return OutcomeUnknown(
-        f"VM {vm!r}: {name} may be held, or granted yet, to nobody's knowledge: {error}. It is"
-        f" withdrawn as soon as the store answers, {at_last}",
-        vm=vm,
-        job=name,
-    )
-
-
-class Telling:
-    """Tells the hooks of one begin: that it waits, if it does, and how it came out."""
-
-    __slots__ = ("state", "started", "ticket", "told_waiting", "vm")
-
-    def __init__(self, state: ClientState, vm: str, ticket: Ticket, started: float) -> None:
+    def __init__(
+        self,
+        state: ClientState,
+        session: Session,
+        vm: str,
+        spec: JobSpec,
+        *,
+        wait: float | None,
+        started_at: float,
+        previous_id: str,
+    ) -> None:
         self.state = state
+        self.session = session
         self.vm = vm
-        self.ticket = ticket
-        self.started = started
-        self.told_waiting = False
-        """How it came out was not told yet."""
+        self.spec = spec
+        self.ticket = new_ticket(state, session, spec)
+        self.previous_id = previous_id
+        """The ticket of the previous attempt, which may have been evicted without noticing."""
+        self.wait = wait
+        self.started_at = started_at
+        self.deadline = started_at + (GRACE if wait is None else wait)
+        self.verdict = Verdict.BUSY
+        self.has_verdict = False
+        """The attempt has reached a grant or a refusal, and was not cut short by an exception."""
+        self.queued = False
+        """The ticket has waited in the queue."""
+        self.confirming = False
+        """The job was granted, and the attempt has started to confirm or verify the grant."""
+        self.recoveries = session.recoveries
+        self.no_room = False
+        """The store has refused the record with this ticket in its queue as too large."""
+        self.outcome_event_due = False
+        """The hooks have received `Waiting`, but not yet the event that ends the wait."""
 
-    @property
-    def about(self) -> dict[str, str]:
-        """What every event of this begin says."""
+    def run(self) -> Op[HeldJob]:
+        """Acquire the job, or raise and make sure that the ticket leaves the record."""
+        vm, ticket_id = self.vm, self.ticket.id
+        held: HeldJob | None = None
+        try:
+            self.state.cleanup.start_begin(vm, ticket_id, adopts=self.spec.adopts)
+            snapshot = yield from self.acquire()
+            held = self.accept_grant(snapshot)
+            self.has_verdict = True
+        except (SessionEnded, ClientClosed, JobTimeout):
+            if self.confirming:  # the job may be an orphan now
+                self.abandon_later()
+            raise  # otherwise the ticket ends with its session, or was already withdrawn
+        except GeneratorExit:  # no further effect can be yielded
+            self.abandon_later()
+            raise
+        except (BackendUnavailable, OutcomeUnknown, RecordError) as error:
+            if not (self.is_in_queue() or self.confirming or isinstance(error, OutcomeUnknown)):
+                raise  # nothing was changed
+            yield from self.abandon()
+            if isinstance(error, RecordError):
+                raise
+            raise self.outcome_unknown(error) from error
+        except BaseException:  # a cancelled begin must leave nothing behind
+            yield from self.abandon()
+            raise
+        finally:
+            try:
+                self.state.finish_begin(vm, ticket_id)
+            except BaseException:  # a signal handler interrupted the call
+                self.state.finish_begin(vm, ticket_id, retry=True)
+                raise
+            if not self.has_verdict:
+                self.emit_gave_up()
+        return held or self.raise_refusal(snapshot.record)
+
+    def acquire(self) -> Op[Snapshot]:
+        """Request the job and wait for a final `verdict`. Return the record that it rests on."""
+        state = self.state
+        try:
+            snapshot = yield from self.request(require_lock=self.wait is not None)
+        except LockTimeout:
+            snapshot = yield from self.withdraw_on_timeout(None)
+        while self.verdict is Verdict.WAITING:
+            if not self.queued:
+                self.queued = True
+                self.emit_waiting(snapshot.record)
+            snapshot = yield from wait_in_queue(
+                state, self.session, self.vm, self.ticket.id, snapshot, deadline=self.deadline
+            )
+            if snapshot.record.waits(self.ticket.id):
+                snapshot = yield from self.withdraw_on_timeout(snapshot.record)
+            if snapshot.record.holder_of(self.ticket.id):
+                self.verdict = Verdict.GRANTED
+            else:  # the ticket was evicted, its async job has ended, or the store has lost it
+                snapshot = yield from self.request()
+        if self.verdict is Verdict.GRANTED:
+            if self.ticket.stays:
+                snapshot = yield from self.confirm(snapshot)
+            if self.recoveries != self.session.recoveries:
+                snapshot = yield from self.verify()
+            if not snapshot.record.holder_of(self.ticket.id):
+                return (yield from self.acquire())  # the store has lost the grant
+            if not self.session.is_valid(state.clock.monotonic()):
+                raise SessionEnded  # the grant came too late to be of use
+        if state.clock.monotonic() >= self.spec.hold_until:  # this overrides any verdict
+            msg = f"cannot begin a step: the async {self.spec.kind} has reached its hold limit"
+            raise LeaseLost(f"VM {self.vm!r}: {msg}", vm=self.vm)
+        return snapshot
+
+    def request(self, *, require_lock: bool = False) -> Op[Snapshot]:
+        """Add the ticket to the record and set `verdict`.
+
+        If the request is refused, remove expired sessions from the record and try again. With
+        ``require_lock``, wait for the VM's local lock for at least `GRACE`, even if ``wait`` is 0,
+        and then raise `LockTimeout`.
+        """
+        state, session = self.state, self.session
+        ended = NO_SESSIONS
+        deadline = self.extended_deadline() if require_lock else self.deadline
+        while True:
+            try:
+                update = yield from update_record(
+                    state,
+                    session,
+                    self.vm,
+                    self.request_edit,
+                    deadline=deadline,
+                    ended=ended,
+                    require_lock=require_lock,
+                )
+            except RecordError as error:
+                if self.no_room or not error.too_large:
+                    raise
+                self.no_room = True
+                continue
+            self.verdict, self.no_room = update.result, False
+            if self.verdict in (Verdict.GRANTED, Verdict.WAITING, Verdict.EVICTED):
+                return update.snapshot
+            ended, _ = yield from probe(state, update.snapshot.record.sessions() | {session.id})
+            if session.id in ended or not session.is_valid(state.clock.monotonic()):
+                raise SessionEnded
+            if not ended:
+                return update.snapshot
+
+    def request_edit(self, record: JobRecord) -> tuple[JobRecord, Verdict]:
+        """Return the record with this ticket added, and the verdict."""
+        if eviction_of(record, self.ticket.id, self.previous_id):
+            return record, Verdict.EVICTED
+        if self.spec.adopts:
+            verdict, new = async_job.adopt(record, self.ticket, self.spec.last_ticket)
+            return new, verdict
+        verdict, new = record.request(
+            self.ticket,
+            wall=self.state.clock.wall(),
+            max_queued=self.state.max_queued,
+            wait=self.wait is not None,
+        )
+        if verdict is Verdict.WAITING and new is not record and self.no_room:
+            return record, Verdict.FULL
+        if verdict is Verdict.WAITING:  # register before the commit, so that no wake-up is missed
+            self.state.waiting.register(self.vm, self.ticket.id)
+        return new, verdict
+
+    def confirm(self, granted: Snapshot) -> Op[Snapshot]:
+        """Mark the granted async job as one that outlives its owner.
+
+        Only the owner commits this mark. A job that is granted to a dead waiter is never orphaned.
+        """
+
+        def edit(record: JobRecord) -> tuple[JobRecord, None]:
+            return async_job.confirm(record, self.ticket.id), None
+
+        self.confirming = True
+        update = yield from update_record(
+            self.state, self.session, self.vm, edit, deadline=self.extended_deadline()
+        )
+        # If the job was evicted meanwhile, return the grant: the lease then reports the loss.
+        evicted = update.snapshot.record.owned(self.ticket.id) is None
+        return granted if evicted and not self.state.pauses else update.snapshot
+
+    def verify(self) -> Op[Snapshot]:
+        """Read the record again: the store may have lost the grant while this begin was running.
+
+        The keep-alive loop verifies only jobs that are held already; see recovery.py.
+        """
+        self.confirming = True
+        deadline = self.extended_deadline()
+        while True:
+            recoveries = self.session.recoveries
+            self.state.cache.discard(self.vm)
+            update = yield from update_record(
+                self.state, self.session, self.vm, no_edit, deadline=deadline
+            )
+            if recoveries == self.session.recoveries:
+                return update.snapshot
+
+    def withdraw_on_timeout(self, last_record: JobRecord | None) -> Op[Snapshot]:
+        """Leave the queue and raise `JobTimeout`, unless a verdict arrives at the last moment.
+
+        ``last_record`` is the latest record in which the ticket was waiting. It is None if the
+        request was never sent, because other operations of this client kept the VM's local lock.
+        In that case the request is sent now if it would not have to wait.
+        """
+        state = self.state
+        waiter = state.waiting.register(self.vm, self.ticket.id)
+        waiter.timed_out = True
+        deadline = state.clock.monotonic() + GRACE
+        yield from perform(Within(deadline + GRACE))
+        record = last_record or state.cache.snapshots.get(self.vm, IDLE).record
+        try:
+            update = yield from withdraw_tickets(state, self.session, self.vm, deadline, GRACE)
+        except CoalesceTimeout:
+            if last_record is not None:
+                self.abandon_later()
+        else:
+            after = update.snapshot.record
+            if after.holder_of(self.ticket.id) or eviction_of(after, self.ticket.id):
+                return update.snapshot
+            if update.committed and update.result.before.waits(self.ticket.id):
+                record = update.result.before
+            elif last_record is None:
+                record = after
+        if last_record is None and self.request_edit(record)[1] is not Verdict.WAITING:
+            waiter.timed_out = False
+            return (yield from self.request())
+        self.raise_timeout(record)
+
+    def accept_grant(self, snapshot: Snapshot) -> HeldJob | None:
+        """Start to track the granted job and hand it to its lease. Return None if not granted."""
+        holder = snapshot.record.holder_of(self.ticket.id)
+        if self.verdict is not Verdict.GRANTED or holder is None:
+            return None
+        state, spec = self.state, self.spec
+        fence = fence_of(snapshot.record, self.ticket.id)
+        held = HeldJob(self.vm, holder, fence, self.session, state.clock.monotonic(), spec.adopts)
+        state.holdings.add(held)
+        # In this order, all jobs without a limit share one float object, saving 32 bytes each.
+        state.holdings.set_hold_limit(held, min(spec.hold_until, held.granted_at + spec.hold))
+        spec.on_granted(held)
+        missed_wakeup = state.cache.pop_early_wakeup(self.vm) > snapshot.version
+        if missed_wakeup or state.cache.snapshots.get(self.vm) is not snapshot:
+            # A newer record arrived before the job was tracked, and may have evicted it.
+            state.holdings.request_read(self.vm)
+        self.emit_begun(held)
+        return held
+
+    def abandon(self) -> Op[bool]:
+        """Remove the ticket from the record now, or in the background if that fails."""
+        return abandon_now(
+            self.state,
+            self.session,
+            self.vm,
+            self.ticket.id,
+            detaches=self.spec.adopts,
+            may_orphan=self.ticket.stays,
+        )
+
+    def abandon_later(self) -> None:
+        """Have housekeeping remove the ticket from the record."""
+        abandon_later(
+            self.state,
+            self.vm,
+            self.ticket.id,
+            detaches=self.spec.adopts,
+            may_orphan=self.ticket.stays,
+        )
+
+    def is_in_queue(self) -> bool:
+        """Return whether the ticket has joined the queue, even if only by an append so far."""
+        snapshot = self.state.cache.snapshots.get(self.vm, IDLE)
+        return self.queued or snapshot.record.waits(self.ticket.id)
+
+    def extended_deadline(self) -> float:
+        """Return the deadline, but no earlier than `GRACE` from now."""
+        return max(self.deadline, self.state.clock.monotonic() + GRACE)
+
+    # -- errors --------------------------------------------------------------------------------
+
+    def raise_refusal(self, record: JobRecord) -> NoReturn:
+        """Raise the error for a `verdict` that has refused the request."""
+        state, vm, ticket, verdict = self.state, self.vm, self.ticket, self.verdict
+        if verdict is Verdict.BUSY and not self.spec.adopts:
+            raise Busy
+        self.emit_gave_up()
+        name, wall = job_name(ticket), state.clock.wall()
+        if notice := eviction_of(record, ticket.id, self.previous_id):
+            state.schedule_cleanup(vm, notice.ticket)  # the notice has served its purpose
+            text = evicted_text(vm, ticket, notice, wall)
+            raise JobEvicted(text, vm=vm, job=name, by=notice.by, reason=notice.reason)
+        if self.spec.adopts:
+            if verdict is Verdict.BUSY:
+                raise BackendUnavailable(f"VM {vm!r}: {name} was not adopted: {_pause_text(state)}")
+            text = unadoptable_text(vm, record, ticket, self.spec.last_ticket, wall)
+            raise (NotOwner if verdict is Verdict.NOT_OWNER else WrongJob)(text)
+        if verdict is Verdict.FULL:
+            state.outbox.emit(Refused(vm=vm, job=name, ticket=ticket.id, depth=record.count()))
+            raise QueueFull(
+                full_text(vm, record, ticket, state.max_queued, wall),
+                vm=vm,
+                job=name,
+                blockers=tuple(holder for _, holder in record.blockers(ticket)),
+                libvirt_text=libvirt_text(record, ticket, full=True),
+            )
+        if verdict is Verdict.WRONG_JOB:
+            running = job_name(record.async_.ticket if record.async_ else ticket)
+            raise WrongJob(f"VM {vm!r}: cannot begin {name}: the running job is {running}")
+        raise NotOwner(f"VM {vm!r}: cannot begin {name}: this client does not own the async job")
+
+    def raise_timeout(self, record: JobRecord) -> NoReturn:
+        """Emit `TimedOut` and raise `JobTimeout`, naming the blockers in ``record``."""
+        state, ticket = self.state, self.ticket
+        self.outcome_event_due = False
+        waited, blockers = self.waited(), self.event_blockers(record)
+        state.outbox.emit(TimedOut(**self.event_fields(), waited=waited, blockers=blockers))
+        was_paused = state.paused_until > state.clock.monotonic() - waited
+        pause = _pause_text(state) if was_paused else ""
+        raise JobTimeout(
+            timeout_text(self.vm, record, ticket, waited, state.clock.wall(), pause=pause),
+            vm=self.vm,
+            job=job_name(ticket),
+            blockers=tuple(holder for _, holder in record.blockers(ticket)),
+            libvirt_text=libvirt_text(record, ticket),
+        )
+
+    def outcome_unknown(self, cause: Exception) -> OutcomeUnknown:
+        """Return the error for a request that may have been granted, or may still be."""
+        name = job_name(self.ticket)
+        fallback = (
+            "by this client's next session"
+            if self.ticket.stays
+            else f"expires with the session within {self.state.ttl:g} s"
+        )
+        return OutcomeUnknown(
+            f"VM {self.vm!r}: outcome of the {name} request is unknown: {cause}. Treat the job as"
+            f" not held. The request is withdrawn when the store responds, or {fallback}",
+            vm=self.vm,
+            job=name,
+        )
+
+    # -- hook events ---------------------------------------------------------------------------
+
+    def emit_waiting(self, record: JobRecord) -> None:
+        self.outcome_event_due = True
+        depth, blockers = record.count() - 1, self.event_blockers(record)
+        self.state.outbox.emit(Waiting(**self.event_fields(), depth=depth, blockers=blockers))
+
+    def emit_begun(self, held: HeldJob) -> None:
+        self.outcome_event_due = False
+        if self.state.outbox.has_hooks:
+            fields, waited = self.event_fields(), self.waited()
+            event = Begun(**fields, token=held.token, waited=waited, queued=self.queued)
+            self.state.outbox.emit(event)
+
+    def emit_gave_up(self) -> None:
+        if self.outcome_event_due:
+            self.state.outbox.emit(GaveUp(**self.event_fields(), waited=self.waited()))
+
+    def event_fields(self) -> dict[str, str]:
+        """Return the fields that all events of this attempt share."""
         return {"vm": self.vm, "job": job_name(self.ticket), "ticket": self.ticket.id}
 
-    @property
-    def waited(self) -> float:
-        return self.state.clock.monotonic() - self.started
-
-    def blockers(self, record: JobRecord) -> tuple[Blocker, ...]:
-        """Who is in the way; if there are no hooks it is not made."""
+    def event_blockers(self, record: JobRecord) -> tuple[Blocker, ...]:
+        """Describe the holders that block the ticket. Without hooks, skip the work."""
         if not self.state.outbox.has_hooks:
             return ()
         return tuple(
@@ -215,330 +554,13 @@ class Telling:
             for slot, holder in record.blockers(self.ticket)
         )
 
-    def tell_waiting(self, record: JobRecord) -> None:
-        self.told_waiting = True
-        depth, blockers = record.count() - 1, self.blockers(record)
-        self.state.outbox.emit(Waiting(**self.about, depth=depth, blockers=blockers))
-
-    def tell_begun(self, held: HeldJob, *, queued: bool) -> None:
-        self.told_waiting = False
-        if self.state.outbox.has_hooks:
-            begun = Begun(**self.about, token=held.token, waited=self.waited, queued=queued)
-            self.state.outbox.emit(begun)
-
-    def tell_timed_out(self, record: JobRecord) -> JobTimeout:
-        """Tell it, and return what is to be raised of it."""
-        self.told_waiting = False
-        waited, blockers = self.waited, self.blockers(record)
-        self.state.outbox.emit(TimedOut(**self.about, waited=waited, blockers=blockers))
-        return timed_out(self.state, self.vm, self.ticket, record, waited)
-
-    def tell_given_up(self) -> None:
-        if self.told_waiting:
-            self.state.outbox.emit(GaveUp(**self.about, waited=self.waited))
+    def waited(self) -> float:
+        """Return the seconds since the begin call started."""
+        return self.state.clock.monotonic() - self.started_at
 
 
-class Busy(Exception):
-    """The job can't start now, and was not to wait."""
-
-
-def begin(state: ClientState, vm: str, wish: JobSpec, wait: float) -> Op[HeldJob]:
-    """Begin the job, waiting at most ``wait`` seconds.
-
-    A waiter whose session ends asks again with the next one, at the end of the line.
-    """
-    return _begin(state, vm, wish, wait)
-
-
-def begin_now(state: ClientState, vm: str, wish: JobSpec) -> Op[HeldJob | None]:
-    """Begin the job if it may start now; None if it may not."""
-    try:
-        return (yield from _begin(state, vm, wish, None))
-    except Busy:
-        return None
-
-
-def adopt(state: ClientState, vm: str, wish: JobSpec) -> Op[HeldJob]:
-    """Become the owner of an async job that was left, as ``wish`` says; it never waits."""
-    return _begin(state, vm, wish, None)
-
-
-def _begin(state: ClientState, vm: str, wish: JobSpec, wait: float | None) -> Op[HeldJob]:
-    started = state.clock.monotonic()
-    until = started + (GRACE if wait is None else wait)
-    yield from perform(Within(started + (wait or 0.0) + 2 * GRACE))
-    earlier = ""
-    while True:
-        session = yield from live_session(state, until)
-        attempt = _Attempt(state, session, vm, wish, wait=wait, started=started, earlier=earlier)
-        earlier = attempt.ticket.id
-        try:
-            return (yield from attempt.run())
-        except SessionEnded:
-            pass
-        yield from lose_session(state, session, "it ended while a job was asked for")
-        state.check_open()
-        if wish.parent:
-            msg = f"VM {vm!r}: the session that owns the async {wish.kind} has ended"
-            raise LeaseLost(msg, vm=vm)
-
-
-def _unchanged(record: JobRecord) -> tuple[JobRecord, None]:
-    return record, None
-
-
-class _Attempt(Telling):
-    """One ticket's way, with one session."""
-
-    __slots__ = (
-        *("adopts", "confirming", "earlier", "in_line", "session", "settled", "until", "verdict"),
-        *("no_room", "recoveries", "wait", "wish"),
-    )
-
-    def __init__(
-        self,
-        state: ClientState,
-        session: Session,
-        vm: str,
-        wish: JobSpec,
-        *,
-        wait: float | None,
-        started: float,
-        earlier: str,
-    ) -> None:
-        super().__init__(state, vm, new_ticket(state, session, wish), started)
-        self.session = session
-        self.earlier = earlier
-        """The ticket of the session before; perhaps that ended with an eviction unheard."""
-        self.wish, self.adopts = wish, wish.adopts
-        self.wait = wait
-        self.until = started + (GRACE if wait is None else wait)
-        self.verdict = Verdict.BUSY
-        self.in_line = self.confirming = False
-        self.settled = False
-        self.recoveries = session.recoveries
-        self.no_room = False
-        """The store has refused the record with this ticket in its queue as too large."""
-
-    def run(self) -> Op[HeldJob]:
-        key = self.vm, self.ticket.id
-        held: HeldJob | None = None
-        try:
-            self.state.cleanup.in_flight[key] = self.adopts
-            view = yield from self.get_in()
-            held = self.taken(view)
-            self.settled = True
-        except (SessionEnded, ClientClosed, JobTimeout):
-            if self.confirming:  # it may be an orphan now
-                self.leave()
-            raise  # the ticket is void, or was taken out
-        except GeneratorExit:
-            self.leave()
-            raise
-        except (BackendUnavailable, OutcomeUnknown, RecordError) as error:
-            if not (self.stands() or self.confirming or isinstance(error, OutcomeUnknown)):
-                raise  # nothing was changed
-            yield from self.abandon()
-            if isinstance(error, RecordError):
-                raise
-            raise unknown(self.state, self.vm, self.ticket, error) from error
-        except BaseException:  # a cancelled begin leaves nothing behind
-            yield from self.abandon()
-            raise
-        finally:
-            try:
-                self.state.finish_begin(*key)
-            except BaseException:  # out of a signal's handler
-                self.state.finish_begin(*key, retry=True)
-                raise
-            if not self.settled:
-                self.tell_given_up()
-        return held or self.refuse(view.record)
-
-    def stands(self) -> bool:
-        """Whether its ticket waits in the record, even if that was only put behind a line yet."""
-        return self.in_line or self.state.cache.snapshots.get(self.vm, IDLE).record.waits(
-            self.ticket.id
-        )
-
-    def get_in(self) -> Op[Snapshot]:
-        """Ask, and wait as long as it takes; the verdict says what became of it."""
-        try:
-            view = yield from self.ask_for_it(in_turn=self.wait is not None)
-        except LockTimeout:
-            view = yield from self.give_up(None)
-        while self.verdict is Verdict.WAITING:
-            if not self.in_line:
-                self.in_line = True
-                self.tell_waiting(view.record)
-            view = yield from wait_in_queue(
-                self.state, self.session, self.vm, self.ticket.id, view, deadline=self.until
-            )
-            if view.record.waits(self.ticket.id):
-                view = yield from self.give_up(view.record)
-            if view.record.holder_of(self.ticket.id):
-                self.verdict = Verdict.GRANTED
-            else:  # evicted, or its async job has ended, or the store has lost it
-                view = yield from self.ask_for_it()
-        if self.verdict is Verdict.GRANTED and self.ticket.stays:
-            view = yield from self.confirm(view)
-        if self.verdict is Verdict.GRANTED and self.recoveries != self.session.recoveries:
-            view = yield from self.verify()
-        if self.verdict is Verdict.GRANTED and not view.record.holder_of(self.ticket.id):
-            return (yield from self.get_in())  # the store has lost the grant
-        if self.verdict is Verdict.GRANTED and not self.session.is_valid(
-            self.state.clock.monotonic()
-        ):
-            raise SessionEnded  # the grant came too late to be of use
-        if self.state.clock.monotonic() >= self.wish.hold_until:  # whatever became of it
-            msg = f"the async {self.wish.kind} was held for as long as its begin allowed (hold)"
-            raise LeaseLost(f"VM {self.vm!r}: {msg}", vm=self.vm)
-        return view
-
-    def edit(self, record: JobRecord) -> tuple[JobRecord, Verdict]:
-        if eviction_of(record, self.ticket.id, self.earlier):
-            return record, Verdict.EVICTED
-        if self.adopts:
-            verdict, new = async_job.adopt(record, self.ticket, self.wish.last_ticket)
-            return new, verdict
-        verdict, new = record.request(
-            self.ticket,
-            wall=self.state.clock.wall(),
-            max_queued=self.state.max_queued,
-            wait=self.wait is not None,
-        )
-        if verdict is Verdict.WAITING and new is not record and self.no_room:
-            return record, Verdict.FULL
-        if verdict is Verdict.WAITING:  # before the commit, so that no wake-up is missed
-            self.state.waiting.register(self.vm, self.ticket.id)
-        return new, verdict
-
-    def ask_for_it(self, *, in_turn: bool = False) -> Op[Snapshot]:
-        """Request it; before a refusal, make sure that those it rests on live, and the asker.
-
-        ``in_turn``: as `change`. Even who would wait for no moment is given the time of one answer.
-        """
-        ended = NO_SESSIONS
-        until = max(self.until, self.state.clock.monotonic() + GRACE) if in_turn else self.until
-        while True:
-            try:
-                changed = yield from update_record(
-                    *(self.state, self.session, self.vm, self.edit),
-                    deadline=until, ended=ended, in_turn=in_turn,
-                )  # fmt: skip
-            except RecordError as error:
-                if self.no_room or not error.too_large:
-                    raise
-                self.no_room = True
-                continue
-            self.verdict, self.no_room = changed.result, False
-            if self.verdict in (Verdict.GRANTED, Verdict.WAITING, Verdict.EVICTED):
-                return changed.snapshot
-            mine = self.session.id
-            ended, _ = yield from probe(self.state, changed.snapshot.record.sessions() | {mine})
-            if mine in ended or not self.session.is_valid(self.state.clock.monotonic()):
-                raise SessionEnded
-            if not ended:
-                return changed.snapshot
-
-    def confirm(self, granted: Snapshot) -> Op[Snapshot]:
-        """Make it outlive its owner, by a commit of that owner, who is there to have it."""
-        self.confirming = True
-        until = max(self.until, self.state.clock.monotonic() + GRACE)
-        changed = yield from update_record(
-            self.state, self.session, self.vm, self.sure, deadline=until
-        )
-        taken = (
-            changed.snapshot.record.owned(self.ticket.id) is None
-        )  # whoever holds it will be told
-        return granted if taken and not self.state.pauses else changed.snapshot
-
-    def verify(self) -> Op[Snapshot]:
-        """Read the record again: the store may have lost the grant while this begin was under way.
-
-        The keep-alive verifies only jobs that are held already; see recovery.py.
-        """
-        self.confirming = True
-        until = max(self.until, self.state.clock.monotonic() + GRACE)
-        while True:
-            recoveries = self.session.recoveries
-            self.state.cache.snapshots.pop(self.vm, None)
-            read = yield from update_record(
-                self.state, self.session, self.vm, _unchanged, deadline=until
-            )
-            if recoveries == self.session.recoveries:
-                return read.snapshot
-
-    def sure(self, record: JobRecord) -> tuple[JobRecord, None]:
-        return async_job.confirm(record, self.ticket.id), None
-
-    def give_up(self, waited_in: JobRecord | None) -> Op[Snapshot]:
-        """The deadline has passed: leave the line, unless the job is granted at the last moment.
-
-        ``waited_in``: the record in which the ticket waited when it was seen last. None: it has
-        never come to ask, as so many others of this client did. If it need not wait, it does now.
-        """
-        waiter = self.state.waiting.register(self.vm, self.ticket.id)
-        waiter.timed_out = True
-        until = self.state.clock.monotonic() + GRACE
-        yield from perform(Within(until + GRACE))
-        record = waited_in or self.state.cache.snapshots.get(self.vm, IDLE).record
-        try:
-            left = yield from withdraw_tickets(self.state, self.session, self.vm, until, GRACE)
-        except CoalesceTimeout:
-            if waited_in is not None:
-                self.leave()
-        else:
-            held = left.snapshot.record.holder_of(self.ticket.id)
-            if held or eviction_of(left.snapshot.record, self.ticket.id):
-                return left.snapshot
-            if left.committed and left.result.record.waits(self.ticket.id):
-                record = left.result.record
-            elif waited_in is None:
-                record = left.snapshot.record
-        if waited_in is None and self.edit(record)[1] is not Verdict.WAITING:
-            waiter.timed_out = False
-            return (yield from self.ask_for_it())
-        raise self.tell_timed_out(record)
-
-    def abandon(self) -> Op[bool]:
-        """Take the ticket out, held or waiting; what can't be done now the hands do later."""
-        how = {"detaches": self.adopts, "outlives": self.ticket.stays}
-        return abandon_now(self.state, self.session, self.vm, self.ticket.id, **how)
-
-    def leave(self) -> None:
-        """Let the hands take the ticket out."""
-        how = {"detaches": self.adopts, "outlives": self.ticket.stays}
-        abandon_later(self.state, self.vm, self.ticket.id, **how)
-
-    def taken(self, view: Snapshot) -> HeldJob | None:
-        """The job, if it was granted, now held and its lease's."""
-        holder = view.record.holder_of(self.ticket.id)
-        if self.verdict is not Verdict.GRANTED or holder is None:
-            return None
-        state = self.state
-        fence = fence_of(view.record, self.ticket.id)
-        held = HeldJob(self.vm, holder, fence, self.session, state.clock.monotonic(), self.adopts)
-        state.holdings.add(held)
-        # In this order all jobs without a limit share one infinity: 32 bytes less for each.
-        state.holdings.set_hold_limit(
-            held, min(self.wish.hold_until, held.granted_at + self.wish.hold)
-        )
-        self.wish.on_granted(held)
-        early = state.cache.early_wakeups.pop(self.vm, ABSENT) > view.version
-        if early or state.cache.snapshots.get(self.vm) is not view:
-            state.holdings.request_read(self.vm)  # what came since said nothing of it
-        self.tell_begun(held, queued=self.in_line)
-        return held
-
-    def refuse(self, record: JobRecord) -> NoReturn:
-        if self.verdict is Verdict.BUSY and not self.adopts:
-            raise Busy
-        self.tell_given_up()
-        if why := eviction_of(record, self.ticket.id, self.earlier):
-            refuse_evicted(self.state, self.vm, self.ticket, why)
-        if self.adopts:
-            refuse_heir(
-                self.state, self.vm, self.ticket, record, self.verdict, last=self.wish.last_ticket
-            )
-        refuse(self.state, self.vm, self.ticket, record, self.verdict)
+def _pause_text(state: ClientState) -> str:
+    """Describe the store's last pause for an error message."""
+    remaining = state.paused_until - state.clock.monotonic()
+    status = f"are paused for another {remaining:.1f} s" if remaining > 0 else "were paused"
+    return f"grants {status} because {state.pause_reason}"

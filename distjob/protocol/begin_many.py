@@ -1,8 +1,9 @@
-"""Begin and end several jobs, of a VM each: one at a time, in one order for all, all or none.
+"""Begin and end one job on each of several VMs, all or none.
 
-It decides the order, which keeps requests that cross from waiting for each other in a circle; what
-is asked for again; what is given back. VMs may be in several stores, each with a client of its own:
-so a plan yields which client is to run which operation next, and is told how that came out.
+All clients acquire the jobs one at a time in the same global order, which prevents deadlocks. The
+VMs may be in different stores, each with its own client state. So the functions here are *plans*:
+generators that yield an operation together with the runner that must run it, and receive its
+result.
 
 The order does not cover steps. A step needs its VM's sync slot, and its caller may already hold
 async jobs on later VMs. So a plan that holds a sync slot during an async job waits for other VMs
@@ -17,8 +18,7 @@ from collections.abc import Callable, Collection, Generator, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from distjob.errors import BackendUnavailable, DistjobError, JobTimeout, LeaseLost, OutcomeUnknown
-from distjob.protocol import begin as beginning
-from distjob.protocol import lease as holding
+from distjob.protocol import begin, lease
 from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState, HeldJob
@@ -26,17 +26,17 @@ from distjob.protocol.withdraw import abandon_now
 from distjob.rules.jobs import Slot
 
 
-class Runs(Protocol):
-    """What runs the operations of one client."""
+class Runner(Protocol):
+    """The driver object that runs the operations for one store."""
 
     state: ClientState
 
 
-R = TypeVar("R", bound=Runs)
+R = TypeVar("R", bound=Runner)
 T = TypeVar("T")
 
 Plan: TypeAlias = Generator[tuple[R, Op[Any]], Any, T]
-"""Yields an operation and who is to run it; is sent its result, or thrown its error."""
+"""Yields ``(runner, operation)``. The driver sends back the result or throws the error."""
 Held: TypeAlias = tuple[R, HeldJob]
 
 MAX_STEP_DELAY = 0.5
@@ -47,78 +47,81 @@ With 0, plans that contend for the same VMs would keep exchanging their jobs and
 
 
 class Part(NamedTuple):
-    """One of the jobs that are asked for."""
+    """The request for one of the VMs."""
 
     vm: str
     spec: JobSpec
 
-    def with_on_granted(self, take: Callable[[HeldJob], None]) -> Part:
-        """The same, for the lease whose ``take`` it is: what is granted is never without one."""
-        return self._replace(spec=self.spec.with_on_granted(take))
+    def with_on_granted(self, on_granted: Callable[[HeldJob], None]) -> Part:
+        """Return a copy with this `JobSpec.on_granted` callback."""
+        return self._replace(spec=self.spec.with_on_granted(on_granted))
 
 
 def begin_many(
-    parts: Sequence[tuple[R, Part]], started: float, wait: float, hold: float = math.inf
+    parts: Sequence[tuple[R, Part]], started_at: float, wait: float, hold: float = math.inf
 ) -> Plan[R, list[Held[R]]]:
-    """Begin all jobs, within ``wait`` seconds since ``started`` for them all; or none.
+    """Begin all jobs and return them in order. After any error, none is held.
 
-    ``hold``: seconds after which they are lost, counted from when all are held.
+    If a job is lost before all are held, it is requested again, and so are all later ones: a plan
+    must not wait while it holds a job that comes later in the order.
 
-    ``parts``: one for each VM, in the order in which everybody begins them. A job that is lost
-    before all are held is asked for again, and so is each that comes after it: whoever waits holds
-    nothing that is later in the order.
+    Args:
+        parts: One request for each VM, in the global order.
+        started_at: When the call started, on the local clock.
+        wait: The timeout for all jobs together, in seconds from ``started_at``.
+        hold: The hold limit, in seconds from the moment at which all jobs are held.
     """
     held: dict[int, Held[R]] = {}  # by index in parts
-    until = started + wait
+    deadline = started_at + wait
     try:
         while len(held) < len(parts):
             index = next(index for index in range(len(parts)) if index not in held)
             vm = parts[index][1].vm
-            yield from _begin_next(parts[index], index, held, until)
+            yield from _begin_next(parts[index], index, held, deadline)
             if (lost := _first_lost(held)) is None:
                 continue
             runner, job = held[lost]
-            vm, error = job.vm, holding.not_held_error(job)
-            if runner.state.clock.monotonic() >= until:
+            vm, error = job.vm, lease.not_held_error(job)
+            if runner.state.clock.monotonic() >= deadline:
                 raise error
             yield from _release(held, [index for index in held if index >= lost])
         for runner, job in held.values() if hold < math.inf else ():
-            yield runner, _limiting(runner.state, job, hold)
-    except GeneratorExit:  # nobody runs anything any more: the leases are dropped
+            yield runner, _set_hold_limit(runner.state, job, hold)
+    except GeneratorExit:  # no more operations can run; the leases' finalizers end the jobs
         raise
     except BaseException as error:
-        at_once = yield from _give_back(_in_order(held))
+        all_ended = yield from _roll_back(_in_order(held))
         if isinstance(error, DistjobError) and len(parts) > 1:
-            seconds = parts[0][0].state.clock.monotonic() - started
+            elapsed = parts[0][0].state.clock.monotonic() - started_at
             others = [job.vm for _, job in _in_order(held) if job.vm != vm]
-            error.add_note(_note(vm, others, len(parts), seconds, at_once=at_once))
+            error.add_note(_rollback_note(vm, others, len(parts), elapsed, all_ended=all_ended))
         raise
     return _in_order(held)
 
 
 def _begin_next(
-    part: tuple[R, Part], index: int, held: dict[int, Held[R]], until: float
+    part: tuple[R, Part], index: int, held: dict[int, Held[R]], deadline: float
 ) -> Plan[R, None]:
     """Begin the job at ``index`` and add it to ``held``; first end jobs that could deadlock."""
-    runner, (vm, wish) = part
+    runner, (vm, spec) = part
 
-    def begin(deadline: float) -> Plan[R, None]:
-        timeout = max(0.0, deadline - runner.state.clock.monotonic())
-        held[index] = runner, (yield runner, beginning.begin(runner.state, vm, wish, timeout))
+    def begin_by(limit: float) -> Plan[R, None]:
+        timeout = max(0.0, limit - runner.state.clock.monotonic())
+        held[index] = runner, (yield runner, begin.begin(runner.state, vm, spec, timeout))
 
     keep_until = {
         other: -math.inf if other > index else job.granted_at + MAX_STEP_DELAY
-        for other, (its_runner, job) in held.items()
-        if other > index or _blocks_steps(its_runner.state, job)
+        for other, (other_runner, job) in held.items()
+        if other > index or _blocks_steps(other_runner.state, job)
     }
-    deadline = min(keep_until.values(), default=until)
-    if max(deadline, runner.state.clock.monotonic()) < until:
+    release_at = min(keep_until.values(), default=deadline)
+    if max(release_at, runner.state.clock.monotonic()) < deadline:
         try:
-            return (yield from begin(deadline))
+            return (yield from begin_by(release_at))
         except (JobTimeout, BackendUnavailable, OutcomeUnknown):
             pass  # the caller's deadline has not passed: the next request waits for it
         yield from _release(held, keep_until)
-    return (yield from begin(until))
+    return (yield from begin_by(deadline))
 
 
 def _blocks_steps(state: ClientState, job: HeldJob) -> bool:
@@ -126,13 +129,15 @@ def _blocks_steps(state: ClientState, job: HeldJob) -> bool:
 
     No async job starts while the sync slot is held, so a result of False stays valid.
     """
-    view = state.cache.snapshots.get(job.vm)
-    return Slot.SYNC in job.fence.own and view is not None and view.record.async_ is not None
+    snapshot = state.cache.snapshots.get(job.vm)
+    return (
+        Slot.SYNC in job.fence.own and snapshot is not None and snapshot.record.async_ is not None
+    )
 
 
 def _release(held: dict[int, Held[R]], indexes: Collection[int]) -> Plan[R, None]:
     """End the jobs at ``indexes`` and remove them from ``held``."""
-    yield from _give_back([held[index] for index in sorted(indexes)])
+    yield from _roll_back([held[index] for index in sorted(indexes)])
     for index in indexes:  # last, so that an interrupted plan still ends them
         del held[index]
 
@@ -141,78 +146,82 @@ def _in_order(held: dict[int, Held[R]]) -> list[Held[R]]:
     return [held[index] for index in sorted(held)]
 
 
-def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
-    """End each that was not ended yet, the last first.
-
-    An error keeps none of the others from its end, nor does a cancellation; of several errors the
-    gravest is raised.
-    """
-    left = [(runner, job) for runner, job in held if not job.ended]
-    if not left:
-        raise holding.not_held_error(held[-1][1])
-    errors: list[DistjobError] = []
-    try:
-        while left:
-            runner, job = left[-1]
-            try:
-                yield runner, holding.end(runner.state, job)
-            except DistjobError as error:
-                errors.append(error)
-            left.pop()
-    except GeneratorExit:  # as in `begin_many`
-        raise
-    except BaseException:  # a cancelled end still ends
-        yield from _give_back(left)
-        raise
-    if errors:
-        gravest = min(errors, key=lambda error: not isinstance(error, LeaseLost))
-        for other in errors:
-            if other is not gravest:
-                gravest.add_note(f"and also: {other}")
-        raise gravest
-
-
 def _first_lost(held: dict[int, Held[R]]) -> int | None:
-    for number, (runner, job) in sorted(held.items()):
+    """Return the index of the first job that is no longer valid, or None."""
+    for index, (runner, job) in sorted(held.items()):
         if not job.is_valid(runner.state.clock.monotonic()):
-            return number
+            return index
     return None
 
 
-def _give_back(held: Sequence[Held[R]]) -> Plan[R, bool]:
-    """End what nobody has any more; False if a store did not answer, so that the hands do it."""
-    for runner, job in held:  # at first, for a second Ctrl-C
-        yield runner, _leaving(runner.state, job)
-    silent: set[int] = set()
+def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
+    """End all jobs that have not been ended yet, in reverse order.
+
+    An error or a cancellation does not stop the other jobs from ending. Of several errors, the
+    first `LeaseLost` is raised, or else the first error, with the others as notes.
+    """
+    remaining = [(runner, job) for runner, job in held if not job.ended]
+    if not remaining:
+        raise lease.not_held_error(held[-1][1])
+    errors: list[DistjobError] = []
+    try:
+        while remaining:
+            runner, job = remaining[-1]
+            try:
+                yield runner, lease.end(runner.state, job)
+            except DistjobError as error:
+                errors.append(error)
+            remaining.pop()
+    except GeneratorExit:  # no more operations can run; the leases' finalizers end the jobs
+        raise
+    except BaseException:  # a cancelled call still ends the jobs
+        yield from _roll_back(remaining)
+        raise
+    if errors:
+        main_error = min(errors, key=lambda error: not isinstance(error, LeaseLost))
+        for other in errors:
+            if other is not main_error:
+                main_error.add_note(f"another job failed to end: {other}")
+        raise main_error
+
+
+def _roll_back(held: Sequence[Held[R]]) -> Plan[R, bool]:
+    """End the jobs. Return False if a store did not answer, so that housekeeping must finish."""
+    # Schedule all cleanups first, so that they still happen if a commit below is interrupted.
+    for runner, job in held:
+        yield runner, _end_later(runner.state, job)
+    unreachable: set[int] = set()
     for runner, job in reversed(held):
-        if id(runner) not in silent and not (yield runner, _dropping(runner.state, job)):
-            silent.add(id(runner))
-    return not silent
+        if id(runner) not in unreachable and not (yield runner, _clean_up_now(runner.state, job)):
+            unreachable.add(id(runner))
+    return not unreachable
 
 
-def _limiting(state: ClientState, job: HeldJob, hold: float) -> Op[None]:
-    yield from ()
+def _set_hold_limit(state: ClientState, job: HeldJob, hold: float) -> Op[None]:
+    yield from ()  # a generator without effects, which the driver runs as one atomic step
     state.holdings.set_hold_limit(job, state.clock.monotonic() + hold)
 
 
-def _leaving(state: ClientState, job: HeldJob) -> Op[None]:
-    yield from ()
-    holding.end_later(state, job)
+def _end_later(state: ClientState, job: HeldJob) -> Op[None]:
+    yield from ()  # run as one atomic step
+    lease.end_later(state, job)
 
 
-def _dropping(state: ClientState, job: HeldJob) -> Op[bool]:
-    """Take out now what was left to the hands; True if it is out."""
+def _clean_up_now(state: ClientState, job: HeldJob) -> Op[bool]:
+    """Run the job's scheduled cleanup now. Return whether its ticket is gone."""
     if (job.vm, job.ticket.id) not in state.cleanup.pending:
-        return True  # they have done it, or its session has ended
+        return True  # housekeeping has removed it, or its session has ended
     return (
-        yield from abandon_now(state, job.session, job.vm, job.ticket.id, outlives=job.may_orphan)
+        yield from abandon_now(state, job.session, job.vm, job.ticket.id, may_orphan=job.may_orphan)
     )
 
 
-def _note(vm: str, held: Sequence[str], count: int, seconds: float, *, at_once: bool) -> str:
-    """What became of the others; the error itself says what became of ``vm``."""
-    text = f"VM {vm!r} was one of {count} whose jobs were to be begun together, for {seconds:.1f} s"
-    if not held:
+def _rollback_note(
+    vm: str, others: Sequence[str], count: int, elapsed: float, *, all_ended: bool
+) -> str:
+    """Describe what happened to the jobs of the ``others``, for a note on the error of ``vm``."""
+    text = f"VM {vm!r} was one of {count} in a request that failed after {elapsed:.1f} s"
+    if not others:
         return f"{text}; none of the others was held"
-    how = "was given back" if at_once else "is given back as soon as the store answers"
-    return f"{text}; what was held of the others {how}: {', '.join(map(repr, held))}"
+    outcome = "was given back" if all_ended else "is given back as soon as the store responds"
+    return f"{text}; each job already held {outcome}: {', '.join(map(repr, others))}"

@@ -1,8 +1,8 @@
-"""What many operations of one client want at one moment, one of them does for all.
+"""Run one operation on behalf of many concurrent callers of the same client.
 
-A thousand that time out together are answered by two commits, and those that wait for one VM read
-its record once. Whoever comes while the others' steps are under way takes what the next ones bring:
-those may have looked before there was anything to see for him.
+A thousand waiters that time out together need two commits, and all waiters for one VM share a read
+of its record. Unlike single-flight, a caller never uses a run that started before its call: that
+run may have read the state before the caller changed it. The caller waits for the next run instead.
 """
 
 from __future__ import annotations
@@ -19,47 +19,51 @@ from distjob.protocol.update import SessionEnded
 T = TypeVar("T")
 
 SHARED_ERRORS = (BackendUnavailable, OutcomeUnknown, RecordError, ClientClosed, SessionEnded)
-"""What the others are told, too. Whatever else ends the steps was meant for one alone."""
+"""Errors that all callers of a run receive. Others, such as a cancellation, concern only one."""
 
 
 class CoalesceTimeout(Exception):
-    """The steps have not come to their end in time, and go on."""
+    """Another caller's run did not finish in time. It is still running."""
 
 
-def coalesce(state: ClientState, key: object, steps: Callable[[], Op[T]], until: float) -> Op[T]:
-    """What ``steps`` return or raise, begun after this call by whichever has the same ``key``.
+def coalesce(
+    state: ClientState, key: object, operation: Callable[[], Op[T]], deadline: float
+) -> Op[T]:
+    """Run ``operation``, or share the outcome of a later run by a caller with the same ``key``.
 
-    Raises TooLate if another does them, and has not done by ``until``.
+    Raises:
+        CoalesceTimeout: Another caller's run has not finished by ``deadline``.
     """
-    asked = state.coalesced.started
+    started_before = state.coalesced.started
     while True:
-        there = state.coalesced.by_key.get(key)
-        if there is None or there.leader() is None:  # None: a signal's handler has broken it off
-            return (yield from _do(state, key, steps))
-        if (seconds := until - state.clock.monotonic()) <= 0:
+        run = state.coalesced.by_key.get(key)
+        if run is None or run.leader() is None:  # no leader: a signal handler has interrupted it
+            return (yield from _lead(state, key, operation))
+        if (timeout := deadline - state.clock.monotonic()) <= 0:
             raise CoalesceTimeout
-        yield from perform(Wait(seconds, there.finished))
-        if there.number > asked and there.has_outcome:
-            if there.error is not None:
-                raise there.error.with_traceback(None)
-            result: T = there.result
+        yield from perform(Wait(timeout, run.finished))
+        if run.number > started_before and run.has_outcome:
+            if run.error is not None:
+                raise run.error.with_traceback(None)
+            result: T = run.result
             return result
 
 
-def _do(state: ClientState, key: object, steps: Callable[[], Op[T]]) -> Op[T]:
-    mine = LockToken()
-    share = state.coalesced.create(mine)
+def _lead(state: ClientState, key: object, operation: Callable[[], Op[T]]) -> Op[T]:
+    """Run ``operation`` and publish its outcome to the callers that wait for it."""
+    token = LockToken()  # the run refers to it weakly, so it lives only as long as this frame
+    run = state.coalesced.create(token)
     try:
-        state.coalesced.publish(key, share)
-        result = yield from steps()
-        share.result, share.has_outcome = result, True
+        state.coalesced.publish(key, run)
+        result = yield from operation()
+        run.result, run.has_outcome = result, True
         return result
     except SHARED_ERRORS as error:
-        share.error, share.has_outcome = error, True
+        run.error, run.has_outcome = error, True
         raise
     finally:
         try:
-            state.coalesced.finish(key, share)
-        except BaseException:  # out of a signal's handler
-            state.coalesced.finish(key, share)
+            state.coalesced.finish(key, run)
+        except BaseException:  # a signal handler interrupted the call
+            state.coalesced.finish(key, run)
             raise

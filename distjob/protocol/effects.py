@@ -1,8 +1,11 @@
-"""What the protocol may ask of the world, one small value each; a driver performs them.
+"""The effects that the protocol can request, and the interface of the drivers that perform them.
 
-An operation is a generator: it yields an effect, is sent the reply (or thrown the error), and
-returns its result. **The steps between two yields are atomic**: drivers run them one at a time
-for each controller, so that operations share state without locks. Nothing here waits or sends.
+An operation is a generator. It yields an effect, the driver sends back the reply or throws the
+error, and finally the operation returns its result. **The steps between two yields are atomic**: a
+driver runs them one at a time for each client, so operations share state without locks.
+
+Effects without a docstring call the `distjob.store.Store` method of the same name. Their class
+names are metric labels and must not change.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ S_co = TypeVar("S_co", bound=Store | AsyncStore, covariant=True)
 
 
 class Signal(Protocol):
-    """A sticky flag that an operation can wait for: threading.Event, asyncio.Event, simulated."""
+    """An event that stays set until cleared: `threading.Event`, `asyncio.Event` or simulated."""
 
     def set(self) -> None: ...
 
@@ -28,7 +31,7 @@ class Signal(Protocol):
 
 
 class Clock(Protocol):
-    """``monotonic`` for deadlines, ``wall`` for people. Reading it is not an effect."""
+    """``monotonic`` time for deadlines and ``wall`` time for display. Reading is not an effect."""
 
     def monotonic(self) -> float: ...
 
@@ -36,9 +39,9 @@ class Clock(Protocol):
 
 
 class IO(Protocol[S_co]):
-    """What a driver offers to the effects: a store of its kind, and what a store has not.
+    """The interface that a driver offers to the effects: its store and a few runtime services.
 
-    On asyncio the store's verbs, ``scan`` and ``wait`` return what has to be awaited.
+    On asyncio, the store's methods, ``scan`` and ``wait`` return awaitables.
     """
 
     @property
@@ -59,11 +62,11 @@ class IO(Protocol[S_co]):
 
 Scanned: TypeAlias = Sequence[Entry]
 DriverIO: TypeAlias = IO[Store | AsyncStore]
-"""What performs an effect, in threads or on asyncio."""
+"""The `IO` of either driver, blocking or asyncio."""
 
 
 class Effect(msgspec.Struct, Generic[R], frozen=True, gc=False):
-    """``perform`` does it, or on asyncio returns what does it when awaited."""
+    """A request to the driver. ``perform`` returns the reply, or on asyncio an awaitable of it."""
 
     def perform(self, io: DriverIO) -> R | Awaitable[R]:
         raise NotImplementedError
@@ -73,7 +76,7 @@ Op: TypeAlias = Generator[Effect[Any], Any, T]
 
 
 def perform(effect: Effect[T]) -> Op[T]:
-    """Yield ``effect`` and return its reply, typed."""
+    """Yield ``effect`` and return its reply. Unlike a bare ``yield``, this keeps the reply's type."""
     reply: T = yield effect
     return reply
 
@@ -157,14 +160,14 @@ class Scan(Effect[Scanned], frozen=True):
 
 
 class Interrupt(Effect[None], frozen=True):
-    """Let the hands, which may be in `Receive`, look at what has changed."""
+    """Make a `Receive` in progress return early, so that the receiver sees changed state."""
 
     def perform(self, io: DriverIO) -> None:
         io.store.interrupt()
 
 
 class Wait(Effect[None], frozen=True):
-    """Until ``signal`` is set, at most ``seconds``; without a signal a pause."""
+    """Wait until ``signal`` is set, for at most ``seconds``. Without a signal, sleep."""
 
     seconds: float
     signal: Any = None
@@ -174,9 +177,9 @@ class Wait(Effect[None], frozen=True):
 
 
 class Within(Effect[None], frozen=True):
-    """Have what this operation asks of the store from now on answered, or given up, by ``until``.
+    """Set a deadline, on the local clock, for all further store requests of this operation.
 
-    Else a store that hangs would keep a call for as many time-outs as it has questions.
+    Without it, a store that hangs would block a call for one timeout per request.
     """
 
     until: float
@@ -186,7 +189,7 @@ class Within(Effect[None], frozen=True):
 
 
 class Spawn(Effect[None], frozen=True):
-    """Run ``op`` beside this one, in a thread or task of its own."""
+    """Run ``op`` concurrently, in a new thread or task."""
 
     op: Op[None]
 
@@ -195,7 +198,7 @@ class Spawn(Effect[None], frozen=True):
 
 
 class Report(Effect[None], frozen=True):
-    """Tell of an error that nobody expected, and that the background outlives."""
+    """Log an unexpected error that a background loop survives. ``what`` names the activity."""
 
     what: str
     error: Exception
@@ -205,7 +208,7 @@ class Report(Effect[None], frozen=True):
 
 
 class Call(Effect[None], frozen=True):
-    """The user's callbacks, outside the atomic steps."""
+    """Run user callbacks, outside the atomic steps."""
 
     callbacks: tuple[Callable[[], None], ...]
 

@@ -1,4 +1,4 @@
-"""Many small operations, some at a time, beside each other: each is mostly a wait for the store."""
+"""Run many small operations concurrently. Each of them mostly waits for the store."""
 
 from __future__ import annotations
 
@@ -7,31 +7,33 @@ from collections.abc import Iterable
 from distjob.protocol.effects import Op, Spawn, Wait, perform
 from distjob.protocol.state import ClientState
 
-AT_ONCE = 16
-"""Operations at a time: so many connections has a blocking client on Redis for them."""
+WORKERS = 16
+"""Number of concurrent operations: as many as the blocking Redis client has connections."""
 
 
-def run_concurrently(state: ClientState, ops: Iterable[Op[None]], until: float) -> Op[None]:
-    """Run ``ops``, which raise nothing, and return when all are done, or at ``until``.
+def run_concurrently(
+    state: ClientState, operations: Iterable[Op[None]], deadline: float
+) -> Op[None]:
+    """Run ``operations``, which must not raise. Return when all are done, or at ``deadline``.
 
-    Those that have not begun by then never do.
+    Operations that have not started by the deadline are skipped.
     """
-    rest = iter(ops)
+    queue = iter(operations)
     done = state.new_signal()
-    working = AT_ONCE
+    running = WORKERS
 
-    def work() -> Op[None]:
-        nonlocal working
+    def worker() -> Op[None]:
+        nonlocal running
         try:
-            for op in rest:  # the steps of all workers are taken one by one
-                if state.clock.monotonic() >= until:
+            for operation in queue:  # safe to share, because the workers' steps are atomic
+                if state.clock.monotonic() >= deadline:
                     return
-                yield from op
+                yield from operation
         finally:
-            working -= 1
-            if not working:
+            running -= 1
+            if not running:
                 done.set()
 
-    for _ in range(AT_ONCE):
-        yield from perform(Spawn(work()))
-    yield from perform(Wait(max(0.0, until - state.clock.monotonic()), done))
+    for _ in range(WORKERS):
+        yield from perform(Spawn(worker()))
+    yield from perform(Wait(max(0.0, deadline - state.clock.monotonic()), done))

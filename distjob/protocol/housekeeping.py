@@ -1,8 +1,10 @@
-"""The hands of a client: what is done in the background beside renewing the session.
+"""The background loops for cleanup and for user callbacks.
 
-They take out tickets that nobody has any more, write what progress is due, read what became of
-jobs that may have been taken away, and listen while nobody waits. They outlive any error; one that
-hangs holds up the others, and never the heart. The users' callbacks are an operation of their own.
+The housekeeping loop removes abandoned tickets, writes pending progress, checks jobs that may have
+been evicted, starts sweeps, and receives messages while no waiter does. It survives any error. A
+task that hangs delays the other tasks, but never the keep-alive loop.
+
+User callbacks run in a loop of their own, because they may block.
 """
 
 from __future__ import annotations
@@ -17,106 +19,107 @@ from distjob.protocol.lease import end_later, expire_hold_limits
 from distjob.protocol.shutdown import close_lost_sessions
 from distjob.protocol.state import HOUSEKEEPING, ClientState, Session
 from distjob.protocol.sweep import next_sweep, periodic_sweep
-from distjob.protocol.update import GRACE, SessionEnded, lose_session, read_record, settle
+from distjob.protocol.update import (
+    ENDED_BY_STORE,
+    GRACE,
+    SessionEnded,
+    lose_session,
+    read_record,
+    settle,
+)
 from distjob.protocol.wait import dispatch
 from distjob.protocol.withdraw import withdraw_tickets
 from distjob.store import Missed
 
-DEAF = 20
-"""The part of a TTL for which nobody may listen while somebody waits."""
-EXPECTED = (BackendUnavailable, OutcomeUnknown, RecordError, ClientClosed)
-"""Errors of a chore that are no fault of ours: it is done later."""
+RECEIVER_CHECKS_PER_TTL = 20
+"""While there are waiters, the client is without a receiver for at most TTL divided by this."""
+EXPECTED_ERRORS = (BackendUnavailable, OutcomeUnknown, RecordError, ClientClosed)
+"""Errors that do not indicate a bug. They are not logged, and the task is retried later."""
 
 
 def housekeeping_loop(state: ClientState) -> Op[None]:
-    """Until the client closes."""
-    state.cleanup.sweep_at = next_sweep(state)
+    """Run housekeeping until the client closes. After an error, pause for up to TTL/20."""
+    wakeup = state.cleanup.housekeeping_wakeup
+    state.cleanup.schedule_sweep(next_sweep(state))
     while not state.closing:
-        state.cleanup.housekeeping_wakeup.clear()
-        state.cleanup.interrupt_needed = False
+        wakeup.clear()
+        state.cleanup.clear_interrupt()
+        session = state.session
         try:
-            if state.session is None:
-                yield from perform(Wait(state.ttl, state.cleanup.housekeeping_wakeup))
+            if session is None:
+                yield from perform(Wait(state.ttl, wakeup))
             else:
-                yield from _chores(state, state.session)
-        except Exception as error:  # noqa: BLE001  whatever it is, the other chores are to be done
-            if not isinstance(error, EXPECTED):
-                yield from perform(Report("a chore in the background", error))
-                dispatch(state, Missed())  # a message that was being heard is lost
-            yield from perform(Wait(state.ttl / 20, state.cleanup.housekeeping_wakeup))
+                yield from _run_round(state, session)
+        except Exception as error:  # noqa: BLE001  the other tasks must go on after any error
+            if not isinstance(error, EXPECTED_ERRORS):
+                yield from perform(Report("background cleanup", error))
+                dispatch(state, Missed())  # the error may have dropped a received message
+            yield from perform(Wait(state.ttl / 20, wakeup))
 
 
-def _chores(state: ClientState, session: Session) -> Op[None]:
-    """One round."""
+def _run_round(state: ClientState, session: Session) -> Op[None]:
+    """Do all work that is due, then sleep or receive until there is more."""
     expire_hold_limits(state)
     yield from _remove_abandoned(state, session)
     yield from flush_progress(state)
-    yield from _look_after(state)
+    yield from _check_held_jobs(state)
     yield from close_lost_sessions(state, state.clock.monotonic())
     now = state.clock.monotonic()
     if now >= state.cleanup.sweep_at:
-        state.cleanup.sweep_at = inf  # until that has come to its end
+        state.cleanup.schedule_sweep(inf)  # the sweep schedules its successor when it finishes
         yield from perform(Spawn(periodic_sweep(state)))
-    due = [
-        state.cleanup.sweep_at,
-        now + state.ttl / (DEAF if state.waiting.by_vm else 3),
-        now + expire_hold_limits(state),
-    ]
-    due += (lost.released_at for lost in state.sessions.lost if lost.released_at > now)
-    due += (leftover.due for leftover in state.cleanup.pending.values())
-    due += (held.progress_due for held in state.holdings.with_pending_progress)
+    max_sleep = state.ttl / (RECEIVER_CHECKS_PER_TTL if state.waiting.by_vm else 3)
+    due_times = [state.cleanup.sweep_at, now + max_sleep, now + expire_hold_limits(state)]
+    due_times += (lost.released_at for lost in state.sessions.lost if lost.released_at > now)
+    due_times += (entry.due for entry in state.cleanup.pending.values())
+    due_times += (held.progress_due for held in state.holdings.with_pending_progress)
     if state.holdings.needs_read or state.session is not session:
         return
-    if state.waiting.receiver is None and _must_listen(state):
-        yield from _listen(state, session, max(0.0, min(due) - now))
+    timeout = max(0.0, min(due_times) - now)
+    if state.waiting.receiver is None and _must_receive(state):
+        yield from _receive(state, session, timeout)
     else:
-        yield from perform(Wait(max(0.0, min(due) - now), state.cleanup.housekeeping_wakeup))
+        yield from perform(Wait(timeout, state.cleanup.housekeeping_wakeup))
 
 
-def _must_listen(state: ClientState) -> bool:
-    """Whoever waits listens for all, unless the store does not answer him."""
+def _must_receive(state: ClientState) -> bool:
+    """Return whether housekeeping should become the receiver.
+
+    Waiters receive for the whole client, unless they are stuck in requests that the store does not
+    answer. A store that has to be polled is polled only while this client holds a job.
+    """
     if state.waiting.by_vm:
-        return state.clock.monotonic() >= state.waiting.receive_stopped_at + state.ttl / DEAF
+        take_over_at = state.waiting.receive_stopped_at + state.ttl / RECEIVER_CHECKS_PER_TTL
+        return state.clock.monotonic() >= take_over_at
     return state.pushed or bool(state.holdings.by_vm)
 
 
-def _listen(state: ClientState, session: Session, seconds: float) -> Op[None]:
-    """Nobody waits: hear who takes one's jobs away, or asks for their end.
-
-    A store that has to be polled is polled only while this client holds a job.
-    """
+def _receive(state: ClientState, session: Session, timeout: float) -> Op[None]:
+    """Receive and dispatch one batch of messages, such as evictions and abort requests."""
     state.waiting.receiver = HOUSEKEEPING
     try:
-        for event in (yield from perform(Receive(session.id, seconds))):
+        for event in (yield from perform(Receive(session.id, timeout))):
             dispatch(state, event)
     finally:
-        state.waiting.receiver = (
-            None  # before any call, out of which a signal's handler could raise
-        )
+        state.waiting.receiver = None  # first and inline: a signal handler can raise in any call
         state.waiting.receive_stopped_at = state.clock.monotonic()
         if state.waiting.by_vm:
             state.waiting.ensure_receiver()
 
 
 def _remove_abandoned(state: ClientState, session: Session) -> Op[None]:
-    """Take out tickets that nobody has any more, and settle what is in doubt besides.
+    """Remove the abandoned tickets that are due, then settle any commits that are still in doubt.
 
-    Those of an older session are void already, but for orphans. Raises BackendUnavailable,
-    OutcomeUnknown.
+    The tickets of an earlier session have ended with it, except for orphans. Raises
+    `BackendUnavailable` or `OutcomeUnknown` if the store fails.
     """
     now = state.clock.monotonic()
-    for vm in dict.fromkeys(
-        vm for (vm, _), left in state.cleanup.pending.items() if left.due <= now
-    ):
-        for key, leftover in state.cleanup.pending.items():
-            if key[0] == vm:
-                state.cleanup.pending[key] = leftover._replace(
-                    due=now + state.ttl / 20
-                )  # if it fails
+    for vm in state.cleanup.due_vms(now):
+        state.cleanup.postpone(vm, now + state.ttl / 20)  # the retry time, in case this one fails
         try:
             yield from withdraw_tickets(state, session, vm, now, GRACE)
         except SessionEnded:
-            yield from lose_session(state, session, "the store ended it")
+            yield from lose_session(state, session, ENDED_BY_STORE)
             return
         except (RecordError, CoalesceTimeout):
             continue
@@ -124,48 +127,44 @@ def _remove_abandoned(state: ClientState, session: Session) -> Op[None]:
         yield from settle(session)
 
 
-def _look_after(state: ClientState) -> Op[None]:
-    """Read what became of jobs held here of which something was said."""
+def _check_held_jobs(state: ClientState) -> Op[None]:
+    """Read the records in `Holdings.needs_read`, and report evictions and abort requests."""
     for vm in list(state.holdings.needs_read):
-        mine = state.holdings.by_vm.get(vm, ())
-        state.holdings.needs_read.discard(vm)
+        jobs = state.holdings.by_vm.get(vm, ())
+        state.holdings.start_read(vm)
         try:
-            view = yield from read_record(state, vm)
+            snapshot = yield from read_record(state, vm)
         except BackendUnavailable:
             state.holdings.request_read(vm)
             raise
         except RecordError:
-            continue  # whoever changes it next is told
-        state.holdings.apply_record(vm, view.record, view.version)
-        for held in mine:
-            if not held.ended and view.record.holder_of(held.ticket.id) is None:
+            continue  # the next operation on this VM raises the error
+        state.holdings.apply_record(vm, snapshot.record, snapshot.version)
+        # These jobs were granted before the read, so they must be in the record at any version.
+        for held in jobs:
+            if not held.ended and snapshot.record.holder_of(held.ticket.id) is None:
                 state.holdings.mark_missing(held)
 
 
 def callback_loop(state: ClientState) -> Op[None]:
-    """Call the users' callbacks as they fall due, and end what nobody has, until it closes."""
+    """Run user callbacks until the client is closed or garbage-collected.
+
+    The loop also enforces hold limits, and schedules the end of garbage-collected leases.
+    """
+    outbox = state.outbox
     while not (state.closing or state.dropped):
-        state.outbox.callback_wakeup.clear()
+        outbox.callback_wakeup.clear()
         expire_hold_limits(state)
-        _leave_dropped(state)
-        if (
-            state.cleanup.pending or state.outbox.callbacks
-        ) and state.waiting.receiver is HOUSEKEEPING:
-            yield from perform(Interrupt())  # a callback may hang while jobs are to be ended
+        while state.holdings.dropped:
+            end_later(state, state.holdings.dropped.popleft())
+        if (state.cleanup.pending or outbox.callbacks) and state.waiting.receiver is HOUSEKEEPING:
+            yield from perform(Interrupt())  # before the callbacks, because one of them may hang
         yield from run_callbacks(state)
-        yield from perform(
-            Wait(min(state.ttl, expire_hold_limits(state)), state.outbox.callback_wakeup)
-        )
-
-
-def _leave_dropped(state: ClientState) -> None:
-    """Leave to the hands the jobs whose leases are garbage."""
-    while state.holdings.dropped:
-        end_later(state, state.holdings.dropped.popleft())
+        timeout = min(state.ttl, expire_hold_limits(state))
+        yield from perform(Wait(timeout, outbox.callback_wakeup))
 
 
 def run_callbacks(state: ClientState) -> Op[None]:
-    """The users' callbacks that are due."""
+    """Run the queued user callbacks, including those that are queued meanwhile."""
     while state.outbox.callbacks:
-        callbacks, state.outbox.callbacks = tuple(state.outbox.callbacks), []
-        yield from perform(Call(callbacks))
+        yield from perform(Call(state.outbox.take_callbacks()))

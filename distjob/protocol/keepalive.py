@@ -1,7 +1,8 @@
-"""The heart of a client: it renews the session, and opens the next one. Nothing else.
+"""Open the client's session, renew it, and open a new one after it is lost.
 
-What else is to be done in the background is the hands'. The heart outlives any error, of the store
-or of ours; it declares the session lost at the local deadline, not before.
+The keep-alive loop does nothing else, so that other background work cannot delay a renewal. It
+survives any error, whether from the store or from a bug. A failed renewal does not end the session:
+the loop retries, and declares the session lost only at its local deadline.
 """
 
 from __future__ import annotations
@@ -13,40 +14,41 @@ from distjob.hooks import RenewalFailed, Renewed
 from distjob.protocol.effects import KeepAlive, Op, OpenSession, Report, Wait, perform
 from distjob.protocol.recovery import verify
 from distjob.protocol.state import ClientState, Session
-from distjob.protocol.update import lose_session, with_retries
+from distjob.protocol.update import ENDED_BY_STORE, lose_session, with_retries
 from distjob.store import Void
 
 
 def open_first_session(state: ClientState) -> Op[Session]:
-    """Open the session with which a client begins. Raises BackendUnavailable."""
+    """Open a new client's session, with retries. Raises `BackendUnavailable`."""
     return (yield from with_retries(state, partial(open_session, state)))
 
 
 def open_session(state: ClientState) -> Op[Session]:
-    """Open a session and make it the controller's. Raises BackendUnavailable."""
-    sent = state.clock.monotonic()
-    return state.start_session((yield from create_session(state)), sent)
+    """Open a session and make it the client's current one. Raises `BackendUnavailable`."""
+    sent_at = state.clock.monotonic()
+    return state.start_session((yield from create_session(state)), sent_at)
 
 
 def create_session(state: ClientState) -> Op[str]:
-    """Open one, which nobody renews; its id. Raises BackendUnavailable."""
+    """Open a session in the store only, and return its id. Raises `BackendUnavailable`."""
     owner = f"{state.owner.controller} {state.owner.host} {state.owner.pid}"
     return (yield from perform(OpenSession(state.ttl, owner)))
 
 
 def keepalive_loop(state: ClientState) -> Op[None]:
-    """Until the client closes."""
-    stall = 0.0
+    """Keep a session open until the client closes. After an error, retry within TTL/20."""
+    wakeup = state.sessions.keepalive_wakeup
+    failure_duration = 0.0  # how long the last attempt took, if it failed
     while not state.closing:
-        state.sessions.keepalive_wakeup.clear()
+        wakeup.clear()
         session, now = state.session, state.clock.monotonic()
         if session is not None and now >= session.deadline:
             yield from lose_session(state, session, session.timeout_reason)
             continue
-        if session is not None and now + stall > session.deadline:
-            # Another try could outlast the deadline as the last one did, and leave nobody to say
-            # in time that the leases are lost.
-            yield from perform(Wait(session.deadline - now, state.sessions.keepalive_wakeup))
+        if session is not None and now + failure_duration > session.deadline:
+            # Another attempt could hang as long as the last one, past the deadline. The loop could
+            # then not report the loss of the leases in time.
+            yield from perform(Wait(session.deadline - now, wakeup))
             continue
         try:
             if session is None:
@@ -54,24 +56,22 @@ def keepalive_loop(state: ClientState) -> Op[None]:
             elif now >= session.next_renewal:
                 yield from _renew(state, session)
             else:
-                yield from perform(
-                    Wait(session.next_renewal - now, state.sessions.keepalive_wakeup)
-                )
-            stall = 0.0
-        except Exception as error:  # noqa: BLE001  whatever it is, the next try may succeed
+                yield from perform(Wait(session.next_renewal - now, wakeup))
+            failure_duration = 0.0
+        except Exception as error:  # noqa: BLE001  the next attempt may succeed after any error
             if not isinstance(error, BackendUnavailable):
                 yield from perform(Report("renewing the session", error))
-            stall, said = state.clock.monotonic() - now, str(error) or type(error).__name__
-            if session is None:
-                state.sessions.error_suffix = f": {said}"
-            else:
-                _failed(state, session, said)
-            yield from perform(Wait(state.ttl / 20, state.sessions.keepalive_wakeup))
+            failure_duration = state.clock.monotonic() - now
+            _note_failure(state, session, str(error) or type(error).__name__)
+            yield from perform(Wait(state.ttl / 20, wakeup))
 
 
-def _failed(state: ClientState, session: Session, error: str) -> None:
-    session.error_suffix = f": {error}"
-    session.failures += 1
+def _note_failure(state: ClientState, session: Session | None, error: str) -> None:
+    """Record a failed attempt to renew ``session``, or to open one if it is None."""
+    if session is None:
+        state.sessions.note_open_failed(error)
+        return
+    session.note_renewal_failed(error)
     if session.alive:
         seconds = session.deadline - state.clock.monotonic()
         state.outbox.emit(
@@ -80,22 +80,21 @@ def _failed(state: ClientState, session: Session, error: str) -> None:
 
 
 def _renew(state: ClientState, session: Session) -> Op[None]:
-    sent, due = state.clock.monotonic(), session.next_renewal
-    state.cache.early_wakeups = {
-        vm: version for vm, version in state.cache.early_wakeups.items() if vm in state.locks
-    }
-    alive = yield from perform(KeepAlive(session.id))
-    late = max(0.0, state.clock.monotonic() - due)
-    if alive and state.pauses and alive != session.epoch:
+    """Send one keep-alive, and extend the deadline or give up the session."""
+    sent_at, due_at = state.clock.monotonic(), session.next_renewal
+    state.cache.prune_early_wakeups(keep=state.locks)
+    reply = yield from perform(KeepAlive(session.id))
+    delay = max(0.0, state.clock.monotonic() - due_at)
+    if reply and state.pauses and reply != session.epoch:  # the store may have lost writes
         yield from verify(state, session)
-        session.epoch = alive
-    if not alive:
-        why = alive.why if isinstance(alive, Void) else "the store ended it"
-        yield from lose_session(state, session, why)
+        session.epoch = reply
+    if not reply:
+        reason = reply.why if isinstance(reply, Void) else ENDED_BY_STORE
+        yield from lose_session(state, session, reason)
     elif state.clock.monotonic() < session.deadline:
-        session.mark_renewed(sent)
-        session.error_suffix, session.failures = "", 0
+        session.mark_renewed(sent_at)
+        session.clear_failures()
         seconds = session.deadline - state.clock.monotonic()
-        state.outbox.emit(Renewed(session=session.id, late=late, ttl=session.ttl, seconds=seconds))
-    else:  # too late: what was lost, and perhaps told to be, is never held again
+        state.outbox.emit(Renewed(session=session.id, late=delay, ttl=session.ttl, seconds=seconds))
+    else:  # too late: a lease that may have been reported as lost must not become valid again
         yield from lose_session(state, session, session.timeout_reason)

@@ -1,4 +1,10 @@
-"""What the holder of a job does with it: see that it is held, end it, be told that it is lost."""
+"""Operations on a held job: check it, end it, watch for its loss, and enforce its hold limit.
+
+A job is lost when its session passes its local deadline, when it is evicted, or when it reaches its
+*hold limit*. The hold limit (``hold=`` of a begin) protects against code that hangs while the
+session is still being renewed. The holder is notified first, by its own clock, and the client ends
+the job in the store a tenth of the TTL later. The holder has the same margin when its session ends.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +14,7 @@ from distjob.errors import BackendUnavailable, ClientClosed, LeaseLost, NotOwner
 from distjob.protocol.effects import KeepAlive, Op, Within, perform
 from distjob.protocol.state import MARGIN, ClientState, HeldJob
 from distjob.protocol.update import (
+    ENDED_BY_STORE,
     GRACE,
     Edit,
     SessionEnded,
@@ -20,165 +27,160 @@ from distjob.rules.messages import held_out_text, job_name, taken_text
 from distjob.rules.record import JobRecord
 
 
-def expire_hold_limits(state: ClientState) -> float:
-    """Give up what was held for its time; returns the seconds until there is something to do.
-
-    A job that is to outlive its owner is left, as if that had died: it may be half done.
-    """
-    now, holdings = state.clock.monotonic(), state.holdings
-    holdings.expire_hold_limits(now, MARGIN * state.ttl, lambda held: _end(state, held))
-    return holdings.next_limit - now
-
-
-def _end(state: ClientState, held: HeldJob) -> None:
-    state.holdings.remove(held)
-    state.schedule_cleanup(held.vm, held.ticket.id, detaches=held.may_orphan)
-
-
 def check(state: ClientState, held: HeldJob) -> None:
-    """Raises NotOwner if the job was ended, LeaseLost if it can't be shown to be held."""
+    """Check locally that the job is held.
+
+    Raises:
+        NotOwner: The job was ended.
+        LeaseLost: The job is not certain to be held.
+    """
     if held.ended:
         raise not_held_error(held)
     if not held.is_valid(state.clock.monotonic()):
-        raise _loss(held)
-
-
-def check_in_store(state: ClientState, held: HeldJob) -> Op[None]:
-    """As `check`, by the store's word: the session lives there, and the record names the job.
-
-    Raises BackendUnavailable, RecordError, too: then nobody knows.
-    """
-    yield from perform(Within(state.clock.monotonic() + 2 * GRACE))
-    if not (yield from perform(KeepAlive(held.session.id))):
-        yield from lose_session(state, held.session, "the store ended it")
-    view = yield from read_record(state, held.vm)
-    if not held.ended and view.record.holder_of(held.ticket.id) is None:
-        state.holdings.mark_missing(held)
-    require_held(state, held)
+        raise _lease_lost_error(held)
 
 
 def require_held(state: ClientState, held: HeldJob) -> None:
-    """As `check`, for what needs the store: ClientClosed if the job went with its client."""
+    """Like `check`, but raise `ClientClosed` if closing the client has ended the job.
+
+    Operations that need the store use this check.
+    """
     if held.ended or not held.is_valid(state.clock.monotonic()):
         raise not_held_error(held)
 
 
+def check_in_store(state: ClientState, held: HeldJob) -> Op[None]:
+    """Like `require_held`, but first check in the store that the session and the job still exist.
+
+    Also raises `BackendUnavailable` or `RecordError` if the store cannot answer the question.
+    """
+    yield from perform(Within(state.clock.monotonic() + 2 * GRACE))
+    if not (yield from perform(KeepAlive(held.session.id))):
+        yield from lose_session(state, held.session, ENDED_BY_STORE)
+    snapshot = yield from read_record(state, held.vm)
+    if not held.ended and snapshot.record.holder_of(held.ticket.id) is None:
+        state.holdings.mark_missing(held)
+    require_held(state, held)
+
+
 def not_held_error(held: HeldJob) -> NotOwner | LeaseLost | ClientClosed:
-    """Why nothing can be asked for a job that is not held."""
+    """Return the error that explains why the job is no longer held."""
     name = f"VM {held.vm!r}: {job_name(held.ticket)} (token {held.token})"
     if held.ended:
         return NotOwner(f"{name} was ended already")
     if held.evicted or held.loss_cause == "hold" or held.session.loss_cause != "closed":
-        return _loss(held)
+        return _lease_lost_error(held)
     return ClientClosed(f"{name} was given up when this client was closed")
 
 
-def _loss(held: HeldJob) -> LeaseLost:
-    session, job = held.session, job_name(held.ticket)
+def _lease_lost_error(held: HeldJob) -> LeaseLost:
+    session, job, cause = held.session, job_name(held.ticket), held.loss_cause
     if held.evicted:
         text = taken_text(held.vm, job, held.token)
-    elif held.loss_cause == "hold" or (
-        held.loss_cause is None and held.hold_until <= session.deadline
-    ):
+    elif cause == "hold" or (cause is None and held.hold_until <= session.deadline):
         text = held_out_text(held.vm, held.ticket, held.token, held.hold_until - held.granted_at)
     else:
-        why = session.loss_reason or session.timeout_reason
+        reason = session.loss_reason or session.timeout_reason
         text = (
             f"VM {held.vm!r}: the lease of {job} (token {held.token}) is lost: its session has"
-            f" ended ({why}). Another controller may hold the job by now"
+            f" ended ({reason}). Stop working on the VM: another controller may hold the job"
         )
     return LeaseLost(text, vm=held.vm, job=job, token=held.token)
 
 
-def end(state: ClientState, held: HeldJob) -> Op[None]:
-    """End the job and let waiters in.
+def on_lost(state: ClientState, held: HeldJob, callback: Callable[[], None]) -> Op[bool]:
+    """Register a callback for the loss of the job.
 
-    Raises NotOwner (ended already), LeaseLost, ClientClosed; OutcomeUnknown if the store does not
-    answer for half a TTL: it is ended in the background then, or with the session.
+    Return False if the job is already lost; the caller must then run the callback itself.
+    """
+    yield from ()  # a generator without effects, which the driver runs as one atomic step
+    try:
+        check(state, held)
+    except LeaseLost:
+        return False
+    held.loss_callbacks += (callback,)
+    return True
+
+
+def renew_every(state: ClientState, held: HeldJob, seconds: float) -> Op[None]:
+    """Renew the session of ``held`` at least every ``seconds``, until that session ends."""
+    yield from ()  # run as one atomic step
+    if seconds < held.session.interval:
+        held.session.shorten_interval(seconds)
+        state.sessions.keepalive_wakeup.set()
+
+
+# -- ending a job ------------------------------------------------------------------------------
+
+
+def end(state: ClientState, held: HeldJob) -> Op[None]:
+    """End the job, and grant the jobs of the waiters that can start.
+
+    Raises:
+        NotOwner: The job was ended before.
+        LeaseLost: The job was lost before it could be ended.
+        ClientClosed: Closing the client has ended the job.
+        OutcomeUnknown: The store did not answer for half a TTL. The job is ended in the background,
+            or with the session.
     """
 
-    def finish(record: JobRecord) -> tuple[JobRecord, None]:
+    def edit(record: JobRecord) -> tuple[JobRecord, None]:
         return record.end(held.ticket.id, wall=state.clock.wall()), None
 
-    yield from release(state, held, finish, detaches=False)
+    yield from release(state, held, edit, detaches=False)
 
 
-def release(state: ClientState, held: HeldJob, finish: Edit[None], *, detaches: bool) -> Op[None]:
-    """Hold the job no more, once ``finish`` has changed the record so; the errors of `end`."""
+def release(state: ClientState, held: HeldJob, edit: Edit[None], *, detaches: bool) -> Op[None]:
+    """Commit ``edit``, which ends or detaches the job, and stop tracking it. Raises as `end`."""
     session, ticket = held.session, held.ticket
 
-    def edit(record: JobRecord) -> tuple[JobRecord, bool]:
-        # A commit alone proves nothing: it may only grant a job to a waiter.
-        return finish(record)[0], record.holder_of(ticket.id) is not None
+    def edit_and_check(record: JobRecord) -> tuple[JobRecord, bool]:
+        # A commit alone does not prove that the job was held: it may only grant a waiter's job.
+        return edit(record)[0], record.holder_of(ticket.id) is not None
 
-    until = min(state.clock.monotonic() + state.ttl / 2, session.deadline)
-    yield from perform(Within(until))
-    require_held(state, held)  # in one step with what follows, so that of two ends one is refused
+    deadline = min(state.clock.monotonic() + state.ttl / 2, session.deadline)
+    yield from perform(Within(deadline))
+    require_held(state, held)  # in the same step as setting `ended`, so that a second end fails
     try:
         held.ended, held.detaches = True, detaches
         if detaches:
             session.detached_tickets.append(ticket.id)
-        held.loss_callbacks = ()  # from here on the caller itself is told
-        changed = yield from update_record(state, session, held.vm, edit, deadline=until)
-        yield from _confirm_release(state, held, changed)
+        held.loss_callbacks = ()  # from here on, this call reports a loss by raising
+        update = yield from update_record(
+            state, session, held.vm, edit_and_check, deadline=deadline
+        )
+        yield from _confirm_release(state, held, update)
     except SessionEnded:
         held.ended = False
-        yield from lose_session(state, session, "the store ended it")
+        yield from lose_session(state, session, ENDED_BY_STORE)
         if held.may_orphan:
             state.schedule_cleanup(held.vm, ticket.id, detaches=detaches, may_orphan=True)
         raise not_held_error(held) from None
     except (BackendUnavailable, OutcomeUnknown) as error:
         state.schedule_cleanup(held.vm, ticket.id, detaches=detaches, may_orphan=held.may_orphan)
-        if_not = (
-            "by the next session of this client, if this one ends before that"
-            if held.may_orphan
-            else f"with this session, {state.ttl:g} s after its last renewal"
-        )
-        name = f"{job_name(ticket)} (token {held.token})"
-        what = f"it is not known whether {name} has ended"
-        if isinstance(error, BackendUnavailable):  # nothing that was sent can have ended it
-            what = f"{name} has not ended yet"
-        raise OutcomeUnknown(
-            f"VM {held.vm!r}: {what}: {error}. It is ended as soon as the store answers, or"
-            f" {if_not}",
-            vm=held.vm,
-            job=job_name(ticket),
-        ) from error
-    except BaseException:  # taken away; or cancelled, perhaps before the commit was sent
+        raise _unconfirmed_end_error(state, held, error) from error
+    except BaseException:  # the job was evicted, or the call was cancelled before its commit
         state.schedule_cleanup(held.vm, ticket.id, detaches=detaches, may_orphan=held.may_orphan)
         raise
     finally:
         state.holdings.remove(held)
-        if not held.ended:
-            state.holdings.mark_lost(
-                held, session.loss_reason, session.loss_cause
-            )  # if it was found in the meantime
+        if not held.ended:  # `lose_all` skips a job that is being ended, so report the loss here
+            state.holdings.mark_lost(held, session.loss_reason, session.loss_cause)
         else:
             state.holdings.emit_ended(held)
 
 
-def end_later(state: ClientState, held: HeldJob) -> None:
-    """Hold the job no more, and let the hands end it, or give back what was adopted.
+def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[bool]) -> Op[None]:
+    """Raise unless the job was still held when its end reached the store.
 
-    Nothing if it is not held any more.
+    If the edit did not find the job, either an earlier attempt has ended it and its reply was lost,
+    or the job was lost before. If such an attempt found the job, the job counts as ended even if
+    the session has ended since. The exception is a job that may outlive its session: it may have
+    been orphaned instead of ended, so the session must still be alive.
     """
-    if state.holdings.abandon(held.vm, held.ticket.id):
-        state.schedule_cleanup(
-            held.vm, held.ticket.id, detaches=held.detaches, may_orphan=held.may_orphan
-        )
-        state.holdings.emit_ended(held)
-
-
-def _confirm_release(state: ClientState, held: HeldJob, changed: UpdateResult[bool]) -> Op[None]:
-    """Nothing to end: an earlier try, its reply lost, has done it; or it was not held any more.
-
-    If there was such a try, the job was held when its end began, and is gone: so it has ended, also
-    if the session has since. But one that may outlive that may have been left, and not ended.
-    """
-    maybe_ended = any(changed.maybe_applied)
-    if (changed.committed and changed.result) or (
-        maybe_ended and not (held.may_orphan or held.detaches)
-    ):
+    maybe_ended = any(update.maybe_applied)
+    may_remain = held.may_orphan or held.detaches
+    if (update.committed and update.result) or (maybe_ended and not may_remain):
         return
     if not (yield from perform(KeepAlive(held.session.id))):
         raise SessionEnded
@@ -188,22 +190,45 @@ def _confirm_release(state: ClientState, held: HeldJob, changed: UpdateResult[bo
         raise not_held_error(held)
 
 
-def renew_every(state: ClientState, held: HeldJob, seconds: float) -> Op[None]:
-    """Renew the session of ``held`` at least every ``seconds``, until that session ends."""
-    yield from ()
-    session = held.session
-    if seconds < session.interval:
-        session.next_renewal -= session.interval - seconds
-        session.interval = seconds
-        state.sessions.keepalive_wakeup.set()
+def _unconfirmed_end_error(state: ClientState, held: HeldJob, cause: Exception) -> OutcomeUnknown:
+    """Return the error for an end that the store has not answered."""
+    job = job_name(held.ticket)
+    name = f"{job} (token {held.token})"
+    problem = f"it is not known whether {name} has ended"
+    if isinstance(cause, BackendUnavailable):  # no commit can have been applied
+        problem = f"{name} has not ended yet"
+    fallback = (
+        "in its next session if the current one ends first"
+        if held.may_orphan
+        else f"the job expires with the session, {state.ttl:g} s after the last renewal"
+    )
+    return OutcomeUnknown(
+        f"VM {held.vm!r}: {problem}: {cause}. Treat the job as not held. The client ends it when"
+        f" the store responds, or {fallback}",
+        vm=held.vm,
+        job=job,
+    )
 
 
-def on_lost(state: ClientState, held: HeldJob, callback: Callable[[], None]) -> Op[bool]:
-    """Have ``callback`` called if the job is lost; False if it is, so that the caller does it."""
-    yield from ()
-    try:
-        check(state, held)
-    except LeaseLost:
-        return False
-    held.loss_callbacks += (callback,)
-    return True
+def end_later(state: ClientState, held: HeldJob) -> None:
+    """Have housekeeping end the job, or detach it if `HeldJob.detaches`. No-op if not held."""
+    if state.holdings.abandon(held.vm, held.ticket.id):
+        state.schedule_cleanup(
+            held.vm, held.ticket.id, detaches=held.detaches, may_orphan=held.may_orphan
+        )
+        state.holdings.emit_ended(held)
+
+
+def expire_hold_limits(state: ClientState) -> float:
+    """Give up the jobs that have reached their hold limit. Return the seconds until the next check.
+
+    A job that outlives its owner is detached, as if the owner had died: its work may be half done.
+    """
+
+    def end_expired(held: HeldJob) -> None:
+        state.holdings.remove(held)
+        state.schedule_cleanup(held.vm, held.ticket.id, detaches=held.may_orphan)
+
+    now = state.clock.monotonic()
+    state.holdings.expire_hold_limits(now, MARGIN * state.ttl, end_expired)
+    return state.holdings.next_limit - now

@@ -1,4 +1,4 @@
-"""Verifying held jobs after the store may have lost writes.
+"""Verify held jobs after the store may have lost writes.
 
 A session can survive a fail-over that has lost one of its grants. Renewals would then keep a lease
 valid beyond the store's pause, and the job would be granted twice. So the first renewal after a
@@ -15,35 +15,34 @@ from distjob.protocol.update import read_record
 
 
 def verify(state: ClientState, session: Session) -> Op[None]:
-    """Read every record that names ``session``, and report the jobs that are missing as lost.
+    """Read every record that contains ``session``, and report the jobs that are missing as lost.
 
     Raises:
         BackendUnavailable: A record could not be read before the session's deadline.
     """
-    session.recoveries += 1  # a begin that is under way verifies its own grant
-    unread = dict.fromkeys([*state.holdings.by_vm, *state.cache.snapshots], "no reply in time")
+    session.recoveries += 1  # makes each begin in progress verify its own grant
+    errors = dict.fromkeys([*state.holdings.by_vm, *state.cache.snapshots], "no reply in time")
 
-    def read(vm: str) -> Op[None]:
-        mine = state.holdings.by_vm.get(vm, ())
-        state.cache.stale_up_to.pop(vm, None)
-        state.cache.snapshots.pop(
-            vm, None
-        )  # a lost write has a higher version, and would hide the record
+    def verify_vm(vm: str) -> Op[None]:
+        jobs = state.holdings.by_vm.get(vm, ())
+        state.cache.reset(vm)  # a lost write has a higher version, and would hide the record
         try:
             record = (yield from read_record(state, vm)).record
         except (BackendUnavailable, ClientClosed) as error:
-            unread[vm] = str(error)
+            errors[vm] = str(error)
             return
         except RecordError:
             pass  # no job is granted on a record that cannot be read
         else:
-            for held in mine:
+            for held in jobs:
                 if not held.ended and record.holder_of(held.ticket.id) is None:
                     state.holdings.mark_missing(held)
         state.waiting.request_read(vm)
-        del unread[vm]
+        del errors[vm]
 
-    if unread:
-        yield from run_concurrently(state, map(read, list(unread)), session.deadline)
-    for vm, why in unread.items():
-        raise BackendUnavailable(f"the store may have lost writes; reading VM {vm!r} failed: {why}")
+    if errors:
+        yield from run_concurrently(state, map(verify_vm, list(errors)), session.deadline)
+    if errors:
+        vm, cause = next(iter(errors.items()))
+        msg = f"the store may have lost writes; reading VM {vm!r} failed: {cause}"
+        raise BackendUnavailable(msg)

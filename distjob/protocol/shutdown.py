@@ -1,8 +1,8 @@
-"""The end of a client: its session ends, and with it, at once, all that it holds and waits for.
+"""Close a client: end its session, and with it all of its jobs and requests.
 
-A few records are rid of it by its own commits, and then the session ends. Of many the session ends
-first, so that all VMs are free at once; what it has left in their records is taken out afterwards,
-some at a time, in the name of a session that is opened for that.
+With few records, the client first removes its tickets from each one and then closes the session.
+With many, it closes the session first, which frees all VMs at once. It then opens a temporary
+session to remove the leftover tickets concurrently.
 """
 
 from __future__ import annotations
@@ -19,100 +19,116 @@ from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.keepalive import create_session
 from distjob.protocol.lease import expire_hold_limits
 from distjob.protocol.state import ClientState, Session
-from distjob.protocol.update import GRACE, Edit, SessionEnded, removal_edit, update_record
+from distjob.protocol.update import GRACE, Edit, SessionEnded, no_edit, removal_edit, update_record
 from distjob.rules.async_job import at_once
 from distjob.rules.record import JobRecord
 
 MAX_SERIAL_RECORDS = 16
-"""Records that are left one by one."""
+"""Up to this many records are updated one by one, before the session is closed."""
 
 
-def close(state: ClientState, why: str = "this client was closed", how: How = "closed") -> Op[None]:
-    """End the session and all that is in its name. Heart and hands have stopped.
+def close(
+    state: ClientState, reason: str = "this client was closed", cause: How = "closed"
+) -> Op[None]:
+    """End the session and remove its tickets. The background loops must have stopped.
 
-    Raises BackendUnavailable, OutcomeUnknown: the session then ends with its TTL.
+    Raises `BackendUnavailable` or `OutcomeUnknown` if the store fails. The session then expires
+    after its TTL.
     """
     session = state.session
     if session is None:
         yield from perform(Within(state.clock.monotonic() + GRACE))
         yield from close_lost_sessions(state, inf)
         return
-    expire_hold_limits(
-        state
-    )  # it may be closed before the background woke and told what is lost already
-    seen = dict(state.cache.snapshots)
-    nobodys = {key: leftover.detaches for key, leftover in state.cleanup.pending.items()}
-    nobodys.update(state.cleanup.in_flight)
-    for held in state.holdings.being_ended():  # its own commit may come too late
-        nobodys[held.vm, held.ticket.id] = held.detaches
-    state.lose_session(session, why, how)
-    state.cache.snapshots.update(seen)
-    until = state.clock.monotonic() + state.ttl / 2
-    first = dict.fromkeys([*(vm for vm, _ in nobodys), *session.in_doubt])
-    """Here the session's end alone might leave an orphan that nobody knows of."""
-    others = [vm for vm in seen if vm not in first]
-    others.sort(key=lambda vm: not seen[vm].record.queue)  # some wait for these
-    many = len(others) > MAX_SERIAL_RECORDS
+    expire_hold_limits(state)  # a limit may have passed since the background loops last ran
+    snapshots = dict(state.cache.snapshots)
+    unfinished = _unfinished_tickets(state)
+    state.lose_session(session, reason, cause)
+    state.cache.restore(snapshots)
+    deadline = state.clock.monotonic() + state.ttl / 2
+    # On these VMs, closing the session alone could leave an orphan that no caller knows about.
+    urgent = dict.fromkeys([*unfinished, *session.in_doubt])
+    others = [vm for vm in snapshots if vm not in urgent]
+    others.sort(key=lambda vm: not snapshots[vm].record.queue)  # VMs with waiters first
+    close_first = len(others) > MAX_SERIAL_RECORDS
     try:
-        for vm in first if many else (*first, *others):
-            edit = _leaving(state, session, {t: nobodys[v, t] for v, t in nobodys if v == vm})
+        for vm in urgent if close_first else (*urgent, *others):
+            edit = _closing_edit(state, session, unfinished.get(vm, {}))
             try:
-                yield from update_record(state, session, vm, edit, deadline=until)
+                yield from update_record(state, session, vm, edit, deadline=deadline)
             except RecordError:
-                continue  # with the session it is void, too
+                continue  # the tickets end with the session anyway
     except SessionEnded:
         return
     yield from perform(CloseSession(session.id))
-    if many:
-        yield from _tidy_up(state, session, others, until)
+    if close_first:
+        yield from _remove_closed_session(state, session, others, deadline)
 
 
-def _tidy_up(state: ClientState, ended: Session, vms: Sequence[str], until: float) -> Op[None]:
-    """Take this session, which has ended, out of these records, in this order.
+def _unfinished_tickets(state: ClientState) -> dict[str, dict[str, bool]]:
+    """Return the tickets that are being begun, ended or cleaned up, by VM and ticket id.
 
-    What is not done by ``until`` is left to whoever asks for the VM, or sweeps.
+    The value says whether the ticket's async job must be detached instead of ended.
+    """
+    detaches = {key: entry.detaches for key, entry in state.cleanup.pending.items()}
+    detaches.update(state.cleanup.in_flight)
+    for held in state.holdings.being_ended():  # the commit of the end call may come too late
+        detaches[held.vm, held.ticket.id] = held.detaches
+    by_vm: dict[str, dict[str, bool]] = {}
+    for vm, ticket_id in detaches:
+        by_vm.setdefault(vm, {})[ticket_id] = detaches[vm, ticket_id]
+    return by_vm
+
+
+def _closing_edit(state: ClientState, session: Session, unfinished: dict[str, bool]) -> Edit[None]:
+    """Return an edit that removes all tickets of ``session``.
+
+    An async job in ``unfinished`` is ended or detached, so that it does not become an orphan.
     """
 
-    def tidy(vm: str) -> Op[None]:
+    def free_slots(record: JobRecord) -> JobRecord:
+        running = record.async_
+        if running and running.ticket.id in unfinished:
+            ticket_id = running.ticket.id
+            record, _ = removal_edit(state, ticket_id, detaches=unfinished[ticket_id])(record)
+        return record.evict((session.id,), wall=state.clock.wall())
+
+    def edit(record: JobRecord) -> tuple[JobRecord, None]:
+        waiting = [ticket.id for ticket in record.queue if ticket.session == session.id]
+        return at_once(record, free_slots, waiting, wall=state.clock.wall()), None
+
+    return edit
+
+
+def _remove_closed_session(
+    state: ClientState, closed: Session, vms: Sequence[str], deadline: float
+) -> Op[None]:
+    """Remove the tickets of the ``closed`` session from the records of ``vms``, in this order.
+
+    Tickets that remain at ``deadline`` are removed by the next request for their VM, or by a sweep.
+    """
+    ended = frozenset((closed.id,))
+
+    def remove(vm: str) -> Op[None]:
         with suppress(*SHARED_ERRORS):
-            gone = frozenset((ended.id,))
-            yield from update_record(
-                state, heir, vm, lambda record: (record, None), deadline=until, ended=gone
-            )
+            yield from update_record(state, temporary, vm, no_edit, deadline=deadline, ended=ended)
 
     with suppress(BackendUnavailable):
-        sent = state.clock.monotonic()
-        heir = Session((yield from create_session(state)), state.ttl, sent)
-        yield from run_concurrently(state, map(tidy, vms), until)
-        yield from perform(CloseSession(heir.id))
+        sent_at = state.clock.monotonic()
+        temporary = Session((yield from create_session(state)), state.ttl, sent_at)
+        yield from run_concurrently(state, map(remove, vms), deadline)
+        yield from perform(CloseSession(temporary.id))
 
 
 def close_lost_sessions(state: ClientState, now: float) -> Op[None]:
-    """End in the store, too, the sessions that are `over`; what fails stays to be done.
+    """Close in the store the lost sessions whose safety margin has passed at ``now``.
 
-    A store may keep them for longer than a TTL: etcd's next leader renews all that there are.
+    A store may keep a session for longer than its TTL: a new etcd leader renews all of them. If the
+    store is unreachable, the session is left for the next call.
     """
     for session in tuple(state.sessions.lost):
         if now < session.released_at:
             continue
         with suppress(BackendUnavailable):
             yield from perform(CloseSession(session.id))
-            if session in state.sessions.lost:  # it may have been pushed out meanwhile
-                state.sessions.lost.remove(session)
-
-
-def _leaving(state: ClientState, session: Session, leftovers: dict[str, bool]) -> Edit[None]:
-    """Void all of this session's; but an async job whose end was begun ends, and is no orphan."""
-
-    def free(record: JobRecord) -> JobRecord:
-        running = record.async_
-        if running and running.ticket.id in leftovers:  # all else goes with the session
-            ticket_id = running.ticket.id
-            record, _ = removal_edit(state, ticket_id, detaches=leftovers[ticket_id])(record)
-        return record.evict((session.id,), wall=state.clock.wall())
-
-    def leave(record: JobRecord) -> tuple[JobRecord, None]:
-        waiting = [ticket.id for ticket in record.queue if ticket.session == session.id]
-        return at_once(record, free, waiting, wall=state.clock.wall()), None
-
-    return leave
+            state.sessions.forget(session)

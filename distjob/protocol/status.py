@@ -1,15 +1,16 @@
-"""Looking without a job: what a VM's record says, and whether those in it live."""
+"""Read-only queries: the jobs on a VM, and whether their sessions are alive."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
 import msgspec
 
 from distjob.errors import RecordError
-from distjob.protocol.effects import Interrupt, Op, Read, Remaining, Scan, Wait, perform
-from distjob.protocol.state import HOUSEKEEPING, SWEEPER, ClientState, Snapshot
-from distjob.protocol.update import with_retries
+from distjob.protocol.effects import Op, Read, Remaining, Scan, Wait, perform
+from distjob.protocol.state import SWEEPER, ClientState, Snapshot
+from distjob.protocol.update import interrupt_if_needed, with_retries
 from distjob.rules.codec import decode
 from distjob.rules.jobs import Mask, OnOwnerLoss, Slot
 from distjob.rules.messages import job_name
@@ -17,183 +18,196 @@ from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Left, Progre
 from distjob.store import ABSENT, Entry, Unreadable, Versioned
 
 PAGE = 200
-"""Records that are read in one step: some milliseconds, so that an event loop gets to others."""
-BREATH = 0.001
-"""Seconds between two steps. Without them a thread that waits for the interpreter, as kazoo's does
-with the answer to a renewal, hardly ever gets it (cpython issue 52194)."""
+"""Records to process in one step. That takes a few milliseconds, so other tasks can run."""
+PAGE_PAUSE = 0.001
+"""Seconds to sleep between two pages.
+
+Without the sleep, a thread that waits for the GIL hardly ever gets it (CPython issue 52194). That
+would delay kazoo's thread, which delivers the reply to a renewal.
+"""
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A job that is held or waited for."""
+    """A job that is held, or a request that waits in the queue."""
 
     job: str
-    """``modify``, ``agent query``, ``async migration out``, ``nested step of backup``, ..."""
+    """The job's type, such as ``modify``, ``agent query``, ``async migration out`` or ``nested step
+    of backup``.
+    """
     slot: Slot | None
-    """The slot it holds; None while it waits."""
+    """The slot that the job holds; None for a waiter."""
     token: int
-    """The number of its grant; 0 while it waits."""
+    """The fencing token of the grant; 0 for a waiter."""
     api: str
-    """What its owner is doing, as it said at the begin."""
+    """The description that was passed as ``api`` to the begin."""
     controller: str
-    """The name of the controller that holds it or waits for it; it runs on ``host`` as ``pid``."""
+    """The name of the controller that holds or requests the job."""
     host: str
+    """The controller's host name."""
     pid: int
+    """The controller's process id."""
     session: str
+    """The id of the controller's session."""
     seconds: float
-    """Since it was granted or, while it waits, asked for; by the wall clocks involved."""
+    """Seconds since the grant, or since the request for a waiter. Subject to wall-clock skew."""
     alive: bool
-    """Whether its session lives. If not, the job blocks nobody: the next request removes it."""
+    """Whether the session is alive. If not, the next request for the VM removes the job."""
     ticket: str
-    """The id of its request. Pass it to `Client.evict` or `Client.abort`, to mean this very job."""
+    """The id of the request. Pass it to `Client.evict` or `Client.abort` to select this job."""
     phase: str = ""
-    """Set by the owner of an async job. Other jobs have neither this nor the next four."""
+    """Async jobs only: the phase that the owner has set."""
     progress: Progress | None = None
+    """Async jobs only: the progress that the owner has last reported."""
     abort: AbortRequest | None = None
-    """Somebody has asked it to stop."""
+    """Async jobs only: the request to abort the job, if there is one."""
     on_owner_loss: OnOwnerLoss | None = None
-    """What becomes of it when its owner's session ends."""
+    """Async jobs only: what happens to the job when its owner's session ends."""
     left: Left | None = None
-    """It has no owner: it was detached, or is an orphan. Then ``alive`` is False."""
+    """Async jobs only: why the job has no owner (detached or orphaned); None if it has one.
+
+    If this is set, ``alive`` is False and the job stays until it is adopted or discarded.
+    """
     waits_for: tuple[str, ...] = ()
-    """While it waits: the tickets that hold what it needs."""
+    """Waiters only: the tickets of the holders that block the request."""
 
 
 class VMStatus(msgspec.Struct, frozen=True, kw_only=True):
     """All jobs of one VM at one version of its record."""
 
     vm: str
+    """The VM's name."""
     version: int
-    """The record's version, which rises with each change; 0 if the record can't be read."""
+    """The record's version, which rises with each change; 0 if the record is unreadable."""
     holders: tuple[JobStatus, ...]
-    """One for each slot that is taken: twice a job that has the sync and the agent slot."""
+    """One entry for each occupied slot. A job with the sync and the agent slot appears twice."""
     waiters: tuple[JobStatus, ...]
-    """Oldest first."""
+    """The queue, oldest first."""
     mask: Mask | None
-    """The sync jobs that the running async job admits; None if none runs."""
+    """The sync job types that the running async job allows; None if there is no async job."""
     unreadable: str = ""
-    """Why the record can't be read, and what to do: then nobody knows who holds or waits."""
+    """If the record is unreadable, the reason and what to do. Its jobs are then unknown."""
 
     @property
     def idle(self) -> bool:
-        """Whether nobody holds a job, or waits for one. False if the record can't be read."""
+        """Whether the VM has no holders and no waiters. False if the record is unreadable."""
         return not (self.holders or self.waiters or self.unreadable)
 
     @property
     def long(self) -> JobStatus | None:
-        """The async job, if one runs or was left."""
+        """The async job, with or without an owner; None if there is none."""
         return next((job for job in self.holders if job.slot is Slot.ASYNC), None)
 
 
 def status(state: ClientState, vm: str) -> Op[VMStatus]:
-    """Raises BackendUnavailable, RecordError, ClientClosed."""
+    """Return the status of one VM. Raises `BackendUnavailable`, `RecordError` or `ClientClosed`."""
 
     def read() -> Op[VMStatus]:
         state.check_open()
         value = yield from perform(Read(vm))
-        return (yield from _judge(state, [(vm, value)]))[0]
+        return (yield from _build_statuses(state, [(vm, value)]))[0]
 
-    found = yield from with_retries(state, read)
-    if found.unreadable:
-        raise RecordError(found.unreadable)
-    return found
+    result = yield from with_retries(state, read)
+    if result.unreadable:
+        raise RecordError(result.unreadable)
+    return result
 
 
 def statuses(state: ClientState) -> Op[list[VMStatus]]:
-    """The status of every VM that is not idle, by name. Raises as `recorded`."""
-    return [vm for vm in (yield from scan_statuses(state)) if not vm.idle]
+    """Return the status of every VM that is not idle, sorted by name. Raises as `scan_statuses`."""
+    return [result for result in (yield from scan_statuses(state)) if not result.idle]
+
+
+def orphans(state: ClientState) -> Op[list[VMStatus]]:
+    """Return the status of every VM whose async job has no owner. Raises as `scan_statuses`."""
+    results = yield from statuses(state)
+    return [result for result in results if result.long is not None and result.long.left]
 
 
 def scan_statuses(state: ClientState) -> Op[list[VMStatus]]:
-    """The status of every VM with a record, by name, `VMStatus.unreadable` ones among them.
+    """Return the status of every VM that has a record, sorted by name.
 
-    A VM is idle whose record only tells somebody of an eviction. Raises BackendUnavailable,
-    ClientClosed; RecordError if it is the store that is damaged, and not the record of one VM.
+    This includes unreadable records, and idle VMs whose record contains only eviction notices.
+
+    Raises:
+        BackendUnavailable: The store is unreachable.
+        ClientClosed: The client was closed.
+        RecordError: The store as a whole is damaged, not just the record of one VM.
     """
 
     def read() -> Op[list[VMStatus]]:
         state.check_open()
-        return (yield from _judge(state, (yield from perform(Scan()))))
+        return (yield from _build_statuses(state, (yield from perform(Scan()))))
 
-    found = yield from with_retries(state, read)
-    return sorted((vm for vm in found if vm.vm != SWEEPER), key=lambda vm: vm.vm)
-
-
-def orphans(state: ClientState) -> Op[list[VMStatus]]:
-    """The status of every VM whose async job has no owner. Raises as `recorded`."""
-    found = yield from statuses(state)
-    return [vm for vm in found if vm.long is not None and vm.long.left]
+    results = yield from with_retries(state, read)
+    return sorted((result for result in results if result.vm != SWEEPER), key=attrgetter("vm"))
 
 
-def decode_snapshot(vm: str, found: Versioned | Unreadable) -> Snapshot:
-    """The record in what a scan has ``found`` for ``vm``. Raises RecordError."""
-    if isinstance(found, Unreadable):
-        raise RecordError(found.why)
-    return Snapshot(found.version, decode(vm, found.version, found.value))
+def decode_snapshot(vm: str, stored: Versioned | Unreadable) -> Snapshot:
+    """Decode the value that a scan has returned for ``vm``. Raises `RecordError`."""
+    if isinstance(stored, Unreadable):
+        raise RecordError(stored.why)
+    return Snapshot(stored.version, decode(vm, stored.version, stored.value))
 
 
 def unreadable_status(vm: str, error: RecordError) -> VMStatus:
-    """The status of a VM whose record was refused by ``error``."""
+    """Return the status of a VM whose record could not be decoded."""
     return VMStatus(vm=vm, version=ABSENT, holders=(), waiters=(), mask=None, unreadable=str(error))
 
 
-def _judge(state: ClientState, values: Sequence[Entry]) -> Op[list[VMStatus]]:
-    """The status of each of them, in any order."""
-    views: list[tuple[str, Snapshot]] = []
-    judged: list[VMStatus] = []
-    for number, (vm, value) in enumerate(values):
-        if number % PAGE == PAGE - 1:
-            yield from perform(Wait(BREATH))
+def _build_statuses(state: ClientState, entries: Sequence[Entry]) -> Op[list[VMStatus]]:
+    """Decode the records, probe all their sessions at once, and return statuses in any order."""
+    snapshots: list[tuple[str, Snapshot]] = []
+    results: list[VMStatus] = []
+    for index, (vm, stored) in enumerate(entries):
+        if index % PAGE == PAGE - 1:
+            yield from perform(Wait(PAGE_PAUSE))
         try:
-            view = decode_snapshot(vm, value)
+            snapshot = decode_snapshot(vm, stored)
         except RecordError as error:
-            judged.append(unreadable_status(vm, error))
+            results.append(unreadable_status(vm, error))
             continue
-        views.append((vm, view))
-        if view.version > state.cache.stale_up_to.get(
-            vm, ABSENT
-        ):  # else it may be older than what is known
-            state.reconcile(vm, view.record)
-    if state.cleanup.interrupt_needed and state.waiting.receiver is HOUSEKEEPING:
-        state.cleanup.interrupt_needed = False
-        yield from perform(Interrupt())
-    sessions = frozenset[str]().union(*(view.record.sessions() for _, view in views))
+        snapshots.append((vm, snapshot))
+        if snapshot.version > state.cache.stale_up_to.get(vm, ABSENT):  # else it may be stale
+            state.reconcile(vm, snapshot.record)
+    yield from interrupt_if_needed(state)
+    sessions = frozenset[str]().union(*(snapshot.record.sessions() for _, snapshot in snapshots))
     remaining = (yield from perform(Remaining(sessions))) if sessions else {}
     alive = {session for session, seconds in remaining.items() if seconds > 0}
     wall = state.clock.wall()
-    for vm, view in views:
-        if len(judged) % PAGE == PAGE - 1:
-            yield from perform(Wait(BREATH))
-        judged.append(_status(vm, view, alive, wall))
-    return judged
+    for vm, snapshot in snapshots:
+        if len(results) % PAGE == PAGE - 1:
+            yield from perform(Wait(PAGE_PAUSE))
+        results.append(_status(vm, snapshot, alive, wall))
+    return results
 
 
 def job_status(holder: Holder, slot: Slot, wall: float, *, alive: bool) -> JobStatus:
-    """Of a job that is held."""
-    status = _of(holder.ticket, holder.since, wall, alive=alive)
+    """Return the status of a holder at the wall-clock time ``wall``."""
+    status = _ticket_status(holder.ticket, holder.since, wall, alive=alive)
     status = msgspec.structs.replace(status, slot=slot, token=holder.token)
     if not isinstance(holder, AsyncHolder):
         return status
-    gone = holder.owner_gone or (Left.ORPHANED if holder.outlives and not alive else None)
+    left = holder.owner_gone or (Left.ORPHANED if holder.outlives and not alive else None)
     return msgspec.structs.replace(
         status,
-        alive=alive and not gone,
+        alive=alive and not left,
         phase=holder.phase,
         progress=holder.progress,
         abort=holder.abort,
         on_owner_loss=holder.ticket.on_owner_loss,
-        left=gone,
+        left=left,
     )
 
 
 def waiter_status(
     ticket: Ticket, wall: float, *, alive: bool, waits_for: tuple[str, ...] = ()
 ) -> JobStatus:
-    """Of one that waits."""
-    status = _of(ticket, ticket.asked, wall, alive=alive)
+    """Return the status of a waiter at the wall-clock time ``wall``."""
+    status = _ticket_status(ticket, ticket.asked, wall, alive=alive)
     return msgspec.structs.replace(status, waits_for=waits_for)
 
 
-def _of(ticket: Ticket, since: float, wall: float, *, alive: bool) -> JobStatus:
+def _ticket_status(ticket: Ticket, since: float, wall: float, *, alive: bool) -> JobStatus:
     return JobStatus(
         job=job_name(ticket),
         slot=None,
@@ -209,11 +223,11 @@ def _of(ticket: Ticket, since: float, wall: float, *, alive: bool) -> JobStatus:
     )
 
 
-def _status(vm: str, view: Snapshot, alive: set[str], wall: float) -> VMStatus:
-    record = view.record
+def _status(vm: str, snapshot: Snapshot, alive: set[str], wall: float) -> VMStatus:
+    record = snapshot.record
     return VMStatus(
         vm=vm,
-        version=int(view.version),  # whatever it carries besides
+        version=int(snapshot.version),  # a backend may use a subclass of int
         holders=tuple(
             job_status(holder, slot, wall, alive=holder.ticket.session in alive)
             for slot, holder in record.holders()

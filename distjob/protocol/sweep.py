@@ -1,11 +1,12 @@
-"""What dead controllers have left on VMs for which nobody has asked since.
+"""Remove the tickets of expired sessions from VMs that no client is using.
 
-Whoever requests a job there takes it out in passing. But until then the VM looks busy, and perhaps
-nobody asks for years. So one client of each namespace sweeps now and then: the one that holds the
-job of `SWEEPER`, for as long as it lives. The others try to get that job, more rarely.
+Any request for a VM removes such tickets. But until then the VM looks busy, and the next request
+may never come. So one client in each namespace sweeps periodically: the one that holds the job of
+the reserved VM `SWEEPER`. It keeps that job while its session lives. The other clients try to get
+the job at longer intervals.
 
-A session that has ended never lives again, so nothing is taken from the living, however old the
-record is that was looked at.
+A session that has ended never comes back. So a sweep cannot remove a live ticket, however old the
+records are that it has scanned.
 """
 
 from __future__ import annotations
@@ -17,94 +18,88 @@ from math import inf
 import msgspec
 
 from distjob.errors import DistjobError, RecordError
-from distjob.protocol.admin import update_with_any_session
 from distjob.protocol.begin import JobSpec, begin_now
 from distjob.protocol.effects import Op, Within, perform
 from distjob.protocol.state import SWEEPER, ClientState
 from distjob.protocol.status import JobStatus, VMStatus, scan_statuses
-from distjob.protocol.update import GRACE, read_record
+from distjob.protocol.update import GRACE, no_edit, read_record, update_with_any_session
 from distjob.protocol.wait import probe
 from distjob.rules.jobs import Job
-from distjob.rules.record import JobRecord
 
 PERIOD = 60.0
-"""Seconds between two sweeps, at least."""
-TTLS = 6
-"""So many TTLs are between them, at least."""
-SHARE = 100
-"""Looking around takes one part in so many of the sweeper's time, at most."""
-_WISH = JobSpec("sweep", job=Job.MODIFY)
+"""Minimum time between two sweeps, in seconds."""
+PERIOD_IN_TTLS = 6
+"""Minimum time between two sweeps, in session TTLs."""
+PERIOD_IN_SCANS = 100
+"""Minimum time between two sweeps, as a multiple of the duration of the last scan."""
+_SWEEPER_SPEC = JobSpec("sweep", job=Job.MODIFY)
 
 
 def sweep(state: ClientState) -> Op[list[VMStatus]]:
-    """Void what ended sessions hold and wait for, on all VMs; each VM with that alone.
+    """Remove the tickets of all expired sessions. Return the affected VMs with only those tickets.
 
-    An async job that outlives its owner stays, an orphan; so does a record that can't be read.
-    Raises BackendUnavailable, OutcomeUnknown, ClientClosed.
+    An async job that outlives its owner stays, as an orphan. Unreadable records are skipped. Raises
+    `BackendUnavailable`, `OutcomeUnknown` or `ClientClosed`.
     """
-    found = yield from _look_around(state)
-    yield from _take_out(state, found)
-    return [vm for vm in found if not vm.idle]
+    candidates = yield from _find_candidates(state)
+    yield from _remove_expired(state, candidates)
+    return [status for status in candidates if not status.idle]
 
 
 def periodic_sweep(state: ClientState) -> Op[None]:
-    """Sweep, if this client is the namespace's sweeper or becomes it now."""
-    took = 0.0
+    """Sweep if this client is the sweeper or can become it, then schedule the next sweep."""
+    scan_duration = 0.0
     try:
-        if SWEEPER in state.holdings.by_vm or (yield from begin_now(state, SWEEPER, _WISH)):
-            yield from perform(Within(inf))  # that was to be answered soon, and a sweep takes long
-            begun = state.clock.monotonic()
+        if SWEEPER in state.holdings.by_vm or (yield from begin_now(state, SWEEPER, _SWEEPER_SPEC)):
+            yield from perform(Within(inf))  # lift the short deadline that the begin has set
+            started_at = state.clock.monotonic()
             try:
-                found = yield from _look_around(state)
+                candidates = yield from _find_candidates(state)
             finally:
-                took = state.clock.monotonic() - begun
-            yield from _take_out(state, found)
+                scan_duration = state.clock.monotonic() - started_at
+            yield from _remove_expired(state, candidates)
     except DistjobError:
-        pass  # whatever it is, the next turn comes
+        pass  # the next sweep tries again
     finally:
-        state.cleanup.sweep_at = next_sweep(state, took)
+        state.cleanup.schedule_sweep(next_sweep(state, scan_duration))
         state.cleanup.housekeeping_wakeup.set()
 
 
-def next_sweep(state: ClientState, took: float = 0.0) -> float:
-    """When it is this client's turn, on the local clock; of many clients each has another moment.
-
-    ``took``: seconds, to look around.
-    """
-    pause = max(PERIOD, TTLS * state.ttl, SHARE * took)
+def next_sweep(state: ClientState, scan_duration: float = 0.0) -> float:
+    """Return the time of this client's next sweep, on the local clock."""
+    delay = max(PERIOD, PERIOD_IN_TTLS * state.ttl, PERIOD_IN_SCANS * scan_duration)
     if SWEEPER not in state.holdings.by_vm:
-        pause *= 1 + 2 * zlib.crc32(f"{state.owner}{state.clock.wall()}".encode()) / 2**32
-    return state.clock.monotonic() + pause
+        # Jitter between 1 and 3. It comes from a hash because the protocol must be deterministic.
+        delay *= 1 + 2 * zlib.crc32(f"{state.owner}{state.clock.wall()}".encode()) / 2**32
+    return state.clock.monotonic() + delay
 
 
-def _look_around(state: ClientState) -> Op[list[VMStatus]]:
-    there = yield from scan_statuses(state)
-    found = [(vm, _of_the_dead(vm)) for vm in there if not vm.unreadable]
-    return [dead for vm, dead in found if vm.idle or not dead.idle]
+def _find_candidates(state: ClientState) -> Op[list[VMStatus]]:
+    """Return the VMs with expired tickets, listing only those, and the idle VMs with a record."""
+    statuses = yield from scan_statuses(state)
+    pairs = [(status, _only_expired(status)) for status in statuses if not status.unreadable]
+    return [expired for status, expired in pairs if status.idle or not expired.idle]
 
 
-def _take_out(state: ClientState, found: list[VMStatus]) -> Op[None]:
-    for vm in found:
+def _remove_expired(state: ClientState, candidates: list[VMStatus]) -> Op[None]:
+    for status in candidates:
         state.check_open()
-        ended = frozenset(job.session for job in (*vm.holders, *vm.waiters))
-        with suppress(RecordError):  # damaged since
-            if vm.idle:  # somebody is to be told of his eviction, and may have died
+        ended = frozenset(job.session for job in (*status.holders, *status.waiters))
+        with suppress(RecordError):  # the record was damaged after the scan
+            if status.idle:  # the record has only eviction notices, whose sessions may have ended
                 yield from perform(Within(state.clock.monotonic() + 2 * GRACE))
-                view = yield from read_record(state, vm.vm)
-                ended, _ = yield from probe(state, view.record.sessions())
+                snapshot = yield from read_record(state, status.vm)
+                ended, _ = yield from probe(state, snapshot.record.sessions())
             if ended:
-                yield from update_with_any_session(state, vm.vm, _nothing_else, ended)
+                yield from update_with_any_session(state, status.vm, no_edit, ended)
 
 
-def _of_the_dead(vm: VMStatus) -> VMStatus:
-    holders, waiters = (tuple(filter(_is_expired, jobs)) for jobs in (vm.holders, vm.waiters))
-    return msgspec.structs.replace(vm, holders=holders, waiters=waiters)
+def _only_expired(status: VMStatus) -> VMStatus:
+    holders = tuple(filter(_is_expired, status.holders))
+    waiters = tuple(filter(_is_expired, status.waiters))
+    return msgspec.structs.replace(status, holders=holders, waiters=waiters)
 
 
 def _is_expired(job: JobStatus) -> bool:
-    """One without an owner is nobody's: it waits for who adopts it."""
+    """Return whether to remove the job. An async job without an owner stays for adoption."""
     return not job.alive and not job.left
-
-
-def _nothing_else(record: JobRecord) -> tuple[JobRecord, None]:
-    return record, None

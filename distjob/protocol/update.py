@@ -1,12 +1,22 @@
-"""Every change of a record goes through `change`: one compare-and-set, repeated until it holds.
+"""The compare-and-set loop through which every change of a record goes.
 
-It starts from what this client saw last (nothing seen: an idle VM), so that the usual begin and
-end are one round trip. A commit whose reply never came is settled first, by tries.py: then the
-record is read, and the edit decides on what is certain. It knows no rule of jobs: the edit does.
+`update_record` applies an *edit*, a pure function, to the last known record and commits the result.
+Without a known record it assumes that the VM is idle, so an uncontended begin or end takes one
+round trip. After a conflict it applies the edit again to the record that the store has returned.
+The loop knows no rules about jobs; the edit does.
 
-A record that is too large for the store must not block its VM. So the commit is repeated without
-the newest waiters, which then request their jobs again. Only a change that adds a waiter, or that
-is too large even with an empty queue, raises `RecordError`.
+**In-doubt commits.** A commit is in doubt if its reply was lost or its sender was cancelled. It may
+be applied much later, when the VM is idle again and the expected version matches by chance. So the
+loop first *settles* the session. After that, the commit either shows in the record or will never be
+applied. Then the loop reads the record and runs the edit again. The end of a session also settles
+its commits.
+
+**Contention.** After repeated conflicts, a change that only joins or leaves the queue is appended
+to the record as a log entry, which needs no version check; see rules/tail.py.
+
+**Size limit.** A record that is too large for the store must not block its VM. So the commit is
+repeated without the newest waiters, which then request their jobs again. Only a change that adds a
+waiter, or that is too large even with an empty queue, raises `RecordError`.
 """
 
 from __future__ import annotations
@@ -18,7 +28,17 @@ import msgspec
 
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
 from distjob.hooks import Fate
-from distjob.protocol.effects import Append, Commit, Interrupt, Op, Read, Settle, Wait, perform
+from distjob.protocol.effects import (
+    Append,
+    Commit,
+    Interrupt,
+    Op,
+    Read,
+    Settle,
+    Wait,
+    Within,
+    perform,
+)
 from distjob.protocol.state import HOUSEKEEPING, IDLE, ClientState, Session, Snapshot
 from distjob.protocol.state.cache import MAX_RECORD_AGE
 from distjob.protocol.state.locks import LockTimeout, LockToken
@@ -33,192 +53,248 @@ from distjob.store import Committed, Marked, Paused, Reply, Settled, Stale, Vers
 
 R = TypeVar("R")
 
+Edit: TypeAlias = Callable[[JobRecord], tuple[JobRecord, R]]
+"""Maps a record to the next record and a result. Returning the same object means "no change"."""
+
+NO_SESSIONS: frozenset[str] = frozenset()
+
+ENDED_BY_STORE = "the store ended the session"
+"""The loss reason of a session that the store no longer knows."""
+
+GRACE = 1.0
+"""Seconds for which a call that does not wait for a job retries while the store is unreachable."""
+RETRY_PERIOD = 2.0
+"""Seconds for which `with_retries` retries: about the time that a cluster needs for an election."""
 LONG_QUEUE = 4
-"""So many wait in a long line."""
+"""The number of waiters from which a queue counts as long."""
 MAX_DROPPED_WAKEUPS = 32
 """How many of the sessions that a commit drops for lack of room it wakes.
 
 Wake-ups count towards the size of a commit. The other sessions poll within half a TTL.
 """
-RETRY_PERIOD = 2.0
-"""Seconds for which a question is asked anew: about what servers need to elect a leader."""
 
 
-def with_retries(state: ClientState, question: Callable[[], Op[R]]) -> Op[R]:
-    """What is answered to ``question``, which nobody minds being asked twice.
+class SessionEnded(Exception):
+    """The operation's own session has ended."""
 
-    It is asked anew while the store can't answer, for `ELECTION`. Raises BackendUnavailable.
+    def __init__(self, maybe_applied: tuple[Any, ...] = ()) -> None:
+        super().__init__()
+        self.maybe_applied = maybe_applied
+        """See `UpdateResult.maybe_applied`."""
+
+
+class UpdateResult(msgspec.Struct, Generic[R], frozen=True):
+    """The outcome of `update_record`."""
+
+    snapshot: Snapshot
+    """The record after the update."""
+    result: R
+    """The result of the last run of the edit."""
+    committed: bool
+    """True if the last run was committed.
+
+    False if the edit had nothing to change in a record that the store returned during this call.
     """
-    until, failures = state.clock.monotonic() + RETRY_PERIOD, 0
+    maybe_applied: tuple[R, ...]
+    """The results of earlier runs whose commit got no reply, and after which the record changed."""
+
+
+def update_record(
+    state: ClientState,
+    session: Session,
+    vm: str,
+    edit: Edit[R],
+    *,
+    deadline: float,
+    ended: frozenset[str] = NO_SESSIONS,
+    require_lock: bool = False,
+) -> Op[UpdateResult[R]]:
+    """Apply ``edit`` to the record of ``vm`` atomically, and wake the affected sessions.
+
+    Args:
+        state: The client's state.
+        session: The session in whose name the commit is sent.
+        vm: The VM's name.
+        edit: The change. It runs again after each conflict.
+        deadline: Until when to retry while the store is unreachable, on the local clock. There is
+            always at least one retry.
+        ended: Sessions that are known to have ended. The same commit removes their tickets.
+        require_lock: Fail if the VM's local lock is not free by the deadline. By default the update
+            then goes on without the lock.
+
+    Raises:
+        SessionEnded: ``session`` has ended.
+        BackendUnavailable: The store is unreachable. Nothing was changed.
+        ClientClosed: The store was closed. Nothing was changed.
+        OutcomeUnknown: A commit may have been applied. It stays in `Session.in_doubt` until the
+            session is settled.
+        RecordError: The record is unreadable or too large.
+        LockTimeout: See ``require_lock``.
+    """
+    token = LockToken()
+    try:
+        if lock_free := state.locks.acquire(vm, token):
+            yield from perform(Wait(max(0.0, deadline - state.clock.monotonic()), lock_free))
+            if require_lock and not state.locks.is_owner(vm, token):
+                raise LockTimeout
+        else:
+            state.cache.pop_early_wakeup(vm)  # left over from an earlier update
+        return (yield from _update_loop(state, session, vm, edit, deadline=deadline, ended=ended))
+    finally:
+        try:
+            state.locks.release(vm, token)
+        except BaseException:  # a signal handler interrupted the release
+            state.locks.release(vm, token)
+            raise
+
+
+def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
+    state: ClientState,
+    session: Session,
+    vm: str,
+    edit: Edit[R],
+    *,
+    deadline: float,
+    ended: frozenset[str],
+) -> Op[UpdateResult[R]]:
+    snapshot = state.cache.snapshots.get(vm) or state.cache.pop_recent(vm)
+    from_store = must_read = False  # from_store: the snapshot is not from the cache
+    retry: RetryState[R] = RetryState(state, session, vm, deadline)
     while True:
         try:
-            return (yield from question())
-        except BackendUnavailable:
-            failures += 1
-            if state.clock.monotonic() + _pause(failures) >= until:
-                raise
-        yield from perform(Wait(_pause(failures)))
-
-
-def _pause(failures: int) -> float:
-    return min(0.02 * 2 ** min(failures, 5), 0.5)
-
-
-def settle(session: Session) -> Op[None]:
-    """Bring all commits that are in doubt to an end. Raises BackendUnavailable."""
-    doubted = session.in_doubt_count
-    yield from perform(Settle(session.id))
-    session.mark_settled(doubted)
+            if vm in session.in_doubt:
+                yield from settle(session)
+            if must_read or retry.unanswered:
+                snapshot, from_store, must_read = (yield from read_record(state, vm)), True, False
+                retry.note_read(snapshot.version)
+            wall = state.clock.wall()
+            old = pause(snapshot.record) if state.paused() else snapshot.record
+            record = old.evict(ended, wall=wall) if ended else old
+            new, result = edit(record.promote(wall))  # appended requests may be ready to start
+            if new is old and not retry.must_rewrite(old) and not retry.must_notify(snapshot):
+                # Another operation's commit may have become in doubt since the read.
+                if from_store and vm not in session.in_doubt:
+                    return UpdateResult(
+                        snapshot, result, committed=False, maybe_applied=retry.maybe_applied
+                    )
+                must_read = True
+                continue
+            new = retry.fit(snapshot.record, resume(new))
+            request = retry.build_request(snapshot, new, ended)
+            reply = yield from retry.send(request, snapshot.version, result)
+        except (BackendUnavailable, ClientClosed) as error:
+            yield from retry.back_off(error)
+            continue
+        except RecordError as error:
+            retry.make_room(error, from_store=from_store)
+            must_read = not from_store
+            continue
+        if isinstance(reply, Committed):
+            if ended:  # the jobs of this client's own sessions were already reported as lost
+                own = {lost.id for lost in state.sessions.lost}
+                _emit_evictions(state, vm, snapshot.record, ended - own)
+            snapshot = IDLE if new.idle else Snapshot(reply.version, new.at(reply.version))
+            state.observe(vm, snapshot, reply.version)
+            return UpdateResult(snapshot, result, committed=True, maybe_applied=retry.maybe_applied)
+        if isinstance(reply, Stale | Versioned):  # a conflict, or the record after our append
+            snapshot, from_store = _decode_reply(vm, reply), True
+            state.observe(vm, snapshot)
+            yield from interrupt_if_needed(state)
+            retry.note_conflict(snapshot.record, wall)
+        elif isinstance(reply, Paused):  # the next attempt makes the same change without a grant
+            state.note_pause(reply.seconds, reply.why)
+        elif isinstance(reply, Settled):
+            continue  # another operation settled the session; nothing was changed
+        elif session.id in reply.sessions:
+            raise SessionEnded(retry.maybe_applied)
+        else:
+            ended |= reply.sessions
 
 
 class RetryState(Generic[R]):
-    """How often a change has failed, and what follows: the next try, a pause, or an error."""
+    """The history of one `update_record` call, which decides the form of its next attempt."""
 
     __slots__ = (
-        *(
-            "appended",
-            "doubted",
-            "failures",
-            "state",
-            "refused",
-            "session",
-            "maybe_applied",
-            "until",
-            "vm",
-        ),
-        *("_dropped", "_excess", "_expected", "_found", "_queued", "_size", "unreplicated"),
+        "_dropped",
+        "_excess",
+        "_sent_size",
+        "_sent_waiters",
+        "_unanswered_result",
+        "_unanswered_version",
+        "appended",
+        "conflicts",
+        "deadline",
+        "failures",
+        "maybe_applied",
+        "session",
+        "state",
+        "unanswered",
+        "unreplicated",
+        "vm",
     )
-    _found: R
+    _unanswered_result: R
+    _unanswered_version: int
 
-    def __init__(self, state: ClientState, session: Session, vm: str, until: float) -> None:
+    def __init__(self, state: ClientState, session: Session, vm: str, deadline: float) -> None:
         self.state = state
         self.session = session
         self.vm = vm
-        self.until = until
+        self.deadline = deadline
         self.failures = 0
-        self.doubted = False
-        """The last commit was not answered, and the record was not read since it was settled."""
+        """How often the store was unreachable."""
+        self.unanswered = False
+        """The last commit got no reply, and the record has not been read since the settle."""
         self.maybe_applied: tuple[R, ...] = ()
-        """As `Changed.maybe_applied`."""
+        """See `UpdateResult.maybe_applied`."""
         self.unreplicated: AsyncHolder | None = None
-        """The async job of the last commit that needs the replicas; see `rewrites`."""
-        self.refused = 0
-        """How often another was first."""
+        """The async job of the last commit that needs the replicas; see `must_rewrite`."""
+        self.conflicts = 0
+        """The weighted number of conflicts; see `note_conflict`."""
         self.appended = False
-        """This change has sent an append, and no commit has found a later write."""
+        """This update has sent an append, and no commit has found a later write."""
         self._excess = 0
         """How many waiters the next commit drops so that the record fits."""
         self._dropped: Sequence[Ticket] = ()
-        self._size = self._queued = 0
+        self._sent_size = self._sent_waiters = 0
         """The bytes and the waiters in the last commit. The size is 0 once it is answered."""
 
-    def overtaken(self, record: JobRecord, sent: float) -> None:
-        """Another was first, who has made this of the record. ``sent``: our try, by the wall clock.
+    def note_conflict(self, record: JobRecord, sent_at: float) -> None:
+        """Count a conflict. ``record`` is the winner's; ``sent_at`` is our wall-clock send time.
 
-        Once is usual, as the first try is for an idle VM. It counts twice if the next would fare no
-        better: another came at the same moment, so more are under way; or the line is long and
-        moves, so those who have just had the job know the record, and would always be first. Where
-        clocks differ this is judged wrongly, which costs a round trip.
+        One conflict is normal, because the first attempt assumes an idle VM. A conflict counts
+        twice if the next attempt would probably fail, too:
+
+        - Another request arrived at the same moment, so more are likely to be in flight.
+        - The queue is long and moving, so recent holders know the record and would always win.
+
+        Clock skew can mislead this estimate, which costs one round trip.
         """
-        near = 2 * (self.state.clock.wall() - sent)
-        lately = max(near, MAX_RECORD_AGE) if len(record.queue) >= LONG_QUEUE else near
-        if not record.queue:  # who comes just after a grant may well be the only one
-            lately = near / 8
-        came = any(abs(ticket.asked - sent) < near for ticket in record.queue[-1:])
-        moved = any(abs(holder.since - sent) < lately for holder in record.owners())
-        self.refused += 2 if came or moved else 1
+        window = 2 * (self.state.clock.wall() - sent_at)
+        grant_window = max(window, MAX_RECORD_AGE) if len(record.queue) >= LONG_QUEUE else window
+        if not record.queue:  # a request that arrives just after a grant may be the only one
+            grant_window = window / 8
+        just_joined = any(abs(ticket.asked - sent_at) < window for ticket in record.queue[-1:])
+        just_granted = any(abs(holder.since - sent_at) < grant_window for holder in record.owners())
+        self.conflicts += 2 if just_joined or just_granted else 1
 
     def is_contended(self, old: JobRecord, new: JobRecord) -> bool:
-        """Whether so many change the record that comparing takes long.
+        """Return whether contention is so high that an append is better than compare-and-set.
 
-        Else a commit is better: it tells the holder of whoever comes, whose end is not refused
-        then, and it packs the line. Where few may wait, comparing keeps to that.
+        A commit is otherwise preferable. It notifies the holder of the new waiter, so that the
+        holder's end does not conflict, and it compacts the queue. Only a commit can enforce
+        ``max_queued``.
 
         A client that leaves a long queue appends after one conflict, because it also has to send
         the commit that notifies the next waiter.
         """
         leaves_long_queue = LONG_QUEUE <= len(new.queue) < len(old.queue)
-        return self.refused > (0 if leaves_long_queue else 1) and not self.state.max_queued
+        return self.conflicts > (0 if leaves_long_queue else 1) and not self.state.max_queued
 
-    def must_notify(self, view: Snapshot) -> bool:
-        """Return whether this change must commit the tail to wake waiters; see rules/tail.py."""
-        return self.appended and bool(sessions_to_notify(self.vm, view.value))
+    def must_notify(self, snapshot: Snapshot) -> bool:
+        """Return whether this update must commit the appended log entries to wake waiters."""
+        return self.appended and bool(sessions_to_notify(self.vm, snapshot.value))
 
-    def make_room(self, error: RecordError, *, current: bool) -> None:
-        """Prepare a smaller commit if the last one was too large; otherwise raise ``error``.
-
-        ``current``: the record came from the store during this change. If it came from a cache,
-        no waiter is dropped yet: the caller reads the record first.
-        """
-        size, self._size = self._size, 0
-        if not size or not (error.too_large or size > self.state.max_record_size):
-            raise error
-        if current:
-            if not self._queued:
-                raise error
-            self._excess += 1 + self._excess // 4
-
-    def fit(self, old: JobRecord, new: JobRecord) -> JobRecord:
-        """Return ``new`` without the waiters for which the store has no room.
-
-        Raises:
-            RecordError: There is no room for the waiter that this change adds.
-        """
-        self._dropped = new.overflow(self._excess) if self._excess else ()
-        if not self._dropped:
-            return new
-        ids = {ticket.id for ticket in self._dropped}
-        if not ids.issubset(ticket.id for ticket in old.queue):
-            msg = f"VM {self.vm!r}: its record has no room for another waiter; try again later"
-            raise RecordError(msg, too_large=True)
-        return new.part(ids)
-
-    def request(self, view: Snapshot, new: JobRecord, ended: frozenset[str]) -> Append | Commit:
-        """What makes the record that was seen into the ``new`` one; the ``ended`` hear nothing."""
-        author = self.session.id
-        # Waiters that a pause keeps waiting must know it: they claim their jobs when it ends.
-        delayed = due(new) if self.state.pauses else ()
-        if (
-            not delayed
-            and self._may_append(view, new)
-            and (line := line_of(view.record, new, author))
-        ):
-            self.appended = True
-            return Append(self.vm, line, author)
-        wake = woken(view.record, new, author) | sessions_to_notify(self.vm, view.value)
-        if delayed:
-            wake |= {ticket.session for ticket in delayed}
-        if self._dropped:
-            gone = {ticket.session for ticket in self._dropped} - new.sessions()
-            wake -= frozenset(sorted(gone)[MAX_DROPPED_WAKEUPS:])
-        value = self._value(view.record, new)
-        self._size, self._queued = len(value or b""), len(new.queue)
-        return Commit(self.vm, view.version, value, author, wake - ended)
-
-    def _may_append(self, view: Snapshot, new: JobRecord) -> bool:
-        """Return whether to append. The store does not check the size of an append.
-
-        So waiters join by append only up to half the size limit. The other half is for the appends
-        that other clients send at the same time.
-        """
-        if self._dropped or not self.is_contended(view.record, new):
-            return False
-        joins = len(new.queue) > len(view.record.queue)
-        return not joins or len(view.value or b"") < self.state.max_record_size / 2
-
-    def _value(self, old: JobRecord, new: JobRecord) -> bytes | None:
-        """Encode ``new``, with marks if the store can lose writes."""
-        value = encode(new)
-        if value is None or not self.state.pauses:
-            return value
-        marked = Marked(value)
-        marked.exclusive = grants(new)
-        if needs_replicas(old, new):
-            self.unreplicated = new.async_
-        marked.replicated = self.unreplicated is not None
-        return marked
-
-    def rewrites(self, record: JobRecord) -> bool:
+    def must_rewrite(self, record: JobRecord) -> bool:
         """Return whether ``record`` must be written again although the edit changes nothing.
 
         This is so if an unanswered commit needed the replicas: a read shows only that the primary
@@ -231,256 +307,273 @@ class RetryState(Generic[R]):
         msg = "the store did not confirm a change of the async job, which has ended or was lost"
         raise OutcomeUnknown(f"VM {self.vm!r}: {msg}", vm=self.vm)
 
-    def send(self, change: Append | Commit, expected: int, found: R) -> Op[Reply | Versioned]:
-        """Send what the edit has made of the record of that version, in which it found that."""
+    def make_room(self, error: RecordError, *, from_store: bool) -> None:
+        """Prepare a smaller commit if the last one was too large; otherwise raise ``error``.
+
+        ``from_store`` means that the record came from the store during this update. If it came from
+        the cache, no waiter is dropped yet: the caller reads the record first.
+        """
+        size, self._sent_size = self._sent_size, 0
+        if not size or not (error.too_large or size > self.state.max_record_size):
+            raise error
+        if from_store:
+            if not self._sent_waiters:
+                raise error
+            self._excess += 1 + self._excess // 4
+
+    def fit(self, old: JobRecord, new: JobRecord) -> JobRecord:
+        """Return ``new`` without the waiters for which the store has no room.
+
+        Raises:
+            RecordError: There is no room for the waiter that this update adds.
+        """
+        self._dropped = new.overflow(self._excess) if self._excess else ()
+        if not self._dropped:
+            return new
+        ids = {ticket.id for ticket in self._dropped}
+        if not ids.issubset(ticket.id for ticket in old.queue):
+            msg = f"VM {self.vm!r}: its record has no room for another waiter; try again later"
+            raise RecordError(msg, too_large=True)
+        return new.part(ids)
+
+    def build_request(
+        self, snapshot: Snapshot, new: JobRecord, ended: frozenset[str]
+    ) -> Append | Commit:
+        """Return the request that turns ``snapshot`` into ``new``. It wakes none of ``ended``."""
+        author = self.session.id
+        # Waiters that a pause keeps waiting must know it: they claim their jobs when it ends.
+        delayed = due(new) if self.state.pauses else ()
+        if (
+            not delayed
+            and self._may_append(snapshot, new)
+            and (log_entry := line_of(snapshot.record, new, author))
+        ):
+            self.appended = True
+            return Append(self.vm, log_entry, author)
+        wake = woken(snapshot.record, new, author) | sessions_to_notify(self.vm, snapshot.value)
+        if delayed:
+            wake |= {ticket.session for ticket in delayed}
+        if self._dropped:
+            dropped_sessions = {ticket.session for ticket in self._dropped} - new.sessions()
+            wake -= frozenset(sorted(dropped_sessions)[MAX_DROPPED_WAKEUPS:])
+        value = self._encode(snapshot.record, new)
+        self._sent_size, self._sent_waiters = len(value or b""), len(new.queue)
+        return Commit(self.vm, snapshot.version, value, author, wake - ended)
+
+    def _may_append(self, snapshot: Snapshot, new: JobRecord) -> bool:
+        """Return whether to append. The store does not check the size of an append.
+
+        So waiters join by append only up to half the size limit. The other half is for the appends
+        that other clients send at the same time.
+        """
+        if self._dropped or not self.is_contended(snapshot.record, new):
+            return False
+        joins = len(new.queue) > len(snapshot.record.queue)
+        return not joins or len(snapshot.value or b"") < self.state.max_record_size / 2
+
+    def _encode(self, old: JobRecord, new: JobRecord) -> bytes | None:
+        """Encode ``new``. For a store that can lose writes, mark what the value needs from it."""
+        value = encode(new)
+        if value is None or not self.state.pauses:
+            return value
+        marked = Marked(value)
+        marked.exclusive = grants(new)
+        if needs_replicas(old, new):
+            self.unreplicated = new.async_
+        marked.replicated = self.unreplicated is not None
+        return marked
+
+    def send(self, request: Append | Commit, version: int, result: R) -> Op[Reply | Versioned]:
+        """Send ``request``, and mark it as in doubt if no reply arrives.
+
+        The edit ran on the record at ``version`` and returned ``result``.
+        """
         try:
-            reply: Reply | Versioned = yield change
-            self._size = 0
+            reply: Reply | Versioned = yield request
+            self._sent_size = 0
             if isinstance(reply, Stale):
                 self.appended, self._excess = False, 0
             return reply
         except (ClientClosed, RecordError):
             raise
         except BackendUnavailable as error:
-            self._size = 0
+            self._sent_size = 0
             if error.unanswered:
-                self.doubted, self._expected, self._found = True, expected, found
+                self.unanswered = True
+                self._unanswered_version, self._unanswered_result = version, result
                 self.session.mark_in_doubt(self.vm)
             raise
-        except BaseException:  # cancelled while it was under way
+        except BaseException:  # cancelled while the request was in flight
             self.session.mark_in_doubt(self.vm)
             raise
 
-    def looked(self, version: int) -> None:
-        """The record was read. If it has changed, a commit that was in doubt may have done it."""
-        if self.doubted and version != self._expected:
-            self.maybe_applied += (self._found,)
-        self.doubted = False
+    def note_read(self, version: int) -> None:
+        """Process a read: if the version has changed, the unanswered commit may be the cause."""
+        if self.unanswered and version != self._unanswered_version:
+            self.maybe_applied += (self._unanswered_result,)
+        self.unanswered = False
 
-    def failed(self, error: BackendUnavailable | ClientClosed) -> Op[None]:
-        """The store did not answer. At least one more try, as a pooled connection may be dead.
+    def back_off(self, error: BackendUnavailable | ClientClosed) -> Op[None]:
+        """Sleep before the next attempt, or raise if the deadline has passed or the store is closed.
 
-        No more, if the store was closed with its client.
+        The first failure is always retried at once, because a pooled connection may be dead.
         """
         if isinstance(error, BackendUnavailable):
             self.failures += 1
             if self.failures == 1:
                 return
-            if self.state.clock.monotonic() < self.until:
-                yield from perform(Wait(_pause(self.failures)))
+            if self.state.clock.monotonic() < self.deadline:
+                yield from perform(Wait(_backoff(self.failures)))
                 return
-        if self.doubted or self.maybe_applied:
+        if self.unanswered or self.maybe_applied:
             raise OutcomeUnknown(f"VM {self.vm!r}: {error}", vm=self.vm) from error
         raise error
 
 
-Edit: TypeAlias = Callable[[JobRecord], tuple[JobRecord, R]]
-"""From a record to the next, and what was found in it; the same object means: nothing to change."""
-
-NO_SESSIONS: frozenset[str] = frozenset()
-
-GRACE = 1.0
-"""Seconds that a store which does not answer is given by a call that does not wait for its job."""
-
-
-class SessionEnded(Exception):
-    """The store says that the author's own session has ended."""
-
-    def __init__(self, maybe_applied: tuple[Any, ...] = ()) -> None:
-        super().__init__()
-        self.maybe_applied = maybe_applied
-        """As `Changed.maybe_applied`."""
-
-
-class UpdateResult(msgspec.Struct, Generic[R], frozen=True):
-    """How a change came out."""
-
-    snapshot: Snapshot
-    result: R
-    """What the edit found in the record that it was made of, or that needs no change."""
-    committed: bool
-    """A commit of this call made it. If not, the edit found nothing to change, on a record that
-    the store gave in this call.
-    """
-    maybe_applied: tuple[R, ...]
-    """What the edit found in earlier tries of this call whose reply was lost, and which may have
-    been made: the record has changed since.
-    """
-
-
-def lose_session(state: ClientState, session: Session, why: str) -> Op[None]:
-    """The session has ended: let the heart know, and who waits, whoever of them receives."""
-    state.lose_session(session, why)
-    yield from perform(Interrupt())
-
-
-def live_session(state: ClientState, until: float) -> Op[Session]:
-    """The session, waiting for the heart to open one; raises BackendUnavailable, ClientClosed."""
-    while True:
-        state.check_open()
-        session = state.session
-        if session is not None and session.is_valid(state.clock.monotonic()):
-            return session
-        if session is not None:  # woken from a sleep before the heart was
-            yield from lose_session(state, session, session.timeout_reason)
-        seconds = until - state.clock.monotonic()
-        if seconds <= 0:
-            raise BackendUnavailable(
-                "this client's session has ended and the store has not opened another yet"
-                f"{state.sessions.error_suffix}"
-            )
-        yield from perform(Wait(seconds, state.sessions.ready))
-
-
-def update_record(
-    state: ClientState,
-    session: Session,
-    vm: str,
-    edit: Edit[R],
-    *,
-    deadline: float,
-    ended: frozenset[str] = NO_SESSIONS,
-    in_turn: bool = False,
-) -> Op[UpdateResult[R]]:
-    """Make ``edit`` of ``vm``'s record hold, and wake whom it concerns.
-
-    ``ended``: sessions known to have ended, evicted in the same commit. While the store can't be
-    reached it tries again until ``until``, at least once. ``in_turn``: raise NoTurn if others of
-    this client have had the VM until then; else it goes on all the same.
-
-    Raises SessionEnded; BackendUnavailable, ClientClosed (nothing was changed), OutcomeUnknown,
-    RecordError. A commit of which nobody knows stays in doubt (`Session.doubts`).
-    """
-    until = deadline
-    mine = LockToken()
-    try:
-        if turn := state.locks.acquire(vm, mine):
-            yield from perform(Wait(max(0.0, until - state.clock.monotonic()), turn))
-            if in_turn and not state.locks.is_owner(vm, mine):
-                raise LockTimeout
-        else:
-            state.cache.early_wakeups.pop(vm, None)
-        return (yield from _update_record(state, session, vm, edit, until=until, ended=ended))
-    finally:
-        try:
-            state.locks.release(vm, mine)
-        except BaseException:  # out of a signal's handler
-            state.locks.release(vm, mine)
-            raise
-
-
-def _update_record(  # noqa: C901, PLR0912  one branch for each reply of the store
-    state: ClientState,
-    session: Session,
-    vm: str,
-    edit: Edit[R],
-    *,
-    until: float,
-    ended: frozenset[str],
-) -> Op[UpdateResult[R]]:
-    view = state.cache.snapshots.get(vm) or state.cache.pop_recent(vm)
-    certain = must_read = False
-    tries: RetryState[R] = RetryState(state, session, vm, until)
-    while True:
-        try:
-            if vm in session.in_doubt:
-                yield from settle(session)
-            if must_read or tries.doubted:
-                view, certain, must_read = (yield from read_record(state, vm)), True, False
-                tries.looked(view.version)
-            wall = state.clock.wall()
-            old = pause(view.record) if state.paused() else view.record
-            record = old.evict(ended, wall=wall) if ended else old
-            new, found = edit(record.promote(wall))  # requests of a tail may start
-            if new is old and not tries.rewrites(old) and not tries.must_notify(view):
-                if certain and vm not in session.in_doubt:  # no commit was given up since the look
-                    return UpdateResult(
-                        view, found, committed=False, maybe_applied=tries.maybe_applied
-                    )
-                must_read = True
-                continue
-            new = tries.fit(view.record, resume(new))
-            sent = tries.request(view, new, ended)
-            reply = yield from tries.send(sent, view.version, found)
-        except (BackendUnavailable, ClientClosed) as error:
-            yield from tries.failed(error)
-            continue
-        except RecordError as error:
-            tries.make_room(error, current=certain)
-            must_read = not certain
-            continue
-        if isinstance(reply, Committed):
-            if ended:  # our own were told of when they were lost
-                _tell(
-                    state, vm, view.record, ended - {session.id for session in state.sessions.lost}
-                )
-            view = IDLE if new.idle else Snapshot(reply.version, new.at(reply.version))
-            state.observe(vm, view, reply.version)
-            return UpdateResult(view, found, committed=True, maybe_applied=tries.maybe_applied)
-        if isinstance(reply, Stale | Versioned):  # another was first; or it has our line now
-            view, certain = _view(vm, reply), True
-            yield from observe(state, vm, view)
-            tries.overtaken(view.record, wall)
-        elif isinstance(reply, Paused):  # the next try makes the same change without a grant
-            state.paused_until, state.pause_reason = (
-                state.clock.monotonic() + reply.seconds,
-                reply.why,
-            )
-        elif isinstance(reply, Settled):
-            continue  # by another task of this session; nothing was changed
-        elif session.id in reply.sessions:
-            raise SessionEnded(tries.maybe_applied)
-        else:
-            ended |= reply.sessions
-
-
-def _tell(state: ClientState, vm: str, record: JobRecord, ended: frozenset[str]) -> None:
-    """The hooks, of each that was taken out of ``record``; one that held two slots is one."""
+def _emit_evictions(state: ClientState, vm: str, record: JobRecord, ended: frozenset[str]) -> None:
+    """Queue one hook event for each ticket of the ``ended`` sessions, even if it has two slots."""
     holders = {holder.ticket.id: holder for holder in record.owners()}
     for holder in holders.values():
         if holder.ticket.session in ended:
-            outlives = isinstance(holder, AsyncHolder) and holder.outlives
-            fate: Fate = "orphaned" if outlives else "ended"
+            orphaned = isinstance(holder, AsyncHolder) and holder.outlives
+            fate: Fate = "orphaned" if orphaned else "ended"
             state.outbox.emit_evicted(vm, holder.ticket, holder.since, holder.token, fate)
     for ticket in record.queue:
         if ticket.session in ended:
             state.outbox.emit_evicted(vm, ticket, ticket.asked, 0, "ended")
 
 
-def removal_edit(state: ClientState, ticket_id: str, *, detaches: bool) -> Edit[None]:
-    """Take a ticket out that nobody has any more; what it has adopted stays, without an owner."""
+def update_with_any_session(
+    state: ClientState, vm: str, edit: Edit[R], ended: frozenset[str] = NO_SESSIONS
+) -> Op[UpdateResult[R]]:
+    """Run `update_record` with the current session; if that ends, repeat with the next one."""
+    deadline = state.clock.monotonic() + GRACE
+    yield from perform(Within(deadline + GRACE))
+    maybe_applied: tuple[R, ...] = ()
+    while True:
+        try:
+            session = yield from live_session(state, deadline)
+            update = yield from update_record(
+                state, session, vm, edit, deadline=deadline, ended=ended
+            )
+        except SessionEnded as error:
+            maybe_applied += error.maybe_applied
+            yield from lose_session(state, session, ENDED_BY_STORE)
+        except (BackendUnavailable, ClientClosed) as error:
+            if maybe_applied:  # a commit of the previous session may have been applied
+                raise OutcomeUnknown(f"VM {vm!r}: {error}", vm=vm) from error
+            raise
+        else:
+            maybe_applied += update.maybe_applied
+            return msgspec.structs.replace(update, maybe_applied=maybe_applied)
 
-    def drop(record: JobRecord) -> tuple[JobRecord, None]:
+
+# -- common edits ------------------------------------------------------------------------------
+
+
+def no_edit(record: JobRecord) -> tuple[JobRecord, None]:
+    """Change nothing. The update still removes ended sessions and grants jobs that can start."""
+    return record, None
+
+
+def removal_edit(state: ClientState, ticket_id: str, *, detaches: bool) -> Edit[None]:
+    """Return an edit that removes a ticket. With ``detaches``, its async job stays, unowned."""
+
+    def edit(record: JobRecord) -> tuple[JobRecord, None]:
         wall = state.clock.wall()
         if detaches:
             return detach(record, ticket_id, wall=wall) or record, None
         return clear(record, ticket_id, wall=wall), None
 
-    return drop
+    return edit
 
 
-def abandon_later(
-    state: ClientState, vm: str, ticket_id: str, *, detaches: bool, outlives: bool
-) -> None:
-    """Hold it no more, if it was held, and let the hands take it out: as `ClientState.leave`."""
-    state.holdings.abandon(vm, ticket_id)
-    state.schedule_cleanup(vm, ticket_id, detaches=detaches, may_orphan=outlives)
+# -- reads and retries -------------------------------------------------------------------------
 
 
 def read_record(state: ClientState, vm: str) -> Op[Snapshot]:
-    """Read ``vm``'s record. Raises BackendUnavailable, RecordError."""
-    view = _view(vm, (yield from perform(Read(vm))))
-    yield from observe(state, vm, view)
-    return view
+    """Read the record of ``vm`` and update the client's state with it.
+
+    Raises:
+        BackendUnavailable: The store is unreachable.
+        RecordError: The record is unreadable.
+    """
+    snapshot = _decode_reply(vm, (yield from perform(Read(vm))))
+    state.observe(vm, snapshot)
+    yield from interrupt_if_needed(state)
+    return snapshot
 
 
-def _view(vm: str, stored: Stale | Versioned) -> Snapshot:
-    return Snapshot(stored.version, decode(vm, stored.version, stored.value), stored.value)
+def _decode_reply(vm: str, reply: Stale | Versioned) -> Snapshot:
+    return Snapshot(reply.version, decode(vm, reply.version, reply.value), reply.value)
 
 
-def observe(state: ClientState, vm: str, view: Snapshot) -> Op[None]:
-    """Keep what the store has answered; if it leaves something to hands that listen, rouse them."""
-    state.observe(vm, view)
+def interrupt_if_needed(state: ClientState) -> Op[None]:
+    """Interrupt the housekeeping loop if it has new work and is blocked in a receive."""
     if state.cleanup.interrupt_needed and state.waiting.receiver is HOUSEKEEPING:
-        state.cleanup.interrupt_needed = False
+        state.cleanup.clear_interrupt()
         yield from perform(Interrupt())
+
+
+def with_retries(state: ClientState, operation: Callable[[], Op[R]]) -> Op[R]:
+    """Run an operation that is safe to repeat, and return its result.
+
+    Retry on `BackendUnavailable` with exponential backoff for up to `RETRY_PERIOD` seconds.
+    """
+    deadline, failures = state.clock.monotonic() + RETRY_PERIOD, 0
+    while True:
+        try:
+            return (yield from operation())
+        except BackendUnavailable:
+            failures += 1
+            if state.clock.monotonic() + _backoff(failures) >= deadline:
+                raise
+        yield from perform(Wait(_backoff(failures)))
+
+
+def _backoff(failures: int) -> float:
+    """Return the seconds to sleep after this many consecutive failures."""
+    return min(0.02 * 2 ** min(failures, 5), 0.5)
+
+
+# -- sessions ----------------------------------------------------------------------------------
+
+
+def settle(session: Session) -> Op[None]:
+    """Make the store reject all in-doubt commits of ``session`` that it has not applied yet.
+
+    Raises:
+        BackendUnavailable: The store is unreachable. The commits stay in doubt.
+    """
+    up_to = session.in_doubt_count  # commits that become in doubt during the request stay so
+    yield from perform(Settle(session.id))
+    session.mark_settled(up_to)
+
+
+def lose_session(state: ClientState, session: Session, reason: str) -> Op[None]:
+    """Give up ``session``, and interrupt the current receive so that the receiver notices."""
+    state.lose_session(session, reason)
+    yield from perform(Interrupt())
+
+
+def live_session(state: ClientState, deadline: float) -> Op[Session]:
+    """Return a valid session, waiting for the keep-alive loop to open one if necessary.
+
+    Raises:
+        BackendUnavailable: There is no session by ``deadline``.
+        ClientClosed: The client is closing.
+    """
+    while True:
+        state.check_open()
+        session = state.session
+        if session is not None and session.is_valid(state.clock.monotonic()):
+            return session
+        if session is not None:  # after a freeze, this call can run before the keep-alive loop
+            yield from lose_session(state, session, session.timeout_reason)
+        timeout = deadline - state.clock.monotonic()
+        if timeout <= 0:
+            raise BackendUnavailable(
+                "this client's session has ended and the store has not opened another yet"
+                f"{state.sessions.error_suffix}"
+            )
+        yield from perform(Wait(timeout, state.sessions.ready))

@@ -1,8 +1,11 @@
-"""Waiting in line.
+"""Wait in a VM's queue, and dispatch the store's messages.
 
-A waiter is woken by whoever lets it in, in this process or another. It looks by itself only where
-no message could come: when the session it watches (see line.py) should have ended, and after half
-a TTL of silence.
+The commit that grants a waiter its job also sends it a wake-up, so a waiter normally sends no
+requests. But a client that dies commits nothing. Each waiter therefore *watches* the sessions ahead
+of it (see rules/wakeups.py): it probes them when they could have expired, and removes those that
+have. As a last resort, it reads the record after half a TTL without any message.
+
+Messages are only hints. The next commit checks their content, and a lost message only costs time.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from distjob.protocol.update import (
     LONG_QUEUE,
     NO_SESSIONS,
     SessionEnded,
+    no_edit,
     read_record,
     update_record,
 )
@@ -27,59 +31,15 @@ from distjob.rules.record import JobRecord
 from distjob.rules.wakeups import watched
 from distjob.store import ABSENT, Ended, Event, Missed, Woken
 
-
-def dispatch(state: ClientState, event: Event) -> None:
-    """Have those look again whom this message may concern."""
-    match event:
-        case Woken(vm, version, value):
-            _woken(state, vm, version, value)
-        case Ended(session):
-            state.liveness.discard(session)
-            if state.session is not None and state.session.id == session:
-                state.sessions.suspect_current(state.clock.monotonic())
-            for vm, here in state.waiting.by_vm.items():
-                record = state.cache.snapshots.get(vm, IDLE).record
-                for ticket_id, waiter in here.items():
-                    if record.waits(ticket_id) and session in watched(record, ticket_id):
-                        waiter.request_probe()
-        case Missed():
-            state.liveness.clear()
-            for vm, here in state.waiting.by_vm.items():
-                state.waiting.request_read(vm)
-                for waiter in here.values():
-                    waiter.request_probe()  # an `Ended` may be lost, too
-            state.holdings.request_read_all()
-            if state.session is not None and not state.session.recently_renewed(
-                state.clock.monotonic()
-            ):
-                state.sessions.suspect_current(
-                    state.clock.monotonic()
-                )  # its own end may be missed, too: asked now and then
-
-
-def _woken(state: ClientState, vm: str, version: int, value: bytes | None) -> None:
-    if vm in state.locks:
-        state.cache.early_wakeups[vm] = version
-    known = vm in state.waiting.by_vm or vm in state.cache.snapshots
-    news = version > state.cache.stale_up_to.get(vm, ABSENT)
-    try:
-        if value is not None and (known or news):
-            state.observe(vm, Snapshot(version, decode(vm, version, value), value))
-            return
-    except RecordError:
-        pass  # whoever waits reads it again, and raises
-    if vm not in state.cache.snapshots or state.cache.snapshots[vm].version < version:
-        state.waiting.request_read(vm)
-        state.holdings.request_read(vm, always=news and not known)
-
-
-RETRY = 0.25
-"""Seconds until a waiter tries again what the store did not answer."""
-AFTER = 0.005
-"""Seconds past the moment at which a session should have ended, to find it ended."""
+RETRY_DELAY = 0.25
+"""Seconds after which a waiter repeats a request that the store did not answer."""
+PROBE_DELAY = 0.005
+"""Seconds after a session's expected expiry at which it is probed, so that it has expired."""
 TRUST_PERIOD = 0.5
-"""Seconds for which one who has just got in line is taken to live: half of the second by which a
-dead controller's jobs may outlast its session."""
+"""Seconds for which a session that has just joined the queue is assumed to be alive.
+
+This is half of the one second by which a dead controller's jobs may outlast its session.
+"""
 
 
 def wait_in_queue(
@@ -87,57 +47,60 @@ def wait_in_queue(
     session: Session,
     vm: str,
     ticket_id: str,
-    view: Snapshot,
+    snapshot: Snapshot,
     *,
     deadline: float,
 ) -> Op[Snapshot]:
-    """Until the ticket does not wait any more, or ``until``; returns the view that says so.
+    """Wait until the ticket has left the queue or ``deadline`` passes. Return the last snapshot.
 
-    Raises SessionEnded, ClientClosed, RecordError; OutcomeUnknown of an eviction.
+    Raises:
+        SessionEnded: ``session`` has ended.
+        ClientClosed: The client is closing.
+        RecordError: The record is unreadable.
+        OutcomeUnknown: A commit that removes an expired session got no reply.
     """
-    until = deadline
     waiter = state.waiting.register(vm, ticket_id)
-    watching = _trusted(state, view.record, ticket_id)
-    probe_at = state.clock.monotonic() + TRUST_PERIOD if watching else 0.0
+    probed = _trusted_sessions(state, snapshot.record, ticket_id)
+    probe_at = state.clock.monotonic() + TRUST_PERIOD if probed else 0.0
     waiter.poll_at = state.clock.monotonic() + state.ttl / 2
-    while view.record.waits(ticket_id):
+    while snapshot.record.waits(ticket_id):
         now = state.clock.monotonic()
         if state.closing:
-            raise ClientClosed(f"VM {vm!r}: this client was closed while it waited")
+            raise ClientClosed(f"VM {vm!r}: this client was closed while it waited for the job")
         if not session.is_valid(now):
             raise SessionEnded
-        if now >= until:
-            return view
+        if now >= deadline:
+            return snapshot
         latest = state.cache.snapshots.get(vm)
-        if latest is not None and latest.version > view.version:
-            view, waiter.poll_at = latest, now + state.ttl / 2
+        if latest is not None and latest.version > snapshot.version:
+            snapshot, waiter.poll_at = latest, now + state.ttl / 2
             continue
-        watch = watched(view.record, ticket_id)
+        sessions = watched(snapshot.record, ticket_id)
         try:
-            if watch != watching or now >= probe_at or waiter.needs_probe:
-                ended, soonest = yield from _probe_watched(state, waiter, watch)
-                watching, probe_at = watch, state.clock.monotonic() + soonest + AFTER
+            if sessions != probed or now >= probe_at or waiter.needs_probe:
+                ended, alive_for = yield from _probe_watched(state, waiter, sessions)
+                probed, probe_at = sessions, state.clock.monotonic() + alive_for + PROBE_DELAY
                 if ended:
-                    view = yield from _evict(state, session, vm, ended, until)
+                    snapshot = yield from _advance_queue(state, session, vm, ended, deadline)
                 continue
             if waiter.needs_read or now >= waiter.poll_at:
-                silent = now >= waiter.poll_at
-                view = yield from _look_again(state, session, vm, waiter, until, silent=silent)
+                is_poll = now >= waiter.poll_at
+                snapshot = yield from _reread(state, session, vm, waiter, deadline, is_poll=is_poll)
                 continue
-            soonest = min(until, probe_at, waiter.poll_at, session.deadline)
-            claim_at = _claim_at(state, view.record, ticket_id)
+            claim_at = _claim_at(state, snapshot.record, ticket_id)
             if now >= claim_at:
-                view = yield from _evict(state, session, vm, NO_SESSIONS, until)
+                snapshot = yield from _advance_queue(state, session, vm, NO_SESSIONS, deadline)
                 continue
-            yield from _listen(state, session, waiter, min(soonest, claim_at))
+            wake_at = min(deadline, probe_at, waiter.poll_at, session.deadline, claim_at)
+            yield from _wait_for_wakeup(state, session, waiter, wake_at)
         except (BackendUnavailable, CoalesceTimeout):
             waiter.needs_read = True
-            yield from perform(Wait(min(RETRY, until - now)))
+            yield from perform(Wait(min(RETRY_DELAY, deadline - now)))
             continue
         waiter.clear_wakeup()
         if vm not in state.cache.snapshots:
             waiter.needs_read = True
-    return view
+    return snapshot
 
 
 def _claim_at(state: ClientState, record: JobRecord, ticket_id: str) -> float:
@@ -147,46 +110,89 @@ def _claim_at(state: ClientState, record: JobRecord, ticket_id: str) -> float:
     return inf
 
 
-def _trusted(state: ClientState, record: JobRecord, ticket_id: str) -> frozenset[str]:
-    """Whom a newcomer need not ask for at once: the one before it, if that has only just come.
+def _trusted_sessions(state: ClientState, record: JobRecord, ticket_id: str) -> frozenset[str]:
+    """Return the watched sessions if a new waiter can postpone its first probe, else none.
 
-    The store saw him live then. In a crowd these questions would be a third of all requests, and
-    hold up the holder's end. The first few ask in any case: on them rests the next grant.
+    It can if its predecessor has only just joined, because the store saw that session alive then.
+    Under contention these probes would be a third of all requests, and would delay the holder's
+    end. The first few waiters always probe, because the next grant depends on them.
     """
-    for before, ticket in pairwise(record.queue[LONG_QUEUE - 1 :]):
-        if ticket.id == ticket_id and abs(state.clock.wall() - before.asked) < TRUST_PERIOD:
+    for predecessor, ticket in pairwise(record.queue[LONG_QUEUE - 1 :]):
+        if ticket.id == ticket_id and abs(state.clock.wall() - predecessor.asked) < TRUST_PERIOD:
             return watched(record, ticket_id)
     return NO_SESSIONS
 
 
-def _listen(state: ClientState, session: Session, waiter: Waiter, until: float) -> Op[None]:
-    """Until something may have changed for this waiter, or ``until``.
+def _wait_for_wakeup(
+    state: ClientState, session: Session, waiter: Waiter, deadline: float
+) -> Op[None]:
+    """Sleep until something may have changed for ``waiter``, or until ``deadline``.
 
-    Of those who wait in this client, whoever finds nobody receiving receives, for all: so the
-    usual waiter hears itself that it was let in, and no thread has to wake another.
+    If the client has no receiver, this waiter receives for all. So a waiter usually gets its own
+    wake-up, and no thread has to wake another.
     """
-    if state.waiting.receiver is not None:
-        if state.waiting.receiver is HOUSEKEEPING:
-            yield from perform(Interrupt())  # it makes room for one who waits
-        yield from perform(Wait(until - state.clock.monotonic(), waiter.signal))
+    waiting = state.waiting
+    if waiting.receiver is not None:
+        if waiting.receiver is HOUSEKEEPING:
+            yield from perform(Interrupt())  # housekeeping then hands the role to a waiter
+        yield from perform(Wait(deadline - state.clock.monotonic(), waiter.signal))
         return
-    state.waiting.receiver = waiter
+    waiting.receiver = waiter
     try:
-        while not waiter.woken and (seconds := until - state.clock.monotonic()) > 0:
-            events = yield from perform(Receive(session.id, seconds))
+        while not waiter.woken and (timeout := deadline - state.clock.monotonic()) > 0:
+            events = yield from perform(Receive(session.id, timeout))
             for event in events:
                 dispatch(state, event)
             if not events:
                 return
     finally:
-        state.waiting.receiver = (
-            None  # before any call, out of which a signal's handler could raise
-        )
-        state.waiting.receive_stopped_at = state.clock.monotonic()
+        waiting.receiver = None  # first and inline: a signal handler can raise in any call
+        waiting.receive_stopped_at = state.clock.monotonic()
+
+
+def _reread(
+    state: ClientState, session: Session, vm: str, waiter: Waiter, deadline: float, *, is_poll: bool
+) -> Op[Snapshot]:
+    """Read the record once for all local waiters of ``vm``.
+
+    ``is_poll`` means that no message has arrived for a long time. The waiter that watches the
+    holder may then be stuck or dead, so this waiter also removes expired sessions.
+    """
+
+    def read() -> Op[Snapshot]:
+        snapshot = yield from read_record(state, vm)
+        if not is_poll:
+            return snapshot
+        ended = yield from find_expired(state, snapshot.record)
+        # After a pause, the waiter that should claim its job may be stuck, too.
+        if ended or (state.pauses and due(snapshot.record)):
+            snapshot = yield from _advance_queue(state, session, vm, ended, deadline)
+        for local_waiter in state.waiting.by_vm.get(vm, {}).values():
+            local_waiter.poll_at = state.clock.monotonic() + state.ttl / 2
+        return snapshot
+
+    waiter.needs_read = False
+    try:
+        read_deadline = state.clock.monotonic() + state.ttl / 2
+        return (yield from coalesce(state, ("read", vm, is_poll), read, read_deadline))
+    except BaseException:
+        waiter.needs_read = True  # if this waiter gives up, another one inherits the read
+        raise
+
+
+def _advance_queue(
+    state: ClientState, session: Session, vm: str, ended: frozenset[str], deadline: float
+) -> Op[Snapshot]:
+    """Remove the ``ended`` sessions, if any, and grant the jobs that can start."""
+    update = yield from update_record(state, session, vm, no_edit, deadline=deadline, ended=ended)
+    return update.snapshot
+
+
+# -- liveness of other sessions ----------------------------------------------------------------
 
 
 def probe(state: ClientState, sessions: frozenset[str]) -> Op[tuple[frozenset[str], float]]:
-    """Which of them have ended, and the seconds until the first of the others could."""
+    """Return which ``sessions`` have ended, and the seconds until one of the rest could expire."""
     if not sessions:
         return NO_SESSIONS, state.ttl
     remaining = yield from perform(Remaining(sessions))
@@ -195,7 +201,7 @@ def probe(state: ClientState, sessions: frozenset[str]) -> Op[tuple[frozenset[st
 
 
 def find_expired(state: ClientState, record: JobRecord) -> Op[frozenset[str]]:
-    """If one who holds has ended, all in the record that have; the holders are asked for first."""
+    """Return all ended sessions in ``record`` if a holder's session is among them, else none."""
     holders = frozenset(holder.ticket.session for holder in record.owners())
     ended, _ = yield from probe(state, holders)
     if ended:
@@ -204,54 +210,75 @@ def find_expired(state: ClientState, record: JobRecord) -> Op[frozenset[str]]:
 
 
 def _probe_watched(
-    state: ClientState, waiter: Waiter, watch: frozenset[str]
+    state: ClientState, waiter: Waiter, sessions: frozenset[str]
 ) -> Op[tuple[frozenset[str], float]]:
-    """`probe` those whom it watches; a doubt about them stays until it was answered."""
-    if not waiter.needs_probe and (seconds := state.liveness.alive_for(watch)) > 0:
-        return NO_SESSIONS, seconds
+    """Like `probe`, but use the liveness cache unless the waiter has a reason to distrust it."""
+    if not waiter.needs_probe and (alive_for := state.liveness.alive_for(sessions)) > 0:
+        return NO_SESSIONS, alive_for
     waiter.needs_probe = False
-    state.liveness.start_probe(watch)
+    state.liveness.start_probe(sessions)
     try:
-        ended, soonest = yield from probe(state, watch)
-        state.liveness.mark_alive(watch - ended, soonest)
-        return ended, soonest
+        ended, alive_for = yield from probe(state, sessions)
+        state.liveness.mark_alive(sessions - ended, alive_for)
+        return ended, alive_for
     except BaseException:
         waiter.needs_probe = True
         raise
 
 
-def _look_again(
-    state: ClientState, session: Session, vm: str, waiter: Waiter, until: float, *, silent: bool
-) -> Op[Snapshot]:
-    """Read the record, for all of this client that wait for ``vm``.
+# -- messages from the store -------------------------------------------------------------------
 
-    ``silent``: nothing was heard for so long that whoever watches a holder may be stuck, or dead.
-    """
 
-    def steps() -> Op[Snapshot]:
-        view = yield from read_record(state, vm)
-        if silent and (ended := (yield from find_expired(state, view.record))):
-            view = yield from _evict(state, session, vm, ended, until)
-        elif silent and state.pauses and due(view.record):  # the due waiter may be stuck
-            view = yield from _evict(state, session, vm, NO_SESSIONS, until)
-        for one in state.waiting.by_vm.get(vm, {}).values() if silent else ():
-            one.poll_at = state.clock.monotonic() + state.ttl / 2
-        return view
+def dispatch(state: ClientState, event: Event) -> None:
+    """Process a message from the store, and wake the operations that it may affect."""
+    match event:
+        case Woken(vm, version, value):
+            _on_wakeup(state, vm, version, value)
+        case Ended(session_id):
+            _on_session_ended(state, session_id)
+        case Missed():
+            _on_messages_missed(state)
 
-    waiter.needs_read = False
+
+def _on_wakeup(state: ClientState, vm: str, version: int, value: bytes | None) -> None:
+    """Process a change of a record. ``value`` is None if the message does not carry the record."""
+    cache = state.cache
+    if vm in state.locks:
+        cache.note_early_wakeup(vm, version)
+    is_tracked = vm in state.waiting.by_vm or vm in cache.snapshots
+    is_new = version > cache.stale_up_to.get(vm, ABSENT)
     try:
-        patience = state.clock.monotonic() + state.ttl / 2
-        return (yield from coalesce(state, ("look", vm, silent), steps, patience))
-    except BaseException:
-        waiter.needs_read = True  # for another, if this one gives up
-        raise
+        if value is not None and (is_tracked or is_new):
+            state.observe(vm, Snapshot(version, decode(vm, version, value), value))
+            return
+    except RecordError:
+        pass  # a waiter reads the record itself and raises the error
+    if vm not in cache.snapshots or cache.snapshots[vm].version < version:
+        state.waiting.request_read(vm)
+        # A wake-up for an untracked VM suggests that the record has a ticket that no caller owns.
+        state.holdings.request_read(vm, always=is_new and not is_tracked)
 
 
-def _evict(
-    state: ClientState, session: Session, vm: str, ended: frozenset[str], until: float
-) -> Op[Snapshot]:
-    """Remove the ``ended`` sessions, if any, and grant the jobs that can start."""
-    changed = yield from update_record(
-        state, session, vm, lambda record: (record, None), deadline=until, ended=ended
-    )
-    return changed.snapshot
+def _on_session_ended(state: ClientState, session_id: str) -> None:
+    """Make the waiters that watch this session probe it."""
+    state.liveness.discard(session_id)
+    if state.session is not None and state.session.id == session_id:
+        state.sessions.suspect_current(state.clock.monotonic())
+    for vm, waiters in state.waiting.by_vm.items():
+        record = state.cache.snapshots.get(vm, IDLE).record
+        for ticket_id, waiter in waiters.items():
+            if record.waits(ticket_id) and session_id in watched(record, ticket_id):
+                waiter.request_probe()
+
+
+def _on_messages_missed(state: ClientState) -> None:
+    """Check again everything that a lost message could have reported."""
+    state.liveness.clear()
+    for vm, waiters in state.waiting.by_vm.items():
+        state.waiting.request_read(vm)
+        for waiter in waiters.values():
+            waiter.request_probe()
+    state.holdings.request_read_all()
+    # The end of this client's own session may have been missed, too. Limit the rate of that check.
+    if state.session is not None and not state.session.recently_renewed(state.clock.monotonic()):
+        state.sessions.suspect_current(state.clock.monotonic())

@@ -1,7 +1,11 @@
-"""Leaving a VM's record: all that one client takes out of it at one moment is one commit.
+"""Remove this client's unwanted tickets from a VM's record, all in one commit.
 
-Some give up waiting, and keep the job if they are let in at the last moment. Others were given up:
-cancelled, or garbage, they are among the leftovers until they are out.
+There are two kinds:
+
+- *Timed-out* waiters leave the queue, but keep a job that was granted at the last moment.
+- *Abandoned* tickets have no caller any more, because the call was cancelled or the lease was
+  garbage-collected. They are removed whether they wait or hold, and stay in `Cleanup.pending` until
+  that has succeeded.
 """
 
 from __future__ import annotations
@@ -14,11 +18,11 @@ from distjob.protocol.coalesce import CoalesceTimeout, coalesce
 from distjob.protocol.effects import Op
 from distjob.protocol.state import IDLE, ClientState, Session
 from distjob.protocol.update import (
+    ENDED_BY_STORE,
     GRACE,
     NO_SESSIONS,
     SessionEnded,
     UpdateResult,
-    abandon_later,
     lose_session,
     removal_edit,
     update_record,
@@ -29,57 +33,72 @@ from distjob.rules.eviction import heard
 from distjob.rules.record import JobRecord
 
 
-class Left(NamedTuple):
-    """What a commit by which some have left found."""
+class Withdrawal(NamedTuple):
+    """The result of the edit that withdraws tickets."""
 
-    record: JobRecord
-    leftovers: frozenset[str]
-    """Tickets that are nobody's any more."""
+    before: JobRecord
+    """The record before the tickets were removed."""
+    abandoned: frozenset[str]
+    """The ids of the abandoned tickets that the edit has covered."""
 
 
 def withdraw_tickets(
-    state: ClientState, session: Session, vm: str, until: float, patience: float
-) -> Op[UpdateResult[Left]]:
-    """Take out of ``vm``'s record all that this client leaves there, with all who do so now.
+    state: ClientState, session: Session, vm: str, deadline: float, timeout: float
+) -> Op[UpdateResult[Withdrawal]]:
+    """Remove all timed-out and abandoned tickets of this client from the record of ``vm``.
 
-    Tries again until ``until``; waits for ``patience`` seconds for others' tries, which end as they
-    do. If some give up waiting, the dead who may keep them out are taken out, too. Raises as
-    `change` does, and `TooLate`.
+    Concurrent callers share one commit and its outcome. If a waiter has timed out, the commit also
+    removes expired sessions, which may be all that blocks it.
+
+    ``deadline`` limits the retries while the store is unreachable. ``timeout`` is the number of
+    seconds to wait for another caller's commit. Raises `CoalesceTimeout` after that, and the errors
+    of `update_record`.
     """
-    steps = partial(_take_out, state, session, vm, until)
-    return coalesce(state, ("out of", vm, session.id), steps, state.clock.monotonic() + patience)
+    operation = partial(_withdraw, state, session, vm, deadline)
+    key = "withdraw", vm, session.id
+    return coalesce(state, key, operation, state.clock.monotonic() + timeout)
 
 
-def _take_out(
-    state: ClientState, session: Session, vm: str, until: float
-) -> Op[UpdateResult[Left]]:
+def _withdraw(
+    state: ClientState, session: Session, vm: str, deadline: float
+) -> Op[UpdateResult[Withdrawal]]:
     ended = NO_SESSIONS
     if any(waiter.timed_out for waiter in state.waiting.by_vm.get(vm, {}).values()):
         ended = yield from find_expired(state, state.cache.snapshots.get(vm, IDLE).record)
 
-    def edit(record: JobRecord) -> tuple[JobRecord, Left]:
-        nobodys = {ticket: left for (at, ticket), left in state.cleanup.pending.items() if at == vm}
-        gone = {
-            ticket for ticket, waiter in state.waiting.by_vm.get(vm, {}).items() if waiter.timed_out
-        }
-        gone.update(nobodys)
+    def edit(record: JobRecord) -> tuple[JobRecord, Withdrawal]:
+        abandoned = state.cleanup.pending_on(vm)
+        waiters = state.waiting.by_vm.get(vm, {})
+        leaving = {ticket_id for ticket_id, waiter in waiters.items() if waiter.timed_out}
+        leaving.update(abandoned)
 
-        def free(held: JobRecord) -> JobRecord:
+        def free_slots(current: JobRecord) -> JobRecord:
             for _, holder in record.holders():
-                if (left := nobodys.get(holder.ticket.id)) is not None:
-                    held, _ = removal_edit(state, holder.ticket.id, detaches=left.detaches)(held)
-            return held
+                if (entry := abandoned.get(holder.ticket.id)) is not None:
+                    remove = removal_edit(state, holder.ticket.id, detaches=entry.detaches)
+                    current, _ = remove(current)
+            return current
 
-        new = at_once(record, free, gone, wall=state.clock.wall())
-        for told in record.evicted:
-            if told.ticket in nobodys:
-                new = heard(new, told.ticket)
-        return new, Left(record, frozenset(nobodys))
+        new = at_once(record, free_slots, leaving, wall=state.clock.wall())
+        for notice in record.evicted:
+            if notice.ticket in abandoned:
+                new = heard(new, notice.ticket)
+        return new, Withdrawal(record, frozenset(abandoned))
 
-    changed = yield from update_record(state, session, vm, edit, deadline=until, ended=ended)
-    for ticket in changed.result.leftovers:
-        state.cleanup.pending.pop((vm, ticket), None)
-    return changed
+    update = yield from update_record(state, session, vm, edit, deadline=deadline, ended=ended)
+    state.cleanup.mark_removed(vm, update.result.abandoned)
+    return update
+
+
+def abandon_later(
+    state: ClientState, vm: str, ticket_id: str, *, detaches: bool, may_orphan: bool
+) -> None:
+    """Stop tracking the ticket's job, if it is held, and have housekeeping remove the ticket.
+
+    See `ClientState.schedule_cleanup` for the flags.
+    """
+    state.holdings.abandon(vm, ticket_id)
+    state.schedule_cleanup(vm, ticket_id, detaches=detaches, may_orphan=may_orphan)
 
 
 def abandon_now(
@@ -89,14 +108,15 @@ def abandon_now(
     ticket_id: str,
     *,
     detaches: bool = False,
-    outlives: bool = False,
+    may_orphan: bool = False,
 ) -> Op[bool]:
-    """Take the ticket out, held or waiting; False if that is left to the hands."""
-    abandon_later(state, vm, ticket_id, detaches=detaches, outlives=outlives)  # for a second Ctrl-C
+    """Like `abandon_later`, but also try the removal now. Return False if it is still pending."""
+    # Schedule the cleanup first, so that it still happens if the commit below is interrupted.
+    abandon_later(state, vm, ticket_id, detaches=detaches, may_orphan=may_orphan)
     try:
         yield from withdraw_tickets(state, session, vm, state.clock.monotonic() + GRACE, GRACE)
     except SessionEnded:
-        yield from lose_session(state, session, "the store ended it")
+        yield from lose_session(state, session, ENDED_BY_STORE)
     except (BackendUnavailable, OutcomeUnknown, RecordError, ClientClosed, CoalesceTimeout):
-        return False  # it stays among the leftovers
+        return False
     return True

@@ -1,8 +1,10 @@
-"""What the simulation found: with its fix taken back each world breaks again, with it none does.
+"""Regression tests for bugs that the simulation has found.
 
-`docs/explanation/simulation.md` tells of each. A seed means one world for one version of the
-protocol: after a change in what it sends, `python tests/sim/test_regressions.py` looks for
-new ones.
+Each case undoes a fix by editing a copy of the source. Its seed must then violate an invariant, and
+must pass with the fix. `docs/explanation/simulation.md` lists the cases.
+
+A seed reproduces a run only while the protocol sends the same requests in the same order. After a
+change to that order, `python tests/sim/test_regressions.py` searches for new seeds.
 """
 
 from __future__ import annotations
@@ -11,28 +13,32 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-HERE = Path(__file__).parents[2]
-DOCS = HERE / "docs" / "explanation" / "simulation.md"
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs" / "explanation" / "simulation.md"
+
+Edit = tuple[str, str, str]
+"""A path relative to distjob/protocol, text that occurs once in that file, and its replacement."""
 
 
-class Found(NamedTuple):
-    """A fault of the protocol, and the edits (file, text, without the fix) that bring it back."""
+class Regression(NamedTuple):
+    """A fixed bug, the simulation run that shows it, and the edits that bring it back."""
 
     name: str
     profile: str
     seed: int
-    edits: tuple[tuple[str, str, str], ...]
-    forgets: bool = False
-    """So rare that no world of today's protocol is known: it is one of a client that forgets."""
+    edits: tuple[Edit, ...]
+    unoptimized: bool = False
+    """The bug is so rare that a seed is known only for a client with `NO_OPTIMIZATIONS`."""
 
 
-POLLS_LATE = (
+LATE_POLLING = (
     ("state/client.py", "self.pushed = pushed\n", "self.pushed, self.unread = pushed, False\n"),
     (
         "state/holdings.py",
@@ -41,15 +47,11 @@ POLLS_LATE = (
     ),
     (
         "keepalive.py",
-        'session.error_suffix, session.failures = "", 0\n',
-        'session.error_suffix, session.failures = "", 0; state.unread = True'
+        "session.clear_failures()\n",
+        "session.clear_failures(); state.unread = True"
         "; state.pushed or state.cleanup.housekeeping_wakeup.set()\n",
     ),
-    (
-        "begin.py",
-        "self.wish.on_granted(held)\n",
-        "self.wish.on_granted(held); state.unread |= self.in_line\n",
-    ),
+    ("begin.py", "spec.on_granted(held)\n", "spec.on_granted(held); state.unread |= self.queued\n"),
     (
         "housekeeping.py",
         "state.pushed or bool(state.holdings.by_vm)",
@@ -75,75 +77,59 @@ POLLS_LATE = (
 
 A seed fixes the order of all steps, and these seeds were found with that client.
 """
-FORGETS = (
+NO_OPTIMIZATIONS = (
     ("state/cache.py", "MAX_RECORD_AGE = 0.1\n", "MAX_RECORD_AGE = 0.0\n"),
     ("state/cache.py", "self._reports_ends = reports_ends\n", "self._reports_ends = False\n"),
     ("update.py", "LONG_QUEUE = 4\n", "LONG_QUEUE = 10**9\n"),
-    ("update.py", "self.refused += 2 if", "self.refused += 1 if"),
-    ("begin.py", "state.unread |= self.in_line", "pass"),
+    ("update.py", "self.conflicts += 2 if", "self.conflicts += 1 if"),
+    ("begin.py", "state.unread |= self.queued", "pass"),
     ("../rules/codec.py", "if not tail or not has_leaves(tail):", "if True:"),
 )
-"""What begins each job as if the VM were idle, and takes no notice of a crowd."""
-FOUND = (
-    Found(
-        "a cancelled begin whose commit arrives after its withdrawal",
+"""Edits that turn off the short-lived caches and the heuristics for contention."""
+REGRESSIONS = (
+    Regression(
+        "commit of a cancelled begin arrives after its withdrawal",
         "calm",
         268,
         (
             (
                 "update.py",
-                "cancelled while it was under way\n            self.session.mark_in_doubt(self.vm)",
-                "cancelled\n            pass",
+                "\n            self.session.mark_in_doubt(self.vm)\n",
+                "\n            pass\n",
             ),
         ),
     ),
-    Found(
-        "a second cancel during the withdrawal",
+    Regression(
+        "second cancellation during the withdrawal",
         "calm",
         30,
         (
             (
                 "withdraw.py",
-                "abandon_later(state, vm, ticket_id, detaches=detaches, outlives=outlives)",
+                "abandon_later(state, vm, ticket_id, detaches=detaches, may_orphan=may_orphan)",
                 "pass",
             ),
         ),
     ),
-    Found(
-        "a commit without a reply that arrives when the VM is idle again",
+    Regression(
+        "unanswered commit arrives when the VM is idle again",
         "late",
         12,
-        (
-            (
-                "update.py",
-                "\n                self.session.mark_in_doubt(self.vm)\n",
-                "\n",
-            ),
-        ),
+        (("update.py", "\n                self.session.mark_in_doubt(self.vm)\n", "\n"),),
     ),
-    Found(
-        "a renewal that is answered after the local deadline",
+    Regression(
+        "renewal is answered after the local deadline",
         "sleep",
         603,
-        (
-            (
-                "keepalive.py",
-                "    elif state.clock.monotonic() < session.deadline:",
-                "    elif True:",
-            ),
-        ),
+        (("keepalive.py", "elif state.clock.monotonic() < session.deadline:", "elif True:"),),
     ),
-    Found(
-        "a begin that is refused on account of its own dead session",
+    Regression(
+        "begin is refused because of its own expired session",
         "sleep",
         23,
         (
-            ("begin.py", "record.sessions() | {mine}", "record.sessions() - {mine}"),
-            (
-                "begin.py",
-                "            if mine in ended or not self",
-                "            if False and not self",
-            ),
+            ("begin.py", "record.sessions() | {session.id}", "record.sessions() - {session.id}"),
+            ("begin.py", "if session.id in ended or not session", "if False and not session"),
             (
                 "update.py",
                 "is not None and session.is_valid(state.clock.monotonic()):",
@@ -151,124 +137,128 @@ FOUND = (
             ),
         ),
     ),
-    Found(
-        "a waiter that was taken out by force, and timed out before it heard",
+    Regression(
+        "evicted waiter times out before it is notified",
         "deaf",
         454,
         (
             (
                 "begin.py",
-                "if left.committed and left.result.record.waits(self.ticket.id):",
+                "if update.committed and update.result.before.waits(self.ticket.id):",
                 "if True:",
             ),
         ),
     ),
-    Found(
-        "a request to abort whose reply was lost asks the next job, too",
+    Regression(
+        "abort whose reply was lost also aborts the next job",
         "lossy",
         150,
-        (("admin.py", "if not same_job(record.async_, found):", "if record.async_ is None:"),),
+        (("admin.py", "if not same_job(record.async_, target):", "if record.async_ is None:"),),
     ),
-    Found(
-        "an eviction whose reply was lost, and who was evicted asks again",
+    Regression(
+        "reply to an eviction is lost and the evicted client requests again",
         "lossy",
         21,
-        (("admin.py", "in (*changed.maybe_applied, changed.result):", "in (changed.result,):"),),
+        (("admin.py", "in (*update.maybe_applied, update.result):", "in (update.result,):"),),
     ),
-    Found(
-        "an end that was cancelled, and then the client closed",
+    Regression(
+        "client closes after a cancelled end",
         "storm",
         226,
-        (("shutdown.py", "if running and running.ticket.id in leftovers:", "if False:"),),
+        (("shutdown.py", "if running and running.ticket.id in unfinished:", "if False:"),),
     ),
-    Found(
-        "an adoption that was cancelled, taken for gone, and ended when it came",
+    Regression(
+        "late commit of a cancelled adoption leads to the end of the job",
         "deaf",
         208245,
         (
-            ("update.py", "if certain and vm not in session.in_doubt:", "if certain:"),
+            ("update.py", "if from_store and vm not in session.in_doubt:", "if from_store:"),
             ("state/client.py", "if detaches and session is not None:", "if False:"),
         ),
-        forgets=True,
+        unoptimized=True,
     ),
-    Found(
-        "a request that was let in and evicted by one commit, and told nothing",
+    Regression(
+        "request is granted and evicted by one commit without a notice",
         "deaf",
         300555,
         (("../rules/eviction.py", "if not holder.token}", "if False}"),),
-        forgets=True,
+        unoptimized=True,
     ),
-    Found(
-        "a step that ended with its job, and let in whom that did",
+    Regression(
+        "step ends together with its async job and grants the wrong waiter",
         "limits",
         5033,
         (
             (
                 "withdraw.py",
-                "at_once(record, free, gone, wall=state.clock.wall())",
-                "free(record.part(gone).promote(state.clock.wall()))",
+                "at_once(record, free_slots, leaving, wall=state.clock.wall())",
+                "free_slots(record.part(leaving).promote(state.clock.wall()))",
             ),
         ),
     ),
 )
 
 
-def without(found: Found, folder: Path) -> Path:
-    """A copy of the package with the fix taken back."""
-    return copied(folder, found.edits + FORGETS * found.forgets)
+def copy_with_fix(case: Regression, folder: Path) -> Path:
+    """Copy the package into ``folder``, configured for ``case``."""
+    return edited_copy(folder, NO_OPTIMIZATIONS * case.unoptimized)
 
 
-def copied(folder: Path, edits: Iterable[tuple[str, str, str]]) -> Path:
-    """A copy of the package with these edits."""
-    shutil.copytree(HERE / "distjob", folder / "distjob", ignore=shutil.ignore_patterns("__pyc*"))
-    for name, text, instead in (*POLLS_LATE, *edits):
+def copy_without_fix(case: Regression, folder: Path) -> Path:
+    """Copy the package into ``folder``, configured for ``case`` and with its fix undone."""
+    return edited_copy(folder, case.edits + NO_OPTIMIZATIONS * case.unoptimized)
+
+
+def edited_copy(folder: Path, edits: Iterable[Edit]) -> Path:
+    """Copy the package into ``folder`` and apply `LATE_POLLING` and ``edits``."""
+    shutil.copytree(ROOT / "distjob", folder / "distjob", ignore=shutil.ignore_patterns("__pyc*"))
+    for name, old, new in (*LATE_POLLING, *edits):
         file = folder / "distjob" / "protocol" / name
         source = file.read_text(encoding="utf-8")
-        assert source.count(text) == 1, f"{name} does not hold once: {text}"
-        file.write_text(source.replace(text, instead), encoding="utf-8")
+        assert source.count(old) == 1, f"{name} must contain this text exactly once: {old}"
+        file.write_text(source.replace(old, new), encoding="utf-8")
     return folder
 
 
-def worlds(folder: Path, profile: str, seed: int, count: int = 1) -> dict[int, str]:
-    """The seeds that fail with the package in ``folder``, each with the invariant."""
-    words = ["-P", "-m", "distjob.testing.sim.world", "--profile", profile, "--seed", str(seed)]
-    done = subprocess.run(
-        [sys.executable, *words, "--count", str(count)],
+def failing_seeds(folder: Path, profile: str, seed: int, count: int = 1) -> dict[int, str]:
+    """Simulate ``count`` seeds with the package in ``folder``; return the violations by seed."""
+    args = ["-P", "-m", "distjob.testing.sim.world", "--profile", profile, "--seed", str(seed)]
+    result = subprocess.run(
+        [sys.executable, *args, "--count", str(count)],
         env={"PYTHONPATH": str(folder)},
         cwd=folder,
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode in (0, 1), done.stderr
-    lines = re.findall(rf"^{profile} (\d+): ([\w ]+):", done.stdout, re.MULTILINE)
-    assert bool(lines) == (done.returncode == 1)
-    return {int(found): invariant for found, invariant in lines}
+    assert result.returncode in (0, 1), result.stderr
+    violations = re.findall(rf"^{profile} (\d+): ([\w ]+):", result.stdout, re.MULTILINE)
+    assert bool(violations) == (result.returncode == 1)
+    return {int(failed_seed): invariant for failed_seed, invariant in violations}
 
 
-@pytest.mark.parametrize("found", FOUND, ids=lambda found: found.name.replace(" ", "-"))
+@pytest.mark.parametrize("case", REGRESSIONS, ids=lambda case: case.name.replace(" ", "-"))
 @pytest.mark.second_tier
-def test_what_was_found_comes_back_without_its_fix(found: Found, tmp_path: Path) -> None:
-    mended = copied(tmp_path / "mended", FORGETS * found.forgets)
-    assert worlds(mended, found.profile, found.seed) == {}
-    assert found.seed in worlds(without(found, tmp_path / "not"), found.profile, found.seed)
+def test_seed_fails_only_without_the_fix(case: Regression, tmp_path: Path) -> None:
+    fixed = copy_with_fix(case, tmp_path / "fixed")
+    assert failing_seeds(fixed, case.profile, case.seed) == {}
+    broken = copy_without_fix(case, tmp_path / "broken")
+    assert case.seed in failing_seeds(broken, case.profile, case.seed)
 
 
-def test_the_docs_tell_of_these_seeds() -> None:
-    told = re.findall(r"^\| `(\w+)` (\d+) \|", DOCS.read_text(encoding="utf-8"), re.MULTILINE)
-    assert told == [(found.profile, str(found.seed)) for found in FOUND]
+def test_docs_list_the_same_seeds() -> None:
+    listed = re.findall(r"^\| `(\w+)` (\d+) \|", DOCS.read_text(encoding="utf-8"), re.MULTILINE)
+    assert listed == [(case.profile, str(case.seed)) for case in REGRESSIONS]
 
 
 def main() -> None:
-    """Print for each row the seeds below 2000 that fail without its fix and pass with it."""
-    import tempfile
-
-    for found in FOUND:
+    """Print, for each case, seeds below 2000 that fail without its fix and pass with it."""
+    for case in REGRESSIONS:
         with tempfile.TemporaryDirectory() as name:
-            broken = worlds(without(found, Path(name)), found.profile, 0, 2000)
-            mended = copied(Path(name, "mended"), FORGETS * found.forgets)
-            good = [seed for seed in broken if not worlds(mended, found.profile, seed)]
-        print(found.name, found.profile, good[:10], flush=True)
+            failing = failing_seeds(copy_without_fix(case, Path(name)), case.profile, 0, 2000)
+            fixed = copy_with_fix(case, Path(name, "fixed"))
+            seeds = [seed for seed in failing if not failing_seeds(fixed, case.profile, seed)]
+        print(case.name, case.profile, seeds[:10], flush=True)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,8 @@
     outbox      outbox.py     hook events and user callbacks that await delivery
 
 Each field belongs to one component, and operations change it through that component. A transition
-that spans components is a method of `ClientState`.
+that spans components is a method of `ClientState`. The objects inside a component (`Session`,
+`HeldJob`, `Waiter`) are plain records that the operation working on them also updates.
 
 The state needs no locks, because drivers run the code between two yields of an operation
 atomically (see effects.py). A signal handler can still raise on entry to any function. For that

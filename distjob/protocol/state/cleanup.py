@@ -65,6 +65,16 @@ class Cleanup:
         self.pending[vm, ticket_id] = PendingCleanup(0.0, detaches, may_orphan and not detaches)
         self.housekeeping_wakeup.set()
 
+    def pending_on(self, vm: str) -> dict[str, PendingCleanup]:
+        """Return the pending tickets of ``vm``, by ticket id."""
+        return {key[1]: entry for key, entry in self.pending.items() if key[0] == vm}
+
+    def due_vms(self, now: float) -> list[str]:
+        """Return the VMs that have a pending ticket that is due, each once."""
+        return list(
+            dict.fromkeys(key[0] for key, entry in self.pending.items() if entry.due <= now)
+        )
+
     def postpone(self, vm: str, due: float) -> None:
         """Set the time of the next attempt for all pending tickets of ``vm``."""
         for key, entry in self.pending.items():

@@ -21,7 +21,7 @@ from distjob.rules.ticket import Owner
 from distjob.rules.wakeups import stirred
 from distjob.store import ABSENT
 
-CLOSED = "this client is closed: connect anew"
+CLOSED = "this client is closed; create a new client"
 
 
 class ClientState:

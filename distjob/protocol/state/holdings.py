@@ -205,7 +205,7 @@ class Holdings:
             self.mark_lost(held, session.loss_reason or session.timeout_reason, session.loss_cause)
         else:
             held.evicted = True
-            self.mark_lost(held, "it was taken away by force", "force")
+            self.mark_lost(held, "the job was taken away by force", "force")
 
     def lose_all(self, reason: str, cause: How) -> None:
         """Report all jobs as lost, except those being ended: their end call reports the outcome."""
@@ -274,7 +274,7 @@ class Holdings:
         jobs = [held for held in self.jobs() if not held.ended]
         for held in jobs:
             if now >= held.hold_until:
-                self.mark_lost(held, "it was held for as long as its begin allowed", "hold")
+                self.mark_lost(held, "the job reached its hold limit", "hold")
             if now >= held.hold_until + margin:
                 end(held)
         times = (

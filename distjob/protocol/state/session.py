@@ -78,6 +78,15 @@ class Session:
         # A renewal that was sent before a suspicion does not refute it, so renew again at once.
         self.next_renewal = sent_at if sent_at < self.suspected_at else sent_at + self.interval
 
+    def note_renewal_failed(self, error: str) -> None:
+        """Count a failed renewal and remember its error."""
+        self.error_suffix = f": {error}"
+        self.failures += 1
+
+    def clear_failures(self) -> None:
+        """Forget the failed renewals, after a successful one."""
+        self.error_suffix, self.failures = "", 0
+
     def suspect(self, now: float) -> None:
         """Schedule an immediate renewal to find out whether the session has ended."""
         self.suspected_at, self.next_renewal = now, min(now, self.next_renewal)
@@ -101,7 +110,7 @@ class Session:
     @property
     def timeout_reason(self) -> str:
         """The loss reason to report if the deadline passes."""
-        return f"it could not be renewed in time{self.error_suffix}"
+        return f"the session could not be renewed in time{self.error_suffix}"
 
     def recently_renewed(self, now: float) -> bool:
         """Return whether the last successful renewal was sent at most a tenth of the TTL ago."""
