@@ -76,7 +76,7 @@ Op: TypeAlias = Generator[Effect[Any], Any, T]
 
 
 def perform(effect: Effect[T]) -> Op[T]:
-    """Yield ``effect`` and return its reply. Unlike a bare ``yield``, this keeps the reply's type."""
+    """Yield ``effect`` and return its reply. Unlike a bare ``yield``, this is typed."""
     reply: T = yield effect
     return reply
 

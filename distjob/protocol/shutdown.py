@@ -75,8 +75,8 @@ def _unfinished_tickets(state: ClientState) -> dict[str, dict[str, bool]]:
     for held in state.holdings.being_ended():  # the commit of the end call may come too late
         detaches[held.vm, held.ticket.id] = held.detaches
     by_vm: dict[str, dict[str, bool]] = {}
-    for vm, ticket_id in detaches:
-        by_vm.setdefault(vm, {})[ticket_id] = detaches[vm, ticket_id]
+    for (vm, ticket_id), detach in detaches.items():
+        by_vm.setdefault(vm, {})[ticket_id] = detach
     return by_vm
 
 

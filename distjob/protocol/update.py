@@ -414,7 +414,7 @@ class RetryState(Generic[R]):
         self.unanswered = False
 
     def back_off(self, error: BackendUnavailable | ClientClosed) -> Op[None]:
-        """Sleep before the next attempt, or raise if the deadline has passed or the store is closed.
+        """Sleep before the next attempt, or raise after the deadline or if the store is closed.
 
         The first failure is always retried at once, because a pooled connection may be dead.
         """

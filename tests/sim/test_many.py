@@ -108,9 +108,9 @@ def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> World:
         leases[held.ticket.id].over = leases[held.ticket.id].call.ended = True
         return end(state, held)
 
-    monkeypatch.setattr(many.beginning, "begin", watched_begin)
-    monkeypatch.setattr(many.holding, "end_later", watched_leave)
-    monkeypatch.setattr(many.holding, "end", watched_end)
+    monkeypatch.setattr(many.begin, "begin", watched_begin)
+    monkeypatch.setattr(many.lease, "end_later", watched_leave)
+    monkeypatch.setattr(many.lease, "end", watched_end)
     return world
 
 

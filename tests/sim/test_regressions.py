@@ -48,8 +48,8 @@ LATE_POLLING = (
     (
         "keepalive.py",
         "session.clear_failures()\n",
-        "session.clear_failures(); state.unread = True"
-        "; state.pushed or state.cleanup.housekeeping_wakeup.set()\n",
+        """session.clear_failures(); state.unread = True
+        state.pushed or state.cleanup.housekeeping_wakeup.set()\n""",
     ),
     ("begin.py", "spec.on_granted(held)\n", "spec.on_granted(held); state.unread |= self.queued\n"),
     (

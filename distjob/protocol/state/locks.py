@@ -34,7 +34,7 @@ class VMLocks:
         self._locks: dict[str, tuple[ref[LockToken], list[tuple[ref[LockToken], Signal]]]] = {}
         """By VM, the owner of the lock and the queue of operations that wait for it."""
 
-    def __contains__(self, vm: str) -> bool:
+    def __contains__(self, vm: object) -> bool:
         return vm in self._locks
 
     def locked_vms(self) -> list[str]:

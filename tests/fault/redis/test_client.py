@@ -186,7 +186,7 @@ def test_an_end_that_gets_no_answer_is_made_good_in_the_background(make, proxy, 
     a, b = make(proxy.port, "a", ttl=6.0), make(redis_server.port, "b")
     lease = a.begin("vm", Job.MODIFY)
     proxy.refuse()
-    with pytest.raises(OutcomeUnknown, match=r"'vm'.*ended as soon as the store answers"):
+    with pytest.raises(OutcomeUnknown, match=r"'vm'.*ends it when the store responds"):
         lease.end()
     assert b.try_begin("vm", Job.MODIFY) is None
     proxy.accept()

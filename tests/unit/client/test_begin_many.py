@@ -156,7 +156,7 @@ def test_the_error_names_who_is_in_the_way_and_the_others_are_given_back(clients
         )
         [note] = error.__notes__
         assert "VM 'b' was one of 3" in note
-        assert note.endswith("of the others was given back: 'a'")
+        assert note.endswith("already held was given back: 'a'")
         assert [status.vm for status in other.list()] == ["b"]
         assert waiters(other, "b") == []
         with pytest.raises(JobTimeout) as caught:

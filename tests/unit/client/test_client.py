@@ -72,7 +72,7 @@ def test_a_loss_is_told_once_by_state_error_and_callback(server, store):
         assert lease.lost
         assert lease.remaining == 0
         assert "lost" in repr(lease)
-        with pytest.raises(LeaseLost, match=r"'vm'.*modify.*token 1\b.*the store ended it"):
+        with pytest.raises(LeaseLost, match=r"'vm'.*modify.*token 1\b.*the store ended the session"):
             lease.check()
         with pytest.raises(LeaseLost):
             lease.end()
@@ -191,7 +191,7 @@ def test_closing_without_an_answer_does_not_replace_an_error(store):
 def test_an_outcome_that_stays_unknown(store):
     client = Client(store, ttl=2.0)
     store.failing = {"commit": BackendUnavailable("no answer", unanswered=True)}
-    with pytest.raises(OutcomeUnknown, match=r"'vm': modify may be held"):
+    with pytest.raises(OutcomeUnknown, match=r"'vm': outcome of the modify request is unknown"):
         client.begin("vm", Job.MODIFY, wait=0.2)
     store.failing = {}
     client.begin("vm", Job.MODIFY).end()

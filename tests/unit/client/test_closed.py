@@ -184,7 +184,7 @@ def test_a_closed_client_says_so(client: Any, name: str) -> None:
     client.close()
     error = refusal(OF_CLIENTS[name], client)
     assert type(error) is ClientClosed
-    assert "this client is closed: connect anew" in str(error)
+    assert "this client is closed; create a new client" in str(error)
     client.close()
 
 
@@ -259,8 +259,8 @@ def test_a_client_whose_renewal_has_died_is_closed(client: Any) -> None:
 @pytest.mark.parametrize(
     ("over", "how", "why"),
     [
-        (lambda held: held.session, "session", "it could not be renewed in time"),
-        (lambda held: held, "hold", "it was held for as long as its begin allowed"),
+        (lambda held: held.session, "session", "the session could not be renewed in time"),
+        (lambda held: held, "hold", "the job reached its hold limit"),
     ],
     ids=["session", "hold"],
 )

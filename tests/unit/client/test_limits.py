@@ -126,7 +126,7 @@ def test_no_step_begins_when_the_hold_of_its_job_is_over(
                 until(lambda job=job: job.lost)  # type: ignore[misc]
                 if let_in:
                     inside.end()
-                with pytest.raises(LeaseLost, match="the async backup was held for as long"):
+                with pytest.raises(LeaseLost, match="the async backup has reached its hold limit"):
                     call.result(PATIENCE)
             until(lambda: jobs.status("vm").idle)
 

@@ -127,7 +127,7 @@ def test_ended_session_emits_lost(clients: Clients) -> None:
     clients.end_session(a)
     lost = listener.wait_for_event(Lost)
     assert (lost.vm, lost.token, lost.how, lost.grave) == ("vm", lease.token, "session", True)
-    assert "the store ended it" in lost.why
+    assert "the store ended the session" in lost.why
     with pytest.raises(LeaseLost):
         lease.end()
     assert listener.kinds == [Begun, Lost]

@@ -187,7 +187,7 @@ def test_a_timeout_is_told_though_the_store_is_silent() -> None:
     state = client_state(clock=hand)
     state.start_session("mine", hand.now)
     held = encode(JobRecord().request(ticket_of("theirs"), wall=0.0)[1])
-    other = coalesce(state, ("out of", "vm", "mine"), lambda: reads([]), hand.now)
+    other = coalesce(state, ("withdraw", "vm", "mine"), lambda: reads([]), hand.now)
     assert next(other) == Read("vm")
     one = begin(state, "vm", JobSpec("x", job=Job.MODIFY), 5.0)
     assert isinstance(next(one), Within)

@@ -130,6 +130,6 @@ def test_a_sweep_takes_a_hundredth_of_the_time() -> None:
         state = jobs._state
         now = state.clock.monotonic()
         assert PERIOD <= next_sweep(state) - now <= 3.1 * PERIOD
-        assert next_sweep(state, took=10.0) - now >= 1000.0
+        assert next_sweep(state, scan_duration=10.0) - now >= 1000.0
         jobs._router.first.runner.run(periodic_sweep(state))
         assert next_sweep(state) - state.clock.monotonic() <= PERIOD, "the sweeper keeps to it"
