@@ -56,7 +56,7 @@ def begin_in(pool: ThreadPoolExecutor, client: Any, other: Any, vm: str, **how: 
 
 @BOTH
 def test_all_are_held_and_ended_together(clients: Any) -> None:
-    state, other = clients("me"), clients("other")
+    client, other = clients("me"), clients("other")
     kinds = {
         "sync": Job.SUSPEND,
         "text": "modify",
@@ -65,7 +65,7 @@ def test_all_are_held_and_ended_together(clients: Any) -> None:
         "long": AsyncJob.BACKUP,
         "long text": "migration out",
     }
-    with state.begin_many(kinds, api="all at once") as leases:
+    with client.begin_many(kinds, api="all at once") as leases:
         leases.check()
         assert leases.remaining > 0
         assert not leases.lost
@@ -131,12 +131,12 @@ def test_a_collection_of_leases() -> None:
 def test_what_can_not_be_is_refused_before_anything_is_sent(
     clients: Any, jobs: Any, told: str
 ) -> None:
-    state = clients("me")
+    client = clients("me")
     with pytest.raises(BadRequest, match=told):
-        state.begin_many(jobs)
+        client.begin_many(jobs)
     with pytest.raises(BadRequest, match="wait must be a number"):
-        state.begin_many(THREE, wait=-1)
-    assert state.list() == []
+        client.begin_many(THREE, wait=-1)
+    assert client.list() == []
 
 
 # -- none -----------------------------------------------------------------------------------------
@@ -144,10 +144,10 @@ def test_what_can_not_be_is_refused_before_anything_is_sent(
 
 @BOTH
 def test_the_error_names_who_is_in_the_way_and_the_others_are_given_back(clients: Any) -> None:
-    state, other = clients("me"), clients("other")
+    client, other = clients("me"), clients("other")
     with other.begin("b", Job.MODIFY, api="attach"):
         with pytest.raises(JobTimeout) as caught:
-            state.begin_many(THREE, wait=0.01)
+            client.begin_many(THREE, wait=0.01)
         error = caught.value
         assert (error.vm, error.job) == ("b", "modify")
         assert [holder.ticket.owner.controller for holder in error.blockers] == ["other"]
@@ -160,19 +160,19 @@ def test_the_error_names_who_is_in_the_way_and_the_others_are_given_back(clients
         assert [status.vm for status in other.list()] == ["b"]
         assert waiters(other, "b") == []
         with pytest.raises(JobTimeout) as caught:
-            state.begin_many({"b": Job.MODIFY, "c": Job.MODIFY}, wait=0)
+            client.begin_many({"b": Job.MODIFY, "c": Job.MODIFY}, wait=0)
         assert caught.value.__notes__[0].endswith("none of the others was held")
         with pytest.raises(JobTimeout) as caught:
-            state.begin_many({"b": Job.MODIFY}, wait=0)
+            client.begin_many({"b": Job.MODIFY}, wait=0)
         assert not hasattr(caught.value, "__notes__")
 
 
 @BOTH
 def test_a_full_line_gives_back_what_was_held(clients: Any) -> None:
-    state, other = clients("me", max_queued=1), clients("other")
+    client, other = clients("me", max_queued=1), clients("other")
     with other.begin("c", Job.MODIFY):
         with pytest.raises(QueueFull) as caught:
-            state.begin_many(THREE)
+            client.begin_many(THREE)
         assert caught.value.vm == "c"
         assert [status.vm for status in other.list()] == ["c"]
 
@@ -181,15 +181,15 @@ def test_a_full_line_gives_back_what_was_held(clients: Any) -> None:
 def test_they_wait_in_line_and_the_client_may_be_closed(
     clients: Any, pool: ThreadPoolExecutor
 ) -> None:
-    state, other = clients("me"), clients("other")
+    client, other = clients("me"), clients("other")
     blocker = other.begin("c", Job.MODIFY)
-    future = begin_in(pool, state, other, "c", wait=LONG)
+    future = begin_in(pool, client, other, "c", wait=LONG)
     blocker.end()
     leases = future.result(LONG)
     leases.end()
     blocker = other.begin("c", Job.MODIFY)
-    future = begin_in(pool, state, other, "c", wait=LONG)
-    state.close()
+    future = begin_in(pool, client, other, "c", wait=LONG)
+    client.close()
     with pytest.raises(ClientClosed):
         future.result(LONG)
     blocker.end()
@@ -202,9 +202,9 @@ def test_they_wait_in_line_and_the_client_may_be_closed(
 @BOTH
 def test_what_is_taken_meanwhile_is_asked_for_again(clients: Any, pool: ThreadPoolExecutor) -> None:
     events: list[Event] = []
-    state, other = clients("me", hooks=[events.append]), clients("other")
+    client, other = clients("me", hooks=[events.append]), clients("other")
     blocker = other.begin("c", Job.MODIFY)
-    future = begin_in(pool, state, other, "c", wait=LONG)
+    future = begin_in(pool, client, other, "c", wait=LONG)
     first = {vm: of(vm, other) for vm in "ab"}
     other.evict("a", [first["a"].ticket])
     until(lambda: any(isinstance(event, Lost) and event.vm == "a" for event in events))
@@ -323,8 +323,8 @@ def test_coroutines_that_nobody_awaits_to_their_end_leave_nothing() -> None:
 
 @BOTH
 def test_the_loss_of_one_is_told_once_and_the_others_are_ended(clients: Any) -> None:
-    state, other, told = clients("me"), clients("other"), []
-    with pytest.raises(LeaseLost, match="VM 'b'"), state.begin_many(THREE) as leases:  # noqa: PT012
+    client, other, told = clients("me"), clients("other"), []
+    with pytest.raises(LeaseLost, match="VM 'b'"), client.begin_many(THREE) as leases:  # noqa: PT012
         leases.on_lost(lambda: told.append("lost"))
         other.evict("b", [of("b", other).ticket])
         other.evict("c", [of("c", other).ticket])
@@ -340,8 +340,8 @@ def test_the_loss_of_one_is_told_once_and_the_others_are_ended(clients: Any) -> 
 
 @BOTH
 def test_what_the_body_raised_is_never_replaced(clients: Any) -> None:
-    state, other = clients("me"), clients("other")
-    with pytest.raises(KeyError) as caught, state.begin_many(THREE) as leases:  # noqa: PT012
+    client, other = clients("me"), clients("other")
+    with pytest.raises(KeyError) as caught, client.begin_many(THREE) as leases:  # noqa: PT012
         other.evict("b", [of("b", other).ticket])
         until(lambda: leases["b"].lost)
         raise KeyError("mine")
@@ -377,10 +377,10 @@ def test_a_loss_cancels_the_body_on_asyncio() -> None:
 def test_a_waiting_call_does_not_block_the_steps_of_the_job_that_it_waits_for(
     clients: Any, pool: ThreadPoolExecutor
 ) -> None:
-    owner, state = clients("owner"), clients("me")
+    owner, client = clients("owner"), clients("me")
     with owner.begin_many({"a": "snapshot", "c": "snapshot"}) as snapshots:
         future = pool.submit(
-            state.begin_many, {"a": "query", "b": "modify", "c": "modify"}, wait=LONG
+            client.begin_many, {"a": "query", "b": "modify", "c": "modify"}, wait=LONG
         )
         until(lambda: waiters(owner, "c"))
         with snapshots["a"].nested(wait=LONG / 4):
@@ -395,9 +395,9 @@ def test_a_waiting_call_does_not_block_the_steps_of_the_job_that_it_waits_for(
 def test_a_call_releases_a_later_vm_before_it_waits_for_an_earlier_one(
     clients: Any, pool: ThreadPoolExecutor
 ) -> None:
-    owner, state = clients("owner"), clients("me")
+    owner, client = clients("owner"), clients("me")
     backup, blocker = owner.begin_async("a", "backup"), owner.begin("b", "modify")
-    future = pool.submit(state.begin_many, {"a": "query", "b": "modify"}, wait=LONG)
+    future = pool.submit(client.begin_many, {"a": "query", "b": "modify"}, wait=LONG)
     until(lambda: waiters(owner, "b"))
     with backup.nested(wait=LONG / 4):
         until(lambda: waiters(owner, "b"))
@@ -414,11 +414,11 @@ def test_a_call_that_released_a_sync_job_times_out_at_its_own_deadline(
     clients: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("distjob.protocol.begin_many.MAX_STEP_DELAY", 0.0)
-    owner, state = clients("owner"), clients("me")
+    owner, client = clients("owner"), clients("me")
     with owner.begin_many({"a": "snapshot", "b": "snapshot"}):
         started = clock.monotonic()
         with pytest.raises(JobTimeout) as caught:
-            state.begin_many({"a": "query", "b": "modify"}, wait=0.3)
+            client.begin_many({"a": "query", "b": "modify"}, wait=0.3)
         assert clock.monotonic() - started >= 0.3
         assert caught.value.vm == "b"
         assert of("a", owner).controller == "owner"
