@@ -20,7 +20,7 @@ from support.mutants.jobs import (
     deadline_too_late,
     mask_ignored,
     stale_commits_applied,
-    tokens_stand_still,
+    tokens_repeat,
 )
 
 Patch = pytest.MonkeyPatch
@@ -143,7 +143,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str, str]] = [
     (stale_commits_applied, "collision", "life and death"),
     (mask_ignored, "long", "masks"),
     (newest_first, "handover", "let in"),
-    (tokens_stand_still, "handover", "tokens"),
+    (tokens_repeat, "handover", "tokens"),
     (nobody_is_woken, "handover", "lost wake-ups"),
     (deaths_are_not_watched, "told", "lost wake-ups"),
     (doubt_is_not_settled, "handover", "nobody's"),

@@ -1,4 +1,4 @@
-"""Ways to break the rules of all jobs, for the simulation to notice."""
+"""Deliberate bugs in the rules for all jobs. The simulation must detect each one."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Patch = pytest.MonkeyPatch
 
 
 def deadline_too_late(patch: Patch) -> None:
-    """Neither the margin nor the moment of sending counts."""
+    """Make a holder keep its lease after the store has expired its session."""
 
     def renewed(self: Session, sent: float) -> None:
         self.deadline = sent + 1.3 * self.ttl
@@ -35,46 +35,50 @@ def deadline_too_late(patch: Patch) -> None:
 
 
 def stale_commits_applied(patch: Patch) -> None:
-    honest = MemoryServer.commit
+    """Make the store ignore the expected version of a commit."""
+    original = MemoryServer.commit
 
     def commit(self, vm, expected, value, author, wake):
-        return honest(self, vm, self.read(vm).version, value, author, wake)
+        return original(self, vm, self.read(vm).version, value, author, wake)
 
     patch.setattr(SimServer, "commit", commit)
 
 
 def author_unchecked(patch: Patch) -> None:
+    """Make the store accept commits from ended sessions."""
+
     def commit(self, vm, expected, value, author, wake):
         alive = self.alive(author)
-        known = author if alive else self.open_session(1e9, "anybody")
-        reply = MemoryServer.commit(self, vm, expected, value, known, wake)
+        session = author if alive else self.open_session(1e9, "anybody")
+        reply = MemoryServer.commit(self, vm, expected, value, session, wake)
         if not alive:
-            self.close_session(known)
+            self.close_session(session)
         return reply
 
     patch.setattr(SimServer, "commit", commit)
 
 
-def tokens_stand_still(patch: Patch) -> None:
-    honest = JobRecord.at
-    patch.setattr(JobRecord, "at", lambda self, version: honest(self, version // 2 + 1))
+def tokens_repeat(patch: Patch) -> None:
+    """Give consecutive versions the same token."""
+    original = JobRecord.at
+    patch.setattr(JobRecord, "at", lambda self, version: original(self, version // 2 + 1))
 
 
-def tokens_fall_after_a_loss(patch: Patch) -> None:
-    honest = SimServer.lose_data
+def tokens_restart_after_data_loss(patch: Patch) -> None:
+    original = SimServer.lose_data
 
     def lose_data(self) -> None:
-        honest(self)
+        original(self)
         self._version = 0
 
     patch.setattr(SimServer, "lose_data", lose_data)
 
 
-def guard_lets_all_in(patch: Patch) -> None:
+def guard_accepts_everything(patch: Patch) -> None:
     patch.setattr(Resource, "refuses", staticmethod(lambda marks, fence: False))
 
 
-def guard_upside_down(patch: Patch) -> None:
+def guard_comparison_inverted(patch: Patch) -> None:
     patch.setattr(
         Resource,
         "refuses",
@@ -82,8 +86,8 @@ def guard_upside_down(patch: Patch) -> None:
     )
 
 
-def guard_sees_slots_apart(patch: Patch) -> None:
-    """As it was once: a grant raises the marks of its own slots only."""
+def guard_updates_only_own_slots(patch: Patch) -> None:
+    """Make a grant raise the guard's marks only for its own slots."""
 
     def learn(marks: dict[Slot, int], fence: Fence) -> None:
         marks.update(dict.fromkeys(fence.own, fence.token))
@@ -91,27 +95,27 @@ def guard_sees_slots_apart(patch: Patch) -> None:
     patch.setattr(Resource, "learn", staticmethod(learn))
 
 
-def guard_sees_slots_as_one(patch: Patch) -> None:
-    """An async job's own calls are refused after its step's, whose token is larger."""
+def guard_merges_slots(patch: Patch) -> None:
+    """Make the guard refuse an async job's calls after those of its step, whose token is larger."""
 
-    def broken(record: JobRecord, ticket_id: str) -> Fence:
-        honest = fence_of(record, ticket_id)
-        return Fence(honest.own, *(honest.token for _ in Slot))
+    def faulty(record: JobRecord, ticket_id: str) -> Fence:
+        original = fence_of(record, ticket_id)
+        return Fence(original.own, *(original.token for _ in Slot))
 
-    patch.setattr(begin, "fence_of", broken)
+    patch.setattr(begin, "fence_of", faulty)
 
 
-def left_jobs_are_held(patch: Patch) -> None:
-    """The floor of an async job that was left is still the token of who left it."""
+def fence_accepts_former_owner(patch: Patch) -> None:
+    """Keep the former owner's token valid after an async job was detached or orphaned."""
 
-    def broken(record: JobRecord, ticket_id: str) -> Fence:
+    def faulty(record: JobRecord, ticket_id: str) -> Fence:
         running = record.async_
         if running is None or not running.owner_gone:
             return fence_of(record, ticket_id)
         held = msgspec.structs.replace(running, owner_gone=None)
         return fence_of(msgspec.structs.replace(record, async_=held), ticket_id)
 
-    patch.setattr(begin, "fence_of", broken)
+    patch.setattr(begin, "fence_of", faulty)
 
 
 def slots_ignored(patch: Patch) -> None:
@@ -122,31 +126,33 @@ def mask_ignored(patch: Patch) -> None:
     patch.setattr(JobRecord, "masked", lambda self, ticket: False)
 
 
-def newest_first(patch: Patch) -> None:
-    honest = JobRecord.promote
+def queue_served_newest_first(patch: Patch) -> None:
+    original = JobRecord.promote
 
     def promote(self: JobRecord, wall: float) -> JobRecord:
-        turned = msgspec.structs.replace(self, queue=self.queue[::-1])
-        after = honest(turned, wall)
+        reversed_record = msgspec.structs.replace(self, queue=self.queue[::-1])
+        after = original(reversed_record, wall)
         return msgspec.structs.replace(after, queue=after.queue[::-1])
 
     patch.setattr(JobRecord, "promote", promote)
 
 
-def one_too_many(patch: Patch) -> None:
-    honest = JobRecord.count
-    patch.setattr(JobRecord, "count", lambda self: honest(self) - 1)
+def queue_limit_off_by_one(patch: Patch) -> None:
+    original = JobRecord.count
+    patch.setattr(JobRecord, "count", lambda self: original(self) - 1)
 
 
-def the_living_evicted(patch: Patch) -> None:
+def live_sessions_evicted(patch: Patch) -> None:
     def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
-        left = yield from perform(wait.Remaining(sessions))
-        return frozenset(s for s in sessions if left[s] < state.ttl), state.ttl
+        remaining = yield from perform(wait.Remaining(sessions))
+        return frozenset(s for s in sessions if remaining[s] < state.ttl), state.ttl
 
     patch.setattr(wait, "probe", probe)
 
 
-def the_dead_believed(patch: Patch) -> None:
+def refusals_not_probed(patch: Patch) -> None:
+    """Let expired sessions cause a refusal."""
+
     def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
         yield from ()
         return frozenset(), state.ttl
@@ -154,35 +160,34 @@ def the_dead_believed(patch: Patch) -> None:
     patch.setattr(begin, "probe", probe)
 
 
-def impatience(patch: Patch) -> None:
-    """Waiters that time out without having been let in, before their time."""
-    honest = begin.wait_in_line
+def waiters_time_out_early(patch: Patch) -> None:
+    original = begin.wait_in_queue
 
-    def wait_in_line(state, session, vm, ticket_id, view, *, until):
-        return honest(state, session, vm, ticket_id, view, until=until - 1.0)
+    def wait_in_queue(state, session, vm, ticket_id, snapshot, *, until):
+        return original(state, session, vm, ticket_id, snapshot, until=until - 1.0)
 
-    patch.setattr(begin, "wait_in_queue", wait_in_line)
+    patch.setattr(begin, "wait_in_queue", wait_in_queue)
 
 
-def nobody_is_woken(patch: Patch) -> None:
-    """No wake-ups, and the read after a quiet spell sees nothing new."""
+def waiters_never_woken(patch: Patch) -> None:
+    """Send no wake-ups, and make the fallback poll return the cached record."""
 
-    def nobody(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
+    def no_wakeups(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
         return frozenset()
 
-    def look(state: ClientState, vm: str) -> Iterator[object]:
+    def read_cached(state: ClientState, vm: str) -> Iterator[object]:
         yield from ()
         return state.cache.snapshots.get(vm, IDLE)
 
-    patch.setattr(update, "woken", nobody)
-    patch.setattr(wait, "read_record", look)
+    patch.setattr(update, "woken", no_wakeups)
+    patch.setattr(wait, "read_record", read_cached)
 
 
-def the_living_swept(patch: Patch) -> None:
+def live_sessions_swept(patch: Patch) -> None:
     patch.setattr(sweep, "_is_expired", lambda job: not job.left)
 
 
-def the_dead_never_evicted(patch: Patch) -> None:
+def expired_sessions_never_evicted(patch: Patch) -> None:
     def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
         yield from ()
         return frozenset(), 1e6
@@ -190,11 +195,11 @@ def the_dead_never_evicted(patch: Patch) -> None:
     patch.setattr(wait, "probe", probe)
 
 
-def cancelled_begins_forgotten(patch: Patch) -> None:
+def cancelled_begins_not_withdrawn(patch: Patch) -> None:
     patch.setattr(begin._Attempt, "abandon", lambda self: iter(()))
 
 
-def ends_forgotten(patch: Patch) -> None:
+def ends_not_written(patch: Patch) -> None:
     patch.setattr(JobRecord, "end", lambda self, ticket_id, wall: self)
 
 
@@ -207,15 +212,15 @@ def sessions_left_open(patch: Patch) -> None:
 
 def idle_records_kept(patch: Patch) -> None:
     patch.setattr(update, "encode", lambda record: encode(record) or b"distjob/2 a3e3e2f1 {}")
-    patch.setattr(update, "decode", _lenient)
-    patch.setattr(wait, "decode", _lenient)
+    patch.setattr(update, "decode", _lenient_decode)
+    patch.setattr(wait, "decode", _lenient_decode)
 
 
-def _lenient(vm: str, version: int, value: bytes | None) -> JobRecord:
+def _lenient_decode(vm: str, version: int, value: bytes | None) -> JobRecord:
     return JobRecord() if value and value.endswith(b" {}") else decode(vm, version, value)
 
 
-def lost_at_once(patch: Patch) -> None:
+def deadline_before_first_renewal(patch: Patch) -> None:
     def renewed(self: Session, sent: float) -> None:
         self.deadline = sent + self.ttl / 6
         self.next_renewal = sent + self.ttl / 3
@@ -223,24 +228,24 @@ def lost_at_once(patch: Patch) -> None:
     patch.setattr(Session, "mark_renewed", renewed)
 
 
-def losses_told_twice(patch: Patch) -> None:
-    honest = Holdings.lose_all
+def losses_reported_twice(patch: Patch) -> None:
+    original = Holdings.lose_all
 
-    def lose_all(self: Holdings, *why: str) -> None:
+    def lose_all(self: Holdings, *args: str) -> None:
         for held in self.jobs():
             held.loss_callbacks *= 2
-        honest(self, *why)
+        original(self, *args)
 
     patch.setattr(Holdings, "lose_all", lose_all)
 
 
-def losses_not_told(patch: Patch) -> None:
-    honest = Holdings.lose_all
+def losses_not_reported(patch: Patch) -> None:
+    original = Holdings.lose_all
 
-    def lose_all(self: Holdings, *why: str) -> None:
+    def lose_all(self: Holdings, *args: str) -> None:
         for held in self.jobs():
             held.loss_callbacks = ()
-        honest(self, *why)
+        original(self, *args)
 
     patch.setattr(Holdings, "lose_all", lose_all)
 
@@ -254,14 +259,14 @@ def records_unreadable(patch: Patch) -> None:
     patch.setattr(update, "decode", refuse)
 
 
-def flags_never_cleared(patch: Patch) -> None:
+def signals_never_cleared(patch: Patch) -> None:
     patch.setattr(machine.SimSignal, "clear", lambda self: None)
 
 
-def wake_ups_to_the_wrong(patch: Patch) -> None:
-    """An operation that fails with an error of its own."""
+def wakeup_computation_raises(patch: Patch) -> None:
+    """Make an operation fail with an unexpected exception."""
 
-    def broken(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
-        return frozenset((new.queue[0].session, author))  # there need not be one
+    def faulty(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
+        return frozenset((new.queue[0].session, author))  # IndexError if the queue is empty
 
-    patch.setattr(update, "woken", broken)
+    patch.setattr(update, "woken", faulty)
