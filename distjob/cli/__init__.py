@@ -1,22 +1,23 @@
-"""The command ``distjob``: `main` is its entry point, in app.py are its subcommands.
+"""The ``distjob`` command. `main` is the entry point; app.py lists the subcommands.
 
-click and rich are an extra: this file must import without them, to say what to install.
+click and rich are optional dependencies (the ``cli`` extra). This module must be importable without
+them, so that it can tell the user what to install.
 """
 
 from __future__ import annotations
 
 import sys
 
-_EXTRA = ("click", "rich")
+_OPTIONAL_PACKAGES = ("click", "rich")
 
 
 def main() -> None:
-    """Run the command line and exit with its code; 1 if the extra ``cli`` is not installed."""
+    """Run the command line and exit. The exit code is 1 if the ``cli`` extra is not installed."""
     try:
         _run()
     except ModuleNotFoundError as error:
         missing = (error.name or "").partition(".")[0]
-        if missing not in _EXTRA:
+        if missing not in _OPTIONAL_PACKAGES:
             raise
         sys.stderr.write(
             f"distjob: the command needs the package {missing!r}, which is not installed:"
@@ -27,10 +28,10 @@ def main() -> None:
 
 def _run() -> None:
     from distjob.cli.app import cli
-    from distjob.cli.output import Unwritable, leave_unwritable, prepare_streams
+    from distjob.cli.output import StdoutError, exit_on_stdout_error, prepare_streams
 
     prepare_streams()
     try:
         cli(prog_name="distjob")
-    except Unwritable as error:
-        leave_unwritable(error)
+    except StdoutError as error:
+        exit_on_stdout_error(error)

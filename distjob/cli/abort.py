@@ -1,11 +1,11 @@
-"""``distjob abort``: ask a long job to stop. Its owner decides."""
+"""``distjob abort``: ask the owner of an async job to stop it."""
 
 from __future__ import annotations
 
 import click
 
 from distjob.cli.options import Seconds, Source, store_options, ticket_option, vm_argument
-from distjob.cli.output import mute_for_readers, printable, terminable
+from distjob.cli.output import exit_on_signals, mute_controller_warnings, printable
 from distjob.client import connect
 from distjob.protocol.status import JobStatus
 from distjob.rules.messages import owner_name
@@ -14,41 +14,43 @@ from distjob.rules.messages import owner_name
 @click.command()
 @vm_argument()
 @ticket_option
-@click.option("--reason", default="", help="Why; the owner sees it.")
+@click.option("--reason", default="", help="The reason, which is passed to the job's owner.")
 @click.option(
     "--wait", type=Seconds(), metavar="S", help="Deprecated. Wait until the job allows an abort."
 )
 @store_options
 def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: Source) -> None:
-    """Ask VM's async job to stop. Its owner learns it at once, and decides.
+    """Ask the async job of VM to stop.
 
-    It waits for nothing, not even for a step of the job. The first request counts. If the job has
-    no owner, the request stays for the controller that adopts it.
+    The job's owner is notified immediately and decides whether to stop. This command does not wait,
+    not even for a running step of the job. Only the first request is recorded. If the job has no
+    owner, the request is kept for the controller that adopts it.
 
-    Exit code 0; 1 if no async job runs, or not the one of --ticket; 75 if the job admits no abort
-    now, or the store can't be reached.
+    Exit codes: 0 on success; 1 if no async job is running, or its ticket is not --ticket; 75 if the
+    job's mask does not allow an abort, or the store is unreachable.
     """
-    mute_for_readers()
-    with terminable(), connect(source) as client:
+    mute_controller_warnings()
+    with exit_on_signals(), connect(source) as client:
         if wait is None:
-            asked = client.abort(vm, ticket=ticket, reason=reason)
+            job = client.abort(vm, ticket=ticket, reason=reason)
         else:
             from distjob._compat.abort import abort_waiting
             from distjob._compat.cli import print_deprecated
 
             print_deprecated("--wait", "use distjob run VM --job abort -- distjob abort VM")
-            asked = abort_waiting(
+            job = abort_waiting(
                 client, vm, ticket=ticket, reason=reason, api="distjob abort", wait=wait
             )
-    click.echo(printable(f"VM {vm!r}: {_asked(asked)}"))
+    click.echo(printable(f"VM {vm!r}: {_describe_result(job)}"))
 
 
-def _asked(job: JobStatus) -> str:
-    who = f"{job.job} (token {job.token})"
+def _describe_result(job: JobStatus) -> str:
+    """Describe the outcome, given the job's status from before the abort request."""
+    name = f"{job.job} (token {job.token})"
     if job.abort is not None:
-        why = f": {job.abort.reason}" if job.abort.reason else ""
-        return f"{who} was asked to abort before, by {owner_name(job.abort.by)}{why}"
+        reason = f": {job.abort.reason}" if job.abort.reason else ""
+        return f"{name} was already asked to abort by {owner_name(job.abort.by)}{reason}"
     owner = f"{job.controller} ({job.host}, pid {job.pid})"
     if job.left:
-        return f"{who} is {job.left}, {owner} was its owner: whoever adopts it is asked to abort"
-    return f"{who} of {owner} was asked to abort"
+        return f"{name} is {job.left}, last owned by {owner}; its next owner will be asked to abort"
+    return f"{name} of {owner} was asked to abort"

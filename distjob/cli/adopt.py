@@ -1,7 +1,7 @@
-"""``distjob adopt`` and ``discard``: async jobs that have no owner.
+"""``distjob adopt`` and ``distjob discard``: take over or end an async job that has no owner.
 
-It decides that an adopted job is ended only by a command that succeeded; whatever else happens, it
-is left to the next.
+An adopted job ends only if the command succeeds. In every other case it is detached again, so that
+it can be adopted later.
 """
 
 from __future__ import annotations
@@ -13,17 +13,28 @@ from contextlib import contextmanager
 import click
 
 from distjob.cli.options import (
-    Runs,
+    EnumChoice,
     Source,
-    Words,
+    WrapperCommand,
     stop_options,
     store_options,
     ticket_option,
     vm_argument,
 )
-from distjob.cli.output import mute_evictions, mute_for_readers, printable, say, terminable
-from distjob.cli.rows import facts_of
-from distjob.cli.run.execute import check_system, connected, hold, inherited_descriptors
+from distjob.cli.output import (
+    exit_on_signals,
+    mute_controller_warnings,
+    mute_evictions,
+    print_message,
+    printable,
+)
+from distjob.cli.rows import describe_job
+from distjob.cli.run.execute import (
+    inherited_descriptors,
+    open_client,
+    require_linux,
+    run_under_lease,
+)
 from distjob.cli.run.watchdog import Policy
 from distjob.client import connect
 from distjob.config import load
@@ -32,12 +43,12 @@ from distjob.lease import AsyncJobLease
 from distjob.rules.jobs import AsyncJob
 
 
-@click.command(cls=Runs)
+@click.command(cls=WrapperCommand)
 @vm_argument()
-@click.argument("kind", type=Words(AsyncJob))
+@click.argument("kind", type=EnumChoice(AsyncJob))
 @ticket_option
 @stop_options
-@click.option("--api", default="", help="What you do; those who wait see it.")
+@click.option("--api", default="", help="A name for the operation, shown to waiters.")
 @store_options
 def adopt(
     *,
@@ -50,28 +61,28 @@ def adopt(
     api: str,
     source: Source,
 ) -> None:
-    """Take over VM's async job of type KIND, and run COMMAND as its owner.
+    """Take over the async job of VM, of type KIND, and run COMMAND as its owner.
 
     \b
         distjob adopt vm-42 migration-out -- ./finish-migration.sh vm-42
 
-    The job must have no owner: see "distjob ls --orphans". COMMAND runs as under "distjob run". It
-    also gets DISTJOB_PHASE, DISTJOB_PROGRESS and DISTJOB_ABORT: what the last owner has said, and
-    why somebody has asked the job to stop.
+    The job must have no owner (see "distjob ls --orphans"). COMMAND runs as under "distjob run".
+    It also gets DISTJOB_PHASE and DISTJOB_PROGRESS, as last set by the previous owner, and
+    DISTJOB_ABORT, the reason of a pending abort request.
 
     If COMMAND exits with 0, the job ends. Otherwise the job is detached again, and keeps its phase.
 
-    Exit code: as "distjob run"; 1 if there is no such job, or not the one of --ticket, or if its
-    owner lives.
+    Exit codes: as for "distjob run"; 1 if there is no such job, its ticket is not --ticket, or it
+    still has an owner.
     """
-    check_system()
+    require_linux()
     descriptors = inherited_descriptors()
     settings = load(source)
-    with terminable(), connected(settings) as client:
+    with exit_on_signals(), open_client(settings) as client:
         lease = client.adopt(vm, AsyncJob(kind), ticket=ticket, api=api)
-        with _left_to_the_next(lease):
+        with _detach_on_exit(lease):
             progress, abort = lease.progress, lease.abort_requested
-            code = hold(
+            code = run_under_lease(
                 client,
                 lease,
                 command,
@@ -90,26 +101,26 @@ def _finish(lease: AsyncJobLease, code: int) -> None:
     if code == 0:
         lease.end()
     else:
-        _detach(lease, f"the command's exit code is {code}")
+        _detach(lease, f"the command exited with {code}")
 
 
 @contextmanager
-def _left_to_the_next(lease: AsyncJobLease) -> Iterator[None]:
-    """Closing the client would end a job that is not kept for the next."""
+def _detach_on_exit(lease: AsyncJobLease) -> Iterator[None]:
+    """Detach the job on exit if it is still held. Otherwise, closing the client could end it."""
     try:
         yield
     finally:
         if not lease.ended and not lease.lost:
             try:
-                _detach(lease, "it did not come to its end")
+                _detach(lease, "the command did not complete")
             except DistjobError as error:
-                say(str(error))
+                print_message(str(error))
 
 
-def _detach(lease: AsyncJobLease, why: str) -> None:
+def _detach(lease: AsyncJobLease, reason: str) -> None:
     lease.detach()
-    text = f"VM {lease.vm!r}: {lease.job} (token {lease.token}) is detached again: {why}"
-    say(f"{text}. Adopt or discard it")
+    text = f"VM {lease.vm!r}: {lease.job} (token {lease.token}) is detached again: {reason}"
+    print_message(f"{text}. Adopt or discard it")
 
 
 @click.command()
@@ -117,17 +128,18 @@ def _detach(lease: AsyncJobLease, why: str) -> None:
 @ticket_option
 @store_options
 def discard(vm: str, ticket: str | None, source: Source) -> None:
-    """End VM's async job if it has no owner, or end a hold.
+    """End the async job of VM if it has no owner, or release a hold.
 
-    Its steps end, too. This does not undo the job's work: look at "distjob status VM" first.
+    The job's steps end, too. The job's work is not undone, so check "distjob status VM" first.
 
-    To stop a job whose owner lives, use "distjob abort". To take any job away by force, use
+    To stop a job that still has an owner, use "distjob abort". To remove any job by force, use
     "distjob evict".
 
-    Exit code 0; 1 if no async job runs, or not the one of --ticket, or if its owner lives.
+    Exit codes: 0 on success; 1 if no async job is running, its ticket is not --ticket, or it still
+    has an owner.
     """
     mute_evictions()
-    mute_for_readers()
-    with terminable(), connect(source) as client:
-        gone = client.discard(vm, ticket=ticket)
-    click.echo(printable(f"VM {vm!r}: discarded: {facts_of(gone)}"))
+    mute_controller_warnings()
+    with exit_on_signals(), connect(source) as client:
+        discarded = client.discard(vm, ticket=ticket)
+    click.echo(printable(f"VM {vm!r}: discarded: {describe_job(discarded)}"))

@@ -1,32 +1,32 @@
-"""The command line's top: ``distjob`` and its subcommands."""
+"""The top-level ``distjob`` command and the table of its subcommands."""
 
 from __future__ import annotations
 
 import click
 
-from distjob.cli.options import early_options
+from distjob.cli.options import group_options
 from distjob.cli.output import Group, log_to_stderr
 
 _COMMANDS = {
-    name: (f"distjob.cli.{module}", short)
-    for name, module, short in (
-        ("run", "run.command", "Run a command while a job is held."),
-        ("status", "status", "Show who holds a VM and who waits for it."),
+    name: (f"distjob.cli.{module}", summary)
+    for name, module, summary in (
+        ("run", "run.command", "Run a command while holding a job."),
+        ("status", "status", "Show the holders and waiters of a VM."),
         ("ls", "ls", "List the jobs of all busy VMs; filter, sort, watch."),
-        ("hold", "hold", "Keep jobs off a VM while you work on it."),
-        ("abort", "abort", "Ask a long job to stop."),
-        ("adopt", "adopt", "Take over a long job without an owner."),
-        ("discard", "adopt", "End a long job without an owner, or a hold."),
-        ("evict", "evict", "Take jobs away by force."),
+        ("hold", "hold", "Put a VM on hold for manual work."),
+        ("abort", "abort", "Ask an async job to stop."),
+        ("adopt", "adopt", "Take over an async job that has no owner."),
+        ("discard", "adopt", "Release a hold, or end an ownerless async job."),
+        ("evict", "evict", "Remove jobs by force."),
         ("sweep", "sweep", "Remove the jobs of dead controllers."),
-        ("guard", "guard", "Refuse late changes, at the resource."),
+        ("guard", "guard", "Check fencing tokens at the resource."),
         ("config", "config", "Check the settings, or show which are used."),
         ("init", "init", "Create or restore the identity of a namespace."),
         ("migrate", "migrate", "Convert a namespace of distjob 0.1.0."),
-        ("doctor", "doctor", "Find what makes the store unsafe or slow."),
-        ("bench", "bench", "Measure the store, and distjob on it."),
+        ("doctor", "doctor", "Check the store for safety and latency problems."),
+        ("bench", "bench", "Benchmark distjob on the store."),
         ("schema", "schema", "Print a JSON Schema."),
-        ("completion", "completion", "Print a script for TAB completion."),
+        ("completion", "completion", "Print a shell completion script."),
         ("serve", "serve", "Show all jobs in the browser."),
         ("demo", "demo.command", "Show what happens when controllers compete or die."),
     )
@@ -35,12 +35,12 @@ _COMMANDS = {
 
 @click.group(cls=Group, table=_COMMANDS, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="distjob-vm", prog_name="distjob")
-@early_options
+@group_options
 def cli() -> None:
     """Coordinate jobs on virtual machines between several controllers.
 
-    A job is the right to work on a VM. Only one modifying job at a time is granted, on whatever
-    machine the request is made. This demo shows it, and needs no server:
+    A job is the right to work on a VM. Only one modifying job is granted at a time, across all
+    hosts. For a demonstration that needs no server, run:
 
     \b
         distjob demo
@@ -50,26 +50,26 @@ def cli() -> None:
     \b
         distjob run vm-42 --job modify -- ./attach-disk.sh
 
-    See who holds a VM and who waits for it, or watch all VMs:
+    Show the holders and waiters of a VM, or watch all VMs:
 
     \b
         distjob status vm-42
         distjob ls --watch
 
-    Ask a long job to stop; take it over; take it away by force:
+    Ask an async job (such as a migration) to stop; take it over; remove a job by force:
 
     \b
         distjob abort vm-42 --reason "the target host is full"
         distjob adopt vm-42 backup -- ./finish-backup.sh vm-42
         distjob evict vm-42 --slot sync
 
-    Keep jobs off a VM while you work on it:
+    Put a VM on hold for manual work, and release it:
 
     \b
         distjob hold vm-42 --reason "new disk, ask Eve" --until 2h
         distjob discard vm-42
 
-    Refuse late changes at the resource:
+    Reject changes from a previous holder at the resource:
 
     \b
         distjob guard admit /var/lib/vms/marks.db
@@ -79,11 +79,11 @@ def cli() -> None:
     \b
         distjob doctor --config distjob.yaml
 
-    The settings are a file (--config or $DISTJOB_CONFIG) or just a URL (--store). You can write
-    these options, and -v, before or after the subcommand. Without settings the store is an SQLite
-    file for the controllers of this host and this user: /var/lib/distjob/jobs.db for root, else
-    $XDG_STATE_HOME/distjob/jobs.db or ~/.local/state/distjob/jobs.db. distjob makes the folder.
-    To see what is used:
+    Settings come from a file (--config or $DISTJOB_CONFIG) or a URL (--store). These options, and
+    -v, are accepted before or after the subcommand. Without settings, the store is an SQLite file
+    that is local to this host and user: /var/lib/distjob/jobs.db for root, else
+    $XDG_STATE_HOME/distjob/jobs.db or ~/.local/state/distjob/jobs.db. The directory is created if
+    necessary. To see which store is used:
 
     \b
         distjob config path

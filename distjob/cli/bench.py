@@ -20,7 +20,14 @@ from distjob.bench.results import FORMAT, Report, ResultRow
 from distjob.bench.run import MEASURES, Observer, run
 from distjob.bench.tables import markdown, terminal_table
 from distjob.cli.options import Source, store_options
-from distjob.cli.output import EX_DATAERR, EX_USAGE, fail, mute_for_readers, printable, terminable
+from distjob.cli.output import (
+    EX_DATAERR,
+    EX_USAGE,
+    exit_on_signals,
+    fail,
+    mute_controller_warnings,
+    printable,
+)
 from distjob.config import load
 
 _File = click.Path(path_type=Path)
@@ -105,9 +112,9 @@ def bench(
         fail('--plot needs matplotlib: pip install "distjob-vm[bench]"', 1)
     if json_file is not None and not json_file.parent.is_dir():
         fail(f"--json: directory {json_file.parent} does not exist; create it first", EX_USAGE)
-    mute_for_readers()
+    mute_controller_warnings()
     warnings.simplefilter("ignore")  # Hide warnings from third-party libraries.
-    with terminable(), _console_observer() as observer:
+    with exit_on_signals(), _console_observer() as observer:
         settings, names = load(source), measures or [*MEASURES]
         report = run(
             settings, names, observer, rounds=rounds, sizes=sizes, quick=quick, peers=peers

@@ -1,4 +1,4 @@
-"""``distjob completion``: what makes a shell complete the command's words."""
+"""``distjob completion``: print a shell completion script."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ _SHELLS = ("bash", "zsh", "fish")
 @click.command()
 @click.argument("shell", type=click.Choice(_SHELLS))
 def completion(shell: str) -> None:
-    """Print a script with which SHELL completes subcommands, options, values and busy VMs.
+    """Print a script for SHELL that completes subcommands, options, values and busy VMs.
 
     \b
         eval "$(distjob completion bash)"                            # in ~/.bashrc
         eval "$(distjob completion zsh)"                             # in ~/.zshrc
         distjob completion fish > ~/.config/fish/completions/distjob.fish
     """
-    found = get_completion_class(shell)
-    if found is None:
-        raise AssertionError(f"click knows no {shell}")
-    top = click.get_current_context().find_root().command
-    click.echo(found(top, {}, "distjob", "_DISTJOB_COMPLETE").source())
+    completion_class = get_completion_class(shell)
+    if completion_class is None:
+        raise AssertionError(f"click has no completion for {shell}")
+    root = click.get_current_context().find_root().command
+    click.echo(completion_class(root, {}, "distjob", "_DISTJOB_COMPLETE").source())

@@ -1,4 +1,4 @@
-"""``distjob config``: is this settings file right, what would it mean, and which one is it."""
+"""``distjob config``: validate the settings, and show which settings and store are in use."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from distjob.cli.options import Source, chosen_by, early_options, store_options
+from distjob.cli.options import Source, group_options, source_origin, store_options
 from distjob.cli.output import printable
 from distjob.config import Settings, load
 from distjob.config.backends import find
@@ -16,22 +16,22 @@ from distjob.redact import redacted
 
 
 @click.group()
-@early_options
+@group_options
 def config() -> None:
     """Check the settings, or show which ones are used."""
 
 
 @config.command(short_help="Check settings, and print them.")
 @click.argument("file", type=click.Path(path_type=Path), required=False)
-@click.option("--connect", is_flag=True, help="Also connect, and print what the store promises.")
+@click.option("--connect", is_flag=True, help="Also connect, and print the store's guarantees.")
 @store_options
 def check(file: Path | None, connect: bool, source: Source) -> None:
-    """Check FILE, or the settings that are used now, and print them with all keys.
+    """Check FILE, or the current settings, and print them with all keys.
 
-    The output is YAML with the same meaning. It shows variables by their names, and no secrets.
+    The output is equivalent YAML. Environment variables are shown by name, and secrets are hidden.
 
-    Exit code 0; 78 if there is a mistake: the first one is named, with file, line, key and what
-    would be right; 75 if --connect does not reach the store.
+    Exit codes: 0 on success; 75 if --connect cannot reach the store; 78 if the settings are
+    invalid. The first error is reported with its file, line and key, and the expected value.
     """
     from distjob.config.dump import as_yaml
 
@@ -40,12 +40,12 @@ def check(file: Path | None, connect: bool, source: Source) -> None:
     for line in as_yaml(settings).splitlines():
         click.echo(printable(line))
     if connect:
-        from distjob.cli.doctor import promised
+        from distjob.cli.doctor import describe_guarantees
         from distjob.config import open_backend
 
         store = open_backend(settings)
         try:
-            click.echo(f"# reached {settings.backend}: {promised(store.guarantees)}")
+            click.echo(f"# reached {settings.backend}: {describe_guarantees(store.guarantees)}")
         finally:
             store.close()
 
@@ -56,48 +56,49 @@ def check(file: Path | None, connect: bool, source: Source) -> None:
 def path(context: click.Context, source: Source) -> None:
     """Show which configuration, store and namespace the other commands use, and why.
 
-    Connects to nothing. Exit code 0; 78 if the settings are wrong.
+    Does not connect to the store. Exit codes: 0 on success; 78 if the settings are invalid.
     """
     settings = load(source)
     if source is None:
-        _tell("configuration", "none", "neither --config nor DISTJOB_CONFIG names a file")
+        _print_setting("configuration", "none", "neither --config nor DISTJOB_CONFIG names a file")
     else:
-        shown = str(source.absolute()) if isinstance(source, Path) else redacted(source)
-        _tell("configuration", shown, f"{chosen_by(context)} says so")
-    _tell("store", *_store(settings))
+        description = str(source.absolute()) if isinstance(source, Path) else redacted(source)
+        _print_setting("configuration", description, f"set by {source_origin(context)}")
+    _print_setting("store", *_describe_store(settings))
     click.echo(f"namespace: {settings.namespace}")
 
 
-def _store(settings: Settings) -> tuple[str, str]:
+def _describe_store(settings: Settings) -> tuple[str, str]:
+    """Return a description of the store, and the reason why that store is used."""
     where = find(settings.backend).where
     if where is not None:
-        place, why = where(settings.section)
-        return f"{settings.backend} {place}", why
-    shown = dict(settings.__rich_repr__())["section"]
-    return f"{settings.backend} {shown}", f"backend is {settings.backend!r}"
+        location, reason = where(settings.section)
+        return f"{settings.backend} {location}", reason
+    description = dict(settings.__rich_repr__())["section"]
+    return f"{settings.backend} {description}", f"backend is {settings.backend!r}"
 
 
-def _tell(what: str, it: str, why: str) -> None:
-    click.echo(printable(f"{what}: {it}"))
-    click.echo(printable(f"  {why}"))
+def _print_setting(name: str, value: str, reason: str) -> None:
+    click.echo(printable(f"{name}: {value}"))
+    click.echo(printable(f"  {reason}"))
 
 
-@config.command(short_help="Print what each store promises.")
+@config.command(short_help="Print the guarantees of each store.")
 @click.option("--short", is_flag=True, help="Only the most important columns.")
-@click.option("--markdown", is_flag=True, help="Markdown, even on a terminal.")
+@click.option("--markdown", is_flag=True, help="Print Markdown, even on a terminal.")
 def backends(short: bool, markdown: bool) -> None:
-    """Print what each store promises.
+    """Print the guarantees of each store.
 
-    On a terminal as tables that fit, otherwise as one Markdown table.
+    On a terminal, the table is split to fit the width. Otherwise it is printed as Markdown.
     """
     from distjob.config.guarantees_table import cells, table
 
     if markdown or not sys.stdout.isatty():
         click.echo(table(short=short))
         return
-    from distjob.cli.table import turned
+    from distjob.cli.table import print_transposed
 
-    turned(cells(short=short))
+    print_transposed(cells(short=short))
 
 
 @config.command(short_help="Print the JSON Schema of the settings file.")

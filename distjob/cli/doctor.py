@@ -1,7 +1,7 @@
-"""``distjob doctor``: would this store keep jobs safe, and how quick is it from here.
+"""``distjob doctor``: check that the store is safe to use, and measure its latency.
 
-It decides what is tried on any store; what only one kind of server can have wrong its backend
-knows (`distjob.store.Backend.examine`).
+This module has the checks that apply to every store. Each backend adds its own through
+`distjob.store.Backend.examine`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,13 @@ from distjob import clock
 from distjob.backend.findings import Finding
 from distjob.cli.json_output import doctor_json
 from distjob.cli.options import Source, store_options
-from distjob.cli.output import EX_CONFIG, EX_TEMPFAIL, mute_for_readers, printable, terminable
+from distjob.cli.output import (
+    EX_CONFIG,
+    EX_TEMPFAIL,
+    exit_on_signals,
+    mute_controller_warnings,
+    printable,
+)
 from distjob.client import Client
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find
@@ -28,128 +34,131 @@ from distjob.protocol.status import decode_snapshot
 from distjob.rules.jobs import Job
 from distjob.store import Guarantees, Store
 
-_TIMES = 20
-_NAMED = 5
-"""So many broken records are named; the others are counted."""
-_SIGNS = {"ok": "ok     ", "warning": "WARNING", "danger": "DANGER "}
+_ROUND_TRIPS = 20
+_MAX_LISTED_RECORDS = 5
+"""The number of corrupt records that are listed individually. The rest are only counted."""
+_LEVEL_LABELS = {"ok": "ok     ", "warning": "WARNING", "danger": "DANGER "}
 
 
 @click.command()
 @store_options
-@click.option("--json", "as_json", is_flag=True, help='JSON: see "distjob schema doctor".')
+@click.option("--json", "as_json", is_flag=True, help='Print JSON (see "distjob schema doctor").')
 @click.option("--strict", is_flag=True, help="Exit with 1 on warnings, too.")
 def doctor(source: Source, as_json: bool, strict: bool) -> None:
-    """Find what makes the store unsafe or slow, and say what to do.
+    """Check the store for safety and latency problems, and suggest fixes.
 
-    Connects, measures the round trip, asks the server for its settings, reads all records, and
-    passes a job from one controller to another, on a VM with a name that nobody else uses. Leaves
-    nothing behind.
+    Connects, measures the round-trip time, checks the server's configuration, reads all records,
+    and hands a job from one client to another on a VM with a random name. Leaves no data behind.
 
-    Exit code 0; 1 if something is dangerous (with --strict: or worth a warning); 75 if the store
-    can't be reached; 78 if the settings are wrong.
+    Exit codes: 0 on success; 1 if a finding is DANGER (with --strict, also WARNING); 75 if the
+    store is unreachable; 78 if the settings are invalid.
     """
-    mute_for_readers()
-    with terminable():
+    mute_controller_warnings()
+    with exit_on_signals():
         settings = load(source)
-        found, code = list[Finding](), 0
+        findings, code = list[Finding](), 0
         try:
-            for finding in _findings(settings):
-                found.append(finding)
+            for finding in _run_checks(settings):
+                findings.append(finding)
                 if not as_json:
-                    _show(finding)
+                    _print_finding(finding)
         except (BackendUnavailable, ConfigError) as error:
-            found.append(Finding("danger", str(error)))
+            findings.append(Finding("danger", str(error)))
             code = EX_CONFIG if isinstance(error, ConfigError) else EX_TEMPFAIL
             if not as_json:
-                _show(found[-1])
+                _print_finding(findings[-1])
     if as_json:
-        click.echo(doctor_json(found))
-    levels = {finding.level for finding in found}
-    bad = "danger" in levels or (strict and "warning" in levels)
-    sys.exit(code or int(bad))
+        click.echo(doctor_json(findings))
+    levels = {finding.level for finding in findings}
+    failed = "danger" in levels or (strict and "warning" in levels)
+    sys.exit(code or int(failed))
 
 
-def _show(finding: Finding) -> None:
-    click.echo(f"{_SIGNS[finding.level]} {printable(finding.what)}")
+def _print_finding(finding: Finding) -> None:
+    click.echo(f"{_LEVEL_LABELS[finding.level]} {printable(finding.what)}")
     if finding.advice:
         click.echo(f"        -> {printable(finding.advice)}")
 
 
-def _findings(settings: Settings) -> Iterator[Finding]:
+def _run_checks(settings: Settings) -> Iterator[Finding]:
     backend = find(settings.backend)
     identity = identities_of(settings)[0]
     store = open_backend(settings, identity=identity)
     try:
         yield Finding("ok", f"connected to {settings.backend}, namespace {settings.namespace!r}")
         if backend.identifies:
-            yield _identity(identity.value, settings)
-        yield _round_trip(store, settings)
+            yield _check_identity(identity.value, settings)
+        yield _check_round_trip(store, settings)
         yield from backend.examine(store) if backend.examine else ()
-        yield from _broken_records(store)
-        yield Finding("ok", promised(store.guarantees))
+        yield from _check_records(store)
+        yield Finding("ok", describe_guarantees(store.guarantees))
     finally:
         store.close()
-    yield from _a_job_from_hand_to_hand(settings)
+    yield from _check_handover(settings)
 
 
-def _identity(found: str, settings: Settings) -> Finding:
+def _check_identity(identity: str, settings: Settings) -> Finding:
     if settings.store_id:
-        return Finding("ok", f"identity {found}, pinned by store_id")
-    return Finding("ok", f"identity {found}, not pinned: set store_id to refuse other stores")
+        return Finding("ok", f"identity {identity}, pinned by store_id")
+    return Finding("ok", f"identity {identity}, not pinned: set store_id to refuse other stores")
 
 
-def _round_trip(store: Store, settings: Settings) -> Finding:
-    """One that a store's answers are slow to is one that a session may be lost to."""
-    took = sorted(_seconds(lambda: store.read("distjob-doctor")) for _ in range(_TIMES))
-    median, worst = statistics.median(took), took[-1]
-    what = f"round trip {_ms(median)}, the slowest of {_TIMES} {_ms(worst)}"
+def _check_round_trip(store: Store, settings: Settings) -> Finding:
+    """Measure the round-trip time. Slow replies can delay renewals until the session expires."""
+    durations = sorted(
+        _time_call(lambda: store.read("distjob-doctor")) for _ in range(_ROUND_TRIPS)
+    )
+    median, worst = statistics.median(durations), durations[-1]
+    summary = (
+        f"round trip: median {_format_ms(median)}, slowest of {_ROUND_TRIPS} {_format_ms(worst)}"
+    )
     ttl = settings.session.ttl
     if worst > ttl / 10:
-        return Finding(
-            "warning", what, f"that is much of session.ttl, {ttl:g} s: raise it, or find the delay"
-        )
-    return Finding("ok", what)
+        advice = f"this exceeds a tenth of session.ttl ({ttl:g} s): raise it, or reduce the latency"
+        return Finding("warning", summary, advice)
+    return Finding("ok", summary)
 
 
-def _broken_records(store: Store) -> Iterator[Finding]:
-    broken: list[str] = []
+def _check_records(store: Store) -> Iterator[Finding]:
+    """Yield a finding for each record that cannot be decoded."""
+    errors: list[str] = []
     try:
-        for vm, held in store.scan():
+        for vm, stored in store.scan():
             try:
-                decode_snapshot(vm, held)
+                decode_snapshot(vm, stored)
             except RecordError as error:
-                broken.append(str(error))
+                errors.append(str(error))
     except RecordError as error:  # the store itself is damaged
-        broken.append(str(error))
-    advice = "until then no job begins there, and nobody knows who holds one"
-    for what in sorted(broken)[:_NAMED]:
-        yield Finding("danger", what, advice)
-    if len(broken) > _NAMED:
-        yield Finding("danger", f"{len(broken) - _NAMED} more records can't be read")
+        errors.append(str(error))
+    advice = "until the record is repaired, its holders are unknown and no job can begin on the VM"
+    for summary in sorted(errors)[:_MAX_LISTED_RECORDS]:
+        yield Finding("danger", summary, advice)
+    if len(errors) > _MAX_LISTED_RECORDS:
+        yield Finding("danger", f"{len(errors) - _MAX_LISTED_RECORDS} more records cannot be read")
 
 
-def promised(guarantees: Guarantees) -> str:
-    """What a store promises, in one line."""
-    words = [
+def describe_guarantees(guarantees: Guarantees) -> str:
+    """Summarize a store's guarantees in one line."""
+    parts = [
         {
-            "process": "clients of one process",
-            "host": "clients of this host",
-            "network": "clients on any host",
+            "process": "shared within one process",
+            "host": "shared within this host",
+            "network": "shared between hosts",
         }[guarantees.reach],
         "survives a restart" if guarantees.durable else "does NOT survive a restart",
         {
-            "none": "no fail-over",
-            "lossy": "fail-over that may lose the last writes",
-            "quorum": "fail-over that loses nothing acknowledged",
+            "none": "no failover",
+            "lossy": "failover may lose the latest writes",
+            "quorum": "failover loses no acknowledged write",
         }[guarantees.failover],
     ]
     if guarantees.pauses:
-        words.append("a pause of grants after it may have lost writes")
-    return "it promises: " + ", ".join(words)
+        parts.append("grants pause after a possible loss of writes")
+    return "guarantees: " + ", ".join(parts)
 
 
-def _a_job_from_hand_to_hand(settings: Settings) -> Iterator[Finding]:
-    """Begin, wait, hand over, end: with two controllers, as in earnest."""
+def _check_handover(settings: Settings) -> Iterator[Finding]:
+    """Hand a job from one client to a waiting one, and check the timing and the token order."""
     vm, ttl = f"distjob-doctor-{secrets.token_hex(8)}", settings.session.ttl
     with (
         Client(open_backend(settings), controller="distjob-doctor", ttl=ttl) as first,
@@ -164,31 +173,35 @@ def _a_job_from_hand_to_hand(settings: Settings) -> Iterator[Finding]:
         while not first.status(vm).waiters and not waiter.done():
             pause.wait(0.005)
             if clock.monotonic() - began > ttl:
-                raise BackendUnavailable(
-                    "a request did not get into the queue within the session's TTL"
-                )
+                raise BackendUnavailable("a request was not queued within the session's TTL")
         ending = clock.monotonic()
         lease.end()
         ended = clock.monotonic()
-        won = waiter.result()
-        let_in = clock.monotonic()
-        won.end()
-    yield Finding("ok", f"began a job in {_ms(began - started)}, ended it in {_ms(ended - ending)}")
-    late = let_in - ending
-    what = f"the next one got the job {_ms(late)} after that, token {lease.token} then {won.token}"
-    if won.token <= lease.token:
-        yield Finding("danger", what, "tokens must rise: don't use this store")
-    elif late > ttl / 3:
-        yield Finding("warning", what, "wake-ups are lost or late: look at the server's log")
+        next_lease = waiter.result()
+        granted = clock.monotonic()
+        next_lease.end()
+    yield Finding(
+        "ok",
+        f"began a job in {_format_ms(began - started)}, ended it in {_format_ms(ended - ending)}",
+    )
+    delay = granted - ending
+    summary = (
+        f"a waiter got the job {_format_ms(delay)} after that,"
+        f" token {lease.token} then {next_lease.token}"
+    )
+    if next_lease.token <= lease.token:
+        yield Finding("danger", summary, "tokens must increase: do not use this store")
+    elif delay > ttl / 3:
+        yield Finding("warning", summary, "wake-ups are lost or delayed: check the server's log")
     else:
-        yield Finding("ok", what)
+        yield Finding("ok", summary)
 
 
-def _seconds(call: Callable[[], object]) -> float:
+def _time_call(call: Callable[[], object]) -> float:
     started = clock.monotonic()
     call()
     return clock.monotonic() - started
 
 
-def _ms(seconds: float) -> str:
+def _format_ms(seconds: float) -> str:
     return f"{1000 * seconds:.1f} ms"

@@ -1,7 +1,8 @@
-"""Which jobs are shown, in which order, and by which columns: the options of ``status`` and ``ls``.
+"""The options of ``status`` and ``ls`` that select, sort and format jobs.
 
-A VM is shown whole if one of its jobs is asked for: who waits says little without who holds. One
-whose record can't be read is shown whatever is asked for: it may be what somebody looks for.
+If one job of a VM matches, all its jobs are shown, because a waiter means little without the
+holder. A VM with an unreadable record matches every filter: it may be the one that the user is
+looking for.
 """
 
 from __future__ import annotations
@@ -20,40 +21,41 @@ from distjob.protocol.status import JobStatus, VMStatus, unreadable_status
 from distjob.validation import suggestion
 
 F = TypeVar("F", bound=Callable[..., Any])
-SORTS = ("vm", "age", "waiting", "controller")
+SORT_ORDERS = ("vm", "age", "waiting", "controller")
 
 
 def column_options(command: F) -> F:
-    """``--columns`` and ``--no-header``, for the lines that are no table."""
+    """Add ``--columns`` and ``--no-header``, which select tab-separated output."""
     columns = click.option(
         "--columns",
-        callback=_columns,
+        callback=_parse_columns,
         metavar="A,B,...",
-        help="Only these columns, as lines with tabs.",
+        help="Print only these columns, separated by tabs.",
     )
-    header = click.option(
-        "--no-header", is_flag=True, help="No line with the names of the columns."
-    )
+    header = click.option("--no-header", is_flag=True, help="Omit the header line.")
     return columns(header(command))
 
 
 def filter_options(command: F) -> F:
-    """What `chosen` is given, and ``--sort``."""
+    """Add the options that are passed to `filter_and_sort`."""
     options = (
         click.option(
-            "--controller", metavar="NAME", help="VMs on which this controller holds or waits."
+            "--controller", metavar="NAME", help="Only VMs with a job of this controller."
         ),
         click.option(
-            "--older-than", type=Seconds(), metavar="S", help="VMs with a job of this age: 90, 5m."
+            "--older-than",
+            type=Seconds(),
+            metavar="S",
+            help="Only VMs with a job this old: 90, 5m.",
         ),
-        click.option("--waiting", is_flag=True, help="VMs for which somebody waits."),
-        click.option("--orphans", is_flag=True, help="VMs with an async job without an owner."),
-        click.option("--held", is_flag=True, help='VMs that somebody holds by "distjob hold".'),
+        click.option("--waiting", is_flag=True, help="Only VMs with waiters."),
+        click.option("--orphans", is_flag=True, help="Only VMs whose async job has no owner."),
+        click.option("--held", is_flag=True, help='Only VMs put on hold by "distjob hold".'),
         click.option(
             "--sort",
-            type=click.Choice(SORTS),
+            type=click.Choice(SORT_ORDERS),
             default="vm",
-            help="By name, oldest job, longest queue, or controller.",
+            help="Sort by name, oldest job, longest queue, or controller.",
         ),
     )
     for option in reversed(options):
@@ -61,31 +63,37 @@ def filter_options(command: F) -> F:
     return command
 
 
-def _columns(context: click.Context, param: click.Parameter, text: str | None) -> Sequence[str]:
+def _parse_columns(
+    context: click.Context, param: click.Parameter, text: str | None
+) -> Sequence[str]:
     if text is None:
         return COLUMNS
     names = [name.strip() for name in text.split(",")]
     for name in names:
         if name not in COLUMNS:
-            known = f"{suggestion(name, COLUMNS)} (known: {', '.join(COLUMNS)})"
-            raise click.BadParameter(f"no column {name!r}{known}", context, param)
+            hint = f"{suggestion(name, COLUMNS)} (known: {', '.join(COLUMNS)})"
+            raise click.BadParameter(f"unknown column {name!r}{hint}", context, param)
     return names
 
 
-def looked_at(client: Client, vms: Sequence[str]) -> Sequence[VMStatus]:
-    """These VMs, or all that are busy; one that can't be read keeps back no other."""
-    return [_looked_at(client, vm) for vm in vms] if vms else client.list()
+def read_statuses(client: Client, vms: Sequence[str]) -> Sequence[VMStatus]:
+    """Return the status of the given VMs, or of all busy VMs if none is given.
+
+    An unreadable record yields a status with ``unreadable`` set, so that it does not hide the other
+    VMs.
+    """
+    return [_read_status(client, vm) for vm in vms] if vms else client.list()
 
 
-def _looked_at(client: Client, vm: str) -> VMStatus:
+def _read_status(client: Client, vm: str) -> VMStatus:
     try:
         return client.status(vm)
     except RecordError as error:
         return unreadable_status(vm, error)
 
 
-def chosen(
-    found: Sequence[VMStatus],
+def filter_and_sort(
+    statuses: Sequence[VMStatus],
     *,
     controller: str | None,
     older_than: float | None,
@@ -94,9 +102,9 @@ def chosen(
     held: bool,
     sort: str,
 ) -> list[VMStatus]:
-    """The VMs that are asked for, in the order that is."""
+    """Return the VMs that match all filters, sorted by the key named ``sort``."""
 
-    def wanted(vm: VMStatus) -> bool:
+    def matches(vm: VMStatus) -> bool:
         jobs = (*vm.holders, *vm.waiters)
         return bool(vm.unreadable) or (
             (controller is None or any(job.controller == controller for job in jobs))
@@ -106,11 +114,11 @@ def chosen(
             and (not held or (vm.long is not None and is_hold(vm.long)))
         )
 
-    return sorted(filter(wanted, found), key=_KEYS[sort])
+    return sorted(filter(matches, statuses), key=_SORT_KEYS[sort])
 
 
-def _is_orphan(long: JobStatus | None) -> bool:
-    return long is not None and bool(long.left) and not is_hold(long)
+def _is_orphan(async_job: JobStatus | None) -> bool:
+    return async_job is not None and bool(async_job.left) and not is_hold(async_job)
 
 
 def _age(vm: VMStatus) -> float:
@@ -121,7 +129,7 @@ def _first_controller(vm: VMStatus) -> str:
     return next((job.controller for job in (*vm.holders, *vm.waiters)), "")
 
 
-_KEYS: dict[str, Callable[[VMStatus], Any]] = {
+_SORT_KEYS: dict[str, Callable[[VMStatus], Any]] = {
     "vm": lambda vm: vm.vm,
     "age": lambda vm: (-_age(vm), vm.vm),
     "waiting": lambda vm: (-len(vm.waiters), vm.vm),

@@ -1,6 +1,6 @@
-"""``distjob guard``: the guard of `distjob.fencing` for scripts, at the resource.
+"""``distjob guard``: the command-line interface to `distjob.fencing.Guard`.
 
-It decides nothing itself: VM and fence are what the job's holder has passed along.
+Scripts run it at the resource, with the VM name and the fence that the job's holder passes on.
 """
 
 from __future__ import annotations
@@ -15,43 +15,44 @@ from distjob.cli.output import printable
 from distjob.fencing import Fence, Guard
 from distjob.rules.jobs import Slot
 
-_file = click.argument("file", type=click.Path(path_type=Path))
-_wait = click.option(
+_file_argument = click.argument("file", type=click.Path(path_type=Path))
+_wait_option = click.option(
     "--wait",
     type=Seconds(),
     default=30.0,
     show_default=True,
     metavar="S",
-    help="How long to wait while others use FILE.",
+    help="How long to wait while another process has FILE locked.",
 )
-_volatile = click.option(
+_volatile_option = click.option(
     "--volatile", is_flag=True, help="Allow a file that a reboot deletes, as on tmpfs."
 )
 
 
 @click.group()
 def guard() -> None:
-    """Refuse, at the resource, a holder whose job has gone to another.
+    """Reject changes from a controller that no longer holds its job.
 
-    Call it on the host that makes the change, before each change, in a script under "distjob run":
+    In a script under "distjob run", call this before each change, on the host that makes it:
 
     \b
         distjob guard admit /var/lib/vms/marks.db || exit
 
-    FILE holds the marks. It must be on a local disk, and is made when it is first used.
+    FILE stores the marks: the highest tokens seen for each VM. It must be on a local disk, and is
+    created on first use.
     """
 
 
 @guard.command()
-@_file
+@_file_argument
 @click.option(
     "--vm", envvar="DISTJOB_VM", show_envvar=True, required=True, help='Set by "distjob run".'
 )
 @click.option(
-    "--fence", envvar="DISTJOB_FENCE", show_envvar=True, required=True, help="Set by it, too."
+    "--fence", envvar="DISTJOB_FENCE", show_envvar=True, required=True, help='Set by "distjob run".'
 )
-@_wait
-@_volatile
+@_wait_option
+@_volatile_option
 def admit(*, file: Path, vm: str, fence: str, wait: float, volatile: bool) -> None:
     """Check the fence of a job. Make your change only after exit code 0.
 
@@ -61,45 +62,44 @@ def admit(*, file: Path, vm: str, fence: str, wait: float, volatile: bool) -> No
         ssh host2 "distjob guard admit /var/lib/vms/marks.db --vm $DISTJOB_VM \\
             --fence $DISTJOB_FENCE && ./change.sh"
 
-    Exit code 0: admitted, and stored on the disk. 1: a newer job has been here. 2: no VM or fence
-    was given, or FILE is at a place where a guard can't work. 65: FILE is damaged, or belongs to
-    something else. 75: FILE can't be used now.
+    Exit codes: 0 if the fence was accepted and saved to disk; 1 if a newer token has been seen; 2
+    if the VM or the fence is missing, or FILE is on an unsuitable file system; 65 if FILE is
+    corrupt or is not a guard file; 75 if FILE is temporarily unavailable.
     """
-    held = os.environ.get("DISTJOB_VM", vm)
-    if vm != held and fence == os.environ.get("DISTJOB_FENCE"):
-        said = f"DISTJOB_FENCE is that of a job of VM {held!r}, which says nothing of VM {vm!r}"
-        raise click.UsageError(said)
-    with Guard(file, wait=wait, volatile=volatile) as marks:
-        marks.admit(vm, Fence.parse(fence))
+    job_vm = os.environ.get("DISTJOB_VM", vm)
+    if vm != job_vm and fence == os.environ.get("DISTJOB_FENCE"):
+        raise click.UsageError(f"DISTJOB_FENCE belongs to VM {job_vm!r}, not to VM {vm!r}")
+    with Guard(file, wait=wait, volatile=volatile) as file_guard:
+        file_guard.admit(vm, Fence.parse(fence))
 
 
 @guard.command()
-@_file
+@_file_argument
 @click.argument("vm")
-@_wait
-@_volatile
+@_wait_option
+@_volatile_option
 def marks(*, file: Path, vm: str, wait: float, volatile: bool) -> None:
     """Show the marks of VM, one for each slot.
 
-    Smaller tokens are refused. 0: there is none yet.
+    A token below the mark is rejected. A mark of 0 means that no fence has been seen.
     """
-    with Guard(file, wait=wait, volatile=volatile) as found:
+    with Guard(file, wait=wait, volatile=volatile) as file_guard:
         for slot in Slot:
-            click.echo(f"{slot}\t{found.highest(vm, slot)}")
+            click.echo(f"{slot}\t{file_guard.highest(vm, slot)}")
 
 
 @guard.command()
-@_file
+@_file_argument
 @click.argument("vm")
-@_wait
-@_volatile
+@_wait_option
+@_volatile_option
 def forget(*, file: Path, vm: str, wait: float, volatile: bool) -> None:
     """Delete the marks of VM.
 
-    Then the next fence is admitted, whatever it is. Use it if the marks are too high for every
-    holder: after a wrong fence that somebody made by hand, or after a store has begun with small
-    tokens again. End all old holders first.
+    The next fence is then accepted regardless of its tokens, so stop all previous holders first.
+    Use this if the marks are too high for every holder: after a wrong hand-made fence, or after a
+    store has restarted its tokens from a lower value.
     """
-    with Guard(file, wait=wait, volatile=volatile) as found:
-        found.forget(vm)
-    click.echo(printable(f"VM {vm!r}: forgotten"))
+    with Guard(file, wait=wait, volatile=volatile) as file_guard:
+        file_guard.forget(vm)
+    click.echo(printable(f"VM {vm!r}: marks deleted"))

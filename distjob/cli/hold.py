@@ -1,7 +1,8 @@
-"""``distjob hold``: a person keeps jobs off a VM, for as long as it takes.
+"""``distjob hold``: put a VM on hold for manual work.
 
-It decides what such a hold is: an async job of type maintenance without an owner, which lets in
-queries. It ends by ``distjob discard``, never by itself: whoever is late is not to be surprised.
+A hold is a detached async job of type maintenance whose mask allows queries. Only ``distjob
+discard`` releases it. It never expires, so that an operator whose work takes longer than planned
+stays protected.
 """
 
 from __future__ import annotations
@@ -18,44 +19,49 @@ import click
 
 from distjob import clock
 from distjob.cli.options import ParamType, Seconds, Source, store_options, vm_argument
-from distjob.cli.output import fail, printable, say, terminable
+from distjob.cli.output import exit_on_signals, fail, print_message, printable
 from distjob.cli.rows import is_hold
-from distjob.cli.run.execute import connected
+from distjob.cli.run.execute import open_client
 from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
 from distjob.validation import check_label
 
+_API_PREFIX = "held by "
+"""A hold's ``api`` is this prefix followed by the user's name."""
 
-class _Moment(ParamType):
-    """``2h``, ``18:30``, ``2026-12-24`` or ``2026-12-24T18:30``, to come."""
 
-    name = "moment"
+class _FutureTime(ParamType):
+    """A time in the future: ``2h``, ``18:30``, ``2026-12-24`` or ``2026-12-24T18:30``."""
+
+    name = "time"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> datetime:
-        """In the local time zone, if it names none."""
+        """Parse the time. Without a time zone, it is local time."""
         now = datetime.fromtimestamp(clock.wall()).astimezone()
         text = str(value).strip()
         if re.fullmatch(r"\d{1,2}:\d\d", text):
             hour, minute = map(int, text.split(":"))
             if hour > 23 or minute > 59:
-                self.fail(f"{value!r} is no time of a day", param, ctx)
+                self.fail(f"{value!r} is not a valid time of day", param, ctx)
             when = now.replace(hour=hour, minute=minute, second=0, microsecond=0)
             return when if when > now else when + timedelta(days=1)
         try:
-            moment = _moment(text) or now + timedelta(seconds=Seconds().convert(value, param, ctx))
+            moment = _parse_iso_datetime(text) or now + timedelta(
+                seconds=Seconds().convert(value, param, ctx)
+            )
         except OverflowError:
-            self.fail(f"{value!r} is beyond all calendars", param, ctx)
+            self.fail(f"{value!r} is too far in the future", param, ctx)
         if moment <= now:
-            self.fail(f"{value!r} is over", param, ctx)
+            self.fail(f"{value!r} is not in the future", param, ctx)
         return moment
 
 
-def _moment(text: str) -> datetime | None:
-    """The date, with or without a time of day; None if it is none."""
+def _parse_iso_datetime(text: str) -> datetime | None:
+    """Parse an ISO date with an optional time of day. Return None if ``text`` is not one."""
     try:
         return datetime.fromisoformat(text).astimezone()
     except ValueError:
@@ -64,66 +70,73 @@ def _moment(text: str) -> datetime | None:
 
 @click.command()
 @vm_argument()
-@click.option("--reason", required=True, help="Why; others see it.")
+@click.option("--reason", required=True, help="The reason, which is shown to blocked requests.")
 @click.option(
-    "--until", type=_Moment(), metavar="T", help="Until when, for people: 2h, 18:30, 2026-12-24."
+    "--until", type=_FutureTime(), metavar="T", help="Expected end: 2h, 18:30, 2026-12-24."
 )
 @click.option("--wait", type=Seconds(), metavar="S", help="How long to wait for running jobs.")
 @store_options
 def hold(vm: str, reason: str, until: datetime | None, wait: float | None, source: Source) -> None:
-    """Keep jobs off VM while you work on it.
+    """Put VM on hold, to block jobs during manual work.
 
     \b
         distjob hold vm-42 --reason "new disk, ask Eve" --until 2h
         distjob discard vm-42
 
-    Waits until the running jobs have ended, and returns. From then on only queries, destroy and
-    jobs of the guest agent can begin. All others are told the reason and --until.
+    Waits until the running jobs have ended, and returns. From then on only query, destroy and
+    guest agent jobs can begin. Other requests wait, and their timeout error shows the reason and
+    --until.
 
-    The hold ends with "distjob discard VM", never by itself: --until is information for people. It
-    needs no process. "distjob ls --held" shows all holds.
+    The hold needs no running process, and never expires: --until is only displayed. Release the
+    hold with "distjob discard VM". "distjob ls --held" lists all holds.
 
-    Exit code 0; 1 if somebody holds VM already; 75 if a job did not end in time.
+    Exit codes: 0 on success; 1 if VM is already on hold; 75 if a running job did not end in time.
     """
-    phase = check_label("a reason", reason if until is None else f"{reason}; until {_shown(until)}")
-    with terminable(), connected(load(source)) as client:
+    phase = check_label(
+        "a reason", reason if until is None else f"{reason}; until {_format_time(until)}"
+    )
+    with exit_on_signals(), open_client(load(source)) as client:
         running = client.status(vm).long
         if running is not None and is_hold(running):
-            fail(f"VM {vm!r} is held already: {running.api}: {running.phase}", 1)
+            user = running.api.removeprefix(_API_PREFIX)
+            fail(f'VM {vm!r} is already on hold by {user}: "{running.phase}"', 1)
         lease = client.begin_async(
             vm,
             AsyncJob.MAINTENANCE,
             on_owner_loss=OnOwnerLoss.ORPHAN,
-            api=f"held by {_person()}",
+            api=f"{_API_PREFIX}{_user_name()}",
             wait=wait,
         )
-        with _all_or_nothing(lease):
+        with _end_on_error(lease):
             lease.set_phase(phase)
             lease.allow(Job.QUERY)
             lease.detach()
-    click.echo(printable(f"VM {vm!r} is held: {phase}. To end it: distjob discard {quote(vm)}"))
+    release = f"distjob discard {quote(vm)}"
+    click.echo(printable(f'VM {vm!r} is on hold: "{phase}". Release it with: {release}'))
 
 
 @contextmanager
-def _all_or_nothing(lease: AsyncJobLease) -> Iterator[None]:
-    """No hold stays that does not say why."""
+def _end_on_error(lease: AsyncJobLease) -> Iterator[None]:
+    """End the job if the block fails, so that no hold remains without a reason."""
     try:
         yield
     except BaseException:
         try:
             lease.end()
         except DistjobError as error:
-            say(f"{error}; if a hold without a reason stays: distjob discard {quote(lease.vm)}")
+            print_message(
+                f"{error}; if the VM stays on hold, run: distjob discard {quote(lease.vm)}"
+            )
         raise
 
 
-def _shown(moment: datetime) -> str:
+def _format_time(moment: datetime) -> str:
     return moment.strftime("%Y-%m-%d %H:%M %Z").strip()
 
 
-def _person() -> str:
-    """Who typed it, also behind sudo: others are to ask a person, not root."""
+def _user_name() -> str:
+    """Return the name of the user to contact about the hold: under sudo, the invoking user."""
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
     except (OSError, KeyError):  # KeyError: Python 3.12 and before
-        return "somebody"
+        return "unknown"

@@ -8,7 +8,7 @@ import click
 
 from distjob.backend.identity import Identity, Write
 from distjob.cli.options import Source, store_options
-from distjob.cli.output import mute_for_readers, remark, terminable
+from distjob.cli.output import exit_on_signals, mute_controller_warnings, print_note
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find
 from distjob.errors import ConfigError
@@ -28,11 +28,11 @@ def init(source: Source, force: bool) -> None:
     one session.ttl, so that the leases that the store has forgotten expire. Never write one
     identity into two stores that are both in use.
 
-    Exit code 0; 75 if the store can't be reached; 78 if the settings are wrong, or if the
-    namespace has a different identity and --force is not given.
+    Exit codes: 0 on success; 75 if the store is unreachable; 78 if the settings are invalid, or if
+    the namespace has a different identity and --force is not given.
     """
-    mute_for_readers()
-    with terminable():
+    mute_controller_warnings()
+    with exit_on_signals():
         settings = load(source)
         if not find(settings.backend).identifies:
             raise ConfigError(f"backend {settings.backend!r} does not keep an identity")
@@ -42,10 +42,10 @@ def init(source: Source, force: bool) -> None:
         try:
             _open_all(settings, identities)
         except ConfigError:
-            refused = [one.refused for one in identities if one.refused is not None]
+            refused = [identity.refused for identity in identities if identity.refused is not None]
             if not refused or (any(refused) and not force):
                 raise
-            remark(f"waiting {settings.session.ttl:g} s until earlier leases have expired")
+            print_note(f"waiting {settings.session.ttl:g} s until earlier leases have expired")
             sleep(settings.session.ttl)
             write: Write = "always" if force else "if missing"
             identities = identities_of(settings, write)

@@ -1,7 +1,7 @@
-"""What ``--json`` prints: its shape, its version and its JSON Schema.
+"""The output of ``--json``: its structure, version and JSON Schema.
 
-A script that reads this must go on working: keys are added, never taken away or given another
-meaning, without a new major number of the version. What does not apply is null.
+Scripts depend on this format. Keys may be added, but removing a key or changing its meaning
+requires a new major version. A value that does not apply is null.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from distjob.rules.jobs import Job, OnOwnerLoss, Slot
 from distjob.rules.ticket import AbortRequest, Left, Progress
 
 VERSION = "1.0"
-_Version = Annotated[str, msgspec.Meta(pattern=r"^1\.[0-9]+$", description="Of this format.")]
+_Version = Annotated[str, msgspec.Meta(pattern=r"^1\.[0-9]+$", description="Format version.")]
 _Seconds = Annotated[
-    float, msgspec.Meta(description="Since it was granted or, while it waits, asked for.")
+    float, msgspec.Meta(description="Time since the grant or, for a waiter, since the request.")
 ]
 
 
@@ -27,19 +27,22 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     """A job that is held or waited for."""
 
     job: Annotated[str, msgspec.Meta(description="modify, agent query, async backup, ...")]
-    slot: Annotated[Slot | None, msgspec.Meta(description="null while it waits")]
-    token: Annotated[int | None, msgspec.Meta(description="null while it waits")]
+    slot: Annotated[Slot | None, msgspec.Meta(description="null for a waiter")]
+    token: Annotated[int | None, msgspec.Meta(description="null for a waiter")]
     api: str
     controller: str
     host: str
     pid: int
     session: str
     seconds: _Seconds
-    alive: Annotated[bool, msgspec.Meta(description="Whether its session lives.")]
-    ticket: Annotated[str, msgspec.Meta(description="What `distjob evict --ticket` takes.")]
-    place: Annotated[int | None, msgspec.Meta(description="In the queue, from 1; null if held.")]
+    alive: Annotated[bool, msgspec.Meta(description="Whether the job's session is alive.")]
+    ticket: Annotated[str, msgspec.Meta(description="The id for `distjob evict --ticket`.")]
+    place: Annotated[
+        int | None, msgspec.Meta(description="Position in the queue, from 1; null for a holder.")
+    ]
     waits_for: Annotated[
-        list[str] | None, msgspec.Meta(description="Tickets that hold what it needs; null if held.")
+        list[str] | None,
+        msgspec.Meta(description="Tickets of the blocking jobs; null for a holder."),
     ]
     phase: str | None
     progress: Progress | None
@@ -56,22 +59,22 @@ class VMData(msgspec.Struct, frozen=True, kw_only=True):
     holders: list[JobData]
     waiters: Annotated[list[JobData], msgspec.Meta(description="Oldest first.")]
     mask: Annotated[
-        list[Job] | None, msgspec.Meta(description="What the running async job lets in.")
+        list[Job] | None, msgspec.Meta(description="Job types that the running async job allows.")
     ]
     unreadable: Annotated[
-        str | None, msgspec.Meta(description="Why its record can't be read: its jobs are unknown.")
+        str | None, msgspec.Meta(description="The error, if the VM's record cannot be read.")
     ]
 
 
 class StatusData(msgspec.Struct, frozen=True, kw_only=True):
-    """What `distjob status --json` and `distjob ls --json` print."""
+    """The output of `distjob status --json` and `distjob ls --json`."""
 
     format_version: _Version = VERSION
     vms: list[VMData]
 
 
 class FindingData(msgspec.Struct, frozen=True, kw_only=True):
-    """One finding."""
+    """The result of one check of `distjob doctor`."""
 
     level: Annotated[str, msgspec.Meta(description="ok, warning or danger")]
     what: str
@@ -79,7 +82,7 @@ class FindingData(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DoctorData(msgspec.Struct, frozen=True, kw_only=True):
-    """What `distjob doctor --json` prints."""
+    """The output of `distjob doctor --json`."""
 
     format_version: _Version = VERSION
     findings: list[FindingData]
@@ -88,53 +91,49 @@ class DoctorData(msgspec.Struct, frozen=True, kw_only=True):
 OUTPUTS: dict[str, type[msgspec.Struct]] = {"status": StatusData, "doctor": DoctorData}
 
 
-def schema_of(output: str) -> dict[str, Any]:
-    """JSON Schema (2020-12) of what a command prints."""
-    found = msgspec.json.schema(OUTPUTS[output])
-    return {"$schema": "https://json-schema.org/draft/2020-12/schema", **found}
+def output_schema(output: str) -> dict[str, Any]:
+    """Return the JSON Schema (draft 2020-12) of ``"status"`` or ``"doctor"`` output."""
+    schema = msgspec.json.schema(OUTPUTS[output])
+    return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema}
 
 
-def status_json(found: Sequence[VMStatus], *, indent: int | None = 2) -> str:
-    """Names unescaped but for JSON's own escapes."""
-    return _text(StatusData(vms=[_vm(one) for one in found]), indent)
+def status_json(statuses: Sequence[VMStatus], *, indent: int | None = 2) -> str:
+    """Return the statuses as JSON. Names are escaped only as JSON requires."""
+    return _encode(StatusData(vms=[_vm_data(status) for status in statuses]), indent)
 
 
-def doctor_json(found: Iterable[Finding]) -> str:
-    """All findings."""
-    return _text(
-        DoctorData(
-            findings=[
-                FindingData(level=one.level, what=one.what, advice=one.advice or None)
-                for one in found
-            ]
-        ),
-        2,
-    )
+def doctor_json(findings: Iterable[Finding]) -> str:
+    """Return the findings of ``distjob doctor`` as JSON."""
+    items = [
+        FindingData(level=finding.level, what=finding.what, advice=finding.advice or None)
+        for finding in findings
+    ]
+    return _encode(DoctorData(findings=items), 2)
 
 
-def _vm(found: VMStatus) -> VMData:
+def _vm_data(status: VMStatus) -> VMData:
     return VMData(
-        vm=found.vm,
-        version=found.version,
-        holders=[_job(job, None) for job in found.holders],
-        waiters=[_job(job, place) for place, job in enumerate(found.waiters, 1)],
-        mask=None if found.mask is None else list(found.mask),
-        unreadable=found.unreadable or None,
+        vm=status.vm,
+        version=status.version,
+        holders=[_job_data(job, None) for job in status.holders],
+        waiters=[_job_data(job, place) for place, job in enumerate(status.waiters, 1)],
+        mask=None if status.mask is None else list(status.mask),
+        unreadable=status.unreadable or None,
     )
 
 
-def _job(job: JobStatus, place: int | None) -> JobData:
-    facts = msgspec.structs.asdict(job)
-    facts.update(
+def _job_data(job: JobStatus, place: int | None) -> JobData:
+    fields = msgspec.structs.asdict(job)
+    fields.update(
         token=job.token or None,
         seconds=round(job.seconds, 3),
         phase=job.phase or None,
         place=place,
         waits_for=None if place is None else list(job.waits_for),
     )
-    return JobData(**facts)
+    return JobData(**fields)
 
 
-def _text(data: msgspec.Struct, indent: int | None) -> str:
-    made = msgspec.json.encode(data)
-    return msgspec.json.format(made, indent=indent or -1).decode()
+def _encode(data: msgspec.Struct, indent: int | None) -> str:
+    encoded = msgspec.json.encode(data)
+    return msgspec.json.format(encoded, indent=indent or -1).decode()

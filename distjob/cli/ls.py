@@ -1,6 +1,6 @@
-"""``distjob ls``: the VMs that are not idle, once or again and again.
+"""``distjob ls``: list the busy VMs, once or repeatedly.
 
-It decides when it looks, and that a store which is away for a while ends no watch.
+With ``--watch``, a store outage is reported and polling continues.
 """
 
 from __future__ import annotations
@@ -14,18 +14,25 @@ from typing import Any
 
 import click
 
-from distjob.cli.filters import chosen, column_options, filter_options, looked_at
+from distjob.cli.filters import column_options, filter_and_sort, filter_options, read_statuses
 from distjob.cli.json_output import status_json
-from distjob.cli.options import Seconds, Source, complete_vms, store_options, where_of
-from distjob.cli.output import mute_for_readers, printable, remark, say, terminable
-from distjob.cli.rows import leave_if_unreadable, rows_of, show
-from distjob.cli.run.execute import connected
+from distjob.cli.options import Seconds, Source, complete_vms, location_suffix, store_options
+from distjob.cli.output import (
+    exit_on_signals,
+    mute_controller_warnings,
+    print_message,
+    print_note,
+    printable,
+)
+from distjob.cli.rows import exit_if_unreadable, job_rows, print_jobs
+from distjob.cli.run.execute import open_client
 from distjob.config import load
 from distjob.errors import BackendUnavailable, DistjobError
 from distjob.protocol.status import VMStatus
 
-_FASTEST, _SLOWEST = 0.1, 86_400.0
-Show = Callable[[Sequence[VMStatus] | DistjobError], None]
+_MIN_INTERVAL, _MAX_INTERVAL = 0.1, 86_400.0
+Display = Callable[[Sequence[VMStatus] | DistjobError], None]
+"""Shows the result of one poll: the statuses, or the error if the store was unavailable."""
 
 
 @click.command()
@@ -37,10 +44,12 @@ Show = Callable[[Sequence[VMStatus] | DistjobError], None]
     is_flag=False,
     flag_value="2",
     metavar="[S]",
-    help="Repeat it every S seconds (2), until Ctrl-C.",
+    help="Refresh every S seconds (default 2) until Ctrl-C.",
 )
 @column_options
-@click.option("--json", "json_", is_flag=True, help="JSON; with --watch one object a line.")
+@click.option(
+    "--json", "json_", is_flag=True, help="Print JSON; with --watch, one object per line."
+)
 @store_options
 def ls(
     *,
@@ -52,94 +61,106 @@ def ls(
     no_header: bool,
     **filters: Any,
 ) -> None:
-    """List the jobs of all busy VMs, or of the VMs that you name.
+    """List the jobs of all busy VMs, or of the given VMs.
 
-    The columns are those of "distjob status". Without names it reads the whole namespace.
+    The columns are those of "distjob status". Without VM names, it reads the whole namespace.
 
-    --watch repeats it until Ctrl-C. On a terminal it shows as many jobs as fit, and says how many
-    more there are. While the store can't be reached it says so, and tries again.
+    --watch refreshes the list until Ctrl-C. On a terminal it shows as many jobs as fit, and the
+    number of remaining ones. While the store is unreachable, it shows the error and retries.
     """
-    if watch is not None and not _FASTEST <= watch <= _SLOWEST:
-        raise click.UsageError(f"--watch takes {_FASTEST:g} to {_SLOWEST:.0f} seconds")
+    if watch is not None and not _MIN_INTERVAL <= watch <= _MAX_INTERVAL:
+        raise click.UsageError(
+            f"--watch must be between {_MIN_INTERVAL:g} and {_MAX_INTERVAL:.0f} seconds,"
+            f" got {watch:g}"
+        )
 
-    def lines(found: Sequence[VMStatus]) -> bool:
-        return show(found, columns, header=not no_header)
+    def print_list(result: Sequence[VMStatus]) -> bool:
+        return print_jobs(result, columns, header=not no_header)
 
-    mute_for_readers()
+    mute_controller_warnings()
     settings = load(source)
-    empty = _nothing(vms=vms, **filters) + where_of(source, settings)
-    with terminable(), ExitStack() as stack:
-        # Who watches waits for a store that is away at first, too: a failure is not kept.
-        client = cache(lambda: stack.enter_context(connected(settings)))
+    empty_message = _empty_message(vms=vms, **filters) + location_suffix(source, settings)
+    with exit_on_signals(), ExitStack() as stack:
+        # Connect lazily, so that --watch also retries the first connection. cache() does not
+        # store exceptions.
+        client = cache(lambda: stack.enter_context(open_client(settings)))
 
-        def look() -> Sequence[VMStatus]:
-            found = looked_at(client(), vms)
-            return chosen([vm for vm in found if not vm.idle], **filters)
+        def poll() -> Sequence[VMStatus]:
+            result = read_statuses(client(), vms)
+            return filter_and_sort([vm for vm in result if not vm.idle], **filters)
 
         if watch is None:
-            found = look()
+            result = poll()
             if json_:
-                click.echo(status_json(found))
-            elif not lines(found):
-                remark(empty)
-            leave_if_unreadable(found)
+                click.echo(status_json(result))
+            elif not print_list(result):
+                print_note(empty_message)
+            exit_if_unreadable(result)
             return
-        with nullcontext(_line) if json_ else _screen(empty, lines) as shown:
-            _watch(look, watch, shown)
+        with (
+            nullcontext(_print_json_line)
+            if json_
+            else _watch_display(empty_message, print_list) as display
+        ):
+            _watch(poll, watch, display)
 
 
-def _nothing(*, orphans: bool, sort: str, **narrowed: Any) -> str:  # noqa: ARG001  no filter
-    if any(narrowed.values()):
+def _empty_message(*, orphans: bool, sort: str, **other_filters: Any) -> str:  # noqa: ARG001  not a filter
+    """Return the message for an empty list, which depends on the filters."""
+    if any(other_filters.values()):
         return "no job matches"
     return "every async job has an owner" if orphans else "all VMs are idle"
 
 
-def _watch(look: Callable[[], Sequence[VMStatus]], seconds: float, shown: Show) -> None:
+def _watch(poll: Callable[[], Sequence[VMStatus]], interval: float, display: Display) -> None:
+    """Poll and display the result every ``interval`` seconds until Ctrl-C."""
     pause = threading.Event()
     try:
         while True:
             try:
-                shown(look())
+                display(poll())
             except BackendUnavailable as error:
-                shown(error)
-            pause.wait(seconds)
+                display(error)
+            pause.wait(interval)
     except KeyboardInterrupt:
         return
 
 
-def _line(found: Sequence[VMStatus] | DistjobError) -> None:
-    if isinstance(found, DistjobError):
-        say(str(found))
+def _print_json_line(result: Sequence[VMStatus] | DistjobError) -> None:
+    if isinstance(result, DistjobError):
+        print_message(str(result))
     else:
-        click.echo(status_json(found, indent=None))
+        click.echo(status_json(result, indent=None))
 
 
 @contextmanager
-def _screen(empty: str, lines: Callable[[Sequence[VMStatus]], bool]) -> Iterator[Show]:
-    """On a terminal a table that changes in place; elsewhere one table below the other."""
+def _watch_display(
+    empty_message: str, print_list: Callable[[Sequence[VMStatus]], bool]
+) -> Iterator[Display]:
+    """Yield a `Display` that redraws in place on a terminal, and otherwise appends each table."""
     if not sys.stdout.isatty():
 
-        def below(found: Sequence[VMStatus] | DistjobError) -> None:
-            if isinstance(found, DistjobError):
-                say(str(found))
+        def append_table(result: Sequence[VMStatus] | DistjobError) -> None:
+            if isinstance(result, DistjobError):
+                print_message(str(result))
             else:
-                if not lines(found):
-                    remark(empty)
+                if not print_list(result):
+                    print_note(empty_message)
                 click.echo()
 
-        yield below
+        yield append_table
         return
     from rich.live import Live
 
-    from distjob.cli.table import Screenful
+    from distjob.cli.table import WatchScreen
 
-    shown = Screenful()
-    with Live(shown, screen=True, auto_refresh=False) as live:
+    screen = WatchScreen()
+    with Live(screen, screen=True, auto_refresh=False) as live:
 
-        def in_place(found: Sequence[VMStatus] | DistjobError) -> None:
-            shown.trouble = printable(str(found)) if isinstance(found, DistjobError) else ""
-            if not isinstance(found, DistjobError):
-                shown.rows, shown.empty = rows_of(found), empty
+        def redraw(result: Sequence[VMStatus] | DistjobError) -> None:
+            screen.error = printable(str(result)) if isinstance(result, DistjobError) else ""
+            if not isinstance(result, DistjobError):
+                screen.rows, screen.empty_message = job_rows(result), empty_message
             live.refresh()
 
-        yield in_place
+        yield redraw

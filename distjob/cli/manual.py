@@ -1,6 +1,6 @@
-"""``python -m distjob.cli.manual FOLDER``: manual pages, of what the command says of itself.
+"""``python -m distjob.cli.manual FOLDER``: generate manual pages from the command's help texts.
 
-For those who make packages: one page for each subcommand, in the language of man(7).
+Writes one man(7) page for each subcommand. Intended for packagers.
 """
 
 from __future__ import annotations
@@ -17,44 +17,52 @@ from distjob.cli.app import cli
 
 
 def pages() -> Iterator[tuple[str, str]]:
-    """The name of each page, such as ``distjob-config-check.1``, and its text."""
-    top = click.Context(cli, info_name="distjob")
-    yield from _below(top)
+    """Yield the file name, such as ``distjob-config-check.1``, and the text of each page."""
+    root = click.Context(cli, info_name="distjob")
+    yield from _pages_from(root)
 
 
-def _below(context: click.Context) -> Iterator[tuple[str, str]]:
+def _pages_from(context: click.Context) -> Iterator[tuple[str, str]]:
+    """Yield the page of a command and, recursively, those of its subcommands."""
     name = context.command_path.replace(" ", "-")
     yield f"{name}.1", _page(context, name)
     command = context.command
     if isinstance(command, click.Group):
-        for word in command.list_commands(context):
-            inner = command.get_command(context, word)
-            if inner is not None:
-                yield from _below(click.Context(inner, parent=context, info_name=word))
+        for subcommand_name in command.list_commands(context):
+            subcommand = command.get_command(context, subcommand_name)
+            if subcommand is not None:
+                yield from _pages_from(
+                    click.Context(subcommand, parent=context, info_name=subcommand_name)
+                )
 
 
 def _page(context: click.Context, name: str) -> str:
     command = context.command
     text = _paragraphs(command.help or "")
-    first = _first_sentence(command)
-    pieces = " ".join(command.collect_usage_pieces(context))
+    summary = _first_sentence(command)
+    usage = " ".join(command.collect_usage_pieces(context))
     lines = [
         f'.TH "{name.upper()}" "1" "" "distjob {version("distjob-vm")}" "User Commands"',
-        *(".SH NAME", f"{_escaped(name)} \\- {_escaped(first)}"),
-        *(".SH SYNOPSIS", f".B {_escaped(context.command_path)}", _escaped(pieces)),
-        *(".SH DESCRIPTION", *text, ".SH OPTIONS"),
+        ".SH NAME",
+        f"{_escape_roff(name)} \\- {_escape_roff(summary)}",
+        ".SH SYNOPSIS",
+        f".B {_escape_roff(context.command_path)}",
+        _escape_roff(usage),
+        ".SH DESCRIPTION",
+        *text,
+        ".SH OPTIONS",
     ]
     for param in command.get_params(context):
         if (record := param.get_help_record(context)) is not None:
-            option, said = record
-            lines += [".TP", rf"\fB{_escaped(option)}\fR", _escaped(said)]
+            option, help_text = record
+            lines += [".TP", rf"\fB{_escape_roff(option)}\fR", _escape_roff(help_text)]
     if isinstance(command, click.Group):
         lines.append(".SH COMMANDS")
-        for word in command.list_commands(context):
-            inner = command.get_command(context, word)
-            if inner is not None:
-                about = _first_sentence(inner)
-                lines += [".TP", rf"\fB{_escaped(name)}\-{_escaped(word)}\fR(1)", _escaped(about)]
+        for subcommand_name in command.list_commands(context):
+            subcommand = command.get_command(context, subcommand_name)
+            if subcommand is not None:
+                page = rf"\fB{_escape_roff(name)}\-{_escape_roff(subcommand_name)}\fR(1)"
+                lines += [".TP", page, _escape_roff(_first_sentence(subcommand))]
     return "\n".join(lines) + "\n"
 
 
@@ -63,23 +71,23 @@ def _first_sentence(command: click.Command) -> str:
 
 
 def _paragraphs(text: str) -> Iterator[str]:
-    r"""Paragraphs are filled, those after a ``\b`` are as they are."""
+    r"""Convert help text to roff. Paragraphs that start with ``\b`` keep their line breaks."""
     for paragraph in re.split(r"\n\s*\n", text.strip()):
         if paragraph.lstrip().startswith("\b"):
             rows = (line.strip() for line in paragraph.splitlines()[1:])
-            yield from (".PP", ".nf", *(f"    {_escaped(row)}" for row in rows), ".fi")
+            yield from (".PP", ".nf", *(f"    {_escape_roff(row)}" for row in rows), ".fi")
         else:
-            yield from (".PP", _escaped(" ".join(paragraph.split())))
+            yield from (".PP", _escape_roff(" ".join(paragraph.split())))
 
 
-def _escaped(text: str) -> str:
-    """So that roff takes nothing in it for its own."""
-    plain = text.replace("\\", r"\e").replace("-", r"\-").replace("'", r"\(aq")
-    return re.sub(r"^\.", r"\&.", plain, flags=re.MULTILINE)
+def _escape_roff(text: str) -> str:
+    """Escape the characters that have a special meaning in roff."""
+    escaped = text.replace("\\", r"\e").replace("-", r"\-").replace("'", r"\(aq")
+    return re.sub(r"^\.", r"\&.", escaped, flags=re.MULTILINE)
 
 
 def main(folder: Path) -> None:
-    """Write all pages into ``folder``, which is made."""
+    """Write all pages into ``folder``, creating it if necessary."""
     folder.mkdir(parents=True, exist_ok=True)
     for name, text in pages():
         (folder / name).write_text(text)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from distjob.cli.options import Source, store_options
-from distjob.cli.output import mute_for_readers, terminable
+from distjob.cli.output import exit_on_signals, mute_controller_warnings
 from distjob.config import load, open_backend
 from distjob.config.backends import records_to_migrate
 
@@ -20,11 +20,11 @@ def migrate(source: Source, dry_run: bool) -> None:
     kept, and tokens keep increasing. If the migration is interrupted, run it again. Any client that
     connects migrates in the same way, so this command is optional.
 
-    Exit code 0; 75 if a controller of 0.1.0 still has a session, or if the store can't be reached;
-    78 if the settings are wrong.
+    Exit codes: 0 on success; 75 if a controller of 0.1.0 still has a session, or if the store is
+    unreachable; 78 if the settings are invalid.
     """
-    mute_for_readers()
-    with terminable():
+    mute_controller_warnings()
+    with exit_on_signals():
         settings = load(source)
         records = records_to_migrate(settings.backend, settings.section, settings.namespace)
         if not dry_run:

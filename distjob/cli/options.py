@@ -1,7 +1,8 @@
-"""What several commands take: options that may stand before or behind the subcommand, and types.
+"""Options, arguments and parameter types that several subcommands share.
 
-An option before the subcommand is remembered in the context, which all of one call share; one
-behind it has the last word.
+``--config``, ``--store`` and ``-v`` are accepted before or after the subcommand. Their values are
+kept in ``Context.meta``, which all contexts of one invocation share. If ``--config`` or ``--store``
+is given in both places, the later value wins.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from distjob.errors import DistjobError
 from distjob.validation import suggestion
 
 Source: TypeAlias = str | Path | None
-"""Where settings come from: a URL, a file, or nowhere."""
+"""The source of the settings: a store URL, a settings file, or None for the defaults."""
 if TYPE_CHECKING:
     from distjob.config import Settings
 
@@ -33,50 +34,54 @@ F = TypeVar("F", bound=Callable[..., Any])
 _CONFIG, _STORE, _VERBOSE = "distjob.config", "distjob.store", "distjob.verbose"
 
 
-# -- before or behind the subcommand --------------------------------------------------------------
+# -- options before or after the subcommand -------------------------------------------------------
 
 
 def _remember_store(context: click.Context, param: click.Parameter, url: str | None) -> None:
     if url is not None:
         if "://" not in url:
             raise click.BadParameter(
-                "this is no URL, such as redis://HOST or sqlite:///FILE; a settings file is given"
-                " by --config",
+                "expected a URL such as redis://HOST or sqlite:///FILE; for a settings file, use"
+                " --config",
                 context,
                 param,
             )
         context.meta[_STORE] = url
 
 
-def _choose(context: click.Context, param: click.Parameter, file: Path | None) -> Source:
-    told = context.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE
-    if told:
+def _resolve_source(context: click.Context, param: click.Parameter, file: Path | None) -> Source:
+    """Return the settings source. Command-line options take precedence over DISTJOB_CONFIG."""
+    if context.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE:
         context.meta[_CONFIG] = file
     if _CONFIG in context.meta and _STORE in context.meta:
-        raise click.UsageError("give --config or --store: a URL is a whole configuration")
+        raise click.UsageError("--config cannot be combined with --store")
     return context.meta.get(_STORE) or context.meta.get(_CONFIG) or file
 
 
-def chosen_by(context: click.Context) -> str:
-    """Which of them all has chosen the configuration that is not the default."""
-    told = "--config" if _CONFIG in context.meta else "DISTJOB_CONFIG"
-    return "--store" if _STORE in context.meta else told
+def source_origin(context: click.Context) -> str:
+    """Return the name of the option or environment variable that selected the settings."""
+    file_origin = "--config" if _CONFIG in context.meta else "DISTJOB_CONFIG"
+    return "--store" if _STORE in context.meta else file_origin
 
 
-def _louder(context: click.Context, _: click.Parameter, count: int) -> None:
+def _increase_verbosity(context: click.Context, _: click.Parameter, count: int) -> None:
     if count:
         context.meta[_VERBOSE] = context.meta.get(_VERBOSE, 0) + count
         log_to_stderr(context.meta[_VERBOSE])
 
 
-def _sources(*, expose: bool) -> Callable[[F], F]:
+def _source_options(*, expose: bool) -> Callable[[F], F]:
+    """Return a decorator that adds ``--config`` and ``--store``.
+
+    With ``expose``, the command receives the result as its parameter ``source``.
+    """
     store = click.option(
         "--store",
         is_eager=True,
         expose_value=False,
         callback=_remember_store,
         metavar="URL",
-        help="The store, instead of a settings file: redis://HOST, sqlite:///FILE, ...",
+        help="Store URL, instead of a settings file: redis://HOST, sqlite:///FILE, ...",
     )
     config = click.option(
         "--config",
@@ -85,176 +90,187 @@ def _sources(*, expose: bool) -> Callable[[F], F]:
         envvar="DISTJOB_CONFIG",
         show_envvar=True,
         expose_value=expose,
-        callback=_choose,
+        callback=_resolve_source,
         metavar="FILE",
-        help="The settings file (YAML). Without it: see `distjob config path`.",
+        help="Settings file (YAML). For the default, see `distjob config path`.",
     )
     return lambda command: config(store(command))
 
 
-config_option = _sources(expose=True)
+config_option = _source_options(expose=True)
 verbose_option = click.option(
     "-v",
     "--verbose",
     count=True,
     expose_value=False,
-    callback=_louder,
+    callback=_increase_verbosity,
     help="Log more to stderr; -vv logs everything.",
 )
 
 
 def store_options(command: F) -> F:
-    """``--config``, ``--store`` and ``-v``, behind a subcommand; the first two as ``source``."""
+    """Add ``--config``, ``--store`` and ``-v`` to a subcommand. The first two set ``source``."""
     return verbose_option(config_option(command))
 
 
-def early_options(command: F) -> F:
-    """The same before the subcommand, which is given them as if they stood behind it."""
-    return verbose_option(_sources(expose=False)(command))
+def group_options(command: F) -> F:
+    """Add ``--config``, ``--store`` and ``-v`` to a group, which passes them to its subcommand."""
+    return verbose_option(_source_options(expose=False)(command))
 
 
 def stop_options(command: F) -> F:
     """Add ``--kill-after`` and ``--leave-running`` to a subcommand that runs another command."""
 
-    def positive(_ctx: click.Context, _param: click.Parameter, value: float | None) -> float:
+    def require_positive(
+        _ctx: click.Context, _param: click.Parameter, value: float | None
+    ) -> float:
         if value is not None and value <= 0:
-            raise click.UsageError("--kill-after needs a time above 0")
+            raise click.UsageError(f"--kill-after must be greater than 0, got {value:g}")
         return value or 0.0
 
-    leave = click.option(
+    leave_running = click.option(
         "--leave-running", is_flag=True, help="Do not wait for background processes."
     )
-    kill = click.option(
+    kill_after = click.option(
         "--kill-after",
         type=Seconds(),
         metavar="S",
-        callback=positive,
+        callback=require_positive,
         help="Time from SIGTERM to SIGKILL.",
     )
-    return kill(leave(command))
+    return kill_after(leave_running(command))
 
 
-class Runs(click.Command):
-    """A command that runs another one, whose own options must not be taken for this one's.
+class WrapperCommand(click.Command):
+    """A subcommand that runs another program, given after ``--``.
 
-    What stands behind ``--`` is that one: it is passed on as ``command``.
+    The separator keeps the program's options from being parsed as distjob's. The arguments after it
+    are passed to the callback as ``command``.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Demand ``--`` and the other command behind it, unless a shell completes the words."""
+        """Require ``--`` followed by a command, except for help and shell completion."""
         if "--" not in args and not ctx.resilient_parsing:
             from distjob._compat.cli import insert_separator
 
             args = insert_separator(ctx, args)
-        own, separator, command = _split(args)
-        asked = bool(args) and not ctx.resilient_parsing and not {"-h", "--help"} & {*own}
-        if asked and not separator:
-            told = "put -- before the command: distjob ... VM ... -- COMMAND"
-            raise click.UsageError(told, ctx)
-        left = super().parse_args(ctx, own)
-        if asked and not command:
-            raise click.UsageError("there is no command behind --", ctx)
+        own_args, has_separator, command = _split_at_separator(args)
+        needs_command = (
+            bool(args) and not ctx.resilient_parsing and not {"-h", "--help"} & {*own_args}
+        )
+        if needs_command and not has_separator:
+            message = "put -- before the command: distjob ... VM ... -- COMMAND"
+            raise click.UsageError(message, ctx)
+        remaining = super().parse_args(ctx, own_args)
+        if needs_command and not command:
+            raise click.UsageError("missing command after --", ctx)
         ctx.params["command"] = command
-        return left
+        return remaining
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
-        """The command, too."""
+        """Append ``-- COMMAND...`` to the usage line."""
         return [*super().collect_usage_pieces(ctx), "-- COMMAND..."]
 
 
-def _split(args: list[str]) -> tuple[list[str], bool, tuple[str, ...]]:
-    at = args.index("--") if "--" in args else len(args)
-    return args[:at], at < len(args), tuple(args[at + 1 :])
+def _split_at_separator(args: list[str]) -> tuple[list[str], bool, tuple[str, ...]]:
+    """Return the arguments before ``--``, whether ``--`` is present, and the arguments after it."""
+    index = args.index("--") if "--" in args else len(args)
+    return args[:index], index < len(args), tuple(args[index + 1 :])
 
 
-def where_of(source: Source, settings: Settings) -> str:
-    """What to add where nothing is found: who looks in the wrong place finds nothing, too."""
-    if source is None:  # each user has one
-        return ", in this user's own store: see 'distjob config path'"
+def location_suffix(source: Source, settings: Settings) -> str:
+    """Return a suffix for "nothing found" messages that says where the command looked.
+
+    An empty result often means that the user queried the wrong store or namespace.
+    """
+    if source is None:  # the default store is per user
+        return " in this user's default store (see 'distjob config path')"
     return f" in namespace {settings.namespace!r}"
 
 
 # -- types ----------------------------------------------------------------------------------------
 
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
-_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
+_DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
 
 
 class Seconds(ParamType):
-    """A time: ``5``, ``5s``, ``2m``, ``1h30m``."""
+    """A duration: ``5``, ``5s``, ``2m``, ``1h30m``."""
 
-    name = "time"
+    name = "duration"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        """The seconds that it is."""
+        """Parse the duration and return it in seconds."""
         if isinstance(value, float):  # a default
             return value
         text = str(value).strip().lower()
         if re.fullmatch(r"[-+]?(\d+(_\d+)*\.?\d*|\.\d+)(e[-+]?\d{1,3})?", text):
             return float(text)
-        if not re.fullmatch(rf"({_PART.pattern})+", text):
-            self.fail(f"{value!r} is no time: 5, 5s, 2m and 1h30m are", param, ctx)
-        return sum(float(number) * _UNITS[unit] for number, unit in _PART.findall(text))
+        if not re.fullmatch(rf"({_DURATION_PART.pattern})+", text):
+            self.fail(
+                f"{value!r} is not a duration; use for example 5, 5s, 2m or 1h30m", param, ctx
+            )
+        return sum(float(number) * _UNITS[unit] for number, unit in _DURATION_PART.findall(text))
 
 
-class Words(ParamType):
-    """One of the texts of an enum; case is ignored, and ``-`` and ``_`` stand for a blank."""
+class EnumChoice(ParamType):
+    """A value of a string enum. Case is ignored, and ``-`` or ``_`` may replace a space."""
 
     name = "word"
 
-    def __init__(self, kinds: Iterable[StrEnum]) -> None:
-        self._known = [kind.value for kind in kinds]
+    def __init__(self, members: Iterable[StrEnum]) -> None:
+        self._choices = [member.value for member in members]
 
     def get_metavar(
         self,
         param: click.Parameter,
-        ctx: click.Context | None = None,  # noqa: ARG002  click's
+        ctx: click.Context | None = None,  # noqa: ARG002  click's signature
     ) -> str | None:
-        """All of them, as they are typed; an argument is called by its name."""
+        """List the choices for an option. Return None for an argument, which is shown by name."""
         if param.param_type_name == "argument":
             return None
-        return f"[{'|'.join(map(_dashed, self._known))}]"
+        return f"[{'|'.join(map(_dashed, self._choices))}]"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> str:
-        """The text as the enum has it."""
+        """Return the enum value that matches the input."""
         text = re.sub(r"[-_\s]+", " ", str(value)).strip().lower()
-        if text not in self._known:
-            known = [_dashed(one) for one in self._known]
-            meant = suggestion(text, known)
-            self.fail(f"{value!r} is none of {', '.join(known)}{meant}", param, ctx)
+        if text not in self._choices:
+            choices = [_dashed(choice) for choice in self._choices]
+            hint = suggestion(text, choices)
+            self.fail(f"{value!r} is not one of {', '.join(choices)}{hint}", param, ctx)
         return text
 
     def shell_complete(
         self,
-        ctx: click.Context,  # noqa: ARG002  click's
-        param: click.Parameter,  # noqa: ARG002  click's
+        ctx: click.Context,  # noqa: ARG002  click's signature
+        param: click.Parameter,  # noqa: ARG002  click's signature
         incomplete: str,
     ) -> list[CompletionItem]:
-        """With dashes: a blank would end the word."""
-        dashed = (_dashed(known) for known in self._known)
-        return [CompletionItem(one) for one in dashed if one.startswith(incomplete.lower())]
+        """Complete the choices with dashes, because a space would end the shell word."""
+        dashed = map(_dashed, self._choices)
+        return [CompletionItem(name) for name in dashed if name.startswith(incomplete.lower())]
 
 
 def _dashed(text: str) -> str:
     return text.replace(" ", "-")
 
 
-# -- the VM ---------------------------------------------------------------------------------------
+# -- VM arguments ---------------------------------------------------------------------------------
 
 
 def complete_vms(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """Of the VMs that are not idle, those whose name begins so; none if the store can't be asked.
+    """Complete the names of busy VMs, or return nothing if the store cannot be read.
 
-    A shell that waits for TAB has no place for an error.
+    Errors are suppressed because they would garble the shell's prompt.
     """
     from distjob.config import load, open_backend
     from distjob.protocol.state import SWEEPER
 
-    logging.getLogger("distjob").addHandler(logging.NullHandler())  # nor for a warning
+    logging.getLogger("distjob").addHandler(logging.NullHandler())  # suppress warnings, too
     try:
         store = open_backend(load(ctx.params.get("source")))
         try:
@@ -267,17 +283,17 @@ def complete_vms(ctx: click.Context, _: click.Parameter, incomplete: str) -> lis
 
 
 def vm_argument() -> Callable[[F], F]:
-    """The argument VM, whose values a shell completes."""
+    """Return a decorator that adds the argument VM, with shell completion."""
     return click.argument("vm", shell_complete=complete_vms)
 
 
 def vms_argument() -> Callable[[F], F]:
-    """The argument VM..., each of them another."""
+    """Return a decorator that adds the argument VM...: one or more distinct VM names."""
 
-    def different(ctx: click.Context, param: click.Parameter, vms: tuple[str, ...]) -> Any:
+    def reject_duplicates(ctx: click.Context, param: click.Parameter, vms: tuple[str, ...]) -> Any:
         for vm in vms:
             if vms.count(vm) > 1:
-                raise click.BadParameter(f"{vm!r} is named twice", ctx, param)
+                raise click.BadParameter(f"{vm!r} is given more than once", ctx, param)
         return vms
 
     return click.argument(
@@ -285,12 +301,12 @@ def vms_argument() -> Callable[[F], F]:
         metavar="VM...",
         nargs=-1,
         required=True,
-        callback=different,
+        callback=reject_duplicates,
         shell_complete=complete_vms,
     )
 
 
 ticket_option = click.option(
-    "--ticket", metavar="ID", help='Only if it is this job: see "distjob status".'
+    "--ticket", metavar="ID", help='Act only on the job with this ticket (see "distjob status").'
 )
-"""The job that somebody has looked at, and not the next."""
+"""Restricts a command to the job that the user has inspected, in case another has begun since."""

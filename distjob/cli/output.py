@@ -1,7 +1,7 @@
-"""What the commands share: how they fail, and how foreign text is shown.
+"""Error reporting, exit codes, logging and output escaping for all subcommands.
 
-Names of VMs, controllers and APIs come from others: a control character in them must never reach
-a terminal.
+VM, controller and API names are written by other processes. Pass them through `printable`, so that
+control characters never reach a terminal.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ EX_EVICTED = 77
 EX_CONFIG = 78
 
 _PREFIX = "distjob: "
-_DETAILED = "%(asctime)s %(name)s %(levelname)s %(message)s"
+_VERBOSE_FORMAT = "%(asctime)s %(name)s %(levelname)s %(message)s"
 _handler: logging.Handler = logging.NullHandler()
-_CODES: tuple[tuple[type[DistjobError], int], ...] = (
+_EXIT_CODES: tuple[tuple[type[DistjobError], int], ...] = (
     (BadRequest, EX_USAGE),
     (RecordError, EX_DATAERR),
     (JobTimeout, EX_TEMPFAIL),
@@ -61,131 +61,133 @@ _CODES: tuple[tuple[type[DistjobError], int], ...] = (
 
 
 class Group(click.Group):
-    """Knows its subcommands by a table, and imports one when it is used.
+    """A command group that imports each subcommand only when it is used.
 
-    Turns distjob's errors into one line and an exit code, and Ctrl-C into 130.
+    Reports a `DistjobError` as one line on stderr with a matching exit code. Ctrl-C exits with 130.
     """
 
-    def __init__(self, *arguments: Any, table: Mapping[str, tuple[str, str]], **more: Any) -> None:
-        """``table``: by name the module of the subcommand, and what it does in a few words."""
-        super().__init__(*arguments, **more)
+    def __init__(self, *args: Any, table: Mapping[str, tuple[str, str]], **kwargs: Any) -> None:
+        """Create the group. ``table`` maps each subcommand name to its module and its summary."""
+        super().__init__(*args, **kwargs)
         self._table = table
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  click's
-        """In the order of the table."""
+    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  click's signature
+        """Return the subcommand names in the order of the table."""
         return list(self._table)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
-        """Import it; None if there is none."""
+        """Import and return the subcommand, or return None if the name is unknown."""
         if cmd_name not in self._table:
             return None
-        found = getattr(import_module(self._table[cmd_name][0]), cmd_name.replace("-", "_"))
-        if not isinstance(found, click.Command):
-            raise AssertionError(f"{cmd_name} is no command")
-        return found
+        command = getattr(import_module(self._table[cmd_name][0]), cmd_name.replace("-", "_"))
+        if not isinstance(command, click.Command):
+            raise AssertionError(f"{cmd_name} is not a click command")
+        return command
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """With "did you mean" for what there is not."""
+        """Resolve the subcommand, and suggest a similar name if it is unknown."""
         if args and args[0] not in self._table and not args[0].startswith("-"):
             ctx.fail(f"no such command: {args[0]!r}{suggestion(args[0], self._table)}")
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
-        """The table, without importing any of them."""
+        """List the subcommands in the help text without importing them."""
         with formatter.section("Commands"):
-            formatter.write_dl([(name, short) for name, (_, short) in self._table.items()])
+            formatter.write_dl([(name, summary) for name, (_, summary) in self._table.items()])
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """The table, likewise; then what any command completes."""
-        found = [
-            CompletionItem(name, help=short)
-            for name, (_, short) in self._table.items()
+        """Complete subcommand names without importing them, then the group's options."""
+        items = [
+            CompletionItem(name, help=summary)
+            for name, (_, summary) in self._table.items()
             if name.startswith(incomplete)
         ]
-        return [*found, *click.Command.shell_complete(self, ctx, incomplete)]
+        return [*items, *click.Command.shell_complete(self, ctx, incomplete)]
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
         except DistjobError as error:
-            notes = getattr(error, "__notes__", ())  # of which VM, and what became of the others
+            # e.g. which VM failed, and which jobs were released
+            notes = getattr(error, "__notes__", ())
             fail("; ".join((str(error), *notes)), exit_code(error))
         except KeyboardInterrupt:
             fail("interrupted", 130)
 
 
 def exit_code(error: DistjobError) -> int:
-    """The exit code that tells a script what kind of error it was."""
-    return next((code for kind, code in _CODES if isinstance(error, kind)), 1)
+    """Return the exit code for an error, or 1 if its type has no specific code."""
+    return next((code for error_type, code in _EXIT_CODES if isinstance(error, error_type)), 1)
 
 
 def fail(text: str, code: int) -> NoReturn:
-    """One line on stderr, and this exit code."""
-    say(text)
+    """Print an error message on stderr and exit with ``code``."""
+    print_message(text)
     raise click.exceptions.Exit(code) from None
 
 
-def say(text: str) -> None:
-    """One line on stderr."""
+def print_message(text: str) -> None:
+    """Print one escaped line on stderr, prefixed with ``distjob:``."""
     click.echo(f"{_PREFIX}{printable(text)}", err=True)
 
 
-def remark(text: str) -> None:
-    """Tell a person that there is nothing to show: on stderr, as it is no data for a script."""
+def print_note(text: str) -> None:
+    """Print a note such as "all VMs are idle" on stderr, so that stdout contains only data."""
     click.echo(printable(text), err=True)
 
 
-class Unwritable(OSError):
-    """Stdout takes no more: its disk is full, or broken."""
+class StdoutError(OSError):
+    """Writing to stdout failed, for example because the disk is full."""
 
 
 class _Stdout(FileIO):
-    """Tells its errors from those of all other files."""
+    """Stdout that raises `StdoutError`, to distinguish its errors from those of other files."""
 
     def write(self, data: ReadableBuffer) -> int:
         try:
             return super().write(data)
-        except BrokenPipeError:  # who has read enough is no error: click ends quietly
+        except BrokenPipeError:  # the reader has closed the pipe; click exits quietly
             raise
         except OSError as error:
-            raise Unwritable(error.errno, error.strerror) from None
+            raise StdoutError(error.errno, error.strerror) from None
 
 
 class _Stderr(FileIO):
-    """Loses what can't be written: a full disk below a log is no reason to end otherwise."""
+    """Stderr that ignores write errors, so that a full log disk does not change the exit code."""
 
     def write(self, data: ReadableBuffer) -> int:
         with suppress(OSError):
-            super().write(data)  # None if it would block: a command may have made it so
+            # A child process may have made stderr non-blocking; write() then returns None.
+            super().write(data)
         return memoryview(data).nbytes
 
 
 def prepare_streams() -> None:
-    """Have what goes wrong with stdout raise `Unwritable`, and with stderr change nothing."""
-    sys.stdout = _over(sys.stdout, _Stdout)
-    sys.stderr = _over(sys.stderr, _Stderr)
+    """Make write errors on stdout raise `StdoutError`, and ignore those on stderr."""
+    sys.stdout = _rewrap(sys.stdout, _Stdout)
+    sys.stderr = _rewrap(sys.stderr, _Stderr)
 
 
-def _over(stream: TextIO, kind: type[FileIO]) -> TextIO:
-    """The same stream, written by a ``kind``."""
-    if not isinstance(stream, TextIOWrapper):  # None if it was closed before we began
+def _rewrap(stream: TextIO, file_class: type[FileIO]) -> TextIO:
+    """Return a text stream on the same descriptor that writes through ``file_class``."""
+    if not isinstance(stream, TextIOWrapper):  # None if the stream was closed at startup
         return stream
-    file = BufferedWriter(kind(stream.fileno(), "w", closefd=False))
-    lines = stream.line_buffering
-    return TextIOWrapper(file, stream.encoding, stream.errors, line_buffering=lines)
+    file = BufferedWriter(file_class(stream.fileno(), "w", closefd=False))
+    return TextIOWrapper(file, stream.encoding, stream.errors, line_buffering=stream.line_buffering)
 
 
-def leave_unwritable(error: Unwritable) -> NoReturn:
-    """Say it, and exit; the interpreter's own last flush goes nowhere."""
-    say(f"stdout can't be written: {error.strerror}")
+def exit_on_stdout_error(error: StdoutError) -> NoReturn:
+    """Report that stdout cannot be written, and exit with `EX_IOERR`."""
+    print_message(f"cannot write to stdout: {error.strerror}")
+    # Redirect stdout, or the interpreter's final flush would fail again.
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     sys.exit(EX_IOERR)
 
 
 def printable(text: str) -> str:
-    """``text`` with every character that is not plainly visible escaped as in Python."""
+    """Return ``text`` with non-printable characters replaced by Python escape sequences."""
     return "".join(
         char if char.isprintable() else char.encode("unicode_escape", "surrogatepass").decode()
         for char in text
@@ -193,69 +195,71 @@ def printable(text: str) -> str:
 
 
 def log_to_stderr(verbose: int) -> None:
-    """Warnings as lines of `say`; with ``-v`` all from INFO on, with ``-vv`` all from DEBUG on.
+    """Log to stderr from level WARNING, INFO (``verbose`` is 1) or DEBUG (2 or more).
 
-    The last call is in force; one without ``-v`` leaves loggers that somebody has set up.
+    A verbose call replaces the existing logging configuration. A call with 0 keeps it, if there is
+    one.
     """
     global _handler  # noqa: PLW0603  the process has one stderr
     level = {0: logging.WARNING, 1: logging.INFO}.get(verbose, logging.DEBUG)
     _handler = logging.StreamHandler()
-    _handler.setFormatter(_Detailed(_DETAILED) if verbose else _Line())
+    _handler.setFormatter(_VerboseFormatter(_VERBOSE_FORMAT) if verbose else _PlainFormatter())
     logging.basicConfig(level=level, handlers=[_handler], force=verbose > 0)
 
 
-def mute(warning: Callable[[logging.LogRecord], bool]) -> None:
-    """Leave out warnings that say nothing new here; ``-v`` shows them all the same."""
+def mute(matches: Callable[[logging.LogRecord], bool]) -> None:
+    """Suppress the log records for which ``matches`` returns True, unless ``-v`` was given."""
     if logging.getLogger().level >= logging.WARNING:
-        _handler.addFilter(lambda record: not warning(record))
+        _handler.addFilter(lambda record: not matches(record))
 
 
 def mute_evictions() -> None:
-    """For commands that print what they have removed: the warning would say it again."""
+    """Suppress eviction warnings, for commands that print the removed jobs themselves."""
     mute(lambda record: getattr(record, "event", "") == "Evicted")
 
 
-def mute_for_readers() -> None:
-    """For commands that hold no job: what threatens jobs, and what a server could have better.
+def mute_controller_warnings() -> None:
+    """Suppress log records that do not concern a command that holds no job.
 
-    The first concerns controllers alone, the second is said to them, and by doctor.
+    These are session renewal events and the backends' warnings about server configuration.
+    Controllers log both, and ``distjob doctor`` reports the latter.
     """
-    of_holders = {"RenewalFailed", "Renewed"}
+    renewal_events = {"RenewalFailed", "Renewed"}
     mute(
         lambda record: (
             (record.levelno == logging.WARNING and record.name.startswith("distjob."))
-            or getattr(record, "event", "") in of_holders
+            or getattr(record, "event", "") in renewal_events
         )
     )
 
 
-class _Detailed(logging.Formatter):
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  logging's own name
+class _VerboseFormatter(logging.Formatter):
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  logging's name
         record.message = printable(record.message)
         return super().formatMessage(record)
 
 
-class _Line(logging.Formatter):
-    """As `say` writes it; some messages name distjob already."""
+class _PlainFormatter(logging.Formatter):
+    """Formats a record as ``distjob: MESSAGE``, without repeating a prefix that it already has."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
         return f"{_PREFIX}{printable(record.message).removeprefix(_PREFIX)}"
 
 
 @contextmanager
-def terminable() -> Iterator[None]:
-    """SIGTERM and SIGHUP tidy up and end the process, as Ctrl-C does."""
+def exit_on_signals() -> Iterator[None]:
+    """Turn SIGTERM and SIGHUP into `SystemExit`, so that cleanup runs as it does after Ctrl-C."""
 
-    def leave(number: int, _frame: FrameType | None) -> None:
-        sys.exit(128 + number)
+    def raise_exit(signum: int, _frame: FrameType | None) -> None:
+        sys.exit(128 + signum)
 
-    before = {
-        number: signal.signal(number, leave)
-        for number in (signal.SIGTERM, signal.SIGHUP)
-        if signal.getsignal(number) is not signal.SIG_IGN
+    previous = {
+        signum: signal.signal(signum, raise_exit)
+        for signum in (signal.SIGTERM, signal.SIGHUP)
+        if signal.getsignal(signum) is not signal.SIG_IGN
     }
     try:
         yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signum, handler in previous.items():
+            signal.signal(signum, handler)

@@ -1,13 +1,14 @@
-"""How jobs are shown: a table for people, tab-separated lines for scripts.
+"""Convert VM statuses to rows of text, and print them as a table or as tab-separated lines.
 
-The lines' columns stay as they are; new ones come after them. Everything that others have written
-is escaped here. What is not here: JSON (data.py), and which jobs are shown (choose.py).
+Scripts parse the tab-separated lines: existing columns must not change, and new ones go at the end.
+All values are escaped here, because other processes wrote them.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 import click
 
@@ -17,51 +18,70 @@ from distjob.rules.jobs import AsyncJob, Slot
 from distjob.rules.messages import owner_name
 from distjob.rules.ticket import Left, Progress
 
-Row = Mapping[str, str]
-"""One job, by column."""
+if TYPE_CHECKING:
+    from distjob.cli.table import Row
+
 COLUMNS = (
-    *("vm", "state", "slot", "job", "token", "seconds", "controller", "host", "pid", "session"),
-    *("lets_in", "api", "phase", "progress", "abort", "left", "on_owner_loss", "ticket"),
-    *("place", "waits_for", "unreadable"),
+    "vm",
+    "state",
+    "slot",
+    "job",
+    "token",
+    "seconds",
+    "controller",
+    "host",
+    "pid",
+    "session",
+    "lets_in",
+    "api",
+    "phase",
+    "progress",
+    "abort",
+    "left",
+    "on_owner_loss",
+    "ticket",
+    "place",
+    "waits_for",
+    "unreadable",
 )
 
 
-def show(
-    found: Sequence[VMStatus], columns: Sequence[str] = COLUMNS, *, header: bool = True
+def print_jobs(
+    statuses: Sequence[VMStatus], columns: Sequence[str] = COLUMNS, *, header: bool = True
 ) -> bool:
-    """All jobs, on stdout; False if there are none, and nothing is printed.
+    """Print all jobs on stdout. If there are none, print nothing and return False.
 
-    On a terminal a table, unless lines are asked for by how they are to look.
+    On a terminal the output is a table, unless ``columns`` or ``header`` differs from its default.
     """
-    rows = rows_of(found)
+    rows = job_rows(statuses)
     if rows and sys.stdout.isatty() and header and columns is COLUMNS:
-        from distjob.cli.table import printed  # rich is slow to import
+        from distjob.cli.table import print_table  # rich is slow to import
 
-        printed(rows)
+        print_table(rows)
     elif rows:
         lines = [[row[name] for name in columns] for row in rows]
         click.echo("\n".join("\t".join(line) for line in [columns, *lines][not header :]))
     return bool(rows)
 
 
-def leave_if_unreadable(found: Iterable[VMStatus]) -> None:
-    """Exit with an error if records can't be read: call it once all others are shown."""
-    if broken := sum(bool(vm.unreadable) for vm in found):
-        fail(f"records that can't be read: {broken}. No job begins on these VMs", EX_DATAERR)
+def exit_if_unreadable(statuses: Iterable[VMStatus]) -> None:
+    """Exit with `EX_DATAERR` if any record is unreadable. Call this after printing the jobs."""
+    if count := sum(bool(status.unreadable) for status in statuses):
+        fail(f"{count} record(s) cannot be read; no job can begin on these VMs", EX_DATAERR)
 
 
-def rows_of(found: Iterable[VMStatus]) -> list[Row]:
-    """One row for each job, and for a VM that can't be read; what does not apply is ``-``."""
-    return [row for vm in found for row in _rows(vm)]
+def job_rows(statuses: Iterable[VMStatus]) -> list[Row]:
+    """Return one row for each job and for each unreadable VM. Empty values are ``-``."""
+    return [row for status in statuses for row in _vm_rows(status)]
 
 
 def is_hold(job: JobStatus) -> bool:
-    """Whether it is a person's, begun by `distjob hold`: it needs no owner."""
+    """Return whether the job is a manual hold from ``distjob hold``, which needs no owner."""
     return job.job == f"async {AsyncJob.MAINTENANCE}" and job.left is Left.DETACHED
 
 
-def facts_of(job: JobStatus) -> str:
-    """One job on one line, with all that an operator decides by."""
+def describe_job(job: JobStatus) -> str:
+    """Describe a job in one line, with the details that an operator needs."""
     where = "waits" if job.slot is None else f"holds the {job.slot} slot"
     state = job.left or ("session alive" if job.alive else "session ended")
     return (
@@ -70,30 +90,30 @@ def facts_of(job: JobStatus) -> str:
     )
 
 
-def _rows(found: VMStatus) -> list[Row]:
-    if found.unreadable:
-        facts = {"vm": found.vm, "state": "unreadable", "unreadable": found.unreadable}
-        return [{name: printable(facts.get(name, "-")) for name in COLUMNS}]
-    mask = ", ".join(found.mask) if found.mask is not None else ""
-    names = {job.ticket: f"{job.controller}'s {job.job}" for job in found.holders}
+def _vm_rows(status: VMStatus) -> list[Row]:
+    if status.unreadable:
+        values = {"vm": status.vm, "state": "unreadable", "unreadable": status.unreadable}
+        return [{name: printable(values.get(name, "-")) for name in COLUMNS}]
+    mask = ", ".join(status.mask) if status.mask is not None else ""
+    names = {job.ticket: f"{job.controller}'s {job.job}" for job in status.holders}
     return [
-        *(_row(found.vm, job, lets_in=mask) for job in found.holders),
+        *(_job_row(status.vm, job, lets_in=mask) for job in status.holders),
         *(
-            _row(
-                found.vm,
+            _job_row(
+                status.vm,
                 job,
                 place=str(place),
                 waits_for=", ".join(names[ticket] for ticket in job.waits_for),
             )
-            for place, job in enumerate(found.waiters, 1)
+            for place, job in enumerate(status.waiters, 1)
         ),
     ]
 
 
-def _row(
+def _job_row(
     vm: str, job: JobStatus, *, lets_in: str = "", place: str = "", waits_for: str = ""
 ) -> Row:
-    facts = {
+    values = {
         "vm": vm,
         "state": "waits" if place else "holds",
         "slot": job.slot or "",
@@ -107,8 +127,8 @@ def _row(
         "lets_in": lets_in if job.slot is Slot.ASYNC else "",
         "api": job.api,
         "phase": job.phase,
-        "progress": _progress(job.progress),
-        "abort": _abort(job),
+        "progress": _format_progress(job.progress),
+        "abort": _format_abort(job),
         "left": "held by a person" if is_hold(job) else job.left or "",
         "on_owner_loss": job.on_owner_loss or "",
         "ticket": job.ticket,
@@ -116,11 +136,11 @@ def _row(
         "waits_for": waits_for,
         "unreadable": "",
     }
-    return {name: printable(fact) or "-" for name, fact in facts.items()}
+    return {name: printable(value) or "-" for name, value in values.items()}
 
 
-def _progress(progress: Progress | None) -> str:
-    """``12/40 GiB, 30 %``."""
+def _format_progress(progress: Progress | None) -> str:
+    """Format progress, for example as ``12/40 GiB, 30%``."""
     if progress is None:
         return ""
     text = f"{progress.done:.12g}"
@@ -130,7 +150,7 @@ def _progress(progress: Progress | None) -> str:
     return f"{text}, {progress.done / progress.total:.0%}" if progress.total else text
 
 
-def _abort(job: JobStatus) -> str:
+def _format_abort(job: JobStatus) -> str:
     if job.abort is None:
         return ""
     return f"by {owner_name(job.abort.by)}" + (f": {job.abort.reason}" if job.abort.reason else "")

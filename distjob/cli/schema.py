@@ -1,4 +1,4 @@
-"""``distjob schema``: the shapes of the settings file and of what ``--json`` prints."""
+"""``distjob schema``: print the JSON Schema of the settings file or of ``--json`` output."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ import click
 @click.command()
 @click.argument("what", type=click.Choice(["settings", "status", "doctor"]))
 def schema(what: str) -> None:
-    """Print a JSON Schema: of the settings file, or of the output of a command.
+    """Print the JSON Schema of the settings file, or of a command's output.
 
-    "status" is the output of "distjob status --json" and "distjob ls --json", "doctor" that of
-    "distjob doctor --json". Their format_version says what has changed: 1.1 has more keys than 1.0,
-    2.0 lacks some.
+    "status" is the output of "distjob status --json" and "distjob ls --json". "doctor" is the
+    output of "distjob doctor --json". Both have a format_version: a new minor version only adds
+    keys, and a new major version may remove keys.
     """
     if what == "settings":
         from distjob.config import json_schema
 
-        shape = json_schema()
+        document = json_schema()
     else:
-        from distjob.cli.json_output import schema_of
+        from distjob.cli.json_output import output_schema
 
-        shape = schema_of(what)
-    click.echo(json.dumps(shape, indent=2))
+        document = output_schema(what)
+    click.echo(json.dumps(document, indent=2))

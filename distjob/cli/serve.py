@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from distjob.cli.options import Source, store_options
-from distjob.cli.output import EX_OSERR, fail, say
+from distjob.cli.output import EX_OSERR, fail, print_message
 from distjob.config import load
 
 _WEB_EXTRA_MODULES = ("starlette", "uvicorn", "anyio", "h11", "prometheus_client")
@@ -104,9 +104,11 @@ def serve(
     is_loopback = ip_address(listener.getsockname()[0]).is_loopback
     url_host = "localhost" if host in _WILDCARD_ADDRESSES else f"[{host}]" if ":" in host else host
     mode = f"tokens: {tokens}" if tokens else "read-only, no --tokens"
-    say(f"serving http://{url_host}:{listener.getsockname()[1]}/ ({mode})")
+    print_message(f"serving http://{url_host}:{listener.getsockname()[1]}/ ({mode})")
     if not is_loopback and not names:
-        say(f"anyone who can reach {host} can view all jobs, unencrypted; see docs/howto/serve.md")
+        print_message(
+            f"anyone who can reach {host} can view all jobs, unencrypted; see docs/howto/serve.md"
+        )
     own_hosts = {*LOOPBACK_HOSTS, *(name.lower() for name in (host, *names))}
     allowed = own_hosts if is_loopback or names else None
     with listener:

@@ -1,12 +1,18 @@
-"""``distjob sweep``: what dead controllers have left, on VMs for which nobody has asked since."""
+"""``distjob sweep``: remove the jobs that dead controllers have left in the store."""
 
 from __future__ import annotations
 
 import click
 
 from distjob.cli.options import Source, store_options
-from distjob.cli.output import mute_evictions, mute_for_readers, printable, remark, terminable
-from distjob.cli.rows import facts_of
+from distjob.cli.output import (
+    exit_on_signals,
+    mute_controller_warnings,
+    mute_evictions,
+    print_note,
+    printable,
+)
+from distjob.cli.rows import describe_job
 from distjob.client import connect
 
 
@@ -18,19 +24,19 @@ def sweep(source: Source) -> None:
     \b
         distjob sweep
 
-    A dead controller's job blocks nobody: the next request on its VM removes it. But until then
-    "distjob ls" shows it, as "session ended". One of the running controllers removes such jobs
-    every minute or so. This command is for times when none runs. It does not touch the jobs of
-    living controllers, nor async jobs without an owner.
+    A dead controller's job blocks nothing, because the next request on its VM removes it. Until
+    then, "distjob ls" shows it as "session ended". One of the running controllers sweeps about
+    once a minute; use this command when no controller is running. It does not remove the jobs of
+    live controllers, or async jobs without an owner.
 
-    Exit code 0, whether or not there was something to remove.
+    Exit code: 0, even if there was nothing to remove.
     """
     mute_evictions()
-    mute_for_readers()
-    with terminable(), connect(source) as client:
+    mute_controller_warnings()
+    with exit_on_signals(), connect(source) as client:
         swept = client.sweep()
     for vm in swept:
         for job in (*vm.holders, *vm.waiters):
-            click.echo(printable(f"VM {vm.vm!r}: removed: {facts_of(job)}"))
+            click.echo(printable(f"VM {vm.vm!r}: removed: {describe_job(job)}"))
     if not swept:
-        remark("nothing to remove")
+        print_note("nothing to remove")

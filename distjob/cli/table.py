@@ -1,14 +1,14 @@
-"""Jobs as a table on a terminal, which fits it: a VM's name is whole, and what is left out is told.
+"""Render tables that fit the width of the terminal.
 
-Below 110 columns the token, the host and the pid are left out; what is too wide even then is
-folded, never cut. What has no column of its own stands below the job, across the whole terminal;
-so does the API where a column of it would not fit.
+Below 110 columns, the job table omits the token, host and pid. Text that is still too wide is
+wrapped, never truncated. Values without a column are printed as notes below the job, as is the API
+name if its column does not fit.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -19,126 +19,141 @@ from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
-from distjob.cli.rows import Row
 from distjob.rules.jobs import OnOwnerLoss, Slot
 
-_NOTES = (
+Row = Mapping[str, str]
+"""One job as text, keyed by column name. An empty value is ``-``."""
+
+_NOTES = (  # the label and the column of each note
     ("api ", "api"),
-    *(("waits for ", "waits_for"), ("lets in ", "lets_in"), ("phase ", "phase")),
-    *(("progress ", "progress"), ("asked to abort ", "abort")),
-    *(("if its owner is lost: ", "on_owner_loss"), ("ticket ", "ticket")),
+    ("waits for ", "waits_for"),
+    ("allows ", "lets_in"),
+    ("phase ", "phase"),
+    ("progress ", "progress"),
+    ("asked to abort ", "abort"),
+    ("on owner loss: ", "on_owner_loss"),
+    ("ticket ", "ticket"),
 )
-_WIDE, _ENDLESS = 110, 1 << 16
+_WIDE_TERMINAL = 110
+_UNLIMITED_WIDTH = 1 << 16
 
 
-def printed(rows: Sequence[Row]) -> None:
-    """All of them, however long that is: it may be scrolled."""
-    Console().print(Jobs(rows))
+def print_table(rows: Sequence[Row]) -> None:
+    """Print all rows as a table, regardless of the terminal's height."""
+    Console().print(JobTable(rows))
 
 
-class Screenful:
-    """What fits the screen: trouble, if there is some, and as many jobs as there are lines for.
+class WatchScreen:
+    """The screen of ``ls --watch``: the current error, if any, and as many jobs as fit.
 
-    A job is shown whole or not at all; a last line says how many more there are.
+    A job is shown completely or not at all. The last line gives the number of omitted jobs.
     """
 
     def __init__(self) -> None:
-        self.empty = ""
+        self.empty_message = ""
         self.rows: Sequence[Row] = ()
-        self.trouble = ""
+        self.error = ""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """rich's way to ask how it is drawn."""
-        plain, room = options.update(height=None), options.height or console.height
-        if self.trouble:
-            trouble = console.render_lines(Text(self.trouble, "red"), plain, pad=False)
-            yield from _drawn(trouble)
-            room -= len(trouble)
+        """Render the screen (rich's console protocol)."""
+        unlimited = options.update(height=None)
+        height = options.height or console.height
+        if self.error:
+            error_lines = console.render_lines(Text(self.error, "red"), unlimited, pad=False)
+            yield from _join_lines(error_lines)
+            height -= len(error_lines)
         if not self.rows:
-            yield Text(self.empty)
+            yield Text(self.empty_message)
             return
 
-        def drawn(count: int) -> list[list[Segment]]:
-            return console.render_lines(Jobs(self.rows[:count]), plain, pad=False)
+        def render(count: int) -> list[list[Segment]]:
+            return console.render_lines(JobTable(self.rows[:count]), unlimited, pad=False)
 
-        # No job takes less than a line, and the titles take one. More jobs never take fewer lines.
-        most = min(len(self.rows), max(0, room - 1))
-        shown = bisect_right(
-            range(1, most + 1), room, key=lambda n: len(drawn(n)) + (n < len(self.rows))
+        # The header and each job take at least one line. The height grows with the number of jobs,
+        # so a binary search finds the largest number that fits.
+        limit = min(len(self.rows), max(0, height - 1))
+        visible = bisect_right(
+            range(1, limit + 1), height, key=lambda n: len(render(n)) + (n < len(self.rows))
         )
-        yield from _drawn(drawn(shown))
-        if rest := len(self.rows) - shown:
-            more = f"{rest} more: narrow it down by --controller, --older-than, --waiting"
-            yield Text(more, "bold", no_wrap=True, overflow="ellipsis")
+        yield from _join_lines(render(visible))
+        if omitted := len(self.rows) - visible:
+            footer = f"{omitted} more: filter with --controller, --older-than or --waiting"
+            yield Text(footer, "bold", no_wrap=True, overflow="ellipsis")
 
 
-def _drawn(lines: list[list[Segment]]) -> Iterator[Segment]:
+def _join_lines(lines: list[list[Segment]]) -> Iterator[Segment]:
     for line in lines:
         yield from line
         yield Segment.line()
 
 
-class Jobs:
-    """Red are those whose session is over, or who have no owner; yellow what a person holds."""
+class JobTable:
+    """A table of jobs. Jobs with an ended session or no owner are red; manual holds are yellow."""
 
     def __init__(self, rows: Sequence[Row]) -> None:
         self._rows = rows
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """rich's way to ask how it is drawn."""
+        """Render the table, with each job's notes below its row (rich's console protocol)."""
         width = options.max_width
-        columns = self._table(width, api=True)
-        fits = Measurement.get(console, options.update(width=_ENDLESS), columns).maximum <= width
+        table = self._table(width, api=True)
+        fits = (
+            Measurement.get(console, options.update(width=_UNLIMITED_WIDTH), table).maximum <= width
+        )
         if not fits:
-            columns = self._table(width, api=False)
-        for number, drawn in groupby(console.render_lines(columns, options, pad=False), _row_of):
-            yield from _drawn(list(drawn))
-            row = None if number is None else self._rows[number]
+            table = self._table(width, api=False)
+        for index, lines in groupby(console.render_lines(table, options, pad=False), _row_index):
+            yield from _join_lines(list(lines))
+            row = None if index is None else self._rows[index]
             if row and (notes := "; ".join(_notes(row, api=not fits))):
                 yield Padding(Text(notes, _color(row)), (0, 0, 0, 4))
 
     def _table(self, width: int, *, api: bool) -> Table:
-        shown = Table(box=None, pad_edge=False)
-        wide = width >= _WIDE
+        table = Table(box=None, pad_edge=False)
+        wide = width >= _WIDE_TERMINAL
         longest = max((len(row["vm"]) for row in self._rows), default=0)
-        # Of a least width rich would learn too late: it would cut the columns on the right.
-        shown.add_column("vm", overflow="fold", width=max(2, min(longest, width // 2)))
-        shown.add_column("slot", no_wrap=True, min_width=5)
-        shown.add_column("job", overflow="fold")
+        # Use a fixed width: rich applies min_width too late, and would truncate the columns on the
+        # right.
+        table.add_column("vm", overflow="fold", width=max(2, min(longest, width // 2)))
+        table.add_column("slot", no_wrap=True, min_width=5)
+        table.add_column("job", overflow="fold")
         if wide:
-            shown.add_column("token", no_wrap=True, justify="right")
-        shown.add_column("seconds", no_wrap=True, justify="right")
-        shown.add_column("controller", overflow="fold")
+            table.add_column("token", no_wrap=True, justify="right")
+        table.add_column("seconds", no_wrap=True, justify="right")
+        table.add_column("controller", overflow="fold")
         if api:
-            shown.add_column("api", overflow="fold")
-        for number, row in enumerate(self._rows):
+            table.add_column("api", overflow="fold")
+        for index, row in enumerate(self._rows):
             cells = _cells(row, wide=wide, api=api)
             texts = (Text(cell, _color(row), overflow="fold") for cell in cells)
-            shown.add_row(*texts, style=Style(meta={"row": number}))
-        return shown
+            table.add_row(*texts, style=Style(meta={"row": index}))
+        return table
 
 
-def _row_of(line: list[Segment]) -> int | None:
-    """Whose line it is; None: that of the titles."""
+def _row_index(line: list[Segment]) -> int | None:
+    """Return the index of the row that a rendered line belongs to, or None for the header."""
     metas = (segment.style.meta for segment in line if segment.style)
     return next((meta["row"] for meta in metas if "row" in meta), None)
 
 
-def turned(rows: Sequence[Sequence[str]]) -> None:
-    """Print a table with many columns as rows, in as many tables as the terminal is narrow."""
+def print_transposed(rows: Sequence[Sequence[str]]) -> None:
+    """Print a table transposed, split into as many tables as the terminal's width requires.
+
+    The first row has the titles. Each following row describes one store and becomes a column.
+    """
     console = Console()
     titles, *stores = rows
-    first = max(map(len, titles))
-    each = max(1, (console.width - min(first, 30)) // 16)
-    for start in range(0, len(stores), each):
-        part = stores[start : start + each]
-        shown = Table(box=None, pad_edge=False)
-        shown.add_column(max_width=30)
+    title_width = max(map(len, titles))
+    stores_per_table = max(1, (console.width - min(title_width, 30)) // 16)
+    for start in range(0, len(stores), stores_per_table):
+        part = stores[start : start + stores_per_table]
+        table = Table(box=None, pad_edge=False)
+        table.add_column(max_width=30)
         for name, *_ in part:
-            shown.add_column(Text(name.replace("`", "")), overflow="fold")
-        for place, title in enumerate(titles[1:], 1):
-            shown.add_row(Text(title), *(Text(store[place]) for store in part))
-        console.print(shown, "")
+            table.add_column(Text(name.replace("`", "")), overflow="fold")
+        for column, title in enumerate(titles[1:], 1):
+            table.add_row(Text(title), *(Text(store[column]) for store in part))
+        console.print(table, "")
 
 
 def _color(row: Row) -> str:
@@ -152,28 +167,29 @@ def _color(row: Row) -> str:
 def _cells(row: Row, *, wide: bool, api: bool) -> list[str]:
     if row["unreadable"] != "-":
         return [row["vm"], "?", "unreadable"]
-    who = row["controller"] + (f" ({row['host']}, pid {row['pid']})" if wide else "")
+    controller = row["controller"] + (f" ({row['host']}, pid {row['pid']})" if wide else "")
     slot = f"waits {row['place']}" if row["place"] != "-" else row["slot"]
     token = [row["token"]] if wide else []
-    return [row["vm"], slot, row["job"], *token, row["seconds"], who, *[row["api"]] * api]
+    return [row["vm"], slot, row["job"], *token, row["seconds"], controller, *[row["api"]] * api]
 
 
 def _notes(row: Row, *, api: bool) -> Iterator[str]:
-    """What there is no column for."""
+    """Yield the notes to print below a job: the values that have no column."""
     if row["unreadable"] != "-":
         yield row["unreadable"]
         return
-    held = row["left"].startswith("held")
+    is_hold = row["left"].startswith("held")
     if row["left"] != "-":
-        yield row["left"] if held else f"{row['left']}: {row['controller']} was its owner"
+        yield row["left"] if is_hold else f"{row['left']}: last owned by {row['controller']}"
     if row["session"] == "ended":
         yield "session ended"
-    # An API that nobody has given is the name of the job.
+    # The API name defaults to the job's name, and then adds nothing.
     hidden = set() if api and not row["job"].endswith(row["api"]) else {"api"}
-    if held or row["on_owner_loss"] == OnOwnerLoss.RELEASE:  # as with every other job
+    if is_hold or row["on_owner_loss"] == OnOwnerLoss.RELEASE:  # omit the default
         hidden.add("on_owner_loss")
-    if row["slot"] != Slot.ASYNC:  # what abort, adopt and discard take; evict shows the others
+    # abort, adopt and discard need only this ticket; evict lists the others
+    if row["slot"] != Slot.ASYNC:
         hidden.add("ticket")
-    for words, name in _NOTES:
+    for label, name in _NOTES:
         if row[name] != "-" and name not in hidden:
-            yield f"{words}{row[name]}"
+            yield f"{label}{row[name]}"

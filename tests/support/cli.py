@@ -1,4 +1,4 @@
-"""Runs commands of distjob, in this process or in one of their own."""
+"""Helpers that run the ``distjob`` command, in this process or in a subprocess."""
 
 from __future__ import annotations
 
@@ -11,15 +11,18 @@ from click.testing import CliRunner, Result
 from distjob.cli.app import cli
 
 
-def invoke(*arguments: object) -> Result:
-    return CliRunner().invoke(cli, [str(argument) for argument in arguments])
+def invoke(*args: object) -> Result:
+    """Run ``distjob`` with the given arguments in this process."""
+    return CliRunner().invoke(cli, [str(arg) for arg in args])
 
 
 def python(script: str) -> subprocess.CompletedProcess[str]:
+    """Run a Python script in a subprocess and capture its output."""
     command = [sys.executable, "-c", script]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def process(*words: object, **more: Any) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "distjob", *map(str, words)]
-    return subprocess.run(command, text=True, check=False, timeout=60, **more)
+def process(*args: object, **kwargs: Any) -> subprocess.CompletedProcess[str]:
+    """Run ``distjob`` in a subprocess. ``kwargs`` are passed to `subprocess.run`."""
+    command = [sys.executable, "-m", "distjob", *map(str, args)]
+    return subprocess.run(command, text=True, check=False, timeout=60, **kwargs)

@@ -1,5 +1,7 @@
-"""A bench for `distjob run` as a process: a store with a short TTL, and commands that write down
-the time, on the clock of `distjob.clock`, every few milliseconds for as long as they live.
+"""A harness that runs `distjob run` in subprocesses, on an SQLite store with a short TTL.
+
+`HEARTBEAT_SCRIPT` is a command that logs a timestamp, on the clock of `distjob.clock`, every few
+milliseconds. Its log shows for how long the command was running.
 """
 
 from __future__ import annotations
@@ -17,21 +19,22 @@ from distjob import clock
 from distjob.client import Client, connect
 
 TTL = 4.0
-PATIENCE = 60.0
-"""Seconds that a busy machine may take for what takes one."""
+TIMEOUT = 60.0
+"""The timeout in seconds for steps that normally take about a second; generous for busy machines.
+"""
 DISTJOB = (sys.executable, "-c", "from distjob.cli import main; main()")
 
-BEAT = """
+HEARTBEAT_SCRIPT = """
 import os, signal, sys, time
-log, seconds, *how = sys.argv[1:]
-if "daemon" in how:  # leaves its group, its session and its parent
+log, seconds, *modes = sys.argv[1:]
+if "daemon" in modes:  # detach from the process group, the session and the parent
     if os.fork():
         time.sleep(float(seconds))
         sys.exit()
     os.setsid()
     if os.fork():
         os._exit(0)
-if "stubborn" in how:
+if "ignore-sigterm" in modes:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
 now = lambda: time.clock_gettime(time.CLOCK_BOOTTIME)
 file = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
@@ -43,8 +46,8 @@ os.write(file, b"%d %r\\n" % (os.getpid(), now()))
 """
 
 
-class Bench:
-    """One store, the runs on it, and a clock's book for each."""
+class RunHarness:
+    """Provides a store, starts `distjob run` processes on it, and kills them on `close`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -52,8 +55,8 @@ class Bench:
         self.database.parent.mkdir()
         self.config = folder / "distjob.json"  # JSON is YAML
         section = {"path": str(self.database)}
-        text = {"sqlite": section, "session": {"ttl": TTL}, "job": {"wait": PATIENCE}}
-        self.config.write_text(json.dumps(text))
+        settings = {"sqlite": section, "session": {"ttl": TTL}, "job": {"wait": TIMEOUT}}
+        self.config.write_text(json.dumps(settings))
         self.pause = threading.Event()
         self.running: list[subprocess.Popen[str]] = []
 
@@ -65,48 +68,61 @@ class Bench:
         *command: str,
         options: tuple[str, ...] = ("--job", "modify"),
         stdin: int | None = None,
-        through: tuple[str, ...] = (),
+        wrapper: tuple[str, ...] = (),
     ) -> subprocess.Popen[str]:
-        own = [*DISTJOB, "run", "vm", *options, "--config", str(self.config), "--"]
+        """Start ``distjob run vm OPTIONS -- COMMAND``, prefixed with the command ``wrapper``."""
+        distjob_run = [*DISTJOB, "run", "vm", *options, "--config", str(self.config), "--"]
         process = subprocess.Popen(
-            [*through, *own, *command],
+            [*wrapper, *distjob_run, *command],
             stdin=subprocess.DEVNULL if stdin is None else stdin,
             stdout=subprocess.PIPE if stdin in (None, subprocess.PIPE) else stdin,
             stderr=subprocess.PIPE if stdin in (None, subprocess.PIPE) else stdin,
             text=True,
-            process_group=None if through else 0,
+            process_group=None if wrapper else 0,
         )
         self.running.append(process)
         return process
 
-    def beats(self, name: str = "beats") -> list[tuple[int, float]]:
+    def heartbeats(self, name: str = "beats") -> list[tuple[int, float]]:
+        """Return the (pid, timestamp) pairs from a heartbeat log."""
         path = self.folder / name
         lines = path.read_text().splitlines() if path.exists() else []
-        return [(int(pid), float(moment)) for pid, moment in map(str.split, lines)]
+        return [(int(pid), float(timestamp)) for pid, timestamp in map(str.split, lines)]
 
-    def beating(self, seconds: float, *how: str, name: str = "beats") -> subprocess.Popen[str]:
-        """A run whose command beats already."""
-        process = self.run(*self.beat(seconds, *how, name=name))
-        self.until(lambda: len(self.beats(name)) > 2)
+    def start_heartbeat(
+        self, seconds: float, *modes: str, name: str = "beats"
+    ) -> subprocess.Popen[str]:
+        """Start `distjob run` with the heartbeat command, and wait until the command is running."""
+        process = self.run(*self.heartbeat_command(seconds, *modes, name=name))
+        self.until(lambda: len(self.heartbeats(name)) > 2)
         return process
 
-    def beat(self, seconds: float, *how: str, name: str = "beats") -> tuple[str, ...]:
-        log = str(self.folder / name)
-        return (sys.executable, "-I", "-S", "-c", BEAT, log, str(seconds), *how)
+    def heartbeat_command(
+        self, seconds: float, *modes: str, name: str = "beats"
+    ) -> tuple[str, ...]:
+        """Return a command that logs heartbeats for ``seconds``.
 
-    def until(self, happened: object, seconds: float = PATIENCE) -> None:
-        assert callable(happened)
-        limit = clock.monotonic() + seconds
-        while not happened():
-            assert clock.monotonic() < limit, [p.stderr.read() for p in self.running if p.stderr]
+        ``modes`` can contain "daemon" and "ignore-sigterm".
+        """
+        log = str(self.folder / name)
+        return (sys.executable, "-I", "-S", "-c", HEARTBEAT_SCRIPT, log, str(seconds), *modes)
+
+    def until(self, condition: object, seconds: float = TIMEOUT) -> None:
+        assert callable(condition)
+        deadline = clock.monotonic() + seconds
+        while not condition():
+            assert clock.monotonic() < deadline, [p.stderr.read() for p in self.running if p.stderr]
             self.pause.wait(0.005)
 
-    def passes_on_after(self, name: str = "beats") -> float:
-        """Begin the job as another controller; nothing may beat after that. Returns when."""
-        with self.client() as other, other.begin("vm", "modify", wait=PATIENCE):
+    def take_over_job(self, name: str = "beats") -> float:
+        """Begin the job as another controller, and return the time of the grant.
+
+        Asserts that the command logged no heartbeat after the grant.
+        """
+        with self.client() as other, other.begin("vm", "modify", wait=TIMEOUT):
             granted = clock.monotonic()
             self.pause.wait(0.1)
-        last = max(moment for _, moment in self.beats(name))
+        last = max(timestamp for _, timestamp in self.heartbeats(name))
         assert last < granted, f"the command lived {last - granted:.3f} s too long"
         return granted
 
@@ -119,6 +135,7 @@ class Bench:
             process.communicate(timeout=10)
 
 
-def ended(process: subprocess.Popen[str], seconds: float = PATIENCE) -> tuple[int, str, str]:
+def wait_for_exit(process: subprocess.Popen[str], seconds: float = TIMEOUT) -> tuple[int, str, str]:
+    """Wait for the process to exit, and return its exit code, stdout and stderr."""
     out, err = process.communicate(timeout=seconds)
     return process.returncode, out, err

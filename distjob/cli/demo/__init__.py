@@ -1,6 +1,1 @@
-"""``distjob demo``: what happens when controllers compete, die or sleep.
-
-command.py      the subcommand, and what it shows
-stage.py        the controllers as processes, and what is done to them
-controller.py   one of them
-"""
+"""``distjob demo``: show what happens when controllers compete, die or freeze."""

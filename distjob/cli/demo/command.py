@@ -1,7 +1,7 @@
-"""``distjob demo``: three controllers, one VM, and what happens when some of them die or sleep.
+"""``distjob demo``: three controllers compete for one VM; one is killed and one is frozen.
 
-The play: four acts, each step of which waits for the one before, never for a time that passed,
-but for a TTL that must run out. What it claims at the end it has checked.
+The demo has four scenarios. Each step waits for an event of the previous step instead of sleeping,
+so only the expiry of a session takes a fixed time. Every statement in the final summary is checked.
 """
 
 from __future__ import annotations
@@ -20,9 +20,16 @@ import click
 import msgspec
 
 from distjob import clock
-from distjob.cli.demo.processes import PATIENCE, Event, Missing, Remote, Stage, staged
+from distjob.cli.demo.processes import (
+    STEP_TIMEOUT,
+    ControllerGroup,
+    ControllerProcess,
+    Event,
+    StepFailed,
+    controller_group,
+)
 from distjob.cli.options import Source, store_options
-from distjob.cli.output import say, terminable
+from distjob.cli.output import exit_on_signals, print_message
 from distjob.client import Client, connect
 from distjob.config import SessionSettings, load
 from distjob.errors import DistjobError
@@ -36,217 +43,238 @@ _SYNC = Slot.SYNC.value
 @click.command()
 @store_options
 def demo(source: Source) -> None:
-    """Show what distjob does when controllers compete, die or freeze. Takes ten seconds.
+    """Show what happens when controllers compete, die or freeze. Takes about ten seconds.
 
-    Starts three processes that work on one VM, kills one, and freezes another. The disk of the VM
-    is a temporary file. So is the store, unless you give --config or --store. Nothing is left
-    behind.
+    Starts three processes that work on one VM, kills one, and freezes another. The VM's disk is a
+    temporary file. So is the store, unless you give --config or --store. Nothing is left behind.
 
-    Exit code 0 if all went as the last lines claim, else 1.
+    Exit codes: 0 if all checks pass; 1 otherwise.
     """
-    with terminable(), tempfile.TemporaryDirectory(prefix="distjob-demo-") as name:
+    with exit_on_signals(), tempfile.TemporaryDirectory(prefix="distjob-demo-") as name:
         folder = Path(name)
         if source is None:
             source = folder / "distjob.json"  # JSON is YAML
             source.write_text(json.dumps({"sqlite": {"path": str(folder / "jobs.db")}}))
-        play = _Play(source, folder)
-        good = play.perform()
-    sys.exit(0 if good else 1)
+        passed = _Demo(source, folder).run()
+    sys.exit(0 if passed else 1)
 
 
-class _Play:
+class _Demo:
+    """Runs the scenarios and collects the results of their checks."""
+
     def __init__(self, config: str | Path, folder: Path) -> None:
         self.config = config
         self.folder = folder
         self.vm = f"distjob-demo-{secrets.token_hex(4)}"
         session = SessionSettings(ttl=TTL)
         self.settings = msgspec.structs.replace(load(config), controller="demo", session=session)
-        self.longest = 0.0
-        """Seconds that the job of a controller that was killed may stay held."""
+        self.max_takeover = 0.0
+        """The longest time, in seconds, for which a killed controller may keep its job."""
         self.checks: list[tuple[bool, str]] = []
 
-    def perform(self) -> bool:
-        """All acts; whether all checks were good."""
+    def run(self) -> bool:
+        """Run all scenarios, print the summary, and return whether all checks passed."""
         with connect(self.settings) as client:
-            self.longest = max(TTL, client.guarantees.shortest_ttl) + client.guarantees.grace + 1
+            self.max_takeover = (
+                max(TTL, client.guarantees.shortest_ttl) + client.guarantees.grace + 1
+            )
             try:
-                with staged(self.config, TTL, self.vm, self.folder) as stage:
-                    stage.title(f"VM {self.vm}, store {self.settings.backend}, TTL {TTL:g} s")
+                with controller_group(self.config, TTL, self.vm, self.folder) as group:
+                    group.print_title(f"VM {self.vm}, store {self.settings.backend}, TTL {TTL:g} s")
                     try:
-                        self.acts(stage, client)
-                    except Missing as error:
-                        self.check(str(error), good=False)
+                        self.run_scenarios(group, client)
+                    except StepFailed as error:
+                        self.check(str(error), passed=False)
             finally:
-                tidy = self.tidy(client)
-        self.check("nothing of this is left in the store", good=tidy)
-        stage.title("Checked")
-        for good, text in self.checks:
-            stage.verdict(text, good=good)
-        return all(good for good, _ in self.checks)
+                clean = self.clean_up(client)
+        self.check("the demo left nothing in the store", passed=clean)
+        group.print_title("Checks")
+        for passed, text in self.checks:
+            group.print_check(text, passed=passed)
+        return all(passed for passed, _ in self.checks)
 
-    def acts(self, stage: Stage, client: Client) -> None:
-        a, b, c = (stage.start(name) for name in ("ctl-a", "ctl-b", "ctl-c"))
-        for each in (a, b, c):
-            stage.expect(each, "ready")
-        self.contend(stage, client, [a, b, c])
-        self.kill(stage, a, b)
-        a = stage.start("ctl-a")
-        self.stop(stage, c, b)
-        self.migrate(stage, a, b, c)
-        self.look_back(stage)
+    def run_scenarios(self, group: ControllerGroup, client: Client) -> None:
+        a, b, c = (group.start(name) for name in ("ctl-a", "ctl-b", "ctl-c"))
+        for controller in (a, b, c):
+            group.expect(controller, "ready")
+        self.show_contention(group, client, [a, b, c])
+        self.show_kill(group, a, b)
+        a = group.start("ctl-a")
+        self.show_freeze(group, c, b)
+        self.show_migration(group, a, b, c)
+        self.check_history(group)
 
-    def contend(self, stage: Stage, client: Client, everybody: list[Remote]) -> None:
-        stage.title(f"1. Three want to modify the VM, {_ROUNDS} times")
-        served = []
-        for turn in range(1, _ROUNDS + 1):
-            first = len(stage.events)
-            for who in everybody:
-                stage.order(who, "begin", "begun", "waits", job=Job.MODIFY, wait=30)
-                self.stands_in_line(client, who)
-            waiting = {who.name: who for who in everybody}
+    def show_contention(
+        self, group: ControllerGroup, client: Client, controllers: list[ControllerProcess]
+    ) -> None:
+        group.print_title(f"1. Three controllers request a modify job, {_ROUNDS} times each")
+        grant_order = []
+        for round_number in range(1, _ROUNDS + 1):
+            first = len(group.events)
+            for controller in controllers:
+                group.call(controller, "begin", "begun", "waits", job=Job.MODIFY, wait=30)
+                self.wait_until_queued(client, controller)
+            waiting = {controller.name: controller for controller in controllers}
             while waiting:
-                begun = stage.wait("the next to begin", _begun_by(frozenset(waiting)), after=first)
-                holder = waiting.pop(begun.who)
-                served.append(begun.who)
-                stage.order(holder, "write", "wrote", text=f"round {turn}", slot=_SYNC)
-                stage.order(holder, "end", "ends", slot=_SYNC)
-        asked = [who.name for who in everybody] * _ROUNDS
-        self.check(f"{len(served)} jobs were granted in the order asked for", good=served == asked)
-
-    def stands_in_line(self, client: Client, who: Remote) -> None:
-        """Return when the store has the request of ``who``, behind those of all asked before."""
-        limit, pause = clock.monotonic() + PATIENCE, threading.Event()
-        while clock.monotonic() < limit:
-            seen = client.status(self.vm)
-            if any(job.controller == who.name for job in (*seen.holders, *seen.waiters)):
-                return
-            pause.wait(0.005)  # only the store knows, and it tells only the waiter
-        raise Missing(f"{who.name} does not wait in the queue")
-
-    def kill(self, stage: Stage, victim: Remote, heir: Remote) -> None:
-        stage.title("2. One is killed (SIGKILL) while it holds the job")
-        stage.order(victim, "begin", "begun", job=Job.MODIFY, wait=30)
-        stage.order(heir, "begin", "waits", job=Job.MODIFY, wait=30)
-        after = len(stage.events)
-        died = clock.monotonic()
-        victim.send(signal.SIGKILL)
-        stage.say(f"{victim.name} was killed")
-        begun = stage.expect(heir, "begun", after=after)
-        took = begun.at - died
-        stage.order(heir, "write", "wrote", text="after the kill", slot=_SYNC)
-        stage.order(heir, "end", "ends", slot=_SYNC)
+                begun = group.wait("the next grant", _begun_by(frozenset(waiting)), after=first)
+                holder = waiting.pop(begun.controller)
+                grant_order.append(begun.controller)
+                group.call(holder, "write", "wrote", text=f"round {round_number}", slot=_SYNC)
+                group.call(holder, "end", "ends", slot=_SYNC)
+        request_order = [controller.name for controller in controllers] * _ROUNDS
         self.check(
-            f"the job of the killed one passed on after {took:.2f} s (at most {self.longest:g} s)",
-            good=took <= self.longest,
+            f"{len(grant_order)} jobs were granted in request order",
+            passed=grant_order == request_order,
         )
 
-    def stop(self, stage: Stage, sleeper: Remote, heir: Remote) -> None:
-        stage.title("3. One is stopped (SIGSTOP) for longer than its TTL while it holds the job")
-        old = stage.order(sleeper, "begin", "begun", job=Job.MODIFY, wait=30)
-        stage.order(heir, "begin", "waits", job=Job.MODIFY, wait=30)
-        after = len(stage.events)
-        sleeper.send(signal.SIGSTOP)
-        stage.say(f"{sleeper.name} was stopped, just before it writes")
-        sleeper.tell("write", text="too late", slot=_SYNC)
-        new = stage.expect(heir, "begun", after=after)
-        stage.order(heir, "write", "wrote", text="by the new holder", slot=_SYNC)
-        stage.say(f"{sleeper.name} goes on where it was stopped")
-        after = len(stage.events)
-        sleeper.send(signal.SIGCONT)
-        answer = stage.expect(sleeper, "refused", "wrote", after=after)
-        checked = stage.order(sleeper, "check", "checked", slot=_SYNC)
-        stage.order(heir, "end", "ends", slot=_SYNC)
-        sleeper.tell("drop", slot=_SYNC)
+    def wait_until_queued(self, client: Client, controller: ControllerProcess) -> None:
+        """Wait until the controller's request is in the store, which fixes its queue position."""
+        deadline, pause = clock.monotonic() + STEP_TIMEOUT, threading.Event()
+        while clock.monotonic() < deadline:
+            status = client.status(self.vm)
+            if any(job.controller == controller.name for job in (*status.holders, *status.waiters)):
+                return
+            pause.wait(0.005)  # poll: the store notifies only the waiter itself
+        raise StepFailed(f"the request of {controller.name} was not queued")
+
+    def show_kill(
+        self, group: ControllerGroup, victim: ControllerProcess, waiter: ControllerProcess
+    ) -> None:
+        group.print_title("2. The holder is killed (SIGKILL)")
+        group.call(victim, "begin", "begun", job=Job.MODIFY, wait=30)
+        group.call(waiter, "begin", "waits", job=Job.MODIFY, wait=30)
+        after = len(group.events)
+        killed_at = clock.monotonic()
+        victim.send_signal(signal.SIGKILL)
+        group.print_message(f"{victim.name} was killed")
+        begun = group.expect(waiter, "begun", after=after)
+        elapsed = begun.at - killed_at
+        group.call(waiter, "write", "wrote", text="after the kill", slot=_SYNC)
+        group.call(waiter, "end", "ends", slot=_SYNC)
+        self.check(
+            f"the killed holder's job was granted again after {elapsed:.2f} s"
+            f" (limit {self.max_takeover:g} s)",
+            passed=elapsed <= self.max_takeover,
+        )
+
+    def show_freeze(
+        self, group: ControllerGroup, frozen: ControllerProcess, waiter: ControllerProcess
+    ) -> None:
+        group.print_title("3. The holder is frozen (SIGSTOP) for longer than its TTL")
+        old = group.call(frozen, "begin", "begun", job=Job.MODIFY, wait=30)
+        group.call(waiter, "begin", "waits", job=Job.MODIFY, wait=30)
+        after = len(group.events)
+        frozen.send_signal(signal.SIGSTOP)
+        group.print_message(f"{frozen.name} was frozen just before a write")
+        frozen.send_command("write", text="too late", slot=_SYNC)
+        new = group.expect(waiter, "begun", after=after)
+        group.call(waiter, "write", "wrote", text="by the new holder", slot=_SYNC)
+        group.print_message(f"{frozen.name} resumes (SIGCONT)")
+        after = len(group.events)
+        frozen.send_signal(signal.SIGCONT)
+        answer = group.expect(frozen, "refused", "wrote", after=after)
+        checked = group.call(frozen, "check", "checked", slot=_SYNC)
+        group.call(waiter, "end", "ends", slot=_SYNC)
+        frozen.send_command("drop", slot=_SYNC)
         self.check(
             f"the late write with token {old.token} was refused by the guard, which had seen"
             f" {new.token}",
-            good=answer.facts.get("error") == "StaleToken" and new.token > old.token,
+            passed=answer.data.get("error") == "StaleToken" and new.token > old.token,
         )
-        self.check("the stopped one knows that its lease is lost", good=checked.facts["lost"])
+        self.check("the frozen holder detected its lost lease", passed=checked.data["lost"])
 
-    def migrate(self, stage: Stage, owner: Remote, asker: Remote, third: Remote) -> None:
-        stage.title("4. One migrates the VM: queries may start, modifications wait")
+    def show_migration(
+        self,
+        group: ControllerGroup,
+        owner: ControllerProcess,
+        requester: ControllerProcess,
+        third: ControllerProcess,
+    ) -> None:
+        group.print_title("4. A migration runs: queries are allowed, modify jobs wait")
         pid = owner.process.pid
-        stage.wait(f"{owner.name} connects anew", lambda event: event.facts.get("pid") == pid)
-        big = stage.order(owner, "begin_async", "begun", kind="migration out")
-        query = stage.order(asker, "begin", "begun", "waits", "refused", job=Job.QUERY, wait=1)
-        self.check("a query began while the migration ran", good=query.name == "begun")
-        stage.order(asker, "end", "ends", slot=_SYNC)
-        after = len(stage.events)
-        asker.tell("begin", job=Job.MODIFY, wait=0.4)
-        refused = stage.expect(asker, "refused", "begun", after=after)
-        said = str(refused.facts.get("said", ""))
+        group.wait(f"the restart of {owner.name}", lambda event: event.data.get("pid") == pid)
+        migration = group.call(owner, "begin_async", "begun", kind="migration out")
+        query = group.call(requester, "begin", "begun", "waits", "refused", job=Job.QUERY, wait=1)
+        self.check("a query began while the migration ran", passed=query.name == "begun")
+        group.call(requester, "end", "ends", slot=_SYNC)
+        after = len(group.events)
+        requester.send_command("begin", job=Job.MODIFY, wait=0.4)
+        refused = group.expect(requester, "refused", "begun", after=after)
+        message = str(refused.data.get("message", ""))
         self.check(
-            "a modify timed out, and was told who was in the way",
-            good=refused.facts.get("error") == "JobTimeout"
-            and "async migration out of ctl-a" in said
-            and f"token {big.token}" in said,
+            "a modify request timed out, and the error named the blocking job",
+            passed=refused.data.get("error") == "JobTimeout"
+            and "async migration out of ctl-a" in message
+            and f"token {migration.token}" in message,
         )
-        step = stage.order(owner, "nested", "begun")
-        stage.order(owner, "write", "wrote", text="migration, step 1", slot=_SYNC)
-        stage.order(owner, "write", "wrote", text="migration", slot=Slot.ASYNC.value)
-        stage.order(owner, "end", "ends", slot=_SYNC)
+        step = group.call(owner, "nested", "begun")
+        group.call(owner, "write", "wrote", text="migration, step 1", slot=_SYNC)
+        group.call(owner, "write", "wrote", text="migration", slot=Slot.ASYNC.value)
+        group.call(owner, "end", "ends", slot=_SYNC)
         self.check(
-            "a nested step ran, and the migration's own older token was still good",
-            good=step.token > big.token,
+            "a nested step ran, and the migration's older token stayed valid",
+            passed=step.token > migration.token,
         )
-        stage.order(asker, "begin", "waits", job=Job.MODIFY, wait=30)
-        after = len(stage.events)
-        stage.order(owner, "allow", "allows", jobs=[Job.QUERY, Job.MODIFY])
-        let_in = stage.expect(asker, "begun", after=after)
-        stage.order(owner, "allow", "allows", jobs=[Job.QUERY])
-        stage.order(owner, "check", "checked", slot=Slot.ASYNC.value)  # the mask is set by then
-        stage.order(asker, "write", "wrote", text="during the migration", slot=_SYNC)
-        stage.order(asker, "end", "ends", slot=_SYNC)
-        stage.order(third, "begin", "waits", job=Job.MODIFY, wait=30)
-        after = len(stage.events)
-        ends = stage.order(owner, "end", "ends", slot=Slot.ASYNC.value)
-        last = stage.expect(third, "begun", after=after)
-        stage.order(third, "write", "wrote", text="after the migration", slot=_SYNC)
-        stage.order(third, "end", "ends", slot=_SYNC)
+        group.call(requester, "begin", "waits", job=Job.MODIFY, wait=30)
+        after = len(group.events)
+        group.call(owner, "allow", "allows", jobs=[Job.QUERY, Job.MODIFY])
+        allowed = group.expect(requester, "begun", after=after)
+        group.call(owner, "allow", "allows", jobs=[Job.QUERY])
+        # Commands run in order, so the mask is set when this one is answered.
+        group.call(owner, "check", "checked", slot=Slot.ASYNC.value)
+        group.call(requester, "write", "wrote", text="during the migration", slot=_SYNC)
+        group.call(requester, "end", "ends", slot=_SYNC)
+        group.call(third, "begin", "waits", job=Job.MODIFY, wait=30)
+        after = len(group.events)
+        ends = group.call(owner, "end", "ends", slot=Slot.ASYNC.value)
+        last = group.expect(third, "begun", after=after)
+        group.call(third, "write", "wrote", text="after the migration", slot=_SYNC)
+        group.call(third, "end", "ends", slot=_SYNC)
         self.check(
-            "a modify began when the migration let it in, another when the migration ended",
-            good=let_in.at < ends.at <= last.at,
+            "one modify job began when the mask allowed it, another when the migration ended",
+            passed=allowed.at < ends.at <= last.at,
         )
 
-    def look_back(self, stage: Stage) -> None:
-        """Over all acts: was it exclusive, did the tokens rise, is the journal what was written?"""
-        begun = sorted((e for e in stage.events if e.name == "begun"), key=lambda e: e.token)
+    def check_history(self, group: ControllerGroup) -> None:
+        """Check mutual exclusion, token order and the disk's content over all scenarios."""
+        begun = sorted((e for e in group.events if e.name == "begun"), key=lambda e: e.token)
         tokens, times = [e.token for e in begun], [e.at for e in begun]
         self.check(
             f"{len(tokens)} grants, each with a larger token than the one before",
-            good=len(set(tokens)) == len(tokens) and times == sorted(times),
+            passed=len(set(tokens)) == len(tokens) and times == sorted(times),
         )
-        ends = {e.token: e.at for e in stage.events if e.name == "ends"}
-        sync = [e for e in begun if not e.facts["job"].startswith("async")]
+        ends = {e.token: e.at for e in group.events if e.name == "ends"}
+        sync = [e for e in begun if not e.data["job"].startswith("async")]
         self.check(
-            "no job of the sync slot began before the one before it ended, was killed or stopped",
-            good=all(ends.get(one.token, 0) <= two.at for one, two in pairwise(sync)),
+            "no sync job began before the previous holder had finished, died or frozen",
+            passed=all(ends.get(earlier.token, 0) <= later.at for earlier, later in pairwise(sync)),
         )
         journal = (self.folder / "journal").read_text(encoding="utf-8").splitlines()
-        wrote = [e for e in stage.events if e.name == "wrote"]
+        wrote = [e for e in group.events if e.name == "wrote"]
         written = [(line.split(maxsplit=2)[1], line.split(maxsplit=2)[2]) for line in journal]
         self.check(
-            f"the disk holds the {len(wrote)} writes of the holders, and no other",
-            good=written == [(str(e.token), e.facts["text"]) for e in wrote],
+            f"the disk contains exactly the {len(wrote)} writes of the holders",
+            passed=written == [(str(e.token), e.data["text"]) for e in wrote],
         )
-        marks = [int(line.split()[1]) for line in journal if line.startswith(_SYNC)]
-        rising = marks == sorted(marks)
-        self.check("no write of an older token came after one of a newer", good=rising)
+        sync_tokens = [int(line.split()[1]) for line in journal if line.startswith(_SYNC)]
+        in_order = sync_tokens == sorted(sync_tokens)
+        self.check("no write with an older token followed one with a newer token", passed=in_order)
 
-    def tidy(self, client: Client) -> bool:
-        """Take out of the store what killed controllers left; whether nothing is there any more."""
+    def clean_up(self, client: Client) -> bool:
+        """Remove the jobs of killed controllers, and return whether the VM is idle."""
         try:
             if not client.status(self.vm).idle:
-                client.begin(self.vm, Job.MODIFY, wait=self.longest + 1).end()
+                client.begin(self.vm, Job.MODIFY, wait=self.max_takeover + 1).end()
             return client.status(self.vm).idle
         except DistjobError as error:
-            say(str(error))
+            print_message(str(error))
             return False
 
-    def check(self, text: str, *, good: bool) -> None:
-        self.checks.append((good, text))
+    def check(self, text: str, *, passed: bool) -> None:
+        """Record the result of a check for the summary."""
+        self.checks.append((passed, text))
 
 
 def _begun_by(names: frozenset[str]) -> Callable[[Event], bool]:
-    return lambda event: event.name == "begun" and event.who in names
+    """Return a predicate that matches a grant to any of the named controllers."""
+    return lambda event: event.name == "begun" and event.controller in names

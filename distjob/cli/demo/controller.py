@@ -1,7 +1,8 @@
-"""One controller of the demo: a process that does what the lines on its stdin tell it.
+"""A controller process of the demo.
 
-Every line in is a command, every line out an event, both JSON; `Remote` in stage.py is the
-other end. Its "disk" is a journal that is written only through a guard. It ends with its stdin.
+It reads commands from stdin and writes events to stdout, one JSON object per line, and exits at the
+end of its input. `ControllerProcess` in processes.py is the other end. The VM's "disk" is a journal
+file, which is written only through a guard.
 """
 
 from __future__ import annotations
@@ -26,42 +27,42 @@ from distjob.lease import AsyncJobLease, Lease
 from distjob.rules.jobs import AsyncJob, Job, Slot
 
 
-def emit(event: str, **facts: object) -> None:
-    """One event, with the time at which it happened."""
-    sys.stdout.write(json.dumps({"event": event, "at": clock.monotonic(), **facts}) + "\n")
+def emit(event: str, **data: object) -> None:
+    """Write an event with a timestamp to stdout."""
+    sys.stdout.write(json.dumps({"event": event, "at": clock.monotonic(), **data}) + "\n")
     sys.stdout.flush()
 
 
-class Puppet:
-    """The commands are its public methods, a lease of each slot its state."""
+class Controller:
+    """Implements the demo's commands, one per public method, and keeps one lease per slot."""
 
     def __init__(self, client: Client, vm: str, folder: Path) -> None:
         self._client = client
         self._vm = vm
-        self._guard = Guard(folder / "guard.db", volatile=True)  # gone with the demo
+        self._guard = Guard(folder / "guard.db", volatile=True)  # the file is temporary
         self._journal = folder / "journal"
         self._leases: dict[Slot, Lease] = {}
 
     def begin(self, job: str, wait: float) -> None:
-        """A sync job; if it must wait, says for whom."""
+        """Begin a sync job. If it is blocked, first emit a ``waits`` event with the holders."""
         kind = Job(job)
         lease = self._client.try_begin(self._vm, kind, api=f"demo {job}")
         if lease is None:
             holders = self._client.status(self._vm).holders
             emit("waits", job=job, **{"for": [f"{h.controller}'s {h.job}" for h in holders]})
             lease = self._client.begin(self._vm, kind, api=f"demo {job}", wait=wait)
-        self._hold(Slot.SYNC, lease)
+        self._record_grant(Slot.SYNC, lease)
 
     def begin_async(self, kind: str) -> None:
         lease = self._client.begin_async(self._vm, AsyncJob(kind), api=f"demo {kind}")
-        self._hold(Slot.ASYNC, lease)
+        self._record_grant(Slot.ASYNC, lease)
 
     def nested(self) -> None:
-        """A step of its own async job."""
+        """Begin a step of the async job that this controller holds."""
         job = self._leases[Slot.ASYNC]
         if not isinstance(job, AsyncJobLease):
             raise TypeError("no async job")
-        self._hold(Slot.SYNC, job.nested())
+        self._record_grant(Slot.SYNC, job.nested())
 
     def allow(self, jobs: list[str]) -> None:
         job = self._leases[Slot.ASYNC]
@@ -71,7 +72,7 @@ class Puppet:
         job.allow(*map(Job, jobs))
 
     def write(self, text: str, slot: str) -> None:
-        """To the disk, on the strength of the fence alone: the guard is asked, not the lease."""
+        """Write to the disk. The lease is not checked, so that only the guard can refuse."""
         lease = self._leases[Slot(slot)]
         with (
             self._guard.exclusively(self._vm, lease.fence),
@@ -90,40 +91,40 @@ class Puppet:
         lease.end()
 
     def drop(self, slot: str) -> None:
-        """Forget a lease that is lost."""
+        """Forget a lost lease without ending it."""
         del self._leases[Slot(slot)]
 
-    def _hold(self, slot: Slot, lease: Lease) -> None:
+    def _record_grant(self, slot: Slot, lease: Lease) -> None:
         self._leases[slot] = lease
         emit("begun", job=lease.job, token=lease.token)
 
 
 def main(config: str, ttl: str, name: str, vm: str, folder: str) -> None:
-    """Connect, and obey until stdin ends."""
-    signal.signal(signal.SIGTERM, _leave)
-    logging.basicConfig(level=logging.ERROR)  # the demo itself has warned, once
+    """Connect, and execute commands until stdin is closed."""
+    signal.signal(signal.SIGTERM, _raise_exit)
+    logging.basicConfig(level=logging.ERROR)  # the parent process has already logged the warnings
     settings = msgspec.structs.replace(
         load(config), controller=name, session=SessionSettings(ttl=float(ttl))
     )
     with connect(settings) as client:
-        puppet = Puppet(client, vm, Path(folder))
+        controller = Controller(client, vm, Path(folder))
         emit("ready", pid=os.getpid())
         try:
             for line in iter(sys.stdin.readline, ""):
-                _obey(puppet, json.loads(line))
-        except BrokenPipeError:  # the demo was interrupted, nobody listens
+                _execute(controller, json.loads(line))
+        except BrokenPipeError:  # the parent process was interrupted
             os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
 
 
-def _obey(puppet: Puppet, command: dict[str, Any]) -> None:
+def _execute(controller: Controller, command: dict[str, Any]) -> None:
     try:
-        getattr(puppet, command.pop("do"))(**command)
+        getattr(controller, command.pop("do"))(**command)
     except DistjobError as error:
-        emit("refused", error=type(error).__name__, said=str(error))
+        emit("refused", error=type(error).__name__, message=str(error))
 
 
-def _leave(number: int, _frame: FrameType | None) -> None:
-    sys.exit(128 + number)
+def _raise_exit(signum: int, _frame: FrameType | None) -> None:
+    sys.exit(128 + signum)
 
 
 if __name__ == "__main__":

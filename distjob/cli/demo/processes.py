@@ -1,7 +1,4 @@
-"""The demo's stage: the controllers' processes, what they report, and the timeline that shows it.
-
-It decides nothing of the play. Whatever happens, leaving the stage ends all processes.
-"""
+"""Start and stop the demo's controller processes, collect their events, and print the timeline."""
 
 from __future__ import annotations
 
@@ -22,109 +19,114 @@ from rich.text import Text
 from distjob import clock
 from distjob.cli.output import printable
 
-PATIENCE = 15.0
-"""Seconds in which every step of the demo must have happened."""
+STEP_TIMEOUT = 15.0
+"""The timeout for each step of the demo, in seconds."""
 _COLORS = {"ctl-a": "cyan", "ctl-b": "magenta", "ctl-c": "yellow", "demo": "bold"}
 
 
 class Event(NamedTuple):
-    """What a controller reported."""
+    """An event that a controller process reported."""
 
-    who: str
+    controller: str
     name: str
     at: float
-    facts: dict[str, Any]
+    data: dict[str, Any]
 
     @property
     def token(self) -> int:
-        return int(self.facts.get("token", 0))
+        return int(self.data.get("token", 0))
 
 
-class Missing(Exception):
+class StepFailed(Exception):
     """A step of the demo did not happen in time, or a controller failed."""
 
 
-class Remote:
-    """A controller in a process of its own."""
+class ControllerProcess:
+    """The parent's handle for one controller process."""
 
     def __init__(self, name: str, process: subprocess.Popen[str]) -> None:
         self.name = name
         self.process = process
 
-    def tell(self, verb: str, **arguments: object) -> None:
+    def send_command(self, command: str, **kwargs: object) -> None:
+        """Send a command without waiting for the result."""
         if self.process.stdin is None:
-            raise Missing(f"{self.name} can't be told anything")
+            raise StepFailed(f"{self.name} has no stdin")
         try:
-            self.process.stdin.write(json.dumps({"do": verb, **arguments}) + "\n")
+            self.process.stdin.write(json.dumps({"do": command, **kwargs}) + "\n")
             self.process.stdin.flush()
         except BrokenPipeError as error:
-            raise Missing(f"{self.name} has ended") from error
+            raise StepFailed(f"{self.name} has exited") from error
 
-    def send(self, number: signal.Signals) -> None:
-        self.process.send_signal(number)
+    def send_signal(self, signum: signal.Signals) -> None:
+        self.process.send_signal(signum)
 
     def end(self) -> None:
-        """By its closed stdin if it listens, by force if not."""
+        """Stop the process: close its stdin, then escalate to SIGTERM and SIGKILL."""
         with suppress(OSError):
-            self.send(signal.SIGCONT)
+            self.send_signal(signal.SIGCONT)
         if self.process.stdin:
             with suppress(OSError):
                 self.process.stdin.close()
-        for seconds, number in ((1, signal.SIGTERM), (3, signal.SIGKILL)):
+        for seconds, signum in ((1, signal.SIGTERM), (3, signal.SIGKILL)):
             try:
                 self.process.wait(seconds)
                 break
             except subprocess.TimeoutExpired:
-                self.send(number)
+                self.send_signal(signum)
         self.process.wait()
         if self.process.stdout:
             self.process.stdout.close()
 
 
-class Stage:
-    """Starts controllers, shows and keeps their events, waits for one of them."""
+class ControllerGroup:
+    """The controller processes of the demo, and the timeline of their events."""
 
     def __init__(self, config: str | Path, ttl: float, vm: str, folder: Path) -> None:
-        self._arguments = (str(config), repr(ttl))
-        self._place = (vm, str(folder))
+        self._config = config
+        self._ttl = ttl
+        self._vm = vm
+        self._folder = folder
         self._selector = selectors.DefaultSelector()
-        self._remotes: list[Remote] = []
+        self._controllers: list[ControllerProcess] = []
         self._console = Console(highlight=False, soft_wrap=True)
         self._started = clock.monotonic()
         self.events: list[Event] = []
 
-    def start(self, name: str) -> Remote:
-        """A controller; it says ``ready`` when it has a session."""
-        process = subprocess.Popen(  # noqa: S603  its own program
-            [
-                *(sys.executable, "-P", "-m", "distjob.cli.demo.controller"),
-                *(*self._arguments, name, *self._place),
-            ],
+    def start(self, name: str) -> ControllerProcess:
+        """Start a controller process. It emits ``ready`` once it has a session."""
+        args = [str(self._config), repr(self._ttl), name, self._vm, str(self._folder)]
+        process = subprocess.Popen(  # noqa: S603  distjob's own module
+            [sys.executable, "-P", "-m", "distjob.cli.demo.controller", *args],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            process_group=0,  # Ctrl-C is the demo's alone
+            process_group=0,  # Ctrl-C must reach only the parent process
         )
-        remote = Remote(name, process)
-        self._remotes.append(remote)
+        controller = ControllerProcess(name, process)
+        self._controllers.append(controller)
         if process.stdout:
-            self._selector.register(process.stdout, selectors.EVENT_READ, (remote, bytearray()))
-        return remote
+            self._selector.register(process.stdout, selectors.EVENT_READ, (controller, bytearray()))
+        return controller
 
-    def wait(self, what: str, wanted: Callable[[Event], bool], *, after: int = 0) -> Event:
-        """The first event since number ``after`` that is ``wanted``. Raises Missing."""
-        limit, seen = clock.monotonic() + PATIENCE, after
+    def wait(self, description: str, matches: Callable[[Event], bool], *, after: int = 0) -> Event:
+        """Return the first event from index ``after`` on for which ``matches`` is true.
+
+        Raises:
+            StepFailed: No such event arrived within `STEP_TIMEOUT`.
+        """
+        deadline, seen = clock.monotonic() + STEP_TIMEOUT, after
         while True:
             for event in self.events[seen:]:
-                if wanted(event):
+                if matches(event):
                     return event
             seen = len(self.events)
-            left = limit - clock.monotonic()
-            ready = self._selector.select(max(0.0, left))
-            if left <= 0 or not ready:
-                raise Missing(f"{what}: did not happen within {PATIENCE:g} s")
+            remaining = deadline - clock.monotonic()
+            ready = self._selector.select(max(0.0, remaining))
+            if remaining <= 0 or not ready:
+                raise StepFailed(f"timed out after {STEP_TIMEOUT:g} s waiting for {description}")
             for key, _ in ready:
-                remote, buffer = key.data
+                controller, buffer = key.data
                 data = os.read(key.fd, 65536)
                 if not data:
                     self._selector.unregister(key.fileobj)
@@ -132,94 +134,105 @@ class Stage:
                 *lines, rest = bytes(buffer).split(b"\n")
                 buffer[:] = rest
                 for line in lines:
-                    self._note(remote.name, json.loads(line))
+                    self._record_event(controller.name, json.loads(line))
 
-    def expect(self, who: Remote, *names: str, after: int = 0) -> Event:
-        """The next event of ``who`` of one of these names; any other refusal is a failure."""
+    def expect(self, controller: ControllerProcess, *names: str, after: int = 0) -> Event:
+        """Return the controller's first event from index ``after`` on with one of these names.
 
-        def wanted(event: Event) -> bool:
-            if event.who != who.name:
+        Raises:
+            StepFailed: The wait timed out, or a command was unexpectedly refused.
+        """
+
+        def matches(event: Event) -> bool:
+            if event.controller != controller.name:
                 return False
             if event.name == "refused" and "refused" not in names:
-                raise Missing(f"{who.name} was refused: {event.facts['said']}")
+                raise StepFailed(f"{controller.name} was refused: {event.data['message']}")
             return event.name in names
 
-        return self.wait(f"{who.name}: {' or '.join(names)}", wanted, after=after)
+        return self.wait(f"{controller.name}: {' or '.join(names)}", matches, after=after)
 
-    def order(self, who: Remote, verb: str, *names: str, **arguments: object) -> Event:
-        """Tell, and wait for the event that answers it."""
+    def call(
+        self, controller: ControllerProcess, command: str, *names: str, **kwargs: object
+    ) -> Event:
+        """Send a command, and wait for the controller's next event with one of these names."""
         after = len(self.events)
-        who.tell(verb, **arguments)
-        return self.expect(who, *names, after=after)
+        controller.send_command(command, **kwargs)
+        return self.expect(controller, *names, after=after)
 
-    def say(self, text: str) -> None:
-        """A line of the demo's own in the timeline."""
-        self._show(clock.monotonic(), "demo", text)
+    def print_message(self, text: str) -> None:
+        """Add a line from the demo itself to the timeline."""
+        self._print_line(clock.monotonic(), "demo", text)
 
-    def title(self, text: str) -> None:
+    def print_title(self, text: str) -> None:
         self._console.print()
         self._console.print(Text(text, "bold"))
 
-    def verdict(self, text: str, *, good: bool) -> None:
-        mark = Text("ok      ", "green") if good else Text("FAILED  ", "bold red")
-        self._console.print(mark + beside(mark, text, self._console))
+    def print_check(self, text: str, *, passed: bool) -> None:
+        """Print the result of a check."""
+        mark = Text("ok      ", "green") if passed else Text("FAILED  ", "bold red")
+        self._console.print(mark + wrap_after(mark, text, self._console))
 
     def close(self) -> None:
-        for remote in self._remotes:  # all at once, then one after the other
-            if remote.process.stdin:
+        for controller in self._controllers:  # let all exit in parallel before waiting for each
+            if controller.process.stdin:
                 with suppress(OSError):
-                    remote.send(signal.SIGCONT)
-                    remote.process.stdin.close()
-        for remote in self._remotes:
-            remote.end()
+                    controller.send_signal(signal.SIGCONT)
+                    controller.process.stdin.close()
+        for controller in self._controllers:
+            controller.end()
         self._selector.close()
 
-    def _note(self, who: str, facts: dict[str, Any]) -> None:
-        event = Event(who, facts.pop("event"), facts.pop("at"), facts)
+    def _record_event(self, controller: str, data: dict[str, Any]) -> None:
+        event = Event(controller, data.pop("event"), data.pop("at"), data)
         self.events.append(event)
-        self._show(event.at, who, _words(event))
+        self._print_line(event.at, controller, _describe_event(event))
 
-    def _show(self, at: float, who: str, text: str) -> None:
-        lead = Text(f"{at - self._started:7.2f} s  ", "dim") + Text(f"{who:<7}", _COLORS[who])
-        self._console.print(lead + beside(lead, text, self._console))
+    def _print_line(self, at: float, controller: str, text: str) -> None:
+        prefix = Text(f"{at - self._started:7.2f} s  ", "dim") + Text(
+            f"{controller:<7}", _COLORS[controller]
+        )
+        self._console.print(prefix + wrap_after(prefix, text, self._console))
 
 
-def beside(lead: Text, text: str, console: Console) -> Text:
-    """``text`` as it stands behind ``lead``: on a terminal its later lines are indented, too."""
-    shown = Text(printable(text))
+def wrap_after(prefix: Text, text: str, console: Console) -> Text:
+    """Format ``text`` to follow ``prefix``; on a terminal, wrap it with a hanging indent."""
+    escaped = Text(printable(text))
     if not console.is_terminal:
-        return shown
-    room = max(20, console.width - len(lead))
-    return Text("\n" + " " * len(lead)).join(shown.wrap(console, room))
+        return escaped
+    width = max(20, console.width - len(prefix))
+    return Text("\n" + " " * len(prefix)).join(escaped.wrap(console, width))
 
 
 @contextmanager
-def staged(config: str | Path, ttl: float, vm: str, folder: Path) -> Iterator[Stage]:
-    """A stage that is cleared in the end."""
-    stage = Stage(config, ttl, vm, folder)
+def controller_group(
+    config: str | Path, ttl: float, vm: str, folder: Path
+) -> Iterator[ControllerGroup]:
+    """Yield a `ControllerGroup`, and stop all its processes on exit."""
+    group = ControllerGroup(config, ttl, vm, folder)
     try:
-        yield stage
+        yield group
     finally:
-        stage.close()
+        group.close()
 
 
-def _words(event: Event) -> str:
-    facts = event.facts
+def _describe_event(event: Event) -> str:
+    data = event.data
     match event.name:
         case "ready":
-            return f"is connected, pid {facts['pid']}"
+            return f"is connected, pid {data['pid']}"
         case "waits":
-            return f"wants {facts['job']}, waits for {', '.join(facts['for']) or 'its turn'}"
+            return f"requests {data['job']}, waits for {', '.join(data['for']) or 'its turn'}"
         case "begun":
-            return f"holds {facts['job']}, token {facts['token']}"
+            return f"holds {data['job']}, token {data['token']}"
         case "wrote":
-            return f"writes {facts['text']!r} with token {facts['token']}"
+            return f"writes {data['text']!r} with token {data['token']}"
         case "ends":
-            return f"ends {facts['job']}, token {facts['token']}"
+            return f"ends {data['job']}, token {data['token']}"
         case "allows":
-            return f"lets in {', '.join(facts['jobs'])} from now on"
+            return f"now allows {', '.join(data['jobs'])}"
         case "checked":
-            state = "lost" if facts["lost"] else "held"
-            return f"sees that its lease, token {facts['token']}, is {state}"
+            state = "lost" if data["lost"] else "held"
+            return f"sees that its lease, token {data['token']}, is {state}"
         case _:
-            return f"is refused: {facts['error']}: {facts['said']}"
+            return f"is refused: {data['error']}: {data['message']}"

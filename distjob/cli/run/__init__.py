@@ -1,6 +1,6 @@
-"""``distjob run``: a command that runs only while a job is held.
+"""``distjob run``: run a command only while a job is held.
 
-command.py      the subcommand
-supervise.py    the lease, the command, and what becomes of one when the other ends
-warden.py       the process that ends the command when distjob itself can't any more
+command.py parses the options and begins the job. execute.py builds the environment and the exit
+code. supervise.py starts the watchdog and sends it the lease's deadline. watchdog.py is a separate
+process that stops the command in time, even if distjob itself is killed or frozen.
 """

@@ -1,8 +1,7 @@
-"""A command that runs only while a lease is held, and what is said when the lease is lost.
+"""Run a command under a lease: build its environment, report a lost lease, choose the exit code.
 
-It decides what the command finds in its environment, and the exit code. What becomes of the job
-afterwards is the caller's; that no process of the command outlives the lease is supervise.py's and
-warden.py's work.
+Used by ``distjob run`` and ``distjob adopt``, which decide whether the job is then ended or
+detached. supervise.py and watchdog.py ensure that no process of the command outlives the lease.
 """
 
 from __future__ import annotations
@@ -15,8 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from distjob.cli.output import EX_LOST, EX_OSERR, EX_TEMPFAIL, fail, say
-from distjob.cli.run.supervise import RENEWAL, Outcome, supervise
+from distjob.cli.output import EX_LOST, EX_OSERR, EX_TEMPFAIL, fail, print_message
+from distjob.cli.run.supervise import RENEWAL_INTERVAL, Outcome, supervise
 from distjob.cli.run.watchdog import Policy, restore_locale
 from distjob.client import Client, connect
 from distjob.config import Settings
@@ -26,15 +25,17 @@ from distjob.hooks.logs import LogHook
 from distjob.lease import AsyncJobLease, Lease, Leases
 from distjob.rules.messages import owner_name
 
-_TOLD = re.compile(r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TOKEN|FENCE)(_\d+)?)")
-"""Variables that a `run` or an `adopt` around this one has set, of a job of its own."""
-_NOT_RUN = {errno.ENOENT: 127, errno.ENOTDIR: 127}
+_JOB_VARIABLES = re.compile(
+    r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TOKEN|FENCE)(_\d+)?)"
+)
+"""Variables that an enclosing ``run`` or ``adopt`` sets for its own job. They are not inherited."""
+_EXEC_EXIT_CODES = {errno.ENOENT: 127, errno.ENOTDIR: 127}
 
 
-def check_system() -> None:
-    """Fail where no warden can be."""
+def require_linux() -> None:
+    """Exit with an error unless the system is Linux, which the watchdog requires."""
     if not sys.platform.startswith("linux"):
-        fail("running a command under a job needs Linux", EX_OSERR)
+        fail("running a command under a job requires Linux", EX_OSERR)
 
 
 def inherited_descriptors() -> list[int]:
@@ -42,15 +43,15 @@ def inherited_descriptors() -> list[int]:
 
     Call it before connecting: a client library may open descriptors that are inheritable, too.
     """
-    found = []
+    descriptors = []
     for entry in Path("/proc/self/fd").iterdir():
         with suppress(OSError):  # the descriptor of the listing itself
             if int(entry.name) > 2 and os.get_inheritable(int(entry.name)):
-                found.append(int(entry.name))
-    return found
+                descriptors.append(int(entry.name))
+    return descriptors
 
 
-def hold(
+def run_under_lease(
     client: Client,
     lease: Lease | Leases,
     command: tuple[str, ...],
@@ -59,142 +60,161 @@ def hold(
     finish: Callable[[int], None],
     policy: Policy,
     descriptors: Sequence[int],
-    **more: str,
+    **extra_env: str,
 ) -> int:
-    """Run ``command`` while ``lease`` is held, and return the exit code.
+    """Run ``command`` while ``lease`` is held.
 
-    The code is 0 only if the store has confirmed that the job was held until the command ended.
+    An abort request stops the command, unless the command was started with that request in
+    ``DISTJOB_ABORT``.
 
-    ``finish`` is given the exit code, and ends or detaches the job. ``descriptors``: open files
-    that the command inherits. ``more``: variables of the environment, beside VM, job, token and
-    fence. An abort stops the command, unless the command is started with it in ``DISTJOB_ABORT``.
+    Args:
+        client: Used to look up the new holder if the lease is lost.
+        lease: The lease, or the leases on several VMs.
+        command: The program and its arguments.
+        settings: The client's settings, for the session TTL.
+        finish: Called with the exit code to end or detach the job.
+        policy: When and how to stop the command.
+        descriptors: Open files that the command inherits.
+        **extra_env: Additional environment variables for the command.
+
+    Returns:
+        The exit code. It is 0 only if the store has confirmed that the job was held until the
+        command ended.
     """
-    each = [lease] if isinstance(lease, Lease) else list(lease.values())
-    abortable = [one for one in each if isinstance(one, AsyncJobLease)]
+    leases = [lease] if isinstance(lease, Lease) else list(lease.values())
+    abortable = [item for item in leases if isinstance(item, AsyncJobLease)]
     ttl = settings.session.ttl
-    for one in each:
-        one._renew_every(RENEWAL * ttl)  # noqa: SLF001
+    for item in leases:
+        item._renew_every(RENEWAL_INTERVAL * ttl)  # noqa: SLF001
     try:
         outcome = supervise(
             lease,
             ttl,
             command,
-            _environment(each) | more,
-            say,
-            name=_name(each),
+            _environment(leases) | extra_env,
+            print_message,
+            name=_describe_leases(leases),
             policy=policy,
             descriptors=descriptors,
-            abortable=[] if more.get("DISTJOB_ABORT") else abortable,
+            abortable=[] if extra_env.get("DISTJOB_ABORT") else abortable,
         )
     except OSError as error:
-        fail(f"no process can be started: {error}", EX_OSERR)
-    reported = outcome.forced or outcome.late
-    if reported:
-        _tell_loss(client, each, outcome)
-    code = _code(outcome, command[0])
-    if reported and lease.lost:
+        fail(f"cannot start a process: {error}", EX_OSERR)
+    lease_expiring = outcome.lease_lost or outcome.not_started
+    if lease_expiring:
+        _report_loss(client, leases, outcome)
+    code = _exit_code(outcome, command[0])
+    if lease_expiring and lease.lost:
         return code
     try:
         lease.check()
         finish(code)
     except DistjobError as error:
-        say(str(error))
+        print_message(str(error))
         if code == 0:
-            say("the command exited with 0, but the job may have been lost before that")
+            print_message("the command exited with 0, but the job may have been lost before that")
             return EX_LOST
     return code
 
 
 def _environment(leases: Sequence[Lease]) -> dict[str, str]:
-    """That of this process, and what the command is told of its jobs.
+    """Return this process's environment plus the variables that describe the jobs.
 
-    Of several VMs there is none that a script could take for the only one.
+    With several VMs only the numbered variables are set, so that a script cannot mistake one VM for
+    the only one.
     """
-    inherited = {name: text for name, text in os.environ.items() if not _TOLD.fullmatch(name)}
-    told = {"DISTJOB_COUNT": str(len(leases))}
+    inherited = {
+        name: text for name, text in os.environ.items() if not _JOB_VARIABLES.fullmatch(name)
+    }
+    job_variables = {"DISTJOB_COUNT": str(len(leases))}
     for number, lease in enumerate(leases, 1):
-        for ending in ("", f"_{number}") if len(leases) == 1 else (f"_{number}",):
-            told[f"DISTJOB_VM{ending}"] = lease.vm
-            told[f"DISTJOB_JOB{ending}"] = lease.job
-            told[f"DISTJOB_SLOT{ending}"] = lease.slot.value
-            told[f"DISTJOB_TOKEN{ending}"] = str(lease.token)
-            told[f"DISTJOB_FENCE{ending}"] = str(lease.fence)
+        for suffix in ("", f"_{number}") if len(leases) == 1 else (f"_{number}",):
+            job_variables[f"DISTJOB_VM{suffix}"] = lease.vm
+            job_variables[f"DISTJOB_JOB{suffix}"] = lease.job
+            job_variables[f"DISTJOB_SLOT{suffix}"] = lease.slot.value
+            job_variables[f"DISTJOB_TOKEN{suffix}"] = str(lease.token)
+            job_variables[f"DISTJOB_FENCE{suffix}"] = str(lease.fence)
     restore_locale(inherited)
-    return inherited | told
+    return inherited | job_variables
 
 
-def _name(leases: Sequence[Lease]) -> str:
+def _describe_leases(leases: Sequence[Lease]) -> str:
     vms = ", ".join(repr(lease.vm) for lease in leases)
     if len(leases) == 1:
         return f"VM {vms}: the lease of {leases[0].job}"
     return f"VMs {vms}: one of the leases of {leases[0].job}"
 
 
-def _code(outcome: Outcome, program: str) -> int:
-    if outcome.orphaned:
-        say("the command's warden was killed, and so the command was, too")
+def _exit_code(outcome: Outcome, program: str) -> int:
+    """Return the exit code for an outcome, and report why the command could not run, if so."""
+    if outcome.watchdog_killed:
+        print_message("the watchdog process was killed, so the command was killed, too")
         return EX_LOST
-    if outcome.failure:
-        quoted = " " in program and outcome.failure == errno.ENOENT
-        advice = "; this is one word: leave out the quotes, or write sh -c '...'" if quoted else ""
-        say(f"{program}: {os.strerror(outcome.failure)}{advice}")
-        return _NOT_RUN.get(outcome.failure, 126)
-    if outcome.late:
+    if outcome.exec_errno:
+        quoted = " " in program and outcome.exec_errno == errno.ENOENT
+        advice = "; remove the quotes around the command, or use sh -c '...'" if quoted else ""
+        print_message(f"{program}: {os.strerror(outcome.exec_errno)}{advice}")
+        return _EXEC_EXIT_CODES.get(outcome.exec_errno, 126)
+    if outcome.not_started:
         return EX_TEMPFAIL
-    if outcome.forced or outcome.timed_out or outcome.aborted:
+    if outcome.lease_lost or outcome.timed_out or outcome.aborted:
         return EX_LOST
     code = os.waitstatus_to_exitcode(outcome.status or 0)
-    if code == 0 and outcome.cut_short:
+    if code == 0 and outcome.background_stopped:
         return EX_LOST
     return code if code >= 0 else 128 - code
 
 
-def _tell_loss(client: Client, leases: Sequence[Lease], outcome: Outcome) -> None:
-    """Why the leases that are lost are and, as far as can be seen, to whom."""
-    what = "the command was stopped in time"
-    if outcome.late:
-        what = "the command was not started"
+def _report_loss(client: Client, leases: Sequence[Lease], outcome: Outcome) -> None:
+    """Report why the leases were lost and, if the store is reachable, who holds the VMs now."""
+    consequence = "the command was stopped in time"
+    if outcome.not_started:
+        consequence = "the command was not started"
     elif outcome.overdue:
-        what = "the command was stopped TOO LATE, only its fence tells it from the next holder"
+        consequence = (
+            "the command was stopped TOO LATE and may have overlapped with the next holder"
+        )
     lost = [lease for lease in leases if lease.lost]
     if not lost:
-        say(f"{_name(leases)} was not renewed in time; {what}")
+        print_message(f"{_describe_leases(leases)} was not renewed in time; {consequence}")
     for lease in lost or leases:
         try:
             lease.check()
         except LeaseLost as error:
-            say(f"{error}; {what}")
-        _tell_holder(client, lease)
+            print_message(f"{error}; {consequence}")
+        _report_holders(client, lease)
 
 
-def _tell_holder(client: Client, lease: Lease) -> None:
-    """Who holds the VM now."""
+def _report_holders(client: Client, lease: Lease) -> None:
+    """Report the other controllers that now hold a job on the lease's VM."""
     try:
-        found = client.status(lease.vm)
+        status = client.status(lease.vm)
     except DistjobError as error:
-        say(f"who holds the VM now can't be seen: {error}")
+        print_message(f"cannot read the current holder of VM {lease.vm!r}: {error}")
         return
-    for other in found.holders:
+    for other in status.holders:
         if other.alive and other.token != lease.token:
-            who = f"{other.controller} ({other.host}, pid {other.pid})"
-            say(f"VM {lease.vm!r}: {who} holds {other.job} now, token {other.token}")
+            holder = f"{other.controller} ({other.host}, pid {other.pid})"
+            print_message(f"VM {lease.vm!r}: {holder} holds {other.job} now, token {other.token}")
 
 
-def _tell_wait(event: Event) -> None:
-    """Tell a person whom it waits for: it would seem to hang."""
+def _report_waiting(event: Event) -> None:
+    """On a terminal, report the blocking jobs, so that the wait does not look like a hang."""
     if isinstance(event, Waiting) and sys.stderr.isatty():
-        them = (f"{one.job} of {owner_name(one.owner)}, {one.api}" for one in event.blockers)
-        say(f"VM {event.vm!r}: {event.job} waits for {'; '.join(them) or 'others that wait'}")
+        blockers = (f"{job.job} of {owner_name(job.owner)}, {job.api}" for job in event.blockers)
+        print_message(
+            f"VM {event.vm!r}: {event.job} waits for {'; '.join(blockers) or 'earlier requests'}"
+        )
 
 
 @contextmanager
-def connected(settings: Settings) -> Iterator[Client]:
-    """A client; that it can't be closed in good order does not change the exit code."""
-    client = connect(settings, hooks=[LogHook(), _tell_wait])
+def open_client(settings: Settings) -> Iterator[Client]:
+    """Yield a client. An error while closing it is printed, but does not change the exit code."""
+    client = connect(settings, hooks=[LogHook(), _report_waiting])
     try:
         yield client
     finally:
         try:
             client.close()
         except DistjobError as error:
-            say(f"{error}; the session ends by itself, with its TTL")
+            print_message(f"{error}; the session will expire after its TTL")

@@ -1,7 +1,8 @@
-"""Run's side of the warden: starts it, tells it the lease's deadline, hears what became of it.
+"""The parent's side of the watchdog: start it, send it the lease's deadline, collect its reports.
 
-It decides which signals are passed on to the command, and what is done when the warden itself was
-killed. It must not know of stores, settings or how a job is begun.
+This module also forwards signals to the command, and kills the remaining processes if the watchdog
+itself is killed. It must not depend on stores, settings, or how the job was begun. watchdog.py
+describes the messages.
 """
 
 from __future__ import annotations
@@ -23,43 +24,48 @@ from distjob.errors import LeaseLost
 from distjob.lease import AsyncJobLease, Lease, Leases
 from distjob.rules.messages import owner_name
 
-FORWARDED = (
-    *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM),
-    *(signal.SIGUSR1, signal.SIGUSR2),
+FORWARDED_SIGNALS = (
+    signal.SIGHUP,
+    signal.SIGINT,
+    signal.SIGQUIT,
+    signal.SIGTERM,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
 )
-_LOST = 0
-"""Among the numbers of signals in the wakeup pipe: the lease is lost, or is asked to abort."""
-RENEWAL = 0.1
-"""Between two renewals of the session, in TTLs.
+_LEASE_EVENT = 0
+"""Written to the wakeup socket in place of a signal number when the lease is lost or aborted."""
+RENEWAL_INTERVAL = 0.1
+"""The interval between session renewals, as a fraction of the TTL.
 
-The warden stops the command 0.7 TTL after the last renewal. An outage of half a TTL fits in before
-that: it begins within 0.1, the retry follows within 0.05, and the warden is told within `_UPDATE`.
+The watchdog stops the command 0.7 TTL after the last renewal. That leaves room for an outage of
+half a TTL: the outage begins within 0.1 TTL of a renewal, the retry follows within 0.05 TTL of its
+end, and the watchdog gets the new deadline within `_DEADLINE_INTERVAL`.
 """
-_UPDATE = 0.025
-"""Between two messages with the deadline to the warden, in TTLs."""
+_DEADLINE_INTERVAL = 0.025
+"""The interval between deadline messages to the watchdog, as a fraction of the TTL."""
 
 
 class Outcome(NamedTuple):
-    """What became of the command."""
+    """How the command ended."""
 
     status: int | None = None
-    """Its wait status; None if it did not run, or nobody saw it end."""
-    failure: int = 0
-    """The errno of exec."""
-    late: bool = False
-    """The lease was too near its end for a start; it did not run."""
-    forced: bool = False
-    """It was stopped because the lease could not be renewed."""
+    """The wait status, or None if the command did not run or its exit was not observed."""
+    exec_errno: int = 0
+    """The errno if exec failed, else 0."""
+    not_started: bool = False
+    """The command was not started, because the lease was about to expire."""
+    lease_lost: bool = False
+    """The command was stopped because the lease was lost or could not be renewed."""
     timed_out: bool = False
-    """It was stopped because it ran for as long as it was allowed to."""
+    """The command was stopped because it reached the limit of ``--hold``."""
     aborted: bool = False
     """The command was stopped because of a request to abort the job."""
-    cut_short: bool = False
-    """Its background processes were stopped after a signal."""
+    background_stopped: bool = False
+    """The command's background processes were stopped after a signal."""
     overdue: bool = False
-    """It could not be stopped before the local deadline."""
-    orphaned: bool = False
-    """The warden was killed, and with it the command."""
+    """The command could not be stopped before the lease's local deadline."""
+    watchdog_killed: bool = False
+    """The watchdog was killed, and the command with it."""
 
 
 def supervise(
@@ -67,7 +73,7 @@ def supervise(
     ttl: float,
     command: Sequence[str],
     environment: Mapping[str, str],
-    say: Callable[[str], None],
+    report: Callable[[str], None],
     *,
     name: str,
     policy: watchdog.Policy,
@@ -76,160 +82,195 @@ def supervise(
 ) -> Outcome:
     """Run ``command`` for as long as ``lease`` is held, and wait for all of its processes.
 
-    ``ttl``: of the lease's session, in seconds. ``name``: what the lease is called when something
-    is said of it. ``descriptors``: open files that the command inherits. ``abortable``: the leases
-    whose abort stops the command.
-    Main thread only. Raises OSError if no process can be started.
+    Must be called from the main thread, because it installs signal handlers.
+
+    Args:
+        lease: The lease, or the leases on several VMs.
+        ttl: The TTL of the lease's session, in seconds.
+        command: The program and its arguments.
+        environment: The command's environment variables.
+        report: Prints a message for the user.
+        name: Describes the lease in messages.
+        policy: When and how to stop the command.
+        descriptors: Open files that the command inherits.
+        abortable: The leases whose abort request stops the command.
+
+    Raises:
+        OSError: The watchdog process cannot be started.
     """
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with ours, _wakeups() as (wakeups, wakeup):
-        ours.settimeout(0)
-        watchdog.become_subreaper()  # for what a killed warden would leave behind
-        supervision = _Supervision(lease, name, ours, wakeups, say)
-        supervision.renew()  # before the start: a command without a deadline must not be
-        lease.on_lost(lambda: _poke(wakeup))  # perhaps long after: a closed socket is no fd
-        for one in abortable:
-            with suppress(LeaseLost):  # the warden's deadline covers this case
-                one.on_abort(lambda _: _poke(wakeup))
-        with theirs:
+    control, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with control, _signal_wakeup_sockets() as (wakeup_reader, wakeup_writer):
+        control.settimeout(0)
+        watchdog.become_subreaper()  # to inherit the command's processes if the watchdog is killed
+        supervision = _Supervision(lease, name, control, wakeup_reader, report)
+        supervision.send_deadline()  # the command must never run without a deadline
+        # These callbacks may run after the socket is closed. That is safe: a closed socket object
+        # raises OSError, whereas a raw descriptor number could have been reused.
+        lease.on_lost(lambda: _wake(wakeup_writer))
+        for async_lease in abortable:
+            with suppress(LeaseLost):  # the watchdog's deadline covers this case
+                async_lease.on_abort(lambda _: _wake(wakeup_writer))
+        with child_end:
             process = subprocess.Popen(  # noqa: S603  the user's own command
                 [
-                    *(sys.executable, "-I", "-S", watchdog.__file__),
-                    *(str(theirs.fileno()), repr(ttl), str(os.getpgrp())),
+                    sys.executable,
+                    "-I",
+                    "-S",
+                    watchdog.__file__,
+                    str(child_end.fileno()),
+                    repr(ttl),
+                    str(os.getpgrp()),
                     *map(repr, policy),
                     *command,
                 ],
-                pass_fds=(theirs.fileno(), *descriptors),
+                pass_fds=(child_end.fileno(), *descriptors),
                 env=environment,
-                process_group=0,  # not to be stopped or killed with run's own group
+                process_group=0,  # signals to this process's group must not reach the watchdog
             )
         with process:
-            supervision.watch(_UPDATE * ttl, abortable)
+            supervision.watch(_DEADLINE_INTERVAL * ttl, abortable)
         outcome = supervision.outcome
-        if outcome.status is None and not outcome.failure and not outcome.late:
+        if outcome.status is None and not outcome.exec_errno and not outcome.not_started:
             watchdog.kill_descendants()
-            return outcome._replace(orphaned=True)
+            return outcome._replace(watchdog_killed=True)
         return outcome
 
 
 class _Supervision:
+    """Exchanges messages with a running watchdog, and records them in `outcome`."""
+
     def __init__(
         self,
         lease: Lease | Leases,
         name: str,
         control: socket.socket,
-        wakeups: socket.socket,
-        say: Callable[[str], None],
+        wakeup_reader: socket.socket,
+        report: Callable[[str], None],
     ) -> None:
         self.outcome = Outcome()
-        self._abort = ""
+        self._abort_message = ""
         """The request to abort, as a message for the user; empty if there is none."""
         self._lease = lease
         self._name = name
         self._control = control
-        self._wakeups = wakeups
-        self._say = say
+        self._wakeup_reader = wakeup_reader
+        self._report = report
 
     def watch(self, interval: float, abortable: Sequence[AsyncJobLease]) -> None:
-        """Until the warden has ended, which closes its end of the socket."""
+        """Exchange messages until the watchdog exits, which closes its end of the socket."""
         with selectors.DefaultSelector() as selector:
-            selector.register(self._control, selectors.EVENT_READ, self.hear)
-            selector.register(self._wakeups, selectors.EVENT_READ, self.forward)
-            open_ = True
-            while open_:
-                self.renew()
-                self.pass_on_abort(abortable)
+            selector.register(self._control, selectors.EVENT_READ, self.receive)
+            selector.register(self._wakeup_reader, selectors.EVENT_READ, self.forward_signals)
+            running = True
+            while running:
+                self.send_deadline()
+                self.forward_abort(abortable)
                 for key, _ in selector.select(interval):
-                    open_ = key.data() and open_
+                    running = key.data() and running
 
-    def renew(self) -> None:
-        # The clock first: a pause between the two readings makes the deadline earlier, never later.
+    def send_deadline(self) -> None:
+        """Send the lease's current deadline to the watchdog."""
+        # Read the clock first: a pause between the two readings then makes the deadline earlier,
+        # never later.
         deadline = clock.monotonic() + self._lease.remaining
-        self.tell(f"deadline {deadline!r}")
+        self.send_message(f"deadline {deadline!r}")
 
-    def pass_on_abort(self, leases: Sequence[AsyncJobLease]) -> None:
-        """Repeat a request to abort until the warden has confirmed it."""
+    def forward_abort(self, leases: Sequence[AsyncJobLease]) -> None:
+        """Send an abort request to the watchdog, on every call until the watchdog confirms it."""
         for lease in leases:
             if (request := lease.abort_requested) and not self.outcome.aborted:
-                who, why = owner_name(request.by), request.reason or "no reason given"
-                self._abort = f"VM {lease.vm!r}: {who} has asked {lease.job} to abort ({why})"
-                self.tell("abort 0")
+                requester, reason = owner_name(request.by), request.reason or "no reason given"
+                self._abort_message = (
+                    f"VM {lease.vm!r}: {requester} has asked {lease.job} to abort ({reason})"
+                )
+                self.send_message("abort 0")
 
-    def forward(self) -> bool:
-        for number in self._wakeups.recv(4096):
+    def forward_signals(self) -> bool:
+        """Forward the received signals to the watchdog. Always return True (keep running)."""
+        for number in self._wakeup_reader.recv(4096):
             if number == signal.SIGCONT:
-                self.tell("resume 0")
-            elif number in FORWARDED:
-                self.tell(f"signal {number}")
+                self.send_message("resume 0")
+            elif number in FORWARDED_SIGNALS:
+                self.send_message(f"signal {number}")
         return True
 
-    def hear(self) -> bool:
+    def receive(self) -> bool:
+        """Handle one message from the watchdog. Return False when it has closed the socket."""
         try:
-            word, _, value = self._control.recv(64).decode().partition(" ")
+            kind, _, value = self._control.recv(64).decode().partition(" ")
         except ConnectionResetError:
-            return True  # it ended before it read all of ours; its own words come next
+            # The watchdog exited with unread messages. Its own messages can still be read.
+            return True
         number = int(value or 0)
-        match word:
+        match kind:
             case "":
                 return False
             case "exited":
                 self.outcome = self.outcome._replace(status=number)
             case "failed":
-                self.outcome = self.outcome._replace(failure=number)
+                self.outcome = self.outcome._replace(exec_errno=number)
             case "late":
-                self.outcome = self.outcome._replace(late=True)
+                self.outcome = self.outcome._replace(not_started=True)
             case "overdue":
                 self.outcome = self.outcome._replace(overdue=True)
             case "hold":
                 self.outcome = self.outcome._replace(timed_out=True)
-                self._say("the command has run for as long as --hold allows: stopping it")
+                self._report("the command has reached the --hold limit: stopping it")
             case "lease":
-                self.outcome = self.outcome._replace(forced=True)
-                what = "is lost" if self._lease.lost else "was not renewed in time"
-                self._say(f"{self._name} {what}: stopping the command")
+                self.outcome = self.outcome._replace(lease_lost=True)
+                state = "is lost" if self._lease.lost else "was not renewed in time"
+                self._report(f"{self._name} {state}: stopping the command")
             case "abort":
                 self.outcome = self.outcome._replace(aborted=True)
-                self._say(f"{self._abort}: stopping the command")
+                self._report(f"{self._abort_message}: stopping the command")
             case "waiting":
-                self._say(
+                self._report(
                     f"the command has exited; holding the job until its {number} background"
-                    " processes have, too. To start a daemon, use --leave-running"
+                    " processes exit. To start a daemon, use --leave-running"
                 )
             case "left":
-                self.outcome = self.outcome._replace(cut_short=True)
-                self._say(f"stopping what the command left running ({number} processes)")
+                self.outcome = self.outcome._replace(background_stopped=True)
+                self._report(f"stopping the command's {number} background processes")
         return True
 
-    def tell(self, text: str) -> None:
-        with suppress(OSError):  # it has ended, or was stopped: the next word is as good
+    def send_message(self, text: str) -> None:
+        """Send a message to the watchdog without blocking."""
+        # Sending fails if the watchdog has exited, or is frozen with a full buffer. That is
+        # harmless: the deadline is sent again, and the last one received stays in force.
+        with suppress(OSError):
             self._control.send(text.encode())
 
 
 @contextmanager
-def _wakeups() -> Iterator[tuple[socket.socket, socket.socket]]:
-    """Signals become bytes in a socket; those that run was born ignoring stay ignored."""
-    wakeups, wakeup = socket.socketpair()
-    wakeups.settimeout(0)
-    wakeup.settimeout(0)
-    before: dict[signal.Signals, Callable[[int, FrameType | None], object] | int | None] = {}
-    with wakeups, wakeup:
-        old = signal.set_wakeup_fd(wakeup.fileno(), warn_on_full_buffer=False)
+def _signal_wakeup_sockets() -> Iterator[tuple[socket.socket, socket.socket]]:
+    """Yield a (reader, writer) socket pair that receives each signal's number as one byte.
+
+    Signals that were ignored when the process started stay ignored.
+    """
+    wakeup_reader, wakeup_writer = socket.socketpair()
+    wakeup_reader.settimeout(0)
+    wakeup_writer.settimeout(0)
+    previous_handlers: dict[
+        signal.Signals, Callable[[int, FrameType | None], object] | int | None
+    ] = {}
+    with wakeup_reader, wakeup_writer:
+        previous_fd = signal.set_wakeup_fd(wakeup_writer.fileno(), warn_on_full_buffer=False)
         try:
-            for number in (*FORWARDED, signal.SIGCONT, signal.SIGTSTP):
+            for number in (*FORWARDED_SIGNALS, signal.SIGCONT, signal.SIGTSTP):
                 if signal.getsignal(number) is not signal.SIG_IGN:
-                    before[number] = signal.signal(number, _noted)
-            before[signal.SIGTTOU] = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-            yield wakeups, wakeup
+                    previous_handlers[number] = signal.signal(number, _no_op_handler)
+            previous_handlers[signal.SIGTTOU] = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+            yield wakeup_reader, wakeup_writer
         finally:
-            for number, handler in before.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
-            signal.set_wakeup_fd(old)
+            signal.set_wakeup_fd(previous_fd)
 
 
-def _noted(_number: int, _frame: FrameType | None) -> None:
-    pass
+def _no_op_handler(_number: int, _frame: FrameType | None) -> None:
+    """Do nothing. `signal.set_wakeup_fd` reports only signals that have a handler."""
 
 
-def _poke(wakeup: socket.socket) -> None:
+def _wake(wakeup_writer: socket.socket) -> None:
     with suppress(OSError):
-        wakeup.send(bytes((_LOST,)))
+        wakeup_writer.send(bytes((_LEASE_EVENT,)))

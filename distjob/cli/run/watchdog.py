@@ -1,11 +1,19 @@
-"""The warden: stands between ``distjob run`` and its command, and lets no process of it live on
-past the job's deadline: not when run is killed or stopped, nor when its store is cut off.
+"""The watchdog process: it runs the command of ``distjob run`` and enforces the lease's deadline.
 
-Run by its path, isolated (``python -I -S warden.py``): standard library only and nothing of
-distjob, so that it starts in milliseconds. It has one thread, writes nothing and waits for nobody,
-so that nothing can hold it up. Deadlines are readings of CLOCK_BOOTTIME, as `distjob.clock` has
-them. A subreaper: whatever the command leaves behind becomes the warden's child, so that "no
-children" means "nothing is left". Linux only.
+No process of the command outlives the deadline, even if the parent (``distjob run``) is killed or
+frozen, or loses its connection to the store. Linux only.
+
+This file runs as an isolated script (``python -I -S watchdog.py``) and imports only the standard
+library, so that it starts in milliseconds. It has one thread, prints nothing and never blocks on
+another process, so nothing can delay it. It is a subreaper: orphaned descendants become its
+children, so "no children" means that the whole command is gone. Deadlines are readings of
+CLOCK_BOOTTIME, as in `distjob.clock`.
+
+The parent and the watchdog exchange messages of the form ``KIND NUMBER`` over a socket. The parent
+sends ``deadline``, ``signal``, ``resume`` and ``abort``. The watchdog reports why the command did
+not start (``late``, ``failed``), why it is being stopped (``lease``, ``hold``, ``abort``, or
+``left`` for leftover background processes), that background processes remain (``waiting``), and how
+it ended (``overdue``, ``exited``).
 """
 
 from __future__ import annotations
@@ -26,22 +34,30 @@ from typing import NamedTuple, NoReturn
 GRACE = 0.2
 """The default time between SIGTERM and SIGKILL, in TTLs. The lease's deadline can shorten it."""
 NOTICE = 0.1
-"""Between SIGTERM and SIGKILL while the lease is not renewed, in TTLs."""
+"""The time between SIGTERM and SIGKILL when the lease is not renewed, in TTLs."""
 MARGIN = 0.1
-"""Between SIGKILL and the local deadline, in TTLs; the store's is another 0.1 later."""
+"""The time from SIGKILL to the local deadline, in TTLs. The session expires 0.1 TTL later."""
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-_UNDISTURBED = (
-    *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP),
-    *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGCHLD),
+_SURVIVED_SIGNALS = (
+    signal.SIGHUP,
+    signal.SIGINT,
+    signal.SIGQUIT,
+    signal.SIGTERM,
+    signal.SIGTSTP,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGALRM,
+    signal.SIGCHLD,
 )
-"""What whole cgroups and sessions are sent must not end or stop the one who watches."""
-_BORN_IGNORING = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGTTOU)
-_TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
-_RESCAN = 0.02
-_QUIET = 1.0
-"""Seconds for which the warden waits for background processes before it reports them."""
+"""Signals sent to a whole cgroup or session must not terminate or stop the watchdog."""
+_RESET_SIGNALS = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGTTOU)
+"""Signals that Python or the watchdog ignores. The command gets their default action."""
+_TERMINATING_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+_RESCAN_INTERVAL = 0.02
+_REPORT_DELAY = 1.0
+"""Seconds for which the watchdog waits for background processes before it reports them."""
 _NEVER = float("inf")
 
 
@@ -57,7 +73,7 @@ class Policy(NamedTuple):
 
 
 def now() -> float:
-    """The clock of `distjob.clock.monotonic`."""
+    """Return the current time on the same clock as `distjob.clock.monotonic`."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -80,65 +96,71 @@ def descendants() -> list[int]:
     children: dict[int, list[int]] = {}
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit():
-            with suppress(OSError):  # it has ended
-                # "pid (comm) state ppid ...": comm may hold anything
+            with suppress(OSError):  # the process has exited
+                # The format is "pid (comm) state ppid ...", and comm may contain any character.
                 parent = int((folder / "stat").read_bytes().rpartition(b")")[2].split()[1])
                 children.setdefault(parent, []).append(int(folder.name))
-    found = [os.getpid()]
-    for pid in found:
-        found += children.get(pid, [])
-    return found[1:]
+    pids = [os.getpid()]
+    for pid in pids:
+        pids += children.get(pid, [])
+    return pids[1:]
 
 
 def signal_descendants(number: int) -> int:
-    """Send a signal to all processes that descend from this one; returns to how many."""
-    found = descendants()
-    for pid in found:
-        with suppress(OSError):  # ended meanwhile, or not ours to signal
+    """Send a signal to all descendants of this process, and return how many there are."""
+    pids = descendants()
+    for pid in pids:
+        with suppress(OSError):  # already exited, or permission denied
             os.kill(pid, number)
-    return len(found)
+    return len(pids)
 
 
 def kill_descendants() -> None:
-    """Kill and reap until nothing is left; for whoever has become a subreaper."""
+    """Kill and reap all descendants until none is left. The caller must be a subreaper."""
     with suppress(ChildProcessError):
         while True:
             signal_descendants(signal.SIGKILL)
             if os.waitpid(-1, os.WNOHANG) == (0, 0):
-                time.sleep(_RESCAN)
+                time.sleep(_RESCAN_INTERVAL)
 
 
-def ready(descriptors: list[int], timeout: float) -> set[int]:
-    """Which of them can be read, or have ended; waits for one, ``timeout`` seconds at most."""
-    poll = select.poll()  # select itself refuses numbers above 1023, which run may be born with
+def wait_readable(descriptors: list[int], timeout: float) -> set[int]:
+    """Wait up to ``timeout`` seconds, and return the descriptors that are readable or at EOF."""
+    # select() rejects descriptors above 1023, which occur if many open files are inherited.
+    poll = select.poll()
     for descriptor in descriptors:
         poll.register(descriptor, select.POLLIN)
     return {descriptor for descriptor, _ in poll.poll(timeout * 1000)}
 
 
-class Warden:
-    """Watches one command; ``control`` leads to run, whose process group is ``home``."""
+class Watchdog:
+    """Runs one command and stops it before the deadline.
 
-    def __init__(self, control: socket.socket, ttl: float, home: int, policy: Policy) -> None:
+    ``control`` is the socket to the parent, and ``parent_group`` is the parent's process group.
+    """
+
+    def __init__(
+        self, control: socket.socket, ttl: float, parent_group: int, policy: Policy
+    ) -> None:
         self.control = control
         self.policy = policy
         self.grace = policy.kill_after or GRACE * ttl
-        self.notice, self.margin, self.pulse = NOTICE * ttl, MARGIN * ttl, ttl / 20
-        self.home = home
+        self.notice, self.margin, self.poll_interval = NOTICE * ttl, MARGIN * ttl, ttl / 20
+        self.parent_group = parent_group
         self.deadline = 0.0
         self.kill_at = _NEVER
         self.reasons: set[str] = set()
         """Why the command is being stopped; empty while it may run."""
         self.interrupted = False
-        """Whether run has passed on a signal that asks for termination."""
+        """Whether the parent has forwarded a signal that requests termination."""
         self.child = 0
         self.status: int | None = None
         """The command's wait status, when it has ended."""
         self.report_at = _NEVER
-        """When to report that the warden waits for background processes."""
+        """When to report that the watchdog is waiting for background processes."""
         self.marker = -1
-        """A pipe that ends when all of the command's processes have closed their copy of it."""
-        self.run_lives = True
+        """A pipe that reaches EOF when all of the command's processes have closed the write end."""
+        self.parent_alive = True
         self.has_terminal = False
         self.terminal = -1
         with suppress(OSError):  # there is no controlling terminal
@@ -147,101 +169,108 @@ class Warden:
         os.set_blocking(self.signals, False)
         os.set_blocking(wakeup, False)
         signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
-        for number in _UNDISTURBED:
+        for number in _SURVIVED_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN or number == signal.SIGCHLD:
-                signal.signal(number, _unmoved)
-        signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # or tcsetpgrp would stop the warden
+                signal.signal(number, _no_op_handler)
+        signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # or tcsetpgrp would stop the watchdog
 
     @property
     def stop_at(self) -> float:
-        """When the command is told to stop unless the lease is renewed."""
+        """The time at which the command gets SIGTERM, unless the lease is renewed first."""
         return self.deadline - self.margin - self.notice
 
-    def guard(self, command: list[str]) -> None:
-        """Run the command; returns when its processes are gone, or may be left running."""
-        self.hear(self.pulse)
-        if now() >= self.stop_at or not self.run_lives:
-            self.tell("late", 0)
+    def run(self, command: list[str]) -> None:
+        """Run the command, and return when its processes are gone or may be left running."""
+        self.receive(self.poll_interval)
+        if now() >= self.stop_at or not self.parent_alive:
+            self.report("late", 0)
             return
         if self.start(command):
             self.watch()
         if self.status is not None:
             if self.reasons and now() >= self.deadline:
-                self.tell("overdue", 0)
-            self.tell("exited", self.status)
+                self.report("overdue", 0)
+            self.report("exited", self.status)
 
     def start(self, command: list[str]) -> bool:
-        failure, report = os.pipe()
+        """Fork and execute the command. If exec fails, report the errno and return False."""
+        errno_reader, errno_writer = os.pipe()
         self.marker, writer = os.pipe()
-        inherited = fcntl.fcntl(writer, fcntl.F_DUPFD, 10)  # scripts use the numbers up to 9
+        inherited = fcntl.fcntl(writer, fcntl.F_DUPFD, 10)  # shell scripts use descriptors 0 to 9
         os.close(writer)
-        everything = signal.valid_signals()
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, everything)  # none is lost around the fork
-        # In a pipeline the others may need the terminal: there only when it asks, see `paused`.
+        all_signals = signal.valid_signals()
+        # Block signals so that none is lost around the fork.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, all_signals)
+        # In a pipeline, the other programs may need the terminal. The command then gets it only on
+        # demand; see `handle_stopped`.
         with suppress(OSError):  # another session's terminal
-            self.has_terminal = os.isatty(1) and os.tcgetpgrp(0) == self.home
+            self.has_terminal = os.isatty(1) and os.tcgetpgrp(0) == self.parent_group
         parent = os.getpid()
         self.child = os.fork()
         if self.child == 0:
-            self.become(command, report, mask, parent)
-        with suppress(OSError):  # the child does it, too: whoever is first
+            self.exec_command(command, errno_writer, mask, parent)
+        with suppress(OSError):  # the child does the same, because either process may run first
             os.setpgid(self.child, self.child)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        os.close(report)
+        os.close(errno_writer)
         os.close(inherited)
-        ready([failure], max(0.0, self.stop_at - now()))
-        os.set_blocking(failure, False)
+        wait_readable([errno_reader], max(0.0, self.stop_at - now()))
+        os.set_blocking(errno_reader, False)
         try:
-            reason = os.read(failure, 16)
+            exec_errno = os.read(errno_reader, 16)
         except BlockingIOError:  # exec hangs, on a dead file server for example
-            reason = b""
-        os.close(failure)
-        if reason:
+            exec_errno = b""
+        os.close(errno_reader)
+        if exec_errno:
             os.waitpid(self.child, 0)
             self.give_back_terminal()
-            self.tell("failed", int(reason))
+            self.report("failed", int(exec_errno))
             return False
         return True
 
-    def become(
-        self, command: list[str], report: int, mask: set[signal.Signals | int], parent: int
+    def exec_command(
+        self, command: list[str], errno_writer: int, mask: set[signal.Signals | int], parent: int
     ) -> NoReturn:
-        """In the forked child: turn into the command, or write down why not."""
+        """Execute the command in the forked child. On failure, write the errno to the pipe."""
         try:
             os.setpgid(0, 0)
             _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-            if os.getppid() == parent:  # else it was killed before prctl
+            if os.getppid() == parent:  # otherwise the watchdog died before prctl took effect
                 signal.set_wakeup_fd(-1)
                 if self.has_terminal:
                     self.take_terminal(os.getpid())
                 for number in signal.valid_signals():
-                    if number in _BORN_IGNORING or signal.getsignal(number) is _unmoved:
+                    if number in _RESET_SIGNALS or signal.getsignal(number) is _no_op_handler:
                         signal.signal(number, signal.SIG_DFL)
                 signal.pthread_sigmask(signal.SIG_SETMASK, mask)
                 _execvp(command)
         except OSError as error:
-            os.write(report, b"%d" % (error.errno or 0))
+            os.write(errno_writer, b"%d" % (error.errno or 0))
         finally:
             os._exit(127)
 
     def watch(self) -> None:
+        """Enforce the deadline and the policy until no process is left to wait for."""
         hold_until = now() + self.policy.hold
         while self.reap():
-            moment = now()
-            if not self.run_lives or moment >= self.stop_at:
+            current = now()
+            if not self.parent_alive or current >= self.stop_at:
                 self.stop("lease", self.grace)
-            elif moment >= hold_until:
+            elif current >= hold_until:
                 self.stop("hold", self.grace)
             elif self.status is not None and not self.await_background(self.status):
                 return
-            last = min(self.kill_at, self.deadline - self.margin)
-            if moment >= last:
+            kill_time = min(self.kill_at, self.deadline - self.margin)
+            if current >= kill_time:
                 signal_descendants(signal.SIGKILL)
-                self.hear(_RESCAN)
+                self.receive(_RESCAN_INTERVAL)
             else:
-                due = (last, self.stop_at, hold_until, self.report_at)
-                # In short naps: poll's own clock stands still while the host is suspended.
-                self.hear(min(self.pulse, *(at - moment for at in due if at > moment)))
+                deadlines = (kill_time, self.stop_at, hold_until, self.report_at)
+                # Sleep in short intervals, because poll's timeout does not advance while the host
+                # is suspended.
+                self.receive(
+                    min(self.poll_interval, *(at - current for at in deadlines if at > current))
+                )
 
     def await_background(self, status: int) -> bool:
         """Handle the processes that remain after the command; return False to leave them running.
@@ -254,7 +283,7 @@ class Warden:
             return False
         elif now() >= self.report_at:
             self.report_at = _NEVER
-            self.tell("waiting", signal_descendants(0))
+            self.report("waiting", signal_descendants(0))
         return True
 
     def only_daemons_remain(self) -> bool:
@@ -262,109 +291,120 @@ class Warden:
 
         Helpers such as ssh's ControlPersist master do both. They do not keep flock's lock either.
         """
-        if not ready([self.marker], 0):
+        if not wait_readable([self.marker], 0):
             return False
         try:
             return all(os.getsid(pid) != os.getsid(0) for pid in descendants())
         except OSError:  # a process has ended, and may have left a new child; check again later
             return False
 
-    def stop(self, why: str, grace: float) -> None:
+    def stop(self, reason: str, grace: float) -> None:
         """Send SIGTERM once, and SIGKILL within ``grace`` seconds. A renewal does not undo this."""
-        if why in self.reasons:
+        if reason in self.reasons:
             return
         count = signal_descendants(0 if self.reasons else signal.SIGTERM)
         signal_descendants(signal.SIGCONT)
-        self.reasons.add(why)
+        self.reasons.add(reason)
         self.kill_at = min(self.kill_at, now() + grace)
-        self.tell(why, count)
+        self.report(reason, count)
 
     def reap(self) -> bool:
-        """Note who has ended or was stopped; False when nobody is left."""
+        """Handle children that have exited or stopped. Return False when no child is left."""
         with suppress(ChildProcessError):
             while True:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
                 if pid == 0:
                     return True
                 if os.WIFSTOPPED(status):
-                    self.paused(pid, os.WSTOPSIG(status))
+                    self.handle_stopped(pid, os.WSTOPSIG(status))
                 elif pid == self.child:
                     self.status = status
-                    self.report_at = now() + _QUIET
-                    self.give_back_terminal()  # Ctrl-C must reach run from now on
+                    self.report_at = now() + _REPORT_DELAY
+                    self.give_back_terminal()  # from now on, Ctrl-C must reach the parent
         return False
 
-    def paused(self, pid: int, number: int) -> None:
-        """Terminal stops: Ctrl-Z is refused, a wish to use the terminal granted if it is run's."""
+    def handle_stopped(self, pid: int, number: int) -> None:
+        """Handle a child that job control has stopped.
+
+        Ctrl-Z is undone, because a stopped command would block the VM. A command that needs the
+        terminal gets it if the parent is in the foreground.
+        """
         if number == signal.SIGTSTP:
             self.signal_group(signal.SIGCONT)
         elif number in (signal.SIGTTIN, signal.SIGTTOU) and pid == self.child:
             self.resume()
 
     def resume(self) -> None:
+        """Give the command the terminal and continue it, if the parent is in the foreground."""
         if self.status is None and self.take_terminal(self.child):
             self.signal_group(signal.SIGCONT)
 
     def signal_group(self, number: int) -> None:
-        if self.status is None:  # afterwards, the number may be another group's
+        """Send a signal to the command's process group while the command is running."""
+        if self.status is None:  # after the command's exit, its id may be reused
             with suppress(OSError):
                 os.killpg(self.child, number)
 
     def take_terminal(self, group: int) -> bool:
-        """Put ``group`` into the foreground if that is run's to give."""
+        """Move ``group`` to the foreground, unless a group other than the parent's is there."""
         with suppress(OSError):
-            if os.tcgetpgrp(self.terminal) in (self.home, group):
+            if os.tcgetpgrp(self.terminal) in (self.parent_group, group):
                 os.tcsetpgrp(self.terminal, group)
                 self.has_terminal = True
                 return True
         return False
 
     def give_back_terminal(self) -> None:
-        with suppress(OSError):  # a shell may have taken it when run died
-            if self.has_terminal and (self.run_lives or os.tcgetpgrp(self.terminal) == self.child):
-                os.tcsetpgrp(self.terminal, self.home)
+        """Return the terminal to the parent's process group."""
+        with suppress(OSError):  # the shell may have taken the terminal when the parent died
+            if self.has_terminal and (
+                self.parent_alive or os.tcgetpgrp(self.terminal) == self.child
+            ):
+                os.tcsetpgrp(self.terminal, self.parent_group)
         self.has_terminal = False
 
-    def hear(self, timeout: float) -> None:
-        """Wait for a signal or a word of run."""
-        sources = [self.signals, *([self.control.fileno()] if self.run_lives else [])]
-        told = ready(sources, timeout)
-        if self.signals in told:
+    def receive(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for a signal or a message, and handle the message."""
+        sources = [self.signals, *([self.control.fileno()] if self.parent_alive else [])]
+        readable = wait_readable(sources, timeout)
+        if self.signals in readable:
             os.read(self.signals, 4096)
-        if self.control.fileno() not in told:
+        if self.control.fileno() not in readable:
             return
         try:
-            word, _, value = self.control.recv(64).decode().partition(" ")
+            kind, _, value = self.control.recv(64).decode().partition(" ")
         except OSError:
-            word = value = ""
-        match word:
+            kind = value = ""
+        match kind:
             case "deadline":
                 self.deadline = float(value)
             case "abort":
                 self.stop("abort", self.policy.kill_after or _NEVER)
             case "signal":
-                self.interrupted |= int(value) in _TERMINATING
+                self.interrupted |= int(value) in _TERMINATING_SIGNALS
                 self.signal_group(int(value))
                 if int(value) in (signal.SIGTERM, signal.SIGHUP):
-                    self.signal_group(signal.SIGCONT)  # who was stopped would not see it
+                    # a stopped process would not handle the signal
+                    self.signal_group(signal.SIGCONT)
             case "resume":
                 self.resume()
             case _:
-                self.run_lives = False
+                self.parent_alive = False
 
-    def tell(self, word: str, number: int) -> None:
-        with suppress(OSError):  # run is dead, or stopped and its inbox full
-            self.control.send(b"%s %d" % (word.encode(), number), socket.MSG_DONTWAIT)
+    def report(self, kind: str, number: int) -> None:
+        """Send a message to the parent without blocking."""
+        with suppress(OSError):  # the parent is dead, or frozen with a full buffer
+            self.control.send(b"%s %d" % (kind.encode(), number), socket.MSG_DONTWAIT)
 
 
-def _unmoved(_number: int, _frame: object) -> None:
-    pass
+def _no_op_handler(_number: int, _frame: object) -> None:
+    """Do nothing. Unlike SIG_IGN, a handler wakes `poll` and is not inherited through exec."""
 
 
 def _execvp(command: list[str]) -> NoReturn:
     """Execute ``command`` as flock and timeout do. `os.execvp` refuses a script without ``#!``."""
-    words = (ctypes.c_char_p * (len(command) + 1))(*map(os.fsencode, command))
-    ctypes.CDLL(None, use_errno=True).execvp(words[0], words)
+    argv = (ctypes.c_char_p * (len(command) + 1))(*map(os.fsencode, command))
+    ctypes.CDLL(None, use_errno=True).execvp(argv[0], argv)
     raise OSError(ctypes.get_errno(), command[0])
 
 
@@ -375,15 +415,15 @@ def _prctl(option: int, value: int) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """``warden.py CONTROL-FD TTL RUN'S-GROUP HOLD KILL-AFTER LEAVE-RUNNING COMMAND...``."""
-    descriptor, ttl, home, hold, kill_after, leave_running, *command = arguments
+    """Run ``watchdog.py CONTROL-FD TTL PARENT-GROUP HOLD KILL-AFTER LEAVE-RUNNING COMMAND...``."""
+    descriptor, ttl, parent_group, hold, kill_after, leave_running, *command = arguments
     policy = Policy(float(hold), float(kill_after), leave_running == "True")
     restore_locale(os.environ)
     control = socket.socket(fileno=int(descriptor))
     control.set_inheritable(False)
     become_subreaper()
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGCONT)  # a warden that was stopped wakes up when run dies
-    Warden(control, float(ttl), int(home), policy).guard(command)
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGCONT)  # wake a frozen watchdog when the parent dies
+    Watchdog(control, float(ttl), int(parent_group), policy).run(command)
 
 
 if __name__ == "__main__":

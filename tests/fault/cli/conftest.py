@@ -1,4 +1,4 @@
-"""A bench for `distjob run`, for each test that asks for one."""
+"""Fixtures for the tests of `distjob run`."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from support.run_command import Bench
+from support.run_command import RunHarness
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Iterator[Bench]:
-    bench = Bench(tmp_path)
-    yield bench
-    bench.close()
+def harness(tmp_path: Path) -> Iterator[RunHarness]:
+    harness = RunHarness(tmp_path)
+    yield harness
+    harness.close()

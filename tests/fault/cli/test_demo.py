@@ -1,4 +1,4 @@
-"""`distjob demo` as a process: what it promises to show, and that it cleans up."""
+"""Run `distjob demo` in a subprocess, and check its output and its cleanup."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def environment(folder: Path) -> dict[str, str]:
     return {**os.environ, "TMPDIR": str(folder)}
 
 
-def nothing_left(folder: Path, before: set[str]) -> None:
+def assert_nothing_left(folder: Path, before: set[str]) -> None:
     assert {entry.name for entry in folder.iterdir()} == before
     for process in Path("/proc").iterdir():
         if process.name.isdigit():
@@ -33,31 +33,31 @@ def nothing_left(folder: Path, before: set[str]) -> None:
             assert str(folder).encode() not in arguments, "a controller of the demo still runs"
 
 
-def test_demo_shows_and_checks_what_it_promises(tmp_path: Path) -> None:
+def test_demo_prints_all_scenarios_and_passes_its_checks(tmp_path: Path) -> None:
     begun = clock.monotonic()
-    done = subprocess.run(
+    result = subprocess.run(
         DEMO, capture_output=True, text=True, env=environment(tmp_path), timeout=60, check=False
     )
-    assert (done.returncode, done.stderr) == (0, ""), done.stdout
+    assert (result.returncode, result.stderr) == (0, ""), result.stdout
     assert clock.monotonic() - begun < 40
-    for fact in (
-        r"ctl-b +wants modify, waits for ctl-a's modify",
+    for pattern in (
+        r"ctl-b +requests modify, waits for ctl-a's modify",
         r"ctl-a was killed",
-        r"ctl-c was stopped",
+        r"ctl-c was frozen",
         r"ctl-c +is refused: StaleToken: token \d+",
         r"ctl-c +sees that its lease, token \d+, is lost",
         r"ctl-a +holds async migration out, token \d+",
         r"ctl-b +holds query, token \d+",
         r"ctl-b +is refused: JobTimeout: cannot acquire state change lock \(held by monitor=",
         r"ctl-a +holds nested step of migration out, token \d+",
-        r"ctl-a +lets in query, modify from now on",
-        r"ok +nothing of this is left in the store",
+        r"ctl-a +now allows query, modify",
+        r"ok +the demo left nothing in the store",
     ):
-        assert re.search(fact, done.stdout), fact
-    assert "FAILED" not in done.stdout
-    assert "\x1b" not in done.stdout, "colours are for terminals"
-    assert len(re.findall(r"^ok ", done.stdout, re.MULTILINE)) == 13
-    nothing_left(tmp_path, set())
+        assert re.search(pattern, result.stdout), pattern
+    assert "FAILED" not in result.stdout
+    assert "\x1b" not in result.stdout, "colours are for terminals"
+    assert len(re.findall(r"^ok ", result.stdout, re.MULTILINE)) == 13
+    assert_nothing_left(tmp_path, set())
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -82,16 +82,16 @@ def test_interrupted_demo_leaves_nothing(tmp_path: Path, number: signal.Signals)
         _, err = demo.communicate(timeout=30)
     assert demo.returncode == 128 + number
     assert "Traceback" not in err
-    nothing_left(temporary, set())
+    assert_nothing_left(temporary, set())
     with connect(config) as client:
         assert client.list() == []
 
 
-def test_demo_with_settings_that_are_wrong(tmp_path: Path) -> None:
+def test_demo_with_invalid_settings_exits_with_78(tmp_path: Path) -> None:
     config = tmp_path / "distjob.yaml"
     config.write_text("nonsense: 1\n")
-    done = subprocess.run(
+    result = subprocess.run(
         [*DEMO, "--config", str(config)], capture_output=True, text=True, check=False
     )
-    assert (done.returncode, done.stdout) == (78, "")
-    assert done.stderr.count("\n") == 1
+    assert (result.returncode, result.stdout) == (78, "")
+    assert result.stderr.count("\n") == 1

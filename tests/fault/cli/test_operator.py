@@ -1,6 +1,6 @@
-"""What an operator does to the jobs of others, by the installed command, on real stores.
+"""Test the operator commands through the installed executable, on real stores.
 
-The jobs are those of a process of its own, which tells what becomes of them.
+A separate process holds the jobs, and reports what happens to them.
 """
 
 from __future__ import annotations
@@ -27,94 +27,99 @@ from distjob.config import load
 from support.leases import keep
 from support.plugins.processes import end, started
 
-PATIENCE = 30.0
+TIMEOUT = 30.0
 TTL = 20.0
-"""So long that nothing here can be due to its end."""
+"""Long enough that no session expires during a test."""
 COMMAND = str(Path(sys.executable).parent / "distjob")
-HOLDER = """
+HOLDER_SCRIPT = """
 import json, sys
 import distjob
 
-def tell(event, **facts):
-    print(json.dumps({"event": event, **facts}), flush=True)
+def emit(event, **data):
+    print(json.dumps({"event": event, **data}), flush=True)
 
-config, what = sys.argv[1:]
+config, mode = sys.argv[1:]
 with distjob.connect(config) as jobs:
-    if what == "modify":
+    if mode == "modify":
         lease = jobs.begin("vm", "modify", agent="modify", api="holder")
     else:
-        lease = jobs.begin_async("vm", "backup", on_owner_loss=what, api="holder")
+        lease = jobs.begin_async("vm", "backup", on_owner_loss=mode, api="holder")
         lease.set_phase("copying")
         lease.set_progress(3, 12, "GiB")
-        lease.on_abort(lambda request: tell("abort", reason=request.reason))
-    lease.on_lost(lambda: tell("lost"))
-    tell("held", token=lease.token)
+        lease.on_abort(lambda request: emit("abort", reason=request.reason))
+    lease.on_lost(lambda: emit("lost"))
+    emit("held", token=lease.token)
     for line in sys.stdin:
         try:
             getattr(lease, line.strip())()
-            tell(line.strip())
+            emit(line.strip())
         except distjob.DistjobError as error:
-            tell("error", kind=type(error).__name__, said=str(error))
+            emit("error", kind=type(error).__name__, message=str(error))
 """
 
 pytestmark = pytest.mark.timeout(180)
 
 
-def on(kind: str) -> pytest.MarkDecorator:
-    """Try a command on that store alone: all have passed the contract of clients, which it uses."""
+def on_store(kind: str) -> pytest.MarkDecorator:
+    """Run a test on one store only. The contract tests show that all stores behave alike."""
     return pytest.mark.parametrize("config", [kind], indirect=True)
 
 
 class Holder:
     """A process that holds a job on the VM ``vm``."""
 
-    def __init__(self, config: Path, what: str) -> None:
+    def __init__(self, config: Path, mode: str) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-c", HOLDER, str(config), what],
+            [sys.executable, "-c", HOLDER_SCRIPT, str(config), mode],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
         )
-        self._told: queue.Queue[dict[str, Any]] = queue.Queue()
+        self._events: queue.Queue[dict[str, Any]] = queue.Queue()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
-        self.token: int = self.hears("held")["token"]
+        self.token: int = self.expect("held")["token"]
 
     def _read(self) -> None:
         assert self.process.stdout
         for line in self.process.stdout:
-            self._told.put(json.loads(line))
+            self._events.put(json.loads(line))
 
-    def hears(self, event: str) -> dict[str, Any]:
-        """Its next word, which must be this."""
-        told = self._told.get(timeout=PATIENCE)
-        assert told["event"] == event, told
-        return told
+    def expect(self, event: str) -> dict[str, Any]:
+        """Return the process's next event, and assert that it has the given name."""
+        received = self._events.get(timeout=TIMEOUT)
+        assert received["event"] == event, received
+        return received
 
-    def says(self, what: str) -> None:
+    def call(self, method: str) -> None:
+        """Make the process call a method of its lease."""
         assert self.process.stdin
-        self.process.stdin.write(f"{what}\n")
+        self.process.stdin.write(f"{method}\n")
         self.process.stdin.flush()
 
     def close(self) -> None:
         self.process.kill()
-        self._reader.join(PATIENCE)
+        self._reader.join(TIMEOUT)
         end(self.process)
 
 
 @pytest.fixture
 def holder(config: Path) -> Iterator[Callable[[str], Holder]]:
-    """Starts a process that holds ``modify``, or a backup that is to ``release`` or ``orphan``."""
-    _with_ttl(config, TTL)
-    started: list[Holder] = []
+    """Return a function that starts a `Holder`.
 
-    def start(what: str) -> Holder:
-        started.append(Holder(config, what))
-        return started[-1]
+    The mode "modify" holds a modify job. "release" and "orphan" hold a backup job with that
+    ``on_owner_loss``.
+    """
+    _set_ttl(config, TTL)
+    holders: list[Holder] = []
+
+    def start(mode: str) -> Holder:
+        holders.append(Holder(config, mode))
+        return holders[-1]
 
     yield start
-    for one in started:
-        one.close()
+    for process in holders:
+        process.close()
 
 
 @pytest.fixture
@@ -123,16 +128,16 @@ def jobs(config: Path, holder: Any) -> Iterator[Client]:
         yield client
 
 
-def _with_ttl(config: Path, ttl: float) -> None:
+def _set_ttl(config: Path, ttl: float) -> None:
     settings = json.loads(config.read_text()) | {"session": {"ttl": ttl}}
     config.write_text(json.dumps(settings))
 
 
-def distjob(config: Path, *words: str, stdin: int = subprocess.DEVNULL) -> tuple[int, str, str]:
-    """Exit code, stdout, stderr."""
+def distjob(config: Path, *args: str, stdin: int = subprocess.DEVNULL) -> tuple[int, str, str]:
+    """Run the command, and return its exit code, stdout and stderr."""
     environment = os.environ | {"DISTJOB_CONFIG": str(config)}
-    done = subprocess.run(
-        [COMMAND, *words],
+    completed = subprocess.run(
+        [COMMAND, *args],
         stdin=stdin,
         env=environment,
         capture_output=True,
@@ -140,8 +145,8 @@ def distjob(config: Path, *words: str, stdin: int = subprocess.DEVNULL) -> tuple
         check=False,
         timeout=90,
     )
-    assert "Traceback" not in done.stderr, done.stderr
-    return done.returncode, done.stdout, done.stderr
+    assert "Traceback" not in completed.stderr, completed.stderr
+    return completed.returncode, completed.stdout, completed.stderr
 
 
 def rows(text: str) -> list[dict[str, str]]:
@@ -150,71 +155,71 @@ def rows(text: str) -> list[dict[str, str]]:
 
 
 def until(condition: Callable[[], object]) -> None:
-    deadline = clock.monotonic() + PATIENCE
+    deadline = clock.monotonic() + TIMEOUT
     pause = threading.Event()
     while not condition():
-        assert clock.monotonic() < deadline, "it did not come about"
+        assert clock.monotonic() < deadline, "timed out waiting for the condition"
         pause.wait(0.02)
 
 
 # -- ls -------------------------------------------------------------------------------------------
 
 
-@on("etcd")
-def test_ls(config: Path, holder: Any, jobs: Client) -> None:
-    there = f" in namespace {load(config).namespace!r}\n"
-    assert distjob(config, "ls") == (0, "", f"all VMs are idle{there}")
-    assert distjob(config, "ls", "--orphans") == (0, "", f"every async job has an owner{there}")
-    long = holder("orphan")
+@on_store("etcd")
+def test_ls_shows_jobs_of_other_processes(config: Path, holder: Any, jobs: Client) -> None:
+    location = f" in namespace {load(config).namespace!r}\n"
+    assert distjob(config, "ls") == (0, "", f"all VMs are idle{location}")
+    assert distjob(config, "ls", "--orphans") == (0, "", f"every async job has an owner{location}")
+    backup = holder("orphan")
     keep(jobs.begin("other\x1b[31m", "modify"))
     code, out, _ = distjob(config, "ls")
     assert code == 0
     [other, vm] = rows(out)
     assert (other["vm"], other["job"]) == ("other\\x1b[31m", "modify")
-    assert (vm["vm"], vm["job"], vm["token"]) == ("vm", "async backup", str(long.token))
+    assert (vm["vm"], vm["job"], vm["token"]) == ("vm", "async backup", str(backup.token))
     assert (vm["phase"], vm["progress"]) == ("copying", "3/12 GiB, 25%")
     assert (vm["session"], vm["left"], vm["on_owner_loss"]) == ("alive", "-", "orphan")
-    assert vm["pid"] == str(long.process.pid)
-    seen = json.loads(distjob(config, "ls", "--json")[1])["vms"]
-    assert [one["vm"] for one in seen] == ["other\x1b[31m", "vm"]
+    assert vm["pid"] == str(backup.process.pid)
+    listed = json.loads(distjob(config, "ls", "--json")[1])["vms"]
+    assert [item["vm"] for item in listed] == ["other\x1b[31m", "vm"]
 
 
-@on("redis")
-def test_ls_watches(config: Path, holder: Any) -> None:
+@on_store("redis")
+def test_ls_watch_prints_json_lines_until_sigint(config: Path, holder: Any) -> None:
     modify = holder("modify")
-    words = [COMMAND, "ls", "--watch", "0.1", "--json", "--config", str(config)]
-    with started(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as ls:
+    args = [COMMAND, "ls", "--watch", "0.1", "--json", "--config", str(config)]
+    with started(args, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as ls:
         assert ls.stdout
         assert ls.stderr
         first = json.loads(ls.stdout.readline())
-        assert [(one["vm"], len(one["holders"])) for one in first["vms"]] == [("vm", 2)]
-        modify.says("end")
-        modify.hears("end")
+        assert [(item["vm"], len(item["holders"])) for item in first["vms"]] == [("vm", 2)]
+        modify.call("end")
+        modify.expect("end")
         while json.loads(ls.stdout.readline())["vms"]:
             pass
         ls.send_signal(signal.SIGINT)
-        assert ls.wait(PATIENCE) == 0
+        assert ls.wait(TIMEOUT) == 0
         assert ls.stderr.read() == ""
 
 
 # -- abort ----------------------------------------------------------------------------------------
 
 
-@on("zookeeper")
+@on_store("zookeeper")
 @pytest.mark.second_tier
 def test_abort_reaches_the_owner_at_once(config: Path, holder: Any, jobs: Client) -> None:
     owner = holder("release")
     code, out, _ = distjob(config, "abort", "vm", "--reason", "disk full")
-    assert (code, owner.hears("abort")["reason"]) == (0, "disk full")
+    assert (code, owner.expect("abort")["reason"]) == (0, "disk full")
     assert f"async backup (token {owner.token})" in out
     assert "was asked to abort\n" in out
-    long = jobs.status("vm").long
-    assert long
-    assert long.abort
+    backup = jobs.status("vm").long
+    assert backup
+    assert backup.abort
     assert "by " in rows(distjob(config, "status", "vm")[1])[0]["abort"]
-    assert "was asked to abort before" in distjob(config, "abort", "vm")[1]
-    owner.says("end")
-    owner.hears("end")
+    assert "was already asked to abort" in distjob(config, "abort", "vm")[1]
+    owner.call("end")
+    owner.expect("end")
     code, _, err = distjob(config, "abort", "vm")
     assert (code, err) == (1, "distjob: VM 'vm': no async job runs: there is nothing to abort\n")
 
@@ -222,11 +227,11 @@ def test_abort_reaches_the_owner_at_once(config: Path, holder: Any, jobs: Client
 # -- evict ----------------------------------------------------------------------------------------
 
 
-@on("redis")
-def test_evict_lets_the_next_one_in(config: Path, holder: Any, jobs: Client) -> None:
+@on_store("redis")
+def test_evict_grants_the_job_to_the_next_waiter(config: Path, holder: Any, jobs: Client) -> None:
     old = holder("modify")
     with ThreadPoolExecutor(1) as pool:
-        call = pool.submit(jobs.begin, "vm", "modify", wait=PATIENCE)
+        call = pool.submit(jobs.begin, "vm", "modify", wait=TIMEOUT)
         until(lambda: jobs.status("vm").waiters)
         code, out, err = distjob(config, "evict", "vm", "--slot", "sync")
         assert code == 2
@@ -235,52 +240,52 @@ def test_evict_lets_the_next_one_in(config: Path, holder: Any, jobs: Client) -> 
         assert jobs.status("vm").waiters, "nothing was evicted"
 
         code, out, err = distjob(config, "-v", "evict", "vm", "--slot", "sync", "--yes")
-        new = call.result(PATIENCE)
+        new = call.result(TIMEOUT)
     assert code == 0
     assert f"pid {old.process.pid}" in out
     assert "evicted: modify + agent modify of" in out
-    assert out.count("evicted: ") == 1, "what waited was not meant, and not evicted"
-    facts = (f"token {old.token}", f"pid {old.process.pid}", "'vm'", "by force")
-    assert all(fact in err for fact in facts), "the log's warning"
-    old.hears("lost")
-    old.says("end")
-    refused = old.hears("error")
+    assert out.count("evicted: ") == 1, "the waiter must not be evicted"
+    fragments = (f"token {old.token}", f"pid {old.process.pid}", "'vm'", "by force")
+    assert all(fragment in err for fragment in fragments), "the log's warning"
+    old.expect("lost")
+    old.call("end")
+    refused = old.expect("error")
     assert refused["kind"] == "LeaseLost"
-    assert "by force" in refused["said"]
+    assert "by force" in refused["message"]
     assert new.token > old.token
     new.check()
     assert [job.token for job in jobs.status("vm").holders] == [new.token]
     new.end()
 
 
-@on("etcd")
+@on_store("etcd")
 def test_evict_stops_a_command_that_runs_under_the_job(config: Path, jobs: Client) -> None:
-    words = [COMMAND, "run", "vm", "--job", "modify", "--config", str(config), "--", "sleep", "60"]
-    with started(words, stderr=subprocess.PIPE, text=True) as run:
+    args = [COMMAND, "run", "vm", "--job", "modify", "--config", str(config), "--", "sleep", "60"]
+    with started(args, stderr=subprocess.PIPE, text=True) as run:
         assert run.stderr
-        until(lambda: _has_child(run.pid))
+        until(lambda: _command_started(run.pid))
         assert distjob(config, "evict", "vm", "--all", "--yes")[0] == 0
         with jobs.begin("vm", "modify") as lease:
-            code, err = run.wait(PATIENCE), run.stderr.read()
+            code, err = run.wait(TIMEOUT), run.stderr.read()
             lease.check()
     assert code == 70
     assert "is lost: stopping the command" in err
     assert "by force" in err
 
 
-@on("sqlite")
-def test_evict_asks_on_a_terminal(config: Path, holder: Any, jobs: Client) -> None:
+@on_store("sqlite")
+def test_evict_asks_for_confirmation_on_a_terminal(config: Path, holder: Any, jobs: Client) -> None:
     holder("release")
-    long = jobs.status("vm").long
-    assert long
+    backup = jobs.status("vm").long
+    assert backup
     for answer, code in (("n\n", 1), ("y\n", 0)):
         master, slave = pty.openpty()
         os.write(master, answer.encode())
-        told = distjob(config, "evict", "vm", "--ticket", long.ticket, stdin=slave)
+        result = distjob(config, "evict", "vm", "--ticket", backup.ticket, stdin=slave)
         os.close(slave)
         os.close(master)
-        assert told[0] == code, told
-        assert ("nothing was evicted" in told[2]) == (code == 1)
+        assert result[0] == code, result
+        assert ("nothing was evicted" in result[2]) == (code == 1)
         assert jobs.status("vm").idle == (code == 0)
     code, _, err = distjob(config, "evict", "vm", "--all", "--yes")
     assert (code, err) == (1, "distjob: VM 'vm': there is nothing to evict: the VM is idle\n")
@@ -288,59 +293,61 @@ def test_evict_asks_on_a_terminal(config: Path, holder: Any, jobs: Client) -> No
 
 # -- adopt and discard ----------------------------------------------------------------------------
 
-ADOPTS = "echo $DISTJOB_TOKEN $DISTJOB_FENCE $DISTJOB_PHASE $DISTJOB_PROGRESS $DISTJOB_ABORT; exit "
+PRINT_VARIABLES = (
+    "echo $DISTJOB_TOKEN $DISTJOB_FENCE $DISTJOB_PHASE $DISTJOB_PROGRESS $DISTJOB_ABORT; exit "
+)
 
 
-@on("redis")
+@on_store("redis")
 def test_adopt_runs_a_command_as_the_owner(config: Path, holder: Any, jobs: Client) -> None:
     old = holder("release")
     code, _, err = distjob(config, "adopt", "vm", "backup", "--", "true")
     assert code == 1
     assert "its owner lives" in err
-    old.says("detach")
-    old.hears("detach")
+    old.call("detach")
+    old.expect("detach")
     assert [row["left"] for row in rows(distjob(config, "ls", "--orphans")[1])] == ["detached"]
 
     tokens = [old.token]
-    for wish, said in ((3, "is detached again: the command's exit code is 3"), (0, "")):
+    for exit_code, message in ((3, "is detached again: the command exited with 3"), (0, "")):
         code, out, err = distjob(
-            config, "adopt", "vm", "backup", "--", "sh", "-c", f"{ADOPTS} {wish}"
+            config, "adopt", "vm", "backup", "--", "sh", "-c", f"{PRINT_VARIABLES} {exit_code}"
         )
-        assert code == wish
+        assert code == exit_code
         token, fence, *rest = out.split()
         assert rest == ["copying", "3"]
         assert Fence.parse(fence) == Fence((Slot.ASYNC,), *[int(token)] * 3)
         tokens.append(int(token))
-        assert said in err
-        assert jobs.status("vm").idle == (wish == 0)
+        assert message in err
+        assert jobs.status("vm").idle == (exit_code == 0)
     assert tokens == sorted(set(tokens))
 
 
-@on("sqlite")
-def test_adopt_that_is_ended_leaves_the_job(config: Path, holder: Any, jobs: Client) -> None:
+@on_store("sqlite")
+def test_sigterm_to_adopt_detaches_the_job_again(config: Path, holder: Any, jobs: Client) -> None:
     old = holder("release")
-    old.says("detach")
-    old.hears("detach")
-    words = [COMMAND, "adopt", "vm", "backup", "--config", str(config), "--", "sleep", "60"]
-    with started(words, stderr=subprocess.PIPE, text=True) as adopt:
+    old.call("detach")
+    old.expect("detach")
+    args = [COMMAND, "adopt", "vm", "backup", "--config", str(config), "--", "sleep", "60"]
+    with started(args, stderr=subprocess.PIPE, text=True) as adopt:
         assert adopt.stderr
-        until(lambda: (long := jobs.status("vm").long) and long.alive)
-        until(lambda: _has_child(adopt.pid))
+        until(lambda: (backup := jobs.status("vm").long) and backup.alive)
+        until(lambda: _command_started(adopt.pid))
         adopt.send_signal(signal.SIGTERM)
-        code, err = adopt.wait(PATIENCE), adopt.stderr.read()
+        code, err = adopt.wait(TIMEOUT), adopt.stderr.read()
     assert code == 143
     assert "is detached again" in err
-    long = jobs.status("vm").long
-    assert long
-    assert long.left == "detached"
+    backup = jobs.status("vm").long
+    assert backup
+    assert backup.left == "detached"
     code, out, _ = distjob(config, "discard", "vm")
     assert code == 0
     assert out.startswith("VM 'vm': discarded: async backup")
     assert jobs.status("vm").idle
 
 
-def _has_child(pid: int) -> bool:
-    """Whether the command itself runs: the child of its warden."""
+def _command_started(pid: int) -> bool:
+    """Return whether ``distjob run`` has a grandchild: the command, started by the watchdog."""
     parents = {}
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit():
@@ -350,12 +357,12 @@ def _has_child(pid: int) -> bool:
     return any(parents.get(parent) == pid for parent in parents.values())
 
 
-@on("zookeeper")
-def test_a_hold_outlives_its_process_and_its_session(config: Path, jobs: Client) -> None:
-    _with_ttl(config, 2.0)
+@on_store("zookeeper")
+def test_hold_outlives_its_process_and_its_session(config: Path, jobs: Client) -> None:
+    _set_ttl(config, 2.0)
     code, out, _ = distjob(config, "hold", "vm", "--reason", "new disk", "--until", "1h")
-    assert (code, out.startswith("VM 'vm' is held: new disk; until ")) == (0, True)
-    _with_ttl(config, TTL)
+    assert (code, out.startswith("VM 'vm' is on hold: \"new disk; until ")) == (0, True)
+    _set_ttl(config, TTL)
     code, _, err = distjob(config, "run", "vm", "--job", "modify", "--wait", "6s", "--", "true")
     assert code == 75
     assert "new disk" in err
@@ -365,9 +372,11 @@ def test_a_hold_outlives_its_process_and_its_session(config: Path, jobs: Client)
     assert distjob(config, "run", "vm", "--job", "modify", "--wait", "0", "--", "true")[0] == 0
 
 
-@on("etcd")
-def test_discard_of_what_a_killed_owner_left(config: Path, holder: Any, jobs: Client) -> None:
-    _with_ttl(config, 2.0)
+@on_store("etcd")
+def test_discard_ends_a_job_only_after_its_owner_died(
+    config: Path, holder: Any, jobs: Client
+) -> None:
+    _set_ttl(config, 2.0)
     owner = holder("orphan")
     code, _, err = distjob(config, "discard", "vm")
     assert code == 1
@@ -381,5 +390,5 @@ def test_discard_of_what_a_killed_owner_left(config: Path, holder: Any, jobs: Cl
     assert re.search(
         rf"discarded: async backup of .*pid {owner.process.pid}.*token {owner.token}", out
     )
-    assert err == "", "it is said once"
+    assert err == "", "the discarded job is reported only on stdout"
     assert jobs.list() == []

@@ -1,6 +1,7 @@
-"""`distjob run` is killed, stopped and cut off: its command must be gone before the job passes on.
+"""Test that the command of `distjob run` is gone before another controller gets the job.
 
-The last beat of a command must lie before the moment at which another controller got the job.
+The tests kill or freeze ``distjob run``, or make its store unavailable. The command's last
+heartbeat must precede the next grant.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from pathlib import Path
 import pytest
 
 from distjob import Fence, Slot, clock
-from support.run_command import TTL, Bench, ended
+from support.run_command import TTL, RunHarness, wait_for_exit
 
 
 def child_of(pid: int) -> int:
-    """The only child: a run's warden, or a warden's command."""
+    """Return the only child of a process: the watchdog of ``distjob run``, or its command."""
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit():
             with suppress(OSError):
@@ -31,7 +32,7 @@ def child_of(pid: int) -> int:
     raise AssertionError(f"process {pid} has no child")
 
 
-# -- in good order -----------------------------------------------------------------------------
+# -- normal operation --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -47,15 +48,18 @@ def child_of(pid: int) -> int:
         (("/",), 126),
     ],
 )
-def test_exit_code_is_the_commands(bench: Bench, command: tuple[str, ...], code: int) -> None:
-    assert ended(bench.run(*command))[0] == code
-    with bench.client() as client:
+def test_run_exits_with_the_code_of_the_command(
+    harness: RunHarness, command: tuple[str, ...], code: int
+) -> None:
+    assert wait_for_exit(harness.run(*command))[0] == code
+    with harness.client() as client:
         assert client.list() == []
 
 
-def test_a_command_that_is_quoted_as_one_word_is_told(bench: Bench) -> None:
-    code, _, said = ended(bench.run("echo hi && true"))
-    assert (code, said.endswith("leave out the quotes, or write sh -c '...'\n")) == (127, True)
+def test_command_quoted_as_one_argument_gets_a_hint(harness: RunHarness) -> None:
+    code, _, err = wait_for_exit(harness.run("echo hi && true"))
+    assert code == 127
+    assert err.endswith("remove the quotes around the command, or use sh -c '...'\n")
 
 
 @pytest.mark.parametrize(
@@ -66,17 +70,17 @@ def test_a_command_that_is_quoted_as_one_word_is_told(bench: Bench) -> None:
         (("sleep", "60"), "0.1", 70),
     ],
 )
-def test_exit_code_is_the_same_if_the_log_is_full(
-    bench: Bench, command: tuple[str, ...], hold: str, code: int
+def test_exit_code_is_unchanged_if_stderr_is_full(
+    harness: RunHarness, command: tuple[str, ...], hold: str, code: int
 ) -> None:
     into_a_full_disk = ("sh", "-c", 'exec "$@" 2> /dev/full', "sh")
     options = ("--job", "modify", "--hold", hold)
-    run = bench.run(*command, options=options, through=into_a_full_disk)
-    assert ended(run) == (code, "", "")
+    run = harness.run(*command, options=options, wrapper=into_a_full_disk)
+    assert wait_for_exit(run) == (code, "", "")
 
 
 @pytest.mark.parametrize(
-    ("options", "job", "own"),
+    ("options", "job", "slots"),
     [
         (("--job", "modify"), "modify", (Slot.SYNC,)),
         (("--job", "modify", "--agent", "query"), "modify + agent query", (Slot.SYNC, Slot.AGENT)),
@@ -84,61 +88,63 @@ def test_exit_code_is_the_same_if_the_log_is_full(
         (("--async", "migration out"), "async migration out", (Slot.ASYNC,)),
     ],
 )
-def test_environment(
-    bench: Bench,
+def test_environment_describes_the_job(
+    harness: RunHarness,
     options: tuple[str, ...],
     job: str,
-    own: tuple[Slot, ...],
+    slots: tuple[Slot, ...],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    of_an_adoption = {"DISTJOB_PHASE", "DISTJOB_PROGRESS", "DISTJOB_ABORT"}
-    for name in of_an_adoption:  # of another job, around this run
+    adopt_variables = {"DISTJOB_PHASE", "DISTJOB_PROGRESS", "DISTJOB_ABORT"}
+    for name in adopt_variables:  # as if set by an enclosing `distjob adopt`
         monkeypatch.setenv(name, "copied")
-    show = "import os, json; print(json.dumps(dict(os.environ)))"
-    code, out, err = ended(bench.run(sys.executable, "-c", show, options=options))
+    print_env = "import os, json; print(json.dumps(dict(os.environ)))"
+    code, out, err = wait_for_exit(harness.run(sys.executable, "-c", print_env, options=options))
     assert (code, err) == (0, "")
-    seen = json.loads(out)
-    assert not of_an_adoption & seen.keys()
-    assert (seen["DISTJOB_VM"], seen["DISTJOB_JOB"]) == ("vm", job)
-    token = int(seen["DISTJOB_TOKEN"])
-    assert Fence.parse(seen["DISTJOB_FENCE"]) == Fence(own, token, token, token)
-    with bench.client() as client, client.begin("vm", "modify") as lease:
+    env = json.loads(out)
+    assert not adopt_variables & env.keys()
+    assert (env["DISTJOB_VM"], env["DISTJOB_JOB"]) == ("vm", job)
+    token = int(env["DISTJOB_TOKEN"])
+    assert Fence.parse(env["DISTJOB_FENCE"]) == Fence(slots, token, token, token)
+    with harness.client() as client, client.begin("vm", "modify") as lease:
         assert 0 < token < lease.token
 
 
-def test_of_several_vms_all_are_held(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DISTJOB_FENCE", "of a run around this one")
-    both = ("a vm", "--job", "modify")
-    show = "import os, json; print(json.dumps(dict(os.environ))); input()"
-    run = bench.run(sys.executable, "-c", show, options=both, stdin=subprocess.PIPE)
+def test_run_on_several_vms_holds_all_or_none(
+    harness: RunHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DISTJOB_FENCE", "set by an enclosing run")
+    two_vms = ("a vm", "--job", "modify")
+    print_env = "import os, json; print(json.dumps(dict(os.environ))); input()"
+    run = harness.run(sys.executable, "-c", print_env, options=two_vms, stdin=subprocess.PIPE)
     assert run.stdout
     assert run.stdin
-    seen = json.loads(run.stdout.readline())
-    assert seen["DISTJOB_COUNT"] == "2"
-    assert "DISTJOB_FENCE" not in seen
-    with bench.client() as other:
-        for number, vm in enumerate(("vm", "a vm"), 1):  # as they are named, not as they are begun
+    env = json.loads(run.stdout.readline())
+    assert env["DISTJOB_COUNT"] == "2"
+    assert "DISTJOB_FENCE" not in env
+    with harness.client() as other:
+        for number, vm in enumerate(("vm", "a vm"), 1):  # argument order, not acquisition order
             [holder] = other.status(vm).holders
-            assert seen[f"DISTJOB_VM_{number}"] == vm
-            assert seen[f"DISTJOB_JOB_{number}"] == "modify"
-            assert seen[f"DISTJOB_TOKEN_{number}"] == str(holder.token)
-            assert Fence.parse(seen[f"DISTJOB_FENCE_{number}"]).token == holder.token
-        blocked = bench.run("echo", "ran", options=("b", *both[1:], "--wait", "0"))
-        code, out, err = ended(blocked)
+            assert env[f"DISTJOB_VM_{number}"] == vm
+            assert env[f"DISTJOB_JOB_{number}"] == "modify"
+            assert env[f"DISTJOB_TOKEN_{number}"] == str(holder.token)
+            assert Fence.parse(env[f"DISTJOB_FENCE_{number}"]).token == holder.token
+        blocked = harness.run("echo", "ran", options=("b", *two_vms[1:], "--wait", "0"))
+        code, out, err = wait_for_exit(blocked)
         assert (code, out) == (75, "")
         assert "VM 'vm': modify waited" in err
         assert "was given back: 'b'" in err
         run.stdin.write("\n")
-        assert ended(run)[0] == 0
+        assert wait_for_exit(run)[0] == 0
         assert other.list() == []
 
 
-def test_the_loss_of_one_of_several_ends_the_command(bench: Bench) -> None:
-    run = bench.run("sleep", "60", options=("other", "--job", "modify"))
-    with bench.client() as client:
-        bench.until(lambda: client.status("vm").holders)
+def test_losing_one_of_several_leases_stops_the_command(harness: RunHarness) -> None:
+    run = harness.run("sleep", "60", options=("other", "--job", "modify"))
+    with harness.client() as client:
+        harness.until(lambda: client.status("vm").holders)
         client.evict("vm", [client.status("vm").holders[0].ticket])
-        code, _, err = ended(run)
+        code, _, err = wait_for_exit(run)
         assert code == 70
         assert "VMs 'vm', 'other': one of the leases of modify is lost: stopping" in err
         assert "VM 'vm': the lease of modify" in err
@@ -146,137 +152,147 @@ def test_the_loss_of_one_of_several_ends_the_command(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("ignores", ["", "trap '' TERM; "], ids=["hangs", "ignores SIGTERM"])
-def test_a_command_that_hangs_is_stopped_and_its_job_ended(bench: Bench, ignores: str) -> None:
-    """By the job's end, not its loss: nobody has to wait for the session to end."""
+def test_hold_limit_stops_the_command_and_ends_the_job(harness: RunHarness, ignores: str) -> None:
+    """The job is ended rather than lost, so waiters need not wait for the session to expire."""
     script = f"{ignores}while :; do sleep 600; done"
-    hangs = bench.run("sh", "-c", script, options=("--job", "modify", "--hold", "0.5"))
-    code, _, err = ended(hangs)
+    run = harness.run("sh", "-c", script, options=("--job", "modify", "--hold", "0.5"))
+    code, _, err = wait_for_exit(run)
     assert code == 70
-    assert err == "distjob: the command has run for as long as --hold allows: stopping it\n"
-    with bench.client() as client:
+    assert err == "distjob: the command has reached the --hold limit: stopping it\n"
+    with harness.client() as client:
         assert client.list() == []
 
 
-def test_a_command_that_ends_in_time_is_left_alone(bench: Bench) -> None:
-    assert (
-        ended(bench.run("sh", "-c", "exit 3", options=("--agent", "query", "--hold", "1h")))[0] == 3
-    )
+def test_command_within_the_hold_limit_is_not_stopped(harness: RunHarness) -> None:
+    run = harness.run("sh", "-c", "exit 3", options=("--agent", "query", "--hold", "1h"))
+    assert wait_for_exit(run)[0] == 3
 
 
-def test_signals_and_descriptors_are_as_everywhere(bench: Bench) -> None:
-    """Except for one descriptor, which marks the command's processes as flock's lock file does."""
-    look = "grep -E '^Sig(Blk|Ign)' /proc/self/status; ls /proc/self/fd | wc -l"
-    one_more = f"exec 9</dev/null; {look}"
+def test_command_has_the_same_signals_and_descriptors_as_without_run(harness: RunHarness) -> None:
+    """One extra descriptor marks the command's processes, as flock's lock file does."""
+    inspect = "grep -E '^Sig(Blk|Ign)' /proc/self/status; ls /proc/self/fd | wc -l"
+    one_more = f"exec 9</dev/null; {inspect}"
     plain = subprocess.run(["sh", "-c", one_more], capture_output=True, text=True, check=True)
-    assert ended(bench.run("sh", "-c", look)) == (0, plain.stdout, "")
+    assert wait_for_exit(harness.run("sh", "-c", inspect)) == (0, plain.stdout, "")
 
 
 MANY_FILES = """
 import os, resource, sys
-most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 for number in range(3, 1100):
     os.dup2(0, number)
 os.execvp(sys.argv[1], sys.argv[1:])
 """
 
 
-def test_run_may_be_born_with_many_open_files(bench: Bench) -> None:
-    """A daemon may leave its files open to what it starts: new files have numbers above 1023."""
-    run = bench.run("echo", "ran", through=(sys.executable, "-c", MANY_FILES))
-    assert ended(run) == (0, "ran\n", "")
+def test_run_works_with_many_inherited_descriptors(harness: RunHarness) -> None:
+    """A parent may leak its open files. New descriptors then exceed select()'s limit of 1023."""
+    run = harness.run("echo", "ran", wrapper=(sys.executable, "-c", MANY_FILES))
+    assert wait_for_exit(run) == (0, "ran\n", "")
 
 
-def test_not_begun_in_time(bench: Bench) -> None:
-    with bench.client() as holder, holder.begin("vm", "modify", api="attach"):
-        run = bench.run("echo", "ran", options=("--job", "modify", "--wait", "0.2"))
-        code, out, err = ended(run)
+def test_wait_timeout_exits_with_75_without_running_the_command(harness: RunHarness) -> None:
+    with harness.client() as holder, holder.begin("vm", "modify", api="attach"):
+        run = harness.run("echo", "ran", options=("--job", "modify", "--wait", "0.2"))
+        code, out, err = wait_for_exit(run)
     assert (code, out) == (75, "")
     assert err.startswith("distjob: cannot acquire state change lock (held by monitor=attach)")
     assert err.count("\n") == 1
 
 
-def test_sigterm_while_waiting_withdraws(bench: Bench) -> None:
-    with bench.client() as holder, holder.begin("vm", "modify"):
-        run = bench.run("true")
-        bench.until(lambda: holder.status("vm").waiters)
+def test_sigterm_while_waiting_withdraws_the_request(harness: RunHarness) -> None:
+    with harness.client() as holder, holder.begin("vm", "modify"):
+        run = harness.run("true")
+        harness.until(lambda: holder.status("vm").waiters)
         run.send_signal(signal.SIGTERM)
-        assert ended(run)[0] == 143
+        assert wait_for_exit(run)[0] == 143
         assert not holder.status("vm").waiters
 
 
-def test_sigterm_reaches_the_command_and_then_the_job_is_ended(bench: Bench) -> None:
-    script = "trap 'echo told; exit 9' TERM; echo ready; while :; do sleep 0.01; done"
-    run = bench.run("sh", "-c", script)
+def test_sigterm_reaches_the_command_and_then_the_job_is_ended(harness: RunHarness) -> None:
+    script = "trap 'echo trapped; exit 9' TERM; echo ready; while :; do sleep 0.01; done"
+    run = harness.run("sh", "-c", script)
     assert run.stdout is not None
     assert run.stdout.readline() == "ready\n"
     run.send_signal(signal.SIGTERM)
-    assert ended(run)[:2] == (9, "told\n")
-    with bench.client() as client:
+    assert wait_for_exit(run)[:2] == (9, "trapped\n")
+    with harness.client() as client:
         assert client.list() == []
 
 
-def test_sigterm_ends_a_command_that_was_stopped(bench: Bench) -> None:
-    """Which would hold the job for ever."""
-    run = bench.run("sh", "-c", "echo $$; kill -STOP $$")
+def test_sigterm_ends_a_command_that_was_stopped(harness: RunHarness) -> None:
+    """Otherwise the stopped command would hold the job forever."""
+    run = harness.run("sh", "-c", "echo $$; kill -STOP $$")
     assert run.stdout
     command = Path("/proc", run.stdout.readline().strip(), "stat")
-    bench.until(lambda: ") T " in command.read_text())
+    harness.until(lambda: ") T " in command.read_text())
     run.terminate()
-    assert ended(run, 20)[0] == 143
+    assert wait_for_exit(run, 20)[0] == 143
 
 
-def test_lives_longer_than_the_ttl(bench: Bench) -> None:
-    run = bench.beating(1.5 * TTL)
-    assert ended(run) == (0, "", "")
-    moments = [moment for _, moment in bench.beats()]
-    assert moments[-1] - moments[0] >= 1.4 * TTL
+def test_command_can_run_longer_than_the_ttl(harness: RunHarness) -> None:
+    run = harness.start_heartbeat(1.5 * TTL)
+    assert wait_for_exit(run) == (0, "", "")
+    timestamps = [timestamp for _, timestamp in harness.heartbeats()]
+    assert timestamps[-1] - timestamps[0] >= 1.4 * TTL
 
 
-def test_what_a_killed_command_leaves_running_is_stopped(bench: Bench) -> None:
+def test_background_processes_of_a_killed_command_are_stopped(harness: RunHarness) -> None:
     script = '"$@" & read line; kill -KILL $$'
-    run = bench.run("sh", "-c", script, "sh", *bench.beat(60, "stubborn"), stdin=subprocess.PIPE)
-    bench.until(bench.beats)
-    code, _, err = ended(run)
+    run = harness.run(
+        "sh",
+        "-c",
+        script,
+        "sh",
+        *harness.heartbeat_command(60, "ignore-sigterm"),
+        stdin=subprocess.PIPE,
+    )
+    harness.until(harness.heartbeats)
+    code, _, err = wait_for_exit(run)
     finished = clock.monotonic()
     assert code == 137
-    assert "left running" in err
-    assert max(moment for _, moment in bench.beats()) < finished
+    assert "stopping the command's " in err
+    assert max(timestamp for _, timestamp in harness.heartbeats()) < finished
 
 
-def test_two_runs_never_overlap(bench: Bench) -> None:
-    runs = [bench.run(*bench.beat(0.15, name=f"beats-{n}")) for n in range(5)]
-    assert [ended(run)[0] for run in runs] == [0] * 5
+def test_two_runs_never_overlap(harness: RunHarness) -> None:
+    runs = [harness.run(*harness.heartbeat_command(0.15, name=f"beats-{n}")) for n in range(5)]
+    assert [wait_for_exit(run)[0] for run in runs] == [0] * 5
     spans = []
     for n in range(5):
-        moments = [moment for _, moment in bench.beats(f"beats-{n}")]
-        spans.append((moments[0], moments[-1]))
+        timestamps = [timestamp for _, timestamp in harness.heartbeats(f"beats-{n}")]
+        spans.append((timestamps[0], timestamps[-1]))
     spans.sort()
     assert all(before[1] < after[0] for before, after in pairwise(spans))
 
 
-# -- killed, stopped, cut off ------------------------------------------------------------------
+# -- kills, freezes and store failures ---------------------------------------------------------
 
 
-@pytest.mark.parametrize("how", [(), ("stubborn",), ("daemon", "stubborn")], ids=repr)
-def test_run_is_killed(bench: Bench, how: tuple[str, ...]) -> None:
-    run = bench.beating(60, *how)
+@pytest.mark.parametrize("modes", [(), ("ignore-sigterm",), ("daemon", "ignore-sigterm")], ids=repr)
+def test_command_stops_before_the_next_grant_if_run_is_killed(
+    harness: RunHarness, modes: tuple[str, ...]
+) -> None:
+    run = harness.start_heartbeat(60, *modes)
     run.kill()
     killed = clock.monotonic()
-    assert bench.passes_on_after() < killed + TTL + 1
-    if not how:  # told at once, not only when the lease runs out
-        assert bench.beats()[-1][1] < killed + 0.4 * TTL
+    assert harness.take_over_job() < killed + TTL + 1
+    if not modes:  # SIGTERM is sent immediately, not only near the deadline
+        assert harness.heartbeats()[-1][1] < killed + 0.4 * TTL
 
 
-@pytest.mark.parametrize("how", [(), ("stubborn",), ("daemon", "stubborn")], ids=repr)
-def test_run_is_stopped_beyond_its_ttl(bench: Bench, how: tuple[str, ...]) -> None:
-    run = bench.beating(60, *how)
+@pytest.mark.parametrize("modes", [(), ("ignore-sigterm",), ("daemon", "ignore-sigterm")], ids=repr)
+def test_command_stops_before_the_next_grant_if_run_is_frozen(
+    harness: RunHarness, modes: tuple[str, ...]
+) -> None:
+    run = harness.start_heartbeat(60, *modes)
     os.killpg(run.pid, signal.SIGSTOP)  # its whole group, as a shell would
     stopped = clock.monotonic()
-    assert bench.passes_on_after() < stopped + TTL + 1
-    with bench.client() as other, other.begin("vm", "modify") as lease:
+    assert harness.take_over_job() < stopped + TTL + 1
+    with harness.client() as other, other.begin("vm", "modify") as lease:
         os.killpg(run.pid, signal.SIGCONT)
-        code, _, err = ended(run)
+        code, _, err = wait_for_exit(run)
         assert not lease.lost
     assert code == 70
     assert "the command was stopped in time" in err
@@ -284,52 +300,54 @@ def test_run_is_stopped_beyond_its_ttl(bench: Bench, how: tuple[str, ...]) -> No
     assert "Traceback" not in err
 
 
-@pytest.mark.parametrize("how", ["deleted", "replaced"])
-def test_store_is_cut_off(bench: Bench, how: str) -> None:
-    run = bench.beating(60, "stubborn")
-    if how == "replaced":
-        (bench.folder / "other").write_bytes(b"")
-        (bench.folder / "other").replace(bench.database)
+@pytest.mark.parametrize("fault", ["deleted", "replaced"])
+def test_command_stops_before_the_deadline_if_the_store_fails(
+    harness: RunHarness, fault: str
+) -> None:
+    run = harness.start_heartbeat(60, "ignore-sigterm")
+    if fault == "replaced":
+        (harness.folder / "other").write_bytes(b"")
+        (harness.folder / "other").replace(harness.database)
     else:
-        bench.database.rename(bench.folder / "away")
-    cut = clock.monotonic()
-    code, _, err = ended(run)
+        harness.database.rename(harness.folder / "away")
+    failed_at = clock.monotonic()
+    code, _, err = wait_for_exit(run)
     assert code == 70
     assert "was not renewed in time" in err
     assert "Traceback" not in err
-    last = max(moment for _, moment in bench.beats())
-    assert last < cut + 0.9 * TTL, "the local deadline, had it been renewed at the very last moment"
-    assert clock.monotonic() < cut + 2 * TTL + 2
+    last = max(timestamp for _, timestamp in harness.heartbeats())
+    assert last < failed_at + 0.9 * TTL, "the command outlived the latest possible local deadline"
+    assert clock.monotonic() < failed_at + 2 * TTL + 2
 
 
-def test_warden_is_killed(bench: Bench) -> None:
-    run = bench.beating(60, "daemon", "stubborn")
+def test_command_is_killed_if_the_watchdog_is_killed(harness: RunHarness) -> None:
+    run = harness.start_heartbeat(60, "daemon", "ignore-sigterm")
     os.kill(child_of(run.pid), signal.SIGKILL)
-    code, _, err = ended(run)
+    code, _, err = wait_for_exit(run)
     finished = clock.monotonic()
     assert code == 70
-    assert "warden was killed" in err
-    bench.pause.wait(0.05)
-    assert max(moment for _, moment in bench.beats()) < finished
-    with bench.client() as client:
+    assert "watchdog process was killed" in err
+    harness.pause.wait(0.05)
+    assert max(timestamp for _, timestamp in harness.heartbeats()) < finished
+    with harness.client() as client:
         assert client.list() == []
 
 
-def test_warden_is_stopped_and_then_run_is_killed(bench: Bench) -> None:
-    run = bench.beating(60, "stubborn")
+def test_frozen_watchdog_wakes_and_stops_the_command_if_run_is_killed(harness: RunHarness) -> None:
+    run = harness.start_heartbeat(60, "ignore-sigterm")
     os.kill(child_of(run.pid), signal.SIGSTOP)
     run.kill()
-    bench.passes_on_after()
+    harness.take_over_job()
 
 
-def test_nobody_is_told_that_it_was_in_time_if_it_was_not(bench: Bench) -> None:
-    run = bench.beating(60)
-    warden = child_of(run.pid)
-    for pid in (run.pid, warden):  # nobody is left to stop the command
+def test_command_stopped_after_the_deadline_is_reported_as_too_late(harness: RunHarness) -> None:
+    run = harness.start_heartbeat(60)
+    watchdog = child_of(run.pid)
+    for pid in (run.pid, watchdog):  # now no process can stop the command
         os.kill(pid, signal.SIGSTOP)
-    with bench.client() as other, other.begin("vm", "modify", wait=20):
-        for pid in (run.pid, warden):
+    with harness.client() as other, other.begin("vm", "modify", wait=20):
+        for pid in (run.pid, watchdog):
             os.kill(pid, signal.SIGCONT)
-        code, _, err = ended(run)
+        code, _, err = wait_for_exit(run)
     assert code == 70
     assert "TOO LATE" in err

@@ -1,4 +1,4 @@
-"""`distjob run` in the place of flock and timeout: scripts work, and exit code 0 means success."""
+"""Test `distjob run` as a replacement for flock and timeout in scripts."""
 
 from __future__ import annotations
 
@@ -14,24 +14,27 @@ from contextlib import closing
 import pytest
 
 from distjob import clock
-from support.run_command import DISTJOB, PATIENCE, Bench, ended
+from support.run_command import DISTJOB, TIMEOUT, RunHarness, wait_for_exit
 
-TRAPS = "trap 'echo cleaned; exit 0' TERM; echo ready; while :; do sleep 0.01; done 2> /dev/null"
+CLEANS_UP_ON_SIGTERM = (
+    "trap 'echo cleaned; exit 0' TERM; echo ready; while :; do sleep 0.01; done 2> /dev/null"
+)
 
 
 @pytest.fixture(autouse=True)
-def long_ttl(bench: Bench) -> None:
+def long_ttl(harness: RunHarness) -> None:
     """No renewal is due during a test, so a notification cannot depend on one."""
-    set_ttl(bench, 3000)
+    set_ttl(harness, 3000)
 
 
-def set_ttl(bench: Bench, ttl: float) -> None:
-    settings = json.loads(bench.config.read_text())
-    bench.config.write_text(json.dumps(settings | {"session": {"ttl": ttl}}))
+def set_ttl(harness: RunHarness, ttl: float) -> None:
+    settings = json.loads(harness.config.read_text())
+    harness.config.write_text(json.dumps(settings | {"session": {"ttl": ttl}}))
 
 
-def ready(bench: Bench, script: str, *options: str) -> subprocess.Popen[str]:
-    run = bench.run("sh", "-c", script, options=options, stdin=subprocess.PIPE)
+def start_script(harness: RunHarness, script: str, *options: str) -> subprocess.Popen[str]:
+    """Run a shell script under `distjob run`, and wait until it prints "ready"."""
+    run = harness.run("sh", "-c", script, options=options, stdin=subprocess.PIPE)
     assert run.stdout.readline() == "ready\n"
     return run
 
@@ -39,57 +42,59 @@ def ready(bench: Bench, script: str, *options: str) -> subprocess.Popen[str]:
 # -- eviction and abort ---------------------------------------------------------------------------
 
 
-def test_eviction_stops_the_command_before_the_next_renewal(bench: Bench) -> None:
-    run = ready(bench, "echo ready; exec sleep 600", "--job", "modify")
-    with bench.client() as operator:
+def test_eviction_stops_the_command_before_the_next_renewal(harness: RunHarness) -> None:
+    run = start_script(harness, "echo ready; exec sleep 600", "--job", "modify")
+    with harness.client() as operator:
         operator.evict("vm", [operator.status("vm").holders[0].ticket])
-    code, _, err = ended(run)
+    code, _, err = wait_for_exit(run)
     assert code == 70
     assert "by force" in err
 
 
-def test_loss_that_shows_only_at_the_end_is_no_success(bench: Bench) -> None:
-    run = ready(bench, "echo ready; cat", "--job", "modify")
-    with closing(sqlite3.connect(bench.database)) as database, database:
+def test_loss_detected_only_at_the_end_exits_with_70(harness: RunHarness) -> None:
+    run = start_script(harness, "echo ready; cat", "--job", "modify")
+    with closing(sqlite3.connect(harness.database)) as database, database:
         database.execute("DELETE FROM record")  # the holder gets no notification
-    code, _, err = ended(run)
+    code, _, err = wait_for_exit(run)
     assert code == 70
     assert "the command exited with 0, but the job may have been lost" in err
 
 
 @pytest.mark.parametrize("vms", [(), ("other",)], ids=["one VM", "two VMs"])
-def test_abort_stops_the_command_and_ends_the_job(bench: Bench, vms: tuple[str, ...]) -> None:
-    run = ready(bench, TRAPS, *vms, "--async", "backup")
-    with bench.client() as operator:
+def test_abort_stops_the_command_and_ends_the_job(
+    harness: RunHarness, vms: tuple[str, ...]
+) -> None:
+    run = start_script(harness, CLEANS_UP_ON_SIGTERM, *vms, "--async", "backup")
+    with harness.client() as operator:
         operator.abort("vm", reason="the target is full")
-        code, out, err = ended(run)
+        code, out, err = wait_for_exit(run)
         assert operator.list() == []
     assert (code, out) == (70, "cleaned\n")
     assert "to abort (the target is full): stopping the command" in err
 
 
-def test_kill_after_ends_a_command_that_ignores_an_abort(bench: Bench) -> None:
+def test_kill_after_ends_a_command_that_ignores_an_abort(harness: RunHarness) -> None:
     script = "trap '' TERM; echo ready; exec sleep 600"
-    run = ready(bench, script, "--async", "backup", "--kill-after", "0.05")
-    with bench.client() as operator:
+    run = start_script(harness, script, "--async", "backup", "--kill-after", "0.05")
+    with harness.client() as operator:
         operator.abort("vm")
-    assert ended(run)[0] == 70
+    assert wait_for_exit(run)[0] == 70
 
 
 @pytest.mark.parametrize(("when", "code"), [("before", 0), ("during", 70)])
-def test_adopt_is_stopped_only_by_a_new_abort(bench: Bench, when: str, code: int) -> None:
+def test_adopt_is_stopped_only_by_a_new_abort(harness: RunHarness, when: str, code: int) -> None:
     script = 'echo ready; [ -n "$DISTJOB_ABORT" ] && exec sleep 0.3; exec sleep 600'
-    words = [*DISTJOB, "adopt", "vm", "backup", "--config", str(bench.config), "--"]
-    with bench.client() as operator:
+    args = [*DISTJOB, "adopt", "vm", "backup", "--config", str(harness.config), "--"]
+    with harness.client() as operator:
         operator.begin_async("vm", "backup").detach()
         if when == "before":
             operator.abort("vm")
-        adopt = subprocess.Popen([*words, "sh", "-c", script], stdout=subprocess.PIPE, text=True)
-        bench.running.append(adopt)
+        adopt = subprocess.Popen([*args, "sh", "-c", script], stdout=subprocess.PIPE, text=True)
+        harness.running.append(adopt)
         assert adopt.stdout.readline() == "ready\n"
         if when == "during":
             operator.abort("vm")
-        assert ended(adopt)[0] == code
+        assert wait_for_exit(adopt)[0] == code
         assert operator.status("vm").idle == (code == 0)
 
 
@@ -97,69 +102,75 @@ def test_adopt_is_stopped_only_by_a_new_abort(bench: Bench, when: str, code: int
 
 
 @pytest.mark.parametrize("detach", ["", "setsid"])
-def test_job_is_held_until_background_work_is_done(bench: Bench, detach: str) -> None:
+def test_job_is_held_until_background_work_is_done(harness: RunHarness, detach: str) -> None:
     script = f"exec 3<&0; {detach} sh -c 'cat <&3; echo written' & echo ready"
-    run = ready(bench, script, "--job", "modify")
+    run = start_script(harness, script, "--job", "modify")
     assert "--leave-running" in run.stderr.readline()
-    with bench.client() as other:
+    with harness.client() as other:
         assert other.try_begin("vm", "modify") is None
-    assert ended(run) == (0, "written\n", "")
+    assert wait_for_exit(run) == (0, "written\n", "")
 
 
 @pytest.mark.parametrize("own_session", [True, False])
-def test_process_without_inherited_files_is_awaited_unless_it_left_the_session(bench, own_session):
+def test_process_without_inherited_files_is_awaited_unless_it_left_the_session(
+    harness, own_session
+):
     child = f"['sh', '-c', 'cat; echo done'], close_fds=True, start_new_session={own_session}"
     program = f"import subprocess; subprocess.Popen({child}); print('ready')"
-    run = ready(bench, shlex.join([sys.executable, "-c", program]), "--job", "modify")
+    run = start_script(harness, shlex.join([sys.executable, "-c", program]), "--job", "modify")
     if own_session:
-        assert run.wait(PATIENCE) == 0
+        assert run.wait(TIMEOUT) == 0
     else:
         assert "--leave-running" in run.stderr.readline()
-    with bench.client() as other:
+    with harness.client() as other:
         assert other.status("vm").idle == own_session
-    assert ended(run) == (0, "done\n", "")
+    assert wait_for_exit(run) == (0, "done\n", "")
 
 
-def test_signal_that_stops_background_work_is_no_success(bench: Bench) -> None:
-    run = ready(bench, "sleep 600 & echo ready", "--job", "modify")
+def test_sigterm_during_background_work_exits_with_70(harness: RunHarness) -> None:
+    run = start_script(harness, "sleep 600 & echo ready", "--job", "modify")
     assert "background" in run.stderr.readline()
     run.send_signal(signal.SIGTERM)
-    assert ended(run)[0] == 70
+    assert wait_for_exit(run)[0] == 70
 
 
-def test_hold_also_limits_background_work(bench: Bench) -> None:
-    run = bench.run("sh", "-c", "sleep 600 &", options=("--job", "modify", "--hold", "0.2"))
-    assert ended(run)[0] == 70
+def test_hold_also_limits_background_work(harness: RunHarness) -> None:
+    run = harness.run("sh", "-c", "sleep 600 &", options=("--job", "modify", "--hold", "0.2"))
+    assert wait_for_exit(run)[0] == 70
 
 
-def test_leave_running_ends_the_job_and_keeps_the_daemon(bench: Bench) -> None:
+def test_leave_running_ends_the_job_and_keeps_the_daemon(harness: RunHarness) -> None:
     script = "exec 3<&0; setsid sh -c 'cat <&3; echo survived' & echo ready"
-    run = ready(bench, script, "--job", "modify", "--leave-running")
-    assert run.wait(PATIENCE) == 0
-    with bench.client() as other:
+    run = start_script(harness, script, "--job", "modify", "--leave-running")
+    assert run.wait(TIMEOUT) == 0
+    with harness.client() as other:
         assert other.list() == []
-    assert ended(run) == (0, "survived\n", "")
+    assert wait_for_exit(run) == (0, "survived\n", "")
 
 
-# -- what the command inherits --------------------------------------------------------------------
+# -- inherited files and environment --------------------------------------------------------------
 
 
-def test_command_inherits_open_files(bench: Bench) -> None:
-    through = ("sh", "-c", 'exec "$@" 7>&1', "sh")
-    assert ended(bench.run("sh", "-c", "echo seven >&7", through=through)) == (0, "seven\n", "")
+def test_command_inherits_open_files(harness: RunHarness) -> None:
+    wrapper = ("sh", "-c", 'exec "$@" 7>&1', "sh")
+    assert wait_for_exit(harness.run("sh", "-c", "echo seven >&7", wrapper=wrapper)) == (
+        0,
+        "seven\n",
+        "",
+    )
 
 
-def test_script_without_an_interpreter_line_runs_in_sh(bench: Bench) -> None:
-    script = bench.folder / "script"
+def test_script_without_an_interpreter_line_runs_in_sh(harness: RunHarness) -> None:
+    script = harness.folder / "script"
     script.write_text('echo "$1"\n')
     script.chmod(0o755)
-    assert ended(bench.run(str(script), "a b")) == (0, "a b\n", "")
+    assert wait_for_exit(harness.run(str(script), "a b")) == (0, "a b\n", "")
 
 
 @pytest.mark.parametrize("locale", [(), ("LC_CTYPE=C",)], ids=["unset", "C"])
-def test_command_keeps_the_c_locale(bench: Bench, locale: tuple[str, ...]) -> None:
-    through = ("env", "-i", f"PATH={os.environ['PATH']}", *locale)
-    _, out, _ = ended(bench.run("env", through=through))
+def test_command_keeps_the_c_locale(harness: RunHarness, locale: tuple[str, ...]) -> None:
+    wrapper = ("env", "-i", f"PATH={os.environ['PATH']}", *locale)
+    _, out, _ = wait_for_exit(harness.run("env", wrapper=wrapper))
     assert tuple(line for line in out.splitlines() if line.startswith("LC_")) == locale
 
 
@@ -167,27 +178,27 @@ def test_command_keeps_the_c_locale(bench: Bench, locale: tuple[str, ...]) -> No
 
 
 @pytest.mark.long
-def test_command_survives_an_outage_that_begins_just_before_a_renewal(bench: Bench) -> None:
+def test_command_survives_an_outage_that_begins_just_before_a_renewal(harness: RunHarness) -> None:
     ttl = 20
-    set_ttl(bench, ttl)
-    run = ready(bench, "echo ready; cat", "--job", "modify")
-    with closing(sqlite3.connect(bench.database, isolation_level=None)) as database:
+    set_ttl(harness, ttl)
+    run = start_script(harness, "echo ready; cat", "--job", "modify")
+    with closing(sqlite3.connect(harness.database, isolation_level=None)) as database:
 
         def expires() -> float:
             return database.execute("SELECT deadline FROM session").fetchone()[0]
 
-        bench.pause.wait(expires() - 0.71 * ttl - clock.monotonic())
+        harness.pause.wait(expires() - 0.71 * ttl - clock.monotonic())
         database.execute("BEGIN IMMEDIATE")
         before = expires()
-        bench.pause.wait(0.45 * ttl)
+        harness.pause.wait(0.45 * ttl)
         database.execute("ROLLBACK")
-        bench.until(lambda: run.poll() is not None or expires() > before)
-    assert ended(run)[0] == 0
+        harness.until(lambda: run.poll() is not None or expires() > before)
+    assert wait_for_exit(run)[0] == 0
 
 
 @pytest.mark.long
-def test_end_that_the_store_does_not_confirm_is_no_success(bench: Bench) -> None:
-    set_ttl(bench, 6)
-    run = ready(bench, "echo ready; cat", "--job", "modify")
-    bench.database.rename(bench.folder / "away")
-    assert ended(run)[0] == 70
+def test_unconfirmed_end_exits_with_70(harness: RunHarness) -> None:
+    set_ttl(harness, 6)
+    run = start_script(harness, "echo ready; cat", "--job", "modify")
+    harness.database.rename(harness.folder / "away")
+    assert wait_for_exit(run)[0] == 70

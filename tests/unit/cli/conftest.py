@@ -1,4 +1,4 @@
-"""A store for the commands, by its settings file."""
+"""Fixtures for the command's tests: a settings file for an SQLite store, and a client of it."""
 
 from __future__ import annotations
 
@@ -19,5 +19,5 @@ def config(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def client(config: Path) -> Iterator[Client]:
-    with connect(config) as made:
-        yield made
+    with connect(config) as connected:
+        yield connected

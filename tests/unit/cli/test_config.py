@@ -1,4 +1,4 @@
-"""`distjob config`: settings are checked and shown, and secrets are not."""
+"""Tests of `distjob config`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.cli import invoke
 ROOT = Path(__file__).parents[3]
 
 
-def test_config_check_prints_what_is_in_force(config: Path, tmp_path: Path) -> None:
+def test_check_prints_effective_settings_without_connecting(config: Path, tmp_path: Path) -> None:
     result = invoke("config", "check", config)
     assert result.exit_code == 0
     assert "namespace: default" in result.output
@@ -27,15 +27,17 @@ def test_config_check_prints_what_is_in_force(config: Path, tmp_path: Path) -> N
     assert not (tmp_path / "jobs.db").exists(), "checked without --connect"
 
 
-def test_config_check_reaches_the_store(config: Path, tmp_path: Path) -> None:
+def test_check_with_connect_prints_the_guarantees(config: Path, tmp_path: Path) -> None:
     result = invoke("config", "check", "--connect", config)
     assert result.exit_code == 0
-    told = "# reached sqlite: it promises: clients of this host, survives a restart, no fail-over"
-    assert result.output.splitlines()[-1] == told
+    expected = (
+        "# reached sqlite: guarantees: shared within this host, survives a restart, no failover"
+    )
+    assert result.output.splitlines()[-1] == expected
     assert (tmp_path / "jobs.db").exists()
 
 
-def test_config_check_hides_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_hides_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REDIS_SECRET", "hunter2")
     path = tmp_path / "distjob.yaml"
     path.write_text('backend: redis\nredis: {url: "redis://me:${REDIS_SECRET}@localhost/0"}\n')
@@ -45,7 +47,7 @@ def test_config_check_hides_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert "localhost" in result.output
 
 
-def test_config_check_names_the_one_error(tmp_path: Path) -> None:
+def test_check_reports_an_error_with_file_line_and_key(tmp_path: Path) -> None:
     path = tmp_path / "distjob.yaml"
     path.write_text("job:\n  wiat: 3\n")
     result = invoke("config", "check", path)
@@ -54,7 +56,7 @@ def test_config_check_names_the_one_error(tmp_path: Path) -> None:
     assert result.stderr.count("\n") == 1
 
 
-def test_config_schema_is_json() -> None:
+def test_schema_lists_the_top_level_keys() -> None:
     schema = json.loads(invoke("config", "schema").output)
     assert {"namespace", "job", "session", "backend", "sqlite"} <= set(schema["properties"])
 
@@ -64,7 +66,7 @@ def test_config_schema_is_json() -> None:
     sorted((ROOT / "deploy").rglob("*distjob.yaml")),
     ids=lambda file: f"{file.parent.name}-{file.name}",
 )
-def test_config_check_prints_what_means_the_same(
+def test_check_output_loads_to_the_same_settings(
     file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in re.findall(r"\$\{(\w+)\}", file.read_text()):
@@ -74,25 +76,23 @@ def test_config_check_prints_what_means_the_same(
     plain.write_text(text)
     result = invoke("config", "check", plain)
     assert result.exit_code == 0, result.output
-    again = tmp_path / "again.yaml"
-    again.write_text(result.output)
-    assert load(again) == load(plain)
+    dumped = tmp_path / "again.yaml"
+    dumped.write_text(result.output)
+    assert load(dumped) == load(plain)
 
 
-def test_secrets_are_left_out_of_what_is_pasted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_yaml_dump_hides_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PASS", "hunter2")
     (tmp_path / "word").write_text("hunter3")
     base = {"backend": "redis", "redis": {}}
-    for url, shown in (
+    for url, expected in (
         ("redis://me:hunter1@h/0", 'url: "redis://me:***@h/0"  # put back what *** stands for'),
         ("redis://me:${PASS}@h/0", 'url: "redis://me:${PASS}@h/0"'),
     ):
-        told = as_yaml(load(base | {"redis": {"url": url}}))
-        assert shown in told
-        assert "hunter" not in told
-    told = as_yaml(
+        output = as_yaml(load(base | {"redis": {"url": url}}))
+        assert expected in output
+        assert "hunter" not in output
+    output = as_yaml(
         load(
             {
                 "backend": "etcd",
@@ -100,28 +100,28 @@ def test_secrets_are_left_out_of_what_is_pasted(
             }
         )
     )
-    assert "  # password: ***  # a secret, or from a file: put it back" in told
-    assert "hunter" not in told
+    assert "  # password: ***  # a secret, or from a file: put it back" in output
+    assert "hunter" not in output
 
 
-def test_config_check_without_a_file_checks_what_is_in_force(
+def test_check_without_a_file_uses_distjob_config(
     config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DISTJOB_CONFIG", str(config))
-    told = invoke("config", "check").output
-    assert told.startswith(f"# checked: {config}\n")
-    assert str(tmp_path / "jobs.db") in told
+    output = invoke("config", "check").output
+    assert output.startswith(f"# checked: {config}\n")
+    assert str(tmp_path / "jobs.db") in output
 
 
-def test_the_table_of_promises_fits_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    from distjob.cli import table as drawing
+def test_guarantees_table_fits_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    from distjob.cli import table
     from distjob.config.guarantees_table import cells
 
     rows = cells()
     for width in (80, 140, 300):
         console = Console(width=width, record=True, file=io.StringIO())
-        monkeypatch.setattr(drawing, "Console", lambda console=console: console)
-        drawing.turned(rows)
+        monkeypatch.setattr(table, "Console", lambda console=console: console)
+        table.print_transposed(rows)
         text = console.export_text()
         assert max(map(len, text.splitlines())) <= width
         assert "…" not in text

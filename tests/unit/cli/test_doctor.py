@@ -1,4 +1,4 @@
-"""`distjob doctor`: what it says of a good store, of a bad one, and of none."""
+"""Tests of `distjob doctor` on healthy, unsafe and unusable stores."""
 
 from __future__ import annotations
 
@@ -30,29 +30,29 @@ def config(folder: Path, tmp_path: Path) -> Path:
     return file
 
 
-def test_a_good_store(config: Path) -> None:
+def test_healthy_store_has_only_ok_findings(config: Path) -> None:
     result = doctor("--config", config, "--strict")
     assert result.exit_code == 0, result.output
     lines = result.stdout.splitlines()
     assert all(line.startswith("ok ") for line in lines)
-    for said in ("round trip", "clients of this host", "began a job", "the next one", "SQLite"):
-        assert said in result.stdout
+    for expected in ("round trip", "within this host", "began a job", "a waiter got", "SQLite"):
+        assert expected in result.stdout
 
 
-def test_it_leaves_nothing_behind(config: Path) -> None:
+def test_doctor_leaves_no_records(config: Path) -> None:
     doctor("--config", config)
     store = open_backend(load(config))
     assert list(store.scan()) == []
     store.close()
 
 
-def test_as_json(config: Path) -> None:
-    found = json.loads(doctor("--config", config, "--json").stdout)["findings"]
-    assert {finding["level"] for finding in found} == {"ok"}
-    assert all(finding["what"] for finding in found)
+def test_json_output_lists_the_findings(config: Path) -> None:
+    findings = json.loads(doctor("--config", config, "--json").stdout)["findings"]
+    assert {finding["level"] for finding in findings} == {"ok"}
+    assert all(finding["what"] for finding in findings)
 
 
-def test_a_dangerous_one(config: Path, folder: Path) -> None:
+def test_world_writable_folder_is_a_danger(config: Path, folder: Path) -> None:
     folder.chmod(0o777)
     result = doctor("--config", config)
     assert result.exit_code == 1
@@ -60,29 +60,29 @@ def test_a_dangerous_one(config: Path, folder: Path) -> None:
     assert "-> chmod o-w" in result.stdout
 
 
-def test_one_that_cannot_be_used(config: Path, folder: Path) -> None:
+def test_file_that_is_not_a_database_exits_with_78(config: Path, folder: Path) -> None:
     (folder / "jobs.db").write_text("this is no database, but something that somebody wrote")
     result = doctor("--config", config)
     assert result.exit_code == 78
     assert "DANGER" in result.stdout
 
 
-def test_a_wrong_settings_file(config: Path) -> None:
+def test_invalid_settings_exit_with_78(config: Path) -> None:
     config.write_text("sqlite: {pth: x}\n")
     result = doctor("--config", config)
     assert result.exit_code == 78
     assert "did you mean 'path'" in result.stderr
 
 
-def test_records_that_can_not_be_read(config: Path) -> None:
+def test_corrupt_records_are_listed_up_to_a_limit(config: Path) -> None:
     store = open_backend(load(config))
-    me = store.open_session(10.0, "me")
+    session = store.open_session(10.0, "me")
     for number in range(7):
-        store.commit(f"vm-{number}", 0, b"garbage", me, ())
-    store.close_session(me)
+        store.commit(f"vm-{number}", 0, b"garbage", session, ())
+    store.close_session(session)
     store.close()
     result = doctor("--config", config)
     assert result.exit_code == 1
     assert "DANGER  VM 'vm-0': the store holds a broken record" in result.stdout
-    assert "DANGER  2 more records can't be read" in result.stdout
-    assert "the next one got the job" in result.stdout
+    assert "DANGER  2 more records cannot be read" in result.stdout
+    assert "a waiter got the job" in result.stdout

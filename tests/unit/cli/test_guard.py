@@ -1,4 +1,4 @@
-"""`distjob guard`: a fence is checked in a script."""
+"""Tests of `distjob guard`."""
 
 from __future__ import annotations
 
@@ -9,39 +9,43 @@ import pytest
 from support.cli import invoke
 
 
-def test_a_guard_in_a_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def guard(command: str, *words: str, **variables: str) -> tuple[int, str]:
+def test_stale_fence_is_rejected_until_the_marks_are_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def guard(command: str, *args: str, **variables: str) -> tuple[int, str]:
         for name in ("DISTJOB_VM", "DISTJOB_FENCE"):
             monkeypatch.delenv(name, raising=False)
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
-        done = invoke("guard", command, "--volatile", tmp_path / "marks.db", *words)
-        return done.exit_code, done.output
+        result = invoke("guard", command, "--volatile", tmp_path / "marks.db", *args)
+        return result.exit_code, result.output
 
     old, new = "async:sync=5,agent=5,async=5", "sync:sync=7,agent=7,async=7"
     assert guard("admit", DISTJOB_VM="vm", DISTJOB_FENCE=old) == (0, "")
     assert guard("admit", "--vm", "vm", "--fence", new) == (0, "")
-    code, said = guard("admit", DISTJOB_VM="vm", DISTJOB_FENCE=old)
-    assert (code, said.count("\n")) == (1, 1)
-    assert said.startswith("distjob: token 5 of VM 'vm' (async slot) is stale: ")
+    code, message = guard("admit", DISTJOB_VM="vm", DISTJOB_FENCE=old)
+    assert (code, message.count("\n")) == (1, 1)
+    assert message.startswith("distjob: token 5 of VM 'vm' (async slot) is stale: ")
     assert guard("marks", "vm") == (0, "sync\t7\nagent\t7\nasync\t7\n")
     assert guard("admit", DISTJOB_VM="other", DISTJOB_FENCE=old) == (0, "")
-    assert guard("forget", "vm") == (0, "VM 'vm': forgotten\n")
+    assert guard("forget", "vm") == (0, "VM 'vm': marks deleted\n")
     assert guard("admit", DISTJOB_VM="vm", DISTJOB_FENCE=old) == (0, "")
 
 
-def test_a_fence_is_good_for_its_own_vm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a script would be let at a second VM, of which it holds nothing."""
+def test_inherited_fence_is_rejected_for_another_vm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a script could change a second VM on which it holds no job."""
     monkeypatch.setenv("DISTJOB_VM", "vm-42")
     monkeypatch.setenv("DISTJOB_FENCE", "sync:sync=7,agent=7,async=7")
-    done = invoke("guard", "admit", "--volatile", tmp_path / "marks.db", "--vm", "vm-43")
-    assert done.exit_code == 2
-    assert "DISTJOB_FENCE is that of a job of VM 'vm-42'" in done.stderr
+    result = invoke("guard", "admit", "--volatile", tmp_path / "marks.db", "--vm", "vm-43")
+    assert result.exit_code == 2
+    assert "DISTJOB_FENCE belongs to VM 'vm-42'" in result.stderr
     assert invoke("guard", "admit", "--volatile", tmp_path / "marks.db").exit_code == 0
 
 
 @pytest.mark.parametrize(
-    ("variables", "code", "said"),
+    ("variables", "code", "message"),
     [
         ({"DISTJOB_VM": "vm"}, 2, "Missing option '--fence'"),
         ({"DISTJOB_FENCE": "sync:sync=7,agent=7,async=7"}, 2, "Missing option '--vm'"),
@@ -49,10 +53,10 @@ def test_a_fence_is_good_for_its_own_vm(tmp_path: Path, monkeypatch: pytest.Monk
         ({"DISTJOB_VM": "vm", "DISTJOB_FENCE": "7"}, 2, "'7' is no fence: one looks like 'sync:"),
     ],
 )
-def test_a_guard_admits_nothing_on_a_guess(
+def test_missing_or_malformed_fence_or_vm_is_a_usage_error(
     variables: dict[str, str],
     code: int,
-    said: str,
+    message: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -60,15 +64,15 @@ def test_a_guard_admits_nothing_on_a_guess(
         monkeypatch.delenv(name, raising=False)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    done = invoke("guard", "admit", "--volatile", tmp_path / "marks.db")
-    assert done.exit_code == code
-    assert said in done.output
+    result = invoke("guard", "admit", "--volatile", tmp_path / "marks.db")
+    assert result.exit_code == code
+    assert message in result.output
 
 
-def test_a_guards_file_that_is_none(tmp_path: Path) -> None:
+def test_corrupt_file_exits_with_65_and_missing_folder_with_75(tmp_path: Path) -> None:
     (tmp_path / "marks.db").write_bytes(b"not a database" * 100)
-    words = ("--volatile", tmp_path / "marks.db", "--vm", "vm", "--fence")
-    done = invoke("guard", "admit", *words, "sync:sync=7,agent=7,async=7")
-    assert done.exit_code == 65
+    args = ("--volatile", tmp_path / "marks.db", "--vm", "vm", "--fence")
+    result = invoke("guard", "admit", *args, "sync:sync=7,agent=7,async=7")
+    assert result.exit_code == 65
     missing = tmp_path / "no" / "marks.db"
     assert invoke("guard", "marks", "--volatile", missing, "vm").exit_code == 75

@@ -1,4 +1,4 @@
-"""Help, errors and exit codes: what a person is told, and a script."""
+"""Tests of the help texts, error output, exit codes, shell completion and manual pages."""
 
 from __future__ import annotations
 
@@ -19,45 +19,45 @@ from support.leases import keep
 
 
 @pytest.mark.parametrize(
-    ("command", "word"),
+    ("command", "phrase"),
     [
         ((), "distjob demo"),
         ((), "/var/lib/distjob/jobs.db for root, else $XDG_STATE_HOME/distjob/jobs.db"),
         (("run",), "Exit code"),
         (("status",), "the next request removes it"),
         (("ls",), "until Ctrl-C"),
-        (("abort",), "The first request counts"),
+        (("abort",), "Only the first request is recorded"),
         (("adopt",), "detached again"),
-        (("discard",), "its owner lives"),
+        (("discard",), "it still has an owner"),
         (("evict",), "stop it first if you can"),
-        (("guard",), "on the host that makes the change"),
+        (("guard",), "on the host that makes it"),
         (("guard", "admit"), "Make your change only after exit code 0"),
-        (("guard", "forget"), "the next fence is admitted"),
+        (("guard", "forget"), "The next fence is then accepted"),
         (("config", "check"), "78"),
-        (("config", "path"), "Connects to nothing"),
+        (("config", "path"), "Does not connect"),
         (("config", "schema"), "JSON Schema"),
         (("demo",), "Nothing is left behind"),
     ],
 )
-def test_help_teaches(command: tuple[str, ...], word: str) -> None:
+def test_help_contains_key_phrase(command: tuple[str, ...], phrase: str) -> None:
     result = invoke(*command, "--help")
     assert result.exit_code == 0
-    assert word in " ".join(result.output.split())
+    assert phrase in " ".join(result.output.split())
 
 
-def test_version() -> None:
+def test_version_option_prints_the_version() -> None:
     assert invoke("--version").output.startswith("distjob, version 0.")
 
 
-@pytest.mark.parametrize(("missing", "word"), [("click", "--help"), ("rich", "demo")])
-def test_without_the_extra(missing: str, word: str) -> None:
-    script = f"import sys; sys.modules[{missing!r}] = None; sys.argv[1:] = [{word!r}]; "
+@pytest.mark.parametrize(("missing", "argument"), [("click", "--help"), ("rich", "demo")])
+def test_missing_cli_extra_prints_install_hint(missing: str, argument: str) -> None:
+    script = f"import sys; sys.modules[{missing!r}] = None; sys.argv[1:] = [{argument!r}]; "
     script += "from distjob.cli import main; main()"
-    done = python(script)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.count("\n") == 1
-    assert missing in done.stderr
-    assert 'pip install "distjob-vm[cli]"' in done.stderr
+    completed = python(script)
+    assert (completed.returncode, completed.stdout) == (1, "")
+    assert completed.stderr.count("\n") == 1
+    assert missing in completed.stderr
+    assert 'pip install "distjob-vm[cli]"' in completed.stderr
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_without_the_extra(missing: str, word: str) -> None:
         (errors.NotOwner("x"), 1),
     ],
 )
-def test_exit_codes(error: errors.DistjobError, code: int) -> None:
+def test_error_type_determines_exit_code(error: errors.DistjobError, code: int) -> None:
     assert exit_code(error) == code
 
 
@@ -91,7 +91,7 @@ def test_errors_are_one_line_without_traceback(tmp_path: Path, config: Path) -> 
         assert result.stdout == ""
 
 
-def test_store_that_cannot_be_reached(tmp_path: Path) -> None:
+def test_unreachable_store_is_a_one_line_error(tmp_path: Path) -> None:
     config = tmp_path / "distjob.yaml"
     config.write_text(f"sqlite: {{path: {tmp_path / 'no' / 'folder' / 'jobs.db'}}}\n")
     result = invoke("run", "vm", "--job", "modify", "--config", config, "--", "true")
@@ -99,28 +99,28 @@ def test_store_that_cannot_be_reached(tmp_path: Path) -> None:
     assert result.stderr.count("\n") == 1
 
 
-def test_what_is_logged_to_stderr_is_printable() -> None:
+def test_log_messages_are_escaped() -> None:
     script = "import logging; from distjob.cli.output import log_to_stderr as l; l({}); "
     script += "logging.getLogger('distjob').warning('VM %s', 'a\\x1b[31m\\nb')"
     for verbose in range(2):
-        said = python(script.format(verbose)).stderr
-        assert "VM a\\x1b[31m\\nb\n" in said
-        assert said.count("\n") == 1
+        stderr = python(script.format(verbose)).stderr
+        assert "VM a\\x1b[31m\\nb\n" in stderr
+        assert stderr.count("\n") == 1
 
 
-def test_printable() -> None:
+def test_printable_escapes_only_non_printable_characters() -> None:
     assert printable("vm-42 é 日本") == "vm-42 é 日本"
     assert printable("a\x00\x1b]0;x\x07\u200b") == "a\\x00\\x1b]0;x\\x07\\u200b"
     assert printable("\udc80") == "\\udc80"
 
 
-def test_an_unknown_subcommand_is_told_its_like() -> None:
+def test_unknown_subcommand_gets_a_suggestion() -> None:
     result = invoke("statsu")
     assert result.exit_code == 2
     assert "no such command: 'statsu'; did you mean 'status'?" in result.stderr
 
 
-def test_short_helps_are_whole() -> None:
+def test_subcommand_summaries_are_not_truncated() -> None:
     listed = invoke("--help").output.partition("Commands:")[2]
     assert "..." not in listed
     for group in ("config", "guard"):
@@ -129,42 +129,43 @@ def test_short_helps_are_whole() -> None:
         assert invoke(name, "--help").exit_code == 0, name
 
 
-# -- shells and pages ------------------------------------------------------------------------------
+# -- shell completion ------------------------------------------------------------------------------
 
 
-def _completed(words: str, **more: str) -> list[str]:
-    environment = os.environ | more
-    environment |= {"_DISTJOB_COMPLETE": "bash_complete", "COMP_WORDS": words}
-    environment["COMP_CWORD"] = str(words.count(" "))
-    done = process(capture_output=True, env=environment)
-    assert done.stderr == ""
-    return [line.partition(",")[2] for line in done.stdout.split()]
+def _completions(line: str, **variables: str) -> list[str]:
+    """Return the completions that bash would offer for the last word of ``line``."""
+    environment = os.environ | variables
+    environment |= {"_DISTJOB_COMPLETE": "bash_complete", "COMP_WORDS": line}
+    environment["COMP_CWORD"] = str(line.count(" "))
+    completed = process(capture_output=True, env=environment)
+    assert completed.stderr == ""
+    return [item.partition(",")[2] for item in completed.stdout.split()]
 
 
-def test_shells_complete(config: Path, client: Client) -> None:
+def test_shell_completes_subcommands_values_and_busy_vms(config: Path, client: Client) -> None:
     for shell in ("bash", "zsh", "fish"):
         assert "_DISTJOB_COMPLETE" in invoke("completion", shell).output
-    assert _completed("distjob d") == ["discard", "doctor", "demo"]
-    assert "migration-out" in _completed("distjob run vm --async m")
+    assert _completions("distjob d") == ["discard", "doctor", "demo"]
+    assert "migration-out" in _completions("distjob run vm --async m")
     keep(client.begin("web-1", "modify"))
     keep(client.begin("db-1", "modify"))
-    assert _completed("distjob status w", DISTJOB_CONFIG=str(config)) == ["web-1"]
-    assert _completed(f"distjob evict --config {config} d") == ["db-1"]
-    assert _completed("distjob status w", DISTJOB_CONFIG=f"{config}.missing") == []
-    config.write_text(config.read_text() + "controller: $NAME\n")  # which is a warning
-    assert _completed("distjob ls web-1 d", DISTJOB_CONFIG=str(config)) == ["db-1"]
+    assert _completions("distjob status w", DISTJOB_CONFIG=str(config)) == ["web-1"]
+    assert _completions(f"distjob evict --config {config} d") == ["db-1"]
+    assert _completions("distjob status w", DISTJOB_CONFIG=f"{config}.missing") == []
+    config.write_text(config.read_text() + "controller: $NAME\n")  # causes a warning
+    assert _completions("distjob ls web-1 d", DISTJOB_CONFIG=str(config)) == ["db-1"]
 
 
 # -- a full disk -----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("words", [("--help",), ("config", "path"), ("config", "backends")])
-def test_a_full_stdout_is_told(config: Path, words: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("args", [("--help",), ("config", "path"), ("config", "backends")])
+def test_full_stdout_is_reported_with_exit_code_74(config: Path, args: tuple[str, ...]) -> None:
     with Path("/dev/full").open("w") as full:
         environment = os.environ | {"DISTJOB_CONFIG": str(config)}
-        done = process(*words, stdout=full, stderr=subprocess.PIPE, env=environment)
-    assert done.stderr == "distjob: stdout can't be written: No space left on device\n"
-    assert done.returncode == 74
+        completed = process(*args, stdout=full, stderr=subprocess.PIPE, env=environment)
+    assert completed.stderr == "distjob: cannot write to stdout: No space left on device\n"
+    assert completed.returncode == 74
 
 
 # -- manual pages ----------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""A command imports only what it needs."""
+"""Tests of lazy imports, which keep the startup time short."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.cli import process
 
 
 @pytest.mark.parametrize(
-    ("words", "unneeded"),
+    ("args", "unneeded"),
     [
         (("-c", "import distjob"), {"msgspec", "yaml", "importlib.metadata", "asyncio", "logging"}),
         (("-c", "import distjob.fencing"), {"yaml", "importlib.metadata", "asyncio"}),
@@ -20,24 +20,24 @@ from support.cli import process
         (("-m", "distjob", "--help"), {"msgspec", "yaml", "rich", "importlib.metadata", "asyncio"}),
     ],
 )
-def test_what_is_not_needed_is_not_imported(words: tuple[str, ...], unneeded: set[str]) -> None:
-    done = subprocess.run(
-        [sys.executable, "-X", "importtime", *words], capture_output=True, text=True, check=True
+def test_unneeded_modules_are_not_imported(args: tuple[str, ...], unneeded: set[str]) -> None:
+    result = subprocess.run(
+        [sys.executable, "-X", "importtime", *args], capture_output=True, text=True, check=True
     )
-    found = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
-    assert found & unneeded == set()
+    imported = {line.rpartition("|")[2].strip() for line in result.stderr.splitlines()}
+    assert imported & unneeded == set()
 
 
-def test_every_public_name_is_found_when_it_is_asked_for() -> None:
+def test_every_public_name_resolves_lazily() -> None:
     script = "import distjob\nfor name in distjob.__all__: assert getattr(distjob, name), name\n"
     script += "assert set(distjob.__all__) <= set(dir(distjob)); distjob.nothing"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=False
     )
-    assert "module 'distjob' has no attribute 'nothing'" in done.stderr
+    assert "module 'distjob' has no attribute 'nothing'" in result.stderr
 
 
-def test_the_version_is_that_of_the_distribution() -> None:
+def test_version_option_matches_the_package_version() -> None:
     assert process("--version", capture_output=True).stdout == (
         f"distjob, version {distjob.__version__}\n"
     )

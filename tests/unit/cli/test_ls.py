@@ -1,4 +1,4 @@
-"""`distjob ls`: chosen, sorted, and watched."""
+"""Tests of `distjob ls`: filters, sorting, columns and ``--watch``."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from distjob.cli.filters import SORTS
-from distjob.cli.rows import COLUMNS, show
+from distjob.cli.filters import SORT_ORDERS
+from distjob.cli.rows import COLUMNS, print_jobs
 from distjob.client import Client, connect
 from distjob.config import load, open_backend
 from distjob.store import ABSENT
@@ -24,26 +24,26 @@ from support.leases import keep
 from support.plugins.processes import started
 
 
-def test_ls_of_nothing(config: Path) -> None:
+def test_empty_list_prints_a_note_on_stderr(config: Path) -> None:
     result = invoke("ls", "--no-header", "--config", config)
     assert (result.stdout, result.stderr) == ("", "all VMs are idle in namespace 'default'\n")
-    told = invoke("ls", "--orphans", "--config", config).stderr
-    assert told == "every async job has an owner in namespace 'default'\n"
+    note = invoke("ls", "--orphans", "--config", config).stderr
+    assert note == "every async job has an owner in namespace 'default'\n"
     assert json.loads(invoke("ls", "--json", "--config", config).output)["vms"] == []
 
 
 @pytest.mark.parametrize("seconds", ["0", "-1", "nan", "1e9", "soon"])
-def test_ls_watches_at_a_pace_that_can_be(config: Path, seconds: str) -> None:
+def test_invalid_watch_interval_is_a_usage_error(config: Path, seconds: str) -> None:
     assert invoke("ls", "--watch", seconds, "--config", config).exit_code == 2
 
 
-def test_ls_watches_a_store_that_is_away_at_first(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as there:
-        port = there.getsockname()[1]
+def test_watch_retries_if_the_store_is_unreachable_at_startup(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
     script = "from distjob.cli import main; main()"
-    words = [sys.executable, "-c", script, "ls", "--watch", "0.1"]
-    words += ["--store", f"redis://127.0.0.1:{port}"]
-    with started(words, stderr=subprocess.PIPE, text=True) as watch:
+    args = [sys.executable, "-c", script, "ls", "--watch", "0.1"]
+    args += ["--store", f"redis://127.0.0.1:{port}"]
+    with started(args, stderr=subprocess.PIPE, text=True) as watch:
         assert watch.stderr
         for _ in range(2):
             assert "Connection refused" in watch.stderr.readline()
@@ -51,61 +51,63 @@ def test_ls_watches_a_store_that_is_away_at_first(tmp_path: Path) -> None:
         assert watch.wait(20) == 0
 
 
-def test_ls_watches_on_a_terminal(config: Path, tmp_path: Path) -> None:
+def test_watch_on_a_terminal_shows_new_jobs_and_store_errors(config: Path, tmp_path: Path) -> None:
     master, slave = pty.openpty()
     script = "from distjob.cli import main; main()"
-    words = [sys.executable, "-c", script, "ls", "--watch", "0.1", "--config", str(config)]
+    args = [sys.executable, "-c", script, "ls", "--watch", "0.1", "--config", str(config)]
     environment = os.environ | {"COLUMNS": "200", "TERM": "xterm"}
     with connect(config) as client:
         keep(client.begin("vm-1", "modify", api="nightly"))
-        with started(words, stdin=slave, stdout=slave, stderr=slave, env=environment) as watch:
+        with started(args, stdin=slave, stdout=slave, stderr=slave, env=environment) as watch:
             os.close(slave)
-            seen = _read_until(master, "nightly")
+            output = _read_until(master, "nightly")
             keep(client.begin("vm-2", "modify", api="daily"))
-            seen += _read_until(master, "daily")
+            output += _read_until(master, "daily")
             (tmp_path / "jobs.db").rename(tmp_path / "away.db")
-            seen += _read_until(master, "was replaced or removed", "removed", "deleted", "jobs.db")
+            output += _read_until(
+                master, "was replaced or removed", "removed", "deleted", "jobs.db"
+            )
             watch.send_signal(signal.SIGINT)
-            seen += _read_until(master)
-            assert watch.wait(20) == 0, seen
+            output += _read_until(master)
+            assert watch.wait(20) == 0, output
         os.close(master)
         (tmp_path / "away.db").rename(tmp_path / "jobs.db")
-    assert "vm-1" in seen
-    assert "Traceback" not in seen
+    assert "vm-1" in output
+    assert "Traceback" not in output
 
 
-def _read_until(master: int, *words: str) -> str:
-    """All that appears until one of ``words`` has, or until the other side is closed."""
-    seen = ""
-    while not any(word in seen for word in words):
+def _read_until(master: int, *markers: str) -> str:
+    """Read from the terminal until one of ``markers`` appears or, without markers, until EOF."""
+    output = ""
+    while not any(marker in output for marker in markers):
         try:
-            seen += os.read(master, 65536).decode(errors="replace")
+            output += os.read(master, 65536).decode(errors="replace")
         except OSError:
-            assert not words, seen
-            return seen
-    return seen
+            assert not markers, output
+            return output
+    return output
 
 
-def test_columns_are_chosen(config: Path, client: Client) -> None:
+def test_columns_option_selects_and_validates_columns(config: Path, client: Client) -> None:
     with client.begin("vm-1", "modify") as lease:
-        words = ("--columns", "vm,token", "--config", config)
-        assert invoke("status", *words).output == f"vm\ttoken\nvm-1\t{lease.token}\n"
-        assert invoke("ls", "--no-header", *words).output == f"vm-1\t{lease.token}\n"
+        args = ("--columns", "vm,token", "--config", config)
+        assert invoke("status", *args).output == f"vm\ttoken\nvm-1\t{lease.token}\n"
+        assert invoke("ls", "--no-header", *args).output == f"vm-1\t{lease.token}\n"
         wrong = invoke("ls", "--columns", "vm,tokn", "--config", config)
         assert wrong.exit_code == 2
-        assert "no column 'tokn'; did you mean 'token'?" in wrong.stderr
+        assert "unknown column 'tokn'; did you mean 'token'?" in wrong.stderr
         assert all(name in wrong.stderr for name in COLUMNS)
 
 
-def test_columns_are_lines_on_a_terminal_too(
+def test_explicit_columns_are_tab_separated_on_a_terminal(
     config: Path, client: Client, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     with client.begin("vm-1", "modify"):
-        found = client.list()
-        show(found, ["vm", "job"])
+        statuses = client.list()
+        print_jobs(statuses, ["vm", "job"])
         assert capsys.readouterr().out == "vm\tjob\nvm-1\tmodify\n"
-        show(found)
+        print_jobs(statuses)
         assert "\t" not in capsys.readouterr().out
 
 
@@ -113,8 +115,8 @@ def test_ls_filters_and_sorts(config: Path, tmp_path: Path, client: Client) -> N
     other = tmp_path / "other.yaml"
     other.write_text(config.read_text() + "controller: other\n")
 
-    def names(*words: object) -> list[str]:
-        out = invoke("ls", "--no-header", "--columns", "vm,state", *words, "--config", config)
+    def names(*args: object) -> list[str]:
+        out = invoke("ls", "--no-header", "--columns", "vm,state", *args, "--config", config)
         return [line.partition("\t")[0] for line in out.output.splitlines() if "holds" in line]
 
     with connect(other) as second:
@@ -128,41 +130,43 @@ def test_ls_filters_and_sorts(config: Path, tmp_path: Path, client: Client) -> N
         assert names("--older-than", "1h") == []
         assert names("--waiting") == []
         assert set(names("--older-than", "0")) == {"vm-1", "vm-2", "vm-3"}
-    none = invoke("ls", "--waiting", "--config", config)
-    assert (none.stdout, none.stderr) == ("", "no job matches in namespace 'default'\n")
+    no_match = invoke("ls", "--waiting", "--config", config)
+    assert (no_match.stdout, no_match.stderr) == ("", "no job matches in namespace 'default'\n")
 
 
-def test_ls_takes_vms(config: Path, client: Client) -> None:
+def test_ls_lists_only_the_given_vms(config: Path, client: Client) -> None:
     keep(client.begin("vm-1", "modify"))
     keep(client.begin("vm-2", "modify"))
-    words = ("--no-header", "--columns", "vm", "--config", config)
-    assert invoke("ls", "vm-2", "idle", *words).output == "vm-2\n"
-    assert invoke("ls", "idle", *words).stdout == ""
+    args = ("--no-header", "--columns", "vm", "--config", config)
+    assert invoke("ls", "vm-2", "idle", *args).output == "vm-2\n"
+    assert invoke("ls", "idle", *args).stdout == ""
 
 
-NAMED = ("vm-1", "vm-2", "vm-3")
+ALL_VMS = ("vm-1", "vm-2", "vm-3")
 
 
-def test_a_record_that_can_not_be_read_hides_no_other(config: Path, client: Client) -> None:
+def test_unreadable_record_does_not_hide_other_vms(config: Path, client: Client) -> None:
     store = open_backend(load(config))
-    session = store.open_session(10.0, "vandal")
-    store.commit("vm-2", ABSENT, b"theirs", session, ())
+    session = store.open_session(10.0, "writer")
+    store.commit("vm-2", ABSENT, b"garbage", session, ())
     keep(client.begin("vm-1", "modify"))
     keep(client.begin("vm-3", "modify"))
-    words = ("--no-header", "--columns", "vm,state", "--config", config)
-    for command in (("ls",), ("status",), ("ls", *NAMED), ("status", *NAMED)):
-        shown = invoke(*command, *words)
-        assert shown.stdout == "vm-1\tholds\nvm-2\tunreadable\nvm-3\tholds\n"
-        assert (shown.exit_code, shown.stderr.count("can't be read: 1")) == (65, 1)
-    for more in SORTS:
-        found = invoke("ls", "--controller", "nobody", "--sort", more, *words)
-        assert (found.stdout, found.exit_code) == ("vm-2\tunreadable\n", 65), "it may be his"
-    told = invoke("ls", "--json", "--config", config)
-    assert told.exit_code == 65
-    whole, broken, _ = json.loads(told.stdout)["vms"]
-    assert (whole["unreadable"], broken["holders"]) == (None, [])
+    args = ("--no-header", "--columns", "vm,state", "--config", config)
+    for command in (("ls",), ("status",), ("ls", *ALL_VMS), ("status", *ALL_VMS)):
+        result = invoke(*command, *args)
+        assert result.stdout == "vm-1\tholds\nvm-2\tunreadable\nvm-3\tholds\n"
+        assert (result.exit_code, result.stderr.count("1 record(s) cannot be read")) == (65, 1)
+    for order in SORT_ORDERS:
+        filtered = invoke("ls", "--controller", "nobody", "--sort", order, *args)
+        assert (filtered.stdout, filtered.exit_code) == ("vm-2\tunreadable\n", 65), (
+            "matches any filter"
+        )
+    as_json = invoke("ls", "--json", "--config", config)
+    assert as_json.exit_code == 65
+    intact, broken, _ = json.loads(as_json.stdout)["vms"]
+    assert (intact["unreadable"], broken["holders"]) == (None, [])
     assert "the store holds a broken record" in broken["unreadable"]
-    assert invoke("ls", "vm-1", *words).exit_code == 0
+    assert invoke("ls", "vm-1", *args).exit_code == 0
     store.commit("vm-2", store.read("vm-2").version, None, session, ())
-    assert invoke("ls", *words).exit_code == 0
+    assert invoke("ls", *args).exit_code == 0
     store.close()

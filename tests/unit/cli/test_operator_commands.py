@@ -1,4 +1,4 @@
-"""What an operator does to the jobs of others: abort, evict, discard, sweep."""
+"""Tests of the operator commands abort, evict, discard and sweep."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from support.wait import until
     "options",
     [(), ("--slot", "sync", "--all"), ("--all", "--ticket", "x"), ("--slot", "monitor")],
 )
-def test_evict_wants_one_thing(config: Path, options: tuple[str, ...]) -> None:
+def test_evict_requires_exactly_one_valid_selector(config: Path, options: tuple[str, ...]) -> None:
     assert invoke("evict", "vm", *options, "--yes", "--config", config).exit_code == 2
 
 
-def test_evict_breaks_what_it_has_shown(config: Path) -> None:
+def test_evicting_an_async_job_also_evicts_its_steps(config: Path) -> None:
     with connect(config) as client:
-        long = client.begin_async("vm", "backup")
-        step = long.nested(api="copy")
+        backup = client.begin_async("vm", "backup")
+        step = backup.nested(api="copy")
         agent = client.begin_agent("vm", "query")
         result = invoke("evict", "vm", "--slot", "async", "--yes", "--config", config)
         assert result.exit_code == 0
@@ -35,7 +35,7 @@ def test_evict_breaks_what_it_has_shown(config: Path) -> None:
         assert names == ["evicted: nested step", "evicted: async backup"]
         agent.check()
         assert [job.job for job in client.status("vm").holders] == ["agent query"]
-        for lease in (step, long):
+        for lease in (step, backup):
             with pytest.raises(errors.LeaseLost):
                 lease.end()
 
@@ -45,7 +45,7 @@ def test_evict_spares_a_waiter_that_is_granted_during_the_prompt(config, monkeyp
         first = client.begin("vm", "modify")
         second = pool.submit(client.begin, "vm", "modify")
         until(lambda: client.status("vm").waiters)
-        monkeypatch.setattr("distjob.cli.evict._ask", lambda *_: first.end())
+        monkeypatch.setattr("distjob.cli.evict._confirm", lambda *_: first.end())
         ticket = client.status("vm").waiters[0].ticket
         result = invoke("evict", "vm", "--ticket", ticket, "--config", config)
         assert result.exit_code == 1
@@ -53,33 +53,33 @@ def test_evict_spares_a_waiter_that_is_granted_during_the_prompt(config, monkeyp
         second.result().end()
 
 
-def test_evict_asks_nobody_where_nobody_is(config: Path) -> None:
+def test_evict_without_a_terminal_requires_yes(config: Path) -> None:
     with connect(config) as client, client.begin("vm", "modify") as lease:
         result = invoke("evict", "vm", "--all", "--config", config)
         assert result.exit_code == 2
         assert "give --yes" in result.stderr
         lease.check()
-        told = invoke("evict", "vm", "--ticket", "no\x1bbody", "--yes", "--config", config)
-        assert told.exit_code == 1
-        assert "'no\\x1bbody'" in told.stderr
+        unknown = invoke("evict", "vm", "--ticket", "no\x1bbody", "--yes", "--config", config)
+        assert unknown.exit_code == 1
+        assert "'no\\x1bbody'" in unknown.stderr
 
 
-def test_errors_of_the_operators_commands(config: Path) -> None:
-    for words, what in [
+def test_operator_commands_on_an_idle_vm_exit_with_1(config: Path) -> None:
+    for args, message in [
         (("abort", "vm"), "there is nothing to abort"),
         (("discard", "vm"), "there is nothing to discard"),
         (("adopt", "vm", "backup", "--", "true"), "there is nothing to adopt"),
         (("evict", "vm", "--all", "--yes"), "there is nothing to evict"),
     ]:
-        command, *rest = words
+        command, *rest = args
         result = invoke(command, "--config", config, *rest)
         assert result.exit_code == 1
         assert result.stderr.startswith("distjob: VM 'vm': ")
-        assert what in result.stderr
+        assert message in result.stderr
         assert result.stderr.count("\n") == 1
 
 
-def test_abort_of_no_async_job_waits_for_nobody(config: Path, client: Client) -> None:
+def test_abort_without_an_async_job_fails_without_waiting(config: Path, client: Client) -> None:
     with client.begin("vm", "modify") as lease:
         result = invoke("abort", "vm", "--config", config)
         lease.check()
@@ -87,18 +87,18 @@ def test_abort_of_no_async_job_waits_for_nobody(config: Path, client: Client) ->
     assert "no async job runs" in result.stderr
 
 
-def test_a_long_job_is_named_by_its_ticket(config: Path, client: Client) -> None:
+def test_ticket_option_restricts_commands_to_that_job(config: Path, client: Client) -> None:
     client.begin_async("vm", "backup").detach()
-    shown = invoke("status", "vm", "--columns", "ticket", "--no-header", "--config", config)
-    ticket = shown.stdout.strip()
+    status = invoke("status", "vm", "--columns", "ticket", "--no-header", "--config", config)
+    ticket = status.stdout.strip()
     for command in (["abort", "vm"], ["discard", "vm"], ["adopt", "vm", "backup"]):
-        behind = ["--", "true"] if command[0] == "adopt" else []
-        wrong = invoke(*command, "--ticket", "another", "--config", config, *behind)
+        trailing = ["--", "true"] if command[0] == "adopt" else []
+        wrong = invoke(*command, "--ticket", "another", "--config", config, *trailing)
         assert wrong.exit_code == 1
-        told = "that with the ticket another has ended, or was passed on; the async slot holds"
-        assert told in wrong.stderr
+        expected = "that with the ticket another has ended, or was passed on; the async slot holds"
+        assert expected in wrong.stderr
         assert f"ticket {ticket}" in wrong.stderr
-        assert invoke(*command, "--ticket", "", "--config", config, *behind).exit_code == 2
+        assert invoke(*command, "--ticket", "", "--config", config, *trailing).exit_code == 2
     assert client.status("vm").long.abort is None
     assert invoke("abort", "vm", "--ticket", ticket, "--config", config).exit_code == 0
     assert client.status("vm").long.abort
@@ -106,17 +106,17 @@ def test_a_long_job_is_named_by_its_ticket(config: Path, client: Client) -> None
     assert client.status("vm").idle
 
 
-def test_what_is_broken_is_said_once(config: Path, client: Client) -> None:
-    for more, count in (((), 0), (("-v",), 1)):
+def test_eviction_is_reported_once_unless_verbose(config: Path, client: Client) -> None:
+    for flags, count in (((), 0), (("-v",), 1)):
         keep(client.begin("vm", "modify"))
-        words = ("evict", "vm", "--all", "--yes", "--config", config, *more)
-        done = process(*words, capture_output=True)
-        assert done.returncode == 0
-        assert (done.stdout.count("evicted: "), done.stdout.count("token ")) == (1, 1)
-        assert done.stderr.count("was evicted by force") == count
+        args = ("evict", "vm", "--all", "--yes", "--config", config, *flags)
+        completed = process(*args, capture_output=True)
+        assert completed.returncode == 0
+        assert (completed.stdout.count("evicted: "), completed.stdout.count("token ")) == (1, 1)
+        assert completed.stderr.count("was evicted by force") == count
 
 
-def test_sweep_removes_the_jobs_of_the_dead(config: Path, client: Client) -> None:
+def test_sweep_removes_only_jobs_of_expired_sessions(config: Path, client: Client) -> None:
     keep(client.begin("living", "modify"))
     script = (
         "import distjob, os, sys; jobs = distjob.connect(sys.argv[1]);"
@@ -126,12 +126,12 @@ def test_sweep_removes_the_jobs_of_the_dead(config: Path, client: Client) -> Non
     short.write_text(config.read_text() + "session: {ttl: 0.2}\n")
     subprocess.run([sys.executable, "-c", script, str(short)], check=False, timeout=60)
     until(lambda: not client.status("vm").holders[0].alive)
-    head, *lines = invoke("ls", "--config", config).stdout.splitlines()
-    at = head.split("\t").index("session")
-    assert sorted(line.split("\t")[at] for line in lines) == ["alive", "ended"]
-    done = invoke("sweep", "--config", config)
-    assert (done.exit_code, done.stderr) == (0, "")
-    assert "VM 'vm': removed: modify of " in done.stdout
-    assert done.stdout.count("removed") == 1
+    header, *lines = invoke("ls", "--config", config).stdout.splitlines()
+    column = header.split("\t").index("session")
+    assert sorted(line.split("\t")[column] for line in lines) == ["alive", "ended"]
+    completed = invoke("sweep", "--config", config)
+    assert (completed.exit_code, completed.stderr) == (0, "")
+    assert "VM 'vm': removed: modify of " in completed.stdout
+    assert completed.stdout.count("removed") == 1
     again = invoke("sweep", "--config", config)
     assert (again.stdout, again.stderr) == ("", "nothing to remove\n")
