@@ -51,9 +51,7 @@ def test_the_doctor(config: Path) -> None:
     done = distjob("doctor", "--config", config)
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     assert re.search(r"^ok +began a job in [\d.]+ ms, ended it in", done.stdout, re.MULTILINE)
-    assert re.search(
-        r"^ok +the next one got the job [\d.]+ ms after that", done.stdout, re.MULTILINE
-    )
+    assert re.search(r"^ok +a waiter got the job [\d.]+ ms after that", done.stdout, re.MULTILINE)
     assert left(config) == []
 
 

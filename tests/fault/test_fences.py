@@ -1,6 +1,6 @@
 """Real processes that are stopped for longer than their TTL, and write when they go on: refused.
 
-A whole `distjob run` is stopped, with its warden and its command, as by a host that stands still;
+A whole `distjob run` is stopped, with its watchdog and its command, as by a host that stands still;
 the command goes on first. What it writes to is guarded by `distjob guard`, as in a user's script.
 """
 

@@ -112,7 +112,7 @@ def test_doctor_says_what_it_may_not_see(guarded: EtcdNode, tmp_path: Path) -> N
     assert (found.get(hidden) == "warning") == (not tells_its_state(guarded))
     assert found["all 1 endpoints answer"] == "ok"
     assert found["authentication is on"] == "ok"
-    assert any("the next one got the job" in what for what in found)
+    assert any("a waiter got the job" in what for what in found)
     assert not [what for what in found if "CVE-2026-33413" in what]
 
 

@@ -28,7 +28,7 @@ from distjob_sqlite import paths
 
 pytestmark = pytest.mark.long
 NOBODY = 65534
-OWN = ", in this user's own store: see 'distjob config path'"
+OWN = " in this user's default store (see 'distjob config path')"
 CHILD = """
 import os, sys, tempfile
 from distjob import connect
@@ -322,10 +322,10 @@ def test_config_path(user: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert "missing" not in lines()[3]
     store = f"store: sqlite {tmp_path / 'jobs.db'}"
     configured = [store, "  sqlite.path says so", "namespace: default"]
-    given = [f"configuration: {file}", "  --config says so", *configured]
+    given = [f"configuration: {file}", "  set by --config", *configured]
     assert lines("--config", "distjob.yaml") == given
     monkeypatch.setenv("DISTJOB_CONFIG", str(file))
-    assert lines() == [f"configuration: {file}", "  DISTJOB_CONFIG says so", *configured]
+    assert lines() == [f"configuration: {file}", "  set by DISTJOB_CONFIG", *configured]
     file.write_text("{backend: redis, redis: {url: 'redis://:hunter2@redis1:6379/0'}}")
     assert lines()[2].startswith("store: redis RedisSettings(url='redis://:***@redis1:6379/0'")
     file.write_text("backend: nothing")
