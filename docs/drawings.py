@@ -22,7 +22,7 @@ INK, FAINT, BLUE, GREEN, RED, AMBER = (
 FILLS = {BLUE: "#e3eefb", GREEN: "#e2f3e8", RED: "#fbe6e4", AMBER: "#fdf1d8", FAINT: "#f1f4f7"}
 RENEWED, DEADLINE = 1 / 3, 0.9
 """In TTLs: how often a session is renewed, when its holder takes it for lost. As in
-distjob/protocol/parts.py."""
+distjob/protocol/state/session.py."""
 
 
 ARROW = (
