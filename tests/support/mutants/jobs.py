@@ -27,11 +27,11 @@ Patch = pytest.MonkeyPatch
 def deadline_too_late(patch: Patch) -> None:
     """Make a holder keep its lease after the store has expired its session."""
 
-    def renewed(self: Session, sent: float) -> None:
+    def mark_renewed(self: Session, sent: float) -> None:
         self.deadline = sent + 1.3 * self.ttl
         self.next_renewal = sent + self.ttl / 3
 
-    patch.setattr(Session, "mark_renewed", renewed)
+    patch.setattr(Session, "mark_renewed", mark_renewed)
 
 
 def stale_commits_applied(patch: Patch) -> None:
@@ -163,8 +163,8 @@ def refusals_not_probed(patch: Patch) -> None:
 def waiters_time_out_early(patch: Patch) -> None:
     original = begin.wait_in_queue
 
-    def wait_in_queue(state, session, vm, ticket_id, snapshot, *, until):
-        return original(state, session, vm, ticket_id, snapshot, until=until - 1.0)
+    def wait_in_queue(state, session, vm, ticket_id, snapshot, *, deadline):
+        return original(state, session, vm, ticket_id, snapshot, deadline=deadline - 1.0)
 
     patch.setattr(begin, "wait_in_queue", wait_in_queue)
 
@@ -221,11 +221,11 @@ def _lenient_decode(vm: str, version: int, value: bytes | None) -> JobRecord:
 
 
 def deadline_before_first_renewal(patch: Patch) -> None:
-    def renewed(self: Session, sent: float) -> None:
+    def mark_renewed(self: Session, sent: float) -> None:
         self.deadline = sent + self.ttl / 6
         self.next_renewal = sent + self.ttl / 3
 
-    patch.setattr(Session, "mark_renewed", renewed)
+    patch.setattr(Session, "mark_renewed", mark_renewed)
 
 
 def losses_reported_twice(patch: Patch) -> None:
