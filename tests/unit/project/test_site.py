@@ -102,7 +102,7 @@ def test_the_reference_tells_of_all_that_is_public(pages: Mapping[Path, Page]) -
 def test_asyncios_methods_are_told_in_full(site: Path) -> None:
     """Their docstrings are copied at run time, from the blocking ones."""
     text = (site / "reference" / "api" / "asyncio.html").read_text()
-    assert "for all waiting together" in " ".join(text.split())
+    assert "for all waiting in this call" in " ".join(text.split())
 
 
 def test_examples_in_docstrings_are_code(site: Path) -> None:
