@@ -55,8 +55,9 @@ def free(other: Client, vm: str = "vm") -> None:
         lambda jobs: jobs.try_begin("vm", Job.MODIFY, agent="query"),
         lambda jobs: jobs.begin_agent("vm", "query"),
         lambda jobs: jobs.begin_async("vm", "backup"),
+        lambda jobs: jobs.begin_async("vm", "backup", on_owner_loss="orphan"),
     ],
-    ids=["sync", "try", "agent", "async"],
+    ids=["sync", "try", "agent", "async", "orphan without a phase"],
 )
 def test_a_lease_that_is_garbage_ends_its_job(
     begin: Callable[[Client], object], jobs: Client, other: Client
