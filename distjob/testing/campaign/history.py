@@ -5,6 +5,7 @@ that no worker observed:
 
 - An interrupted begin may have been granted, for as long as a commit can be delayed.
 - A begin whose session was lost while it waited may have been granted before it retried.
+- A `begin_many` that waited for another VM may have held a job, ended it and begun it again.
 - A job that other workers saw, but whose caller got no reply, was granted before they saw it.
 - A job that was not ended normally may expire at any time, but not before its holder's last
   successful lease check.
@@ -20,6 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from distjob.protocol.begin_many import MAX_STEP_DELAY
 from distjob.testing.campaign.model import DEFAULT_MASK, GRANTS, Expiry, Op
 
 Entry = dict[str, Any]
@@ -172,6 +174,8 @@ def _begin_ops(call: Entry, op: Op, unknown: Op, error: str) -> Iterator[Op]:
     fields: dict[str, Any] = {"what": kind, "job": call.get("job", ""), "more": details}
     if op.token:
         yield op._replace(**fields)
+        if op.what == "several" and op.returned - op.began >= MAX_STEP_DELAY:
+            yield op._replace(**fields, token=0, sure=False)
     elif op.what == "several" and error in NO_JOB_ERRORS:
         # This job may have been held while the call waited for the other VM.
         yield op._replace(**fields, sure=False)

@@ -17,6 +17,7 @@ from distjob.errors import StaleToken
 from distjob.fencing import Fence
 from distjob.rules.jobs import Slot
 from distjob.testing.campaign import register
+from distjob.testing.campaign.checker import check_history
 from distjob.testing.campaign.history import build_histories, read_calls
 from distjob.testing.campaign.linearizability import linearize
 from distjob.testing.campaign.model import Op
@@ -68,6 +69,18 @@ def worker1(tmp_path: Path) -> FakeJournal:
 @pytest.fixture
 def worker2(tmp_path: Path) -> FakeJournal:
     return FakeJournal(tmp_path, "p2")
+
+
+@pytest.mark.parametrize(("returned", "explained"), [(3.0, True), (1.45, False)])
+def test_slow_begin_many_may_have_held_its_job_before_the_reported_grant(
+    returned: float, explained: bool, worker1: FakeJournal, worker2: FakeJournal, tmp_path: Path
+) -> None:
+    request = {"slots": ["sync"], "job": "modify", "vms": ["vm", "other"]}
+    worker1.add_call("several", 1.0, returned, {"tokens": {"vm": 9, "other": 8}}, **request)
+    worker2.add_call("try", 1.1, 1.15, **sync_request(0))
+    worker2.add_call("begin", 1.2, 1.25, **sync_request(5))
+    worker2.add_call("end", 1.3, 1.35, {"token": 0}, slots=["sync"], of=5)
+    assert bool(check_history(history(tmp_path), ()).violations) is not explained
 
 
 def test_job_of_killed_worker_may_be_granted_again(
