@@ -18,11 +18,10 @@ from distjob.rules.codec import decode
 from distjob.rules.jobs import Job
 from distjob.testing.sim import workload
 from distjob.testing.sim.machine import Machine, Task
-from distjob.testing.sim.network import Network
+from distjob.testing.sim.network import Network, Request
 from distjob.testing.sim.profiles import Profile
-from distjob.testing.sim.request import Request
 from distjob.testing.sim.workers import Worker
-from distjob.testing.sim.world import World
+from distjob.testing.sim.world import RandomSimulation
 
 CROWD = Profile(name="crowd")
 VM = "vm0"
@@ -45,22 +44,22 @@ SPEEDS = {"near": Speed(0.0001, 0.0002), "far": Speed(0.0001, 0.002)}
 class OneByOne(Network):
     """Requests are served in the order in which they arrive, and counted."""
 
-    def __init__(self, world: World, speed: Speed) -> None:
-        super().__init__(world, world.server, CROWD)
+    def __init__(self, world: RandomSimulation, speed: Speed) -> None:
+        super().__init__(world, world.checker)
         self.speed = speed
         self.asked: Counter[type[Effect[Any]]] = Counter()
         self._free = 0.0
 
-    def delay(self) -> float:
-        return self.speed.way * (0.5 + self.world.rng.random())
+    def latency(self) -> float:
+        return self.speed.way * (0.5 + self.cluster.rng.random())
 
-    def request(self, task: Task, effect: Effect[Any]) -> None:
+    def send(self, task: Task, effect: Effect[Any]) -> None:
         self.asked[type(effect)] += 1
-        self.world.after(self.delay(), self._come, Request(self, task, effect))
+        self.cluster.after(self.latency(), self._come, Request(self, task, effect))
 
     def _come(self, request: Request) -> None:
-        self._free = max(self.world.now, self._free) + self.speed.service
-        self.world.after(self._free - self.world.now, request.arrive)
+        self._free = max(self.cluster.now, self._free) + self.speed.service
+        self.cluster.after(self._free - self.cluster.now, request.arrive)
 
 
 class Turn(NamedTuple):
@@ -72,45 +71,47 @@ class Turn(NamedTuple):
 class Player(Worker):
     """Has the job so many times, so many seconds each; or is told that it was not to be had."""
 
-    def __init__(self, machine: Machine, rounds: int, hold: float, turns: list[Turn]) -> None:
-        super().__init__(machine)
+    def __init__(
+        self, world: RandomSimulation, machine: Machine, rounds: int, hold: float, turns: list[Turn]
+    ) -> None:
+        super().__init__(world, machine)
         self.rounds = rounds
         self.seconds = hold
         self.turns = turns
 
-    def work(self, errands: Iterator[int]) -> Op[None]:
+    def run(self, rounds: Iterator[int]) -> Op[None]:
         yield from perform(Wait(BEGINNING))
-        for _ in errands:
-            asked = self.world.now
+        for _ in rounds:
+            asked = self.sim.now
             lease = yield from self.begin(VM, JobSpec("", job=Job.MODIFY), PATIENCE)
             if lease is not None:
-                self.turns.append(Turn(self.world.now, asked, self.machine.name))
+                self.turns.append(Turn(self.sim.now, asked, self.machine.name))
                 yield from perform(Wait(self.seconds))
                 yield from self.end(lease)
 
 
 @pytest.fixture
-def world(seed: int, speed: str, monkeypatch: pytest.MonkeyPatch) -> World:
-    monkeypatch.setattr("distjob.testing.sim.world.MAX_STEPS", 3_000_000)
-    world = World(seed, CROWD)
+def world(seed: int, speed: str, monkeypatch: pytest.MonkeyPatch) -> RandomSimulation:
+    monkeypatch.setattr("distjob.testing.sim.scheduler.MAX_STEPS", 3_000_000)
+    world = RandomSimulation(seed, CROWD)
     world.ttl, world.max_queued = 10.0, 0
-    world.net = OneByOne(world, SPEEDS[speed])
+    world.network = OneByOne(world, SPEEDS[speed])
     monkeypatch.setattr(world, "jitter", lambda: world.rng.random() * 0.00002)
     return world
 
 
-def enter(world: World, players: int, rounds: int, hold: float) -> list[Turn]:
+def enter(world: RandomSimulation, players: int, rounds: int, hold: float) -> list[Turn]:
     """Let so many controllers play; returns their turns, of which there are none yet."""
     turns: list[Turn] = []
     for number in range(players):
-        machine = workload._machine(world)
+        machine = workload.start_client(world)
         machine.name = f"player {number}"
-        player = Player(machine, rounds, hold, turns)
-        player.task = machine.run("play", player.work(iter(range(rounds))))
+        player = Player(world, machine, rounds, hold, turns)
+        player.task = machine.spawn("play", player.run(iter(range(rounds))))
     return turns
 
 
-def waiting(world: World) -> int:
+def waiting(world: RandomSimulation) -> int:
     found = world.server.read(VM)
     return len(decode(VM, found.version, found.value).queue)
 
@@ -125,10 +126,12 @@ def waiting(world: World) -> int:
         pytest.param(100, 4, 0.002, marks=pytest.mark.second_tier),
     ],
 )
-def test_none_of_a_crowd_starves(world: World, players: int, rounds: int, hold: float) -> None:
+def test_none_of_a_crowd_starves(
+    world: RandomSimulation, players: int, rounds: int, hold: float
+) -> None:
     """A fair turn is the time in which each has the job once."""
     turns = enter(world, players, rounds, hold)
-    world._go_on(1000.0, lambda: workload.all_done(world))
+    world.run_until(1000.0, lambda: workload.all_workers_done(world))
     assert len(turns) == players * rounds
     fair = (turns[-1].held - turns[0].held) / (len(turns) - 1) * players
     assert max(turn.held - turn.asked for turn in turns) <= 1.5 * fair
@@ -137,7 +140,7 @@ def test_none_of_a_crowd_starves(world: World, players: int, rounds: int, hold: 
 @pytest.mark.parametrize("speed", SPEEDS)
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.second_tier
-def test_a_herd_is_in_line_and_out_of_it_by_three_requests_each(world: World) -> None:
+def test_a_herd_is_in_line_and_out_of_it_by_three_requests_each(world: RandomSimulation) -> None:
     """A hundred get in line at one moment, and give up at another.
 
     If all compared until they were first, each would be refused some 50 times.
@@ -145,9 +148,9 @@ def test_a_herd_is_in_line_and_out_of_it_by_three_requests_each(world: World) ->
     herd = 100
     enter(world, herd + 1, 1, 2 * PATIENCE)
     for moment, left in ((BEGINNING, herd), (BEGINNING + PATIENCE, 0)):
-        world._go_on(moment - 0.1)
-        world.net.asked.clear()
-        world._go_on(moment + 1.0, lambda left=left: waiting(world) == left)
+        world.run_until(moment - 0.1)
+        world.network.asked.clear()
+        world.run_until(moment + 1.0, lambda left=left: waiting(world) == left)
         assert waiting(world) == left
-        asked = world.net.asked
+        asked = world.network.asked
         assert asked[Commit] + asked[Append] + asked[Read] <= 3 * herd + 3

@@ -11,11 +11,11 @@ from distjob.protocol import begin, housekeeping, update, wait
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.state.locks import LockToken, VMLocks
 from distjob.rules.record import JobRecord
-from distjob.testing.explore.__main__ import read, written
-from distjob.testing.explore.deviations import Cancelled
+from distjob.testing.engine.errors import Cancelled
+from distjob.testing.explore.deviations import format_plan, parse_plan
 from distjob.testing.explore.schedule import Schedule
 from distjob.testing.explore.scripts import BY_NAME, SCRIPTS
-from distjob.testing.explore.search import Explorer, play
+from distjob.testing.explore.search import Explorer
 from support.mutants.jobs import (
     deadline_too_late,
     mask_ignored,
@@ -37,9 +37,9 @@ LEAST = {"handover": 250, "long": 330, "impatient": 280, "heir": 240}
 def test_every_schedule_with_one_deviation_keeps_what_must_hold(name: str) -> None:
     explorer = Explorer(BY_NAME[name], 1)
     explorer.explore()
-    assert not explorer.found, explorer.found[:1]
+    assert not explorer.violations, explorer.violations[:1]
     assert explorer.runs >= LEAST.get(name, 80)
-    assert explorer.stopped > 0
+    assert explorer.pruned > 0
 
 
 def test_four_scripts_are_the_main_ones() -> None:
@@ -49,11 +49,11 @@ def test_four_scripts_are_the_main_ones() -> None:
 def test_a_plan_is_one_schedule() -> None:
     def told(plan: str) -> list[str]:
         lines: list[str] = []
-        play(BY_NAME["handover"], read(plan), told=lines.append)
+        Schedule(BY_NAME["handover"], parse_plan(plan), trace=lines.append).run()
         return lines
 
     assert told("9 crash a") == told("9 crash a") != told("")
-    assert written(read("9 crash a; 17 first 2; 20 cancel b.w1")) == (
+    assert format_plan(parse_plan("9 crash a; 17 first 2; 20 cancel b.w1")) == (
         "9 crash a; 17 first 2; 20 cancel b.w1"
     )
 
@@ -64,12 +64,14 @@ def test_nothing_is_missed_by_not_going_on_from_known_states(monkeypatch: Patch)
     skipping = Explorer(BY_NAME["collision"], 1)
     skipping.explore()
     count = iter(range(10**9))
-    monkeypatch.setattr(Schedule, "state", lambda self: next(count))
+    monkeypatch.setattr(Schedule, "fingerprint", lambda self: next(count))
     whole = Explorer(BY_NAME["collision"], 1)
     whole.explore()
-    assert whole.stopped == 0 < skipping.stopped
-    assert skipping.found
-    assert {found.invariant for found in skipping.found} == {one.invariant for one in whole.found}
+    assert whole.pruned == 0 < skipping.pruned
+    assert skipping.violations
+    assert {found.invariant for found in skipping.violations} == {
+        one.invariant for one in whole.violations
+    }
 
 
 # -- planted mistakes ---------------------------------------------------------------------------
@@ -139,18 +141,18 @@ def a_lost_session_goes_on(patch: Patch) -> None:
 
 
 MISTAKES: list[tuple[Callable[[Patch], None], str, str]] = [
-    (deadline_too_late, "handover", "one holder"),
-    (stale_commits_applied, "collision", "life and death"),
+    (deadline_too_late, "handover", "mutual exclusion"),
+    (stale_commits_applied, "collision", "session expiry"),
     (mask_ignored, "long", "masks"),
-    (newest_first, "handover", "let in"),
-    (tokens_repeat, "handover", "tokens"),
-    (nobody_is_woken, "handover", "lost wake-ups"),
-    (deaths_are_not_watched, "told", "lost wake-ups"),
-    (doubt_is_not_settled, "handover", "nobody's"),
-    (a_cancelled_begin_stays, "handover", "nobody's"),
-    (leftovers_are_forgotten, "handover", "nobody's"),
-    (a_turn_is_kept, "threads", "nobody's"),
-    (a_lost_session_goes_on, "handover", "one holder"),
+    (newest_first, "handover", "grant order"),
+    (tokens_repeat, "handover", "token order"),
+    (nobody_is_woken, "handover", "no lost wakeups"),
+    (deaths_are_not_watched, "told", "no lost wakeups"),
+    (doubt_is_not_settled, "handover", "no abandoned tickets"),
+    (a_cancelled_begin_stays, "handover", "no abandoned tickets"),
+    (leftovers_are_forgotten, "handover", "no abandoned tickets"),
+    (a_turn_is_kept, "threads", "no abandoned tickets"),
+    (a_lost_session_goes_on, "handover", "mutual exclusion"),
 ]
 
 
@@ -160,4 +162,4 @@ def test_a_planted_mistake_is_found(mistake, script, invariant, monkeypatch: Pat
     mistake(monkeypatch)
     explorer = Explorer(BY_NAME[script], 1)
     explorer.explore()
-    assert invariant in {found.invariant for found in explorer.found}
+    assert invariant in {found.invariant for found in explorer.violations}

@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from distjob.protocol import keepalive, update, wait
-from distjob.testing.sim.failover import FailoverWorld
-from distjob.testing.sim.history import Violated
+from distjob.testing.engine.errors import InvariantViolation
+from distjob.testing.sim.failover import FailoverSimulation
 
 CHUNK = 25
 pytestmark = pytest.mark.long
@@ -17,8 +17,8 @@ pytestmark = pytest.mark.long
 def violates(invariant, *, pauses=True):
     for seed in range(300):
         try:
-            FailoverWorld(seed, pauses=pauses).run()
-        except Violated as broken:
+            FailoverSimulation(seed, pauses=pauses).run()
+        except InvariantViolation as broken:
             if broken.invariant == invariant:
                 return True
     return False
@@ -28,18 +28,18 @@ def violates(invariant, *, pauses=True):
 def test_no_two_leases_are_valid_together(part):
     seen = Counter()
     for seed in range(part * CHUNK, (part + 1) * CHUNK):
-        seen += FailoverWorld(seed).run().seen
+        seen += FailoverSimulation(seed).run().stats
     for event in ("lost writes", "paused", "due", "survived", "not replicated"):
         assert seen[event] > 0, event
 
 
 def test_leases_overlap_without_the_pause():
-    assert violates("one holder", pauses=False)
+    assert violates("mutual exclusion", pauses=False)
 
 
 def test_leases_overlap_if_a_surviving_session_does_not_verify_its_jobs(monkeypatch):
     monkeypatch.setattr(keepalive, "verify", lambda *_: iter(()))
-    assert violates("one holder")
+    assert violates("mutual exclusion")
 
 
 def test_an_orphaning_job_is_lost_if_no_replica_confirms_it(monkeypatch):
@@ -49,4 +49,4 @@ def test_an_orphaning_job_is_lost_if_no_replica_confirms_it(monkeypatch):
 
 def test_a_waiter_is_late_if_it_does_not_claim_its_job_after_the_pause(monkeypatch):
     monkeypatch.setattr(wait, "_claim_at", lambda *_: float("inf"))
-    assert violates("in time")
+    assert violates("liveness")

@@ -18,7 +18,7 @@ from distjob.backend.life import Life
 from distjob.backend.listening import Listening
 from distjob.backend.source import Fault
 from distjob.store import Event, Missed, Woken
-from distjob.testing.sim.steps import Cancelled, SimWorld, Steps
+from support.virtual_time import Cancelled, SimTask, SimWorld
 
 QUIET = 1.0
 SPAN = 60.0
@@ -182,7 +182,7 @@ class Play:
         self.got: list[tuple[float, Event]] = []
         self.told: list[float] = []
         self.faulty = True
-        self.receiving: Steps | None = None
+        self.receiving: SimTask | None = None
         self.interrupted_at = 0.0
 
     async def receive(self) -> None:
@@ -202,7 +202,7 @@ class Play:
             assert isinstance(error, Cancelled), error
             self.start()
 
-        self.receiving = Steps(self.clockwork, self.receive(), then)
+        self.receiving = SimTask(self.clockwork, self.receive(), then)
 
     def mischief(self) -> None:
         """Something now and then."""

@@ -16,11 +16,12 @@ from distjob.protocol.begin_many import Part, begin_many, end_many
 from distjob.protocol.effects import Op, Wait, perform
 from distjob.protocol.state import SWEEPER, ClientState, HeldJob
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
+from distjob.testing.engine.host import acquire
 from distjob.testing.sim import workload
 from distjob.testing.sim.machine import Machine
 from distjob.testing.sim.profiles import Profile
-from distjob.testing.sim.workers import Worker, begins
-from distjob.testing.sim.world import World
+from distjob.testing.sim.workers import Worker
+from distjob.testing.sim.world import RandomSimulation
 
 CALM = Profile(name="crossing")
 VMS = [f"vm{number}" for number in range(10)]
@@ -39,15 +40,15 @@ WISHES = (
 class Player(Worker):
     """Holds three VMs together, time and again, as a client's shell would have it."""
 
-    def __init__(self, machine: Machine, *, ordered: bool) -> None:
-        super().__init__(machine)
+    def __init__(self, world: RandomSimulation, machine: Machine, *, ordered: bool) -> None:
+        super().__init__(world, machine)
         self.ordered = ordered
         self.told: Counter[str] = Counter()
 
-    def work(self, errands: Iterator[int]) -> Op[None]:
+    def run(self, rounds: Iterator[int]) -> Op[None]:
         while self.state.session is None:
             yield from perform(Wait(0.05))
-        for _ in errands:
+        for _ in rounds:
             yield from self.together(self.rng.sample(VMS, 3))
 
     def together(self, vms: list[str]) -> Op[None]:
@@ -82,30 +83,30 @@ class Player(Worker):
 
 
 @pytest.fixture
-def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> World:
+def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> RandomSimulation:
     """One whose watch is told what the plans do."""
-    world = World(seed, CALM)
+    world = RandomSimulation(seed, CALM)
     world.max_queued, world.vms = 0, VMS
-    leases, leave, end = world.watch.leases, holding.end_later, holding.end
+    leases, leave, end = world.checker.history.leases, holding.end_later, holding.end
 
     def watched_begin(state: ClientState, vm: str, wish: JobSpec, wait: float) -> Op[HeldJob]:
         [machine] = [one for one in world.machines if one.state is state]
-        call = world.watch.calls_begin(machine, vm, wish, wait)
+        call = world.checker.begin_started(machine, vm, wish, wait)
         try:
-            held = yield from begins(state, vm, call.wish, wait)
+            held = yield from acquire(state, vm, call.spec, wait)
         except JobTimeout as error:
-            world.watch.raised(call, error)
+            world.checker.begin_raised(call, error)
             raise
-        assert world.watch.returned(call, held)
+        assert world.checker.begin_returned(call, held)
         assert held
         return held
 
     def watched_leave(state: ClientState, held: HeldJob) -> None:
-        leases[held.ticket.id].over = True
+        leases[held.ticket.id].finished = True
         leave(state, held)
 
     def watched_end(state: ClientState, held: HeldJob) -> Op[None]:
-        leases[held.ticket.id].over = leases[held.ticket.id].call.ended = True
+        leases[held.ticket.id].finished = leases[held.ticket.id].call.end_called = True
         return end(state, held)
 
     monkeypatch.setattr(many.begin, "begin", watched_begin)
@@ -114,29 +115,29 @@ def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> World:
     return world
 
 
-def play(world: World, *, ordered: bool) -> Counter[str]:
+def play(world: RandomSimulation, *, ordered: bool) -> Counter[str]:
     players = []
     for _ in range(PLAYERS):
-        machine = workload._machine(world)
+        machine = workload.start_client(world)
         machine.name = f"player {len(players)}"
-        player = Player(machine, ordered=ordered)
-        player.task = machine.run("play", player.work(iter(range(ROUNDS))))
+        player = Player(world, machine, ordered=ordered)
+        player.task = machine.spawn("play", player.run(iter(range(ROUNDS))))
         players.append(player)
-    world.after(0.5, world._tick)
-    world._go_on(10_000.0, lambda: workload.all_done(world))
-    assert workload.all_done(world)
-    world._go_on(world.now + world.ttl)  # what the hands have to do
+    world.checker.liveness.check_periodically()
+    world.run_until(10_000.0, lambda: workload.all_workers_done(world))
+    assert workload.all_workers_done(world)
+    world.run_until(world.now + world.ttl)  # what the hands have to do
     assert {vm for vm, _ in world.server.scan()} <= {SWEEPER}
     return sum((player.told for player in players), Counter())
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_requests_that_cross_are_all_served(world: World) -> None:
+def test_requests_that_cross_are_all_served(world: RandomSimulation) -> None:
     assert play(world, ordered=True) == {"done": PLAYERS * ROUNDS}
 
 
 @pytest.mark.parametrize("seed", [0])
-def test_it_is_the_order_that_keeps_them_from_a_deadlock(world: World) -> None:
+def test_it_is_the_order_that_keeps_them_from_a_deadlock(world: RandomSimulation) -> None:
     """Else they wait in a circle until one of them gives up, and give back what they held."""
     told = play(world, ordered=False)
     assert told["timed out"]

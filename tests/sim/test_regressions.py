@@ -69,8 +69,8 @@ LATE_POLLING = (
     ),
     (
         "../testing/sim/checkers/liveness.py",
-        'not told", late)',
-        'not told", late + world.ttl * (not (machine.state.pushed or lease.held.is_async)))',
+        'eviction", delay)',
+        'eviction", delay + ttl * (not (machine.state.pushed or lease.held.is_async)))',
     ),
 )
 """Every seed is replayed with a client that starts to poll at its first renewal after a grant.

@@ -11,8 +11,8 @@ from collections import Counter
 import pytest
 
 from distjob.protocol import shutdown
+from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.sim.async_jobs import PHASES
-from distjob.testing.sim.history import Violated
 from distjob.testing.sim.profiles import PROFILES
 from distjob.testing.sim.world import run
 
@@ -28,8 +28,8 @@ AT_LEAST = {
     "waited": 5_000,
     "nested": 500,
     "mask set": 500,
-    "let in by mask": 30,
-    "evicted": 200,
+    "granted by mask change": 30,
+    "expired ticket removed": 200,
     "busy": 1_000,
     "cancel": 500,
     "JobTimeout": 500,
@@ -41,56 +41,56 @@ AT_LEAST = {
     "ClientClosed": 20,
     "lease lost": 50,
     "held too long": 100,
-    "told of eviction": 100,
+    "waiter saw eviction": 100,
     "write refused": 10,
     # async jobs' lives
     "phase set": 3_000,
-    "progress said": 500,
+    "progress set": 500,
     "detached": 1_000,
     "adopted": 1_000,
     "detached, adopted": 1_000,
     "orphaned, adopted": 50,
-    "of the dead, adopted": 50,
+    "expired, adopted": 50,
     "adopt refused: NotOwner": 500,
     "adopt refused: WrongJob": 50,
     "adopt lost the race": 500,
-    "given back": 5,
+    "auto-detached": 5,
     "discarded": 200,
     "abort lost the race": 20,
-    "other lost the race": 2,
+    "force lost the race": 2,
     "abort": 500,
-    "asked to abort": 500,
-    "asked to abort in a step": 50,
+    "abort stored": 500,
+    "abort stored during a sync job": 50,
     "abort refused: JobTimeout": 200,
     "abort refused: WrongJob": 500,
     "abort awaited": 150,
-    "abort heard": 500,
-    "evicted by force": 300,
-    "taken by force": 400,
-    "told of force": 150,
+    "abort seen": 500,
+    "evict returned": 300,
+    "ticket evicted": 400,
+    "holder saw eviction": 150,
     "crash of an owner": 100,
-    "sleep of an owner": 50,
-    "cut of an owner": 50,
+    "suspension of an owner": 50,
+    "partition of an owner": 50,
     **{
         f"{how} in phase {phase}": 500 if how == "detached" and phase == "none" else 15
         for how in ("detached", "orphaned", "released")
         for phase in ("none", *PHASES)
     },
     # what went wrong
-    "refused": 500,
-    "unsent": 500,
-    "unheard": 500,
-    "late": 500,
-    "resent": 500,
-    "deaf": 100,
-    "slow": 50,
-    "doubled": 50,
+    "refused request": 500,
+    "lost request": 500,
+    "lost reply": 500,
+    "late write": 500,
+    "resent commit": 500,
+    "lost event": 100,
+    "slow event": 50,
+    "duplicate event": 50,
     "crash": 300,
-    "cut": 300,
+    "partition": 300,
     "restart": 200,
     "wipe": 100,
-    "sleep": 300,
-    "jump": 300,
+    "suspension": 300,
+    "clock jump": 300,
     "close": 50,
     # what the dead had left, and nobody asked for
     "swept": 50,
@@ -114,8 +114,8 @@ def test_invariants_hold_in_a_sample_of_runs(profile: str) -> None:
 def test_every_invariant_holds(profile: str, part: int) -> None:
     for seed in range(part * CHUNK, (part + 1) * CHUNK):
         try:
-            SEEN.update(run(seed, profile).seen)
-        except Violated as broken:
+            SEEN.update(run(seed, profile).stats)
+        except InvariantViolation as broken:
             pytest.fail(f"{broken.invariant}: {broken}", pytrace=False)
     RUN.add((profile, part))
 
@@ -144,4 +144,4 @@ def test_who_leaves_many_records_closes_as_well(
 @pytest.mark.parametrize("profile", PROFILES)
 def test_a_seed_is_one_world(profile: str) -> None:
     first, again = run(7, profile), run(7, profile)
-    assert (first.seen, first.steps, first.now) == (again.seen, again.steps, again.now)
+    assert (first.stats, first.steps, first.now) == (again.stats, again.steps, again.now)

@@ -1,39 +1,26 @@
-"""The explorer: each schedule of a short script with at most D deviations from the usual one.
+"""A bounded exhaustive search through the schedules of short scripts.
 
-Worlds (`distjob.testing.sim.world`) meet rare interleavings by chance. The explorer meets all of
-them, up to a number of deviations: it runs a script of a few users in its usual schedule, notes at
-each step what else could have happened there, and runs the script again from its start for each.
-What is real: the protocol's generators and the rules. The store is a model of one.
+The randomized simulator (`distjob.testing.sim`) hits rare interleavings by chance. The explorer
+tries all of them, up to a given number of *deviations* from the default schedule. It runs a script
+of a few users, notes at each step what else could have happened, and reruns the script from the
+start for each alternative. The protocol and the rules are the real code; the store is simulated.
 
-    python -m distjob.testing.explore                          # each script, one deviation
-    python -m distjob.testing.explore --depth 2 --main         # the four main ones, two
-    python -m distjob.testing.explore --script handover --plan "17 crash a"   # one schedule, told
+    python -m distjob.testing.explore                    # all scripts, one deviation
+    python -m distjob.testing.explore --depth 2 --main   # the four main scripts, two deviations
+    python -m distjob.testing.explore --script handover --plan "17 crash a"   # trace one schedule
 
-    stage.py        controllers and their tasks, as the schedule drives them
-    schedule.py     one run: time, and what is pending; deviations.py: what else may happen
-    network.py      requests and wake-ups: the store's side of a run
-    offers.py       what else could happen at a step
-    search.py       all runs, and what is skipped
-    ledger.py       what users were told; judges.py, aftermath.py: what must hold
-    users.py scripts.py      what users do; the scripts
+`deviations` lists the possible deviations, and `checkers` lists the invariants.
 
-**What counts as a deviation**: at a step, a pending step is taken before one that it conflicts
-with; time goes on to the next timer though steps are pending; a request is refused, lost, or its
-reply is lost; a commit is made late, at any later moment at which it can still be made; an answer
-is an error that nobody expects; a wake-up is lost, told as missed, or comes twice; an operation is
-cancelled or dropped; a controller crashes, its requests under way arriving or not; a controller
-stands still for longer than the TTL; the store loses all its data.
+The search skips four kinds of schedules, without missing any behavior:
 
-**What is skipped, and why that is sound**
-
-- *Steps that touch nothing in common commute.* Taking one before the other is no deviation: the
-  same is reached by the deviation at the first place where the two touch the same controller or
-  the store.
-- *What happens to one controller, or to the store, between two moments at which nothing touches
-  it, happens at the first of them.* Nobody could see the difference.
-- *A late commit that would change nothing* (stale, settled, of an ended session) is not made:
-  nobody hears of it.
-- *A state that was reached before, with as many deviations left, is not gone on from.* A state is
-  what the store holds, what each task was told in which order and when, what is pending and which
-  timers run; all that follows is a function of it. It is compared by a hash of 64 bits.
+- *Independent steps are not reordered.* Steps commute unless both involve the same controller or
+  both involve the store. The search reorders steps only where they first conflict.
+- *A fault of a controller or of the store is injected only right after a step that involves it.*
+  Injecting it later, but before the next such step, would have the same observable result.
+- *A late commit is not delivered if it would change nothing*, because it is stale, or its session
+  was settled or has ended. No client would see the reply.
+- *A run stops at a state that was reached before with at least as many deviations left.* A state
+  consists of the store's contents, the order and times of all replies that tasks received, the
+  pending steps and the timers. It determines the rest of the run. States are compared by a 64-bit
+  hash.
 """

@@ -1,4 +1,4 @@
-"""Explore from the command line, with as many processes as there are processors.
+"""The explorer's command line. Scripts are explored in parallel, with one process per CPU.
 
 python -m distjob.testing.explore --depth 2 --main
 python -m distjob.testing.explore --script handover --plan "17 crash a; 9 early"
@@ -11,66 +11,56 @@ import multiprocessing
 import os
 import sys
 
-from distjob.testing.explore.deviations import Deviation, Plan
+from distjob.testing.engine.errors import InvariantViolation
+from distjob.testing.explore.deviations import Plan, format_plan, parse_plan
+from distjob.testing.explore.schedule import Schedule
 from distjob.testing.explore.scripts import BY_NAME, SCRIPTS
-from distjob.testing.explore.search import explore, play
-from distjob.testing.sim.history import Violated
+from distjob.testing.explore.search import explore
 
-SHOWN = 3
-"""So many violations of a script are told in full."""
-
-
-def written(plan: Plan) -> str:
-    """A plan as it is given on the command line."""
-    return "; ".join(f"{step} {deviation}" for step, deviation in plan)
-
-
-def read(text: str) -> Plan:
-    """The plan that `written` has written."""
-    plan = []
-    for part in filter(None, (part.strip() for part in text.split(";"))):
-        step, kind, *rest = part.split()
-        who = next((word for word in rest if not word.isdigit()), "")
-        number = next((int(word) for word in rest if word.isdigit()), 0)
-        plan.append((int(step), Deviation(kind, who, number)))
-    return tuple(plan)
+MAX_PRINTED_VIOLATIONS = 3
+"""The number of violations per script that are printed with their replay command."""
 
 
 def main() -> int:
-    """Explore, or tell one schedule step by step."""
+    """Explore the selected scripts or trace one schedule. Return 1 if an invariant was violated."""
     parser = argparse.ArgumentParser(prog="python -m distjob.testing.explore")
-    parser.add_argument("--depth", type=int, default=1, help="how many deviations, at most")
-    parser.add_argument("--main", action="store_true", help="the four main scripts only")
-    parser.add_argument("--script", choices=sorted(BY_NAME), help="this one only")
-    parser.add_argument("--plan", help="tell this schedule of the script, step by step")
-    asked = parser.parse_args()
-    if asked.plan is not None:
-        if not asked.script:
+    parser.add_argument(
+        "--depth", type=int, default=1, help="maximum deviations per schedule (default: 1)"
+    )
+    parser.add_argument("--main", action="store_true", help="explore only the four main scripts")
+    parser.add_argument("--script", choices=sorted(BY_NAME), help="explore only this script")
+    parser.add_argument("--plan", help='trace one schedule of --script, such as "17 crash a"')
+    args = parser.parse_args()
+    if args.plan is not None:
+        if not args.script:
             parser.error("--plan needs --script")
-        return _tell(asked.script, read(asked.plan))
-    names = [s.name for s in SCRIPTS if s.main or not asked.main]
-    names = [asked.script] if asked.script else names
-    failed = 0
+        return _trace(args.script, parse_plan(args.plan))
+    if args.script:
+        names = [args.script]
+    else:
+        names = [script.name for script in SCRIPTS if script.main or not args.main]
+    failures = 0
     with multiprocessing.get_context("spawn").Pool(min(len(names), os.cpu_count() or 1)) as pool:
-        work = [pool.apply_async(explore, (name, asked.depth)) for name in names]
-        for name, runs, known, found, seconds in (one.get() for one in work):
-            failed += len(found)
+        futures = [pool.apply_async(explore, (name, args.depth)) for name in names]
+        for name, runs, pruned, violations, seconds in (future.get() for future in futures):
+            failures += len(violations)
             sys.stdout.write(
-                f"{name}: {runs} schedules, {known} of them to what was known,"
-                f" {len(found)} violations, {seconds:.1f} s\n"
+                f"{name}: {runs} schedules, {pruned} stopped at a known state,"
+                f" {len(violations)} violations, {seconds:.1f} s\n"
             )
-            for one in found[:SHOWN]:
-                again = f'--script "{name}" --plan "{written(one.plan)}"'
-                sys.stdout.write(f"  {one.text}\n  python -m distjob.testing.explore {again}\n")
+            for violation in violations[:MAX_PRINTED_VIOLATIONS]:
+                options = f'--script "{name}" --plan "{format_plan(violation.plan)}"'
+                sys.stdout.write(f"  {violation.message}\n  {parser.prog} {options}\n")
             sys.stdout.flush()
-    return 1 if failed else 0
+    return 1 if failures else 0
 
 
-def _tell(name: str, plan: Plan) -> int:
+def _trace(script_name: str, plan: Plan) -> int:
+    """Run one schedule, print each step, and return the exit code."""
     try:
-        play(BY_NAME[name], plan, told=print)
-    except Violated as violated:
-        sys.stdout.write(f"{violated}\n")
+        Schedule(BY_NAME[script_name], plan, trace=print).run()
+    except InvariantViolation as violation:
+        sys.stdout.write(f"{violation}\n")
         return 1
     return 0
 

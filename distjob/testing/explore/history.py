@@ -1,4 +1,4 @@
-"""What the users of a run asked for and were told. It judges nothing."""
+"""The history of an explorer run: the calls that users made and the leases that they received."""
 
 from __future__ import annotations
 
@@ -6,91 +6,84 @@ from msgspec.structs import replace
 
 from distjob.protocol.begin import JobSpec
 from distjob.protocol.state import HeldJob
-from distjob.testing.explore.stage import Controller, Task
-from distjob.testing.sim.checkers.model import PlainTicket, slots_of
+from distjob.testing.engine.model import slots_of
+from distjob.testing.explore.steps import Controller
 
 
-class Call:
-    """One begin call, or an adoption."""
+class BeginCall:
+    """A call that begins or adopts a job. Its name is stored in the ticket's ``api`` field."""
 
-    def __init__(
-        self,
-        name: str,
-        at: Controller,
-        vm: str,
-        wish: JobSpec,
-        wait: float | None,
-        fails: tuple[str, ...],
-    ) -> None:
+    def __init__(self, name: str, controller: Controller, vm: str, spec: JobSpec) -> None:
         self.name = name
-        self.at = at
+        self.controller = controller
         self.vm = vm
-        self.wish = replace(wish, api=name)
-        self.wait = wait
-        self.fails = fails
-        """The errors that it may come to without a fault."""
-        self.open = True
-        """It has not returned."""
+        self.spec = replace(spec, api=name)
+        self.in_progress = True
         self.lease: Lease | None = None
 
     @property
     def slots(self) -> list[str]:
-        ticket: PlainTicket = {"job": self.wish.job, "agent": self.wish.agent}
-        return slots_of(ticket)
+        """The slots that the requested job occupies."""
+        return slots_of({"job": self.spec.job, "agent": self.spec.agent})
 
 
 class Lease:
-    """A job that its user was told is held."""
+    """A granted job as its user sees it."""
 
-    def __init__(self, call: Call, held: HeldJob) -> None:
+    def __init__(self, call: BeginCall, held: HeldJob) -> None:
         self.call = call
         self.held = held
-        self.parting = ""
-        """``end`` or ``detach``, once its user has called that."""
-        self.over = False
-        """Its user does not act on it any more."""
+        self.released_by = ""
+        """``"end"`` or ``"detach"`` once the user has made that call."""
+        self.finished = False
+        """True once the user has stopped using the job."""
 
-    def believed(self) -> bool:
-        """Whether its user acts on it, if it heeds the deadline of its own clock."""
-        at = self.call.at
-        if self.over or self.parting or not at.up or at.stopped:
+    def in_use(self) -> bool:
+        """Return whether the user is running and the lease is valid by the user's own clock."""
+        controller = self.call.controller
+        if self.finished or self.released_by or not controller.up or controller.suspended:
             return False
-        return self.held.is_valid(at.monotonic())
+        return self.held.is_valid(controller.monotonic())
 
 
-class Ledger:
-    """All of it."""
+class History:
+    """The calls, leases and sessions of one run. This class records but does not check."""
 
     def __init__(self) -> None:
-        self.calls: dict[str, Call] = {}
+        self.begins: dict[str, BeginCall] = {}
+        """All begin calls, by name."""
         self.leases: list[Lease] = []
-        self.hands: list[tuple[Controller, str]] = []
-        """Who was to take whose ticket by force; "" stands for what was left."""
-        self.struck: set[str] = set()
-        """Tasks that were cancelled."""
+        self.force_calls: list[tuple[Controller, str]] = []
+        """The caller and ticket id of each eviction. The id is empty for a discard."""
+        self.cancelled_tasks: set[str] = set()
+        self.session_hosts: dict[str, Controller] = {}
+        """The controller that opened each session."""
+        self.wiped_sessions: frozenset[str] = frozenset()
+        """The sessions that the store lost together with its data."""
 
-    def calls_begin(
-        self, at: Controller, vm: str, wish: JobSpec, wait: float | None, fails: tuple[str, ...]
-    ) -> Call:
-        """A user calls begin. Names are counted for each controller: others' steps change none."""
-        number = sum(call.at is at for call in self.calls.values()) + 1
-        call = Call(f"{at.name}{number}", at, vm, wish, wait, fails)
-        self.calls[call.name] = call
+    def add_begin(self, controller: Controller, vm: str, spec: JobSpec) -> BeginCall:
+        """Record a begin call.
+
+        Calls are numbered per controller, so a call's name does not depend on the interleaving.
+        """
+        number = sum(call.controller is controller for call in self.begins.values()) + 1
+        call = BeginCall(f"{controller.name}{number}", controller, vm, spec)
+        self.begins[call.name] = call
         return call
 
-    def granted(self, call: Call, held: HeldJob) -> Lease:
-        call.open = False
+    def add_lease(self, call: BeginCall, held: HeldJob) -> Lease:
+        """Record that a begin call has returned a job."""
         lease = call.lease = Lease(call, held)
         self.leases.append(lease)
         return lease
 
-    def cancelled(self, task: Task) -> None:
-        self.struck.add(task.name)
+    def leases_in_use(self, vm: str) -> list[Lease]:
+        """Return the leases of a VM that their users currently rely on."""
+        return [lease for lease in self.leases if lease.call.vm == vm and lease.in_use()]
 
-    def believers(self, vm: str) -> list[Lease]:
-        """The leases of a VM that their users act on."""
-        return [lease for lease in self.leases if lease.call.vm == vm and lease.believed()]
-
-    def may_take(self, author: Controller, ticket_id: str) -> bool:
-        """Whether a user of this controller has laid hand on that ticket."""
-        return any(at is author and named in ("", ticket_id) for at, named in self.hands)
+    def may_force(self, controller: Controller, ticket_id: str) -> bool:
+        """Return whether a user of ``controller`` has called discard, or evict for this ticket."""
+        return any(
+            caller is controller and target in ("", ticket_id)
+            for caller, target in self.force_calls
+        )

@@ -1,8 +1,10 @@
-"""The store's side of a run: requests that reach it, wake-ups that it sends, what goes wrong."""
+"""The explorer's network: delivers requests, replies and events, and fails them on demand."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import math
+from dataclasses import dataclass
+from typing import Any
 
 from distjob.errors import BackendUnavailable
 from distjob.protocol.effects import (
@@ -11,220 +13,208 @@ from distjob.protocol.effects import (
     Commit,
     KeepAlive,
     OpenSession,
-    Read,
     Remaining,
-    Scan,
     Settle,
 )
-from distjob.store import Committed, Gone, Missed, Reply, Settled, Versioned
-from distjob.testing.explore.stage import Controller, Pending
-from distjob.testing.sim.network import SimServer
-from distjob.testing.sim.request import CHANGES
+from distjob.store import Committed, Missed, Versioned
+from distjob.testing.engine.store import WRITES, SimServer
+from distjob.testing.explore.checkers import Checker
+from distjob.testing.explore.steps import TTL, Controller, Scheduler, Step
 
-if TYPE_CHECKING:
-    from distjob.testing.explore.schedule import Schedule
+REQUEST_TIMEOUT = 0.5
+"""Seconds after which a client stops waiting for a reply."""
+EXPIRY_EVENT_DELAY = 0.001
+"""Seconds from the expiry of a session until the store sends the `Ended` event."""
 
-SOON = 0.001
-"""Seconds past the end of a session at which a store that tells of it does so."""
 
+@dataclass(slots=True)
+class LateWrite:
+    """A commit or append that has timed out for its sender but is still in flight."""
 
-class Late:
-    """A commit whose sender was told that there is no answer."""
-
-    __slots__ = ("arrives", "looked", "request")
-
-    def __init__(self, request: Pending, arrives: int, looked: int) -> None:
-        self.request = request
-        self.arrives = arrives
-        """The step at which it is made; 0: it is not."""
-        self.looked = looked
-        """How often the store had changed when that was looked at last."""
+    request: Step
+    arrival_step: int
+    """The number of the step before which the store applies it, or 0 for never."""
+    checked_at: int
+    """The value of `Network.changes` when the write was last tested for a possible arrival."""
 
 
 class Network:
-    """Carries requests and wake-ups between the controllers of a run and a model of a store."""
+    """Connects the controllers of a run to the store, and reports each write to the checker.
 
-    def __init__(self, schedule: Schedule, *, tells_ends: bool) -> None:
-        self.schedule = schedule
-        self.server = SimServer(lambda: schedule.now)
-        self.tells_ends = tells_ends
-        self.homes: dict[str, Controller] = {}
-        """Which controller opened a session."""
-        self.forgotten: frozenset[str] = frozenset()
-        """Sessions that the store has lost with its data."""
+    If ``reports_expiry`` is true, the store sends `Ended` events instead of exact expiry times.
+    """
+
+    def __init__(
+        self, scheduler: Scheduler, server: SimServer, checker: Checker, *, reports_expiry: bool
+    ) -> None:
+        self.scheduler = scheduler
+        self.server = server
+        self.checker = checker
+        self.reports_expiry = reports_expiry
         self.changes = 0
-        """How often the store has changed."""
-        self.late: dict[int, Late] = {}
-        """By the step at which they became late, the commits that may still be made."""
-        self.could: list[tuple[int, int]] = []
-        """Such a step, and one after the last deviation at which that commit could be made."""
+        """The number of changes to the store so far."""
+        self.late_writes: dict[int, LateWrite] = {}
+        """The late writes that may still arrive, by the step at which they timed out."""
+        self.possible_arrivals: list[tuple[int, int]] = []
+        """Pairs of a key of `late_writes` and a step at which that write would succeed. The search
+        makes a new run for each pair.
+        """
+
+    def fingerprint(self) -> int:
+        """Return a hash of the store's contents and of the late writes in flight."""
+        late = tuple((w.request.fingerprint, w.arrival_step) for w in self.late_writes.values())
+        return hash((self.server.fingerprint(), self.checker.history.wiped_sessions, late))
 
     # -- requests ------------------------------------------------------------------------------
 
-    def arrive(self, request: Pending) -> None:
-        """A request reaches the store, and its answer sets out."""
-        self.schedule.answer(request, self.apply(request))
+    def deliver_request(self, request: Step) -> None:
+        """Execute a request in the store and queue its reply."""
+        self._reply(request, self._apply(request))
 
-    def apply(self, request: Pending) -> Any:
-        """What the store makes of it."""
-        effect, server = request.what, self.server
-        self.schedule.touched |= {request.at, self}
+    def _apply(self, request: Step) -> Any:
+        """Execute a request in the store, notify the checker and waiters, and return the reply."""
+        effect, controller = request.payload, request.controller
+        self.scheduler.touched |= {controller, self}
+        if isinstance(effect, Remaining) and self.reports_expiry:
+            remaining = self.server.watch_sessions(effect.sessions, controller.session_id, TTL)
+            self._report_expiry()
+            return remaining
+        reply = self.server.execute(effect, request.settle_count)
         match effect:
-            case Commit():
-                return self.commit(effect, request.mark)
-            case Append():
-                return self.append(effect, request.mark)
-            case Read(vm):
-                return server.read(vm)
-            case Remaining(sessions):
-                return self._remaining(request.at, sessions)
-            case Scan():
-                return server.scan()
+            case Commit() if isinstance(reply, Committed):
+                self.checker.committed(effect.vm, effect.author, reply.version, effect.value)
+                for session in sorted(effect.wake):
+                    self._send_events(session)
+            case Append() if isinstance(reply, Versioned) and reply.value is not None:
+                self.checker.appended(effect.vm, effect.author, reply.value)
+            case OpenSession():
+                self.checker.history.session_hosts[reply] = controller
+            case CloseSession() if self.reports_expiry:
+                self._report_expiry()
+            case CloseSession() | KeepAlive() | Settle():
+                pass
+            case _:
+                return reply  # A read or a rejected write has changed nothing.
         self.changes += 1
-        match effect:
-            case Settle(session):
-                server.settled[session] += 1
-                return None
-            case KeepAlive(session):
-                return server.keep_alive(session)
-            case OpenSession(ttl, owner):
-                session = server.open_session(ttl, owner)
-                self.homes[session] = request.at
-                return session
-            case CloseSession(session):
-                server.close_session(session)
-                self._tell()
-                return None
-        raise AssertionError(f"no such request: {effect}")
-
-    def commit(self, effect: Commit, settled: int) -> Reply:
-        """``settled``: how often its session had been settled when it was sent."""
-        vm, author, server = effect.vm, effect.author, self.server
-        if server.alive(author) and settled != server.settled[author]:
-            return Settled()
-        reply = server.commit(vm, effect.expected, effect.value, author, effect.wake)
-        if isinstance(reply, Committed):
-            self.changes += 1
-            self.schedule.judges.committed(vm, author, reply.version, effect.value)
-            for session in sorted(effect.wake):
-                self._drain(session)
         return reply
 
-    def append(self, effect: Append, settled: int) -> Versioned | Gone | Settled:
-        """``settled``: as of `commit`."""
-        vm, author, server = effect.vm, effect.author, self.server
-        if server.alive(author) and settled != server.settled[author]:
-            return Settled()
-        reply = server.append(vm, effect.line, author)
-        if isinstance(reply, Versioned) and reply.value is not None:
-            self.changes += 1
-            self.schedule.judges.appended(vm, author, reply.value)
-        return reply
+    def _reply(self, request: Step, reply: Any = None, error: BaseException | None = None) -> None:
+        """Queue the step that resumes the sender of ``request``, if it is still waiting."""
+        task, generation = request.task, request.generation
+        if task is not None and task.generation == generation:
+            step = Step("resume", request.controller, task, generation, reply, error, is_reply=True)
+            self.scheduler.add(step)
 
-    def fail(self, request: Pending, how: str, number: int) -> None:
-        """A request goes wrong."""
-        at, change = request.at, isinstance(request.what, CHANGES)
-        at.excuse = at.excuse or how
-        self.schedule.touched.add(at)
-        if how == "refused":
-            self.schedule.answer(request, None, BackendUnavailable("refused", unanswered=False))
+    def fail_request(self, request: Step, deviation: str, arrival_step: int) -> None:
+        """Fail a request as the deviation ``refused``, ``lost``, ``unheard`` or ``late`` says.
+
+        ``arrival_step`` is the step at which a late write arrives, or 0 if it never does.
+        """
+        request.controller.record_fault(deviation)
+        self.scheduler.touched.add(request.controller)
+        if deviation == "refused":
+            self._reply(request, None, BackendUnavailable("refused", unanswered=False))
             return
-        if how == "unheard":
-            self.apply(request)
-        elif how == "late":
-            self.late[self.schedule.steps] = Late(request, number, self.changes)
-        self.schedule.give_up(request, unanswered=change)
+        if deviation == "unheard":
+            self._apply(request)
+        elif deviation == "late":
+            write = LateWrite(request, arrival_step, self.changes)
+            self.late_writes[self.scheduler.step_number] = write
+        self._time_out(request)
 
-    def arrive_late(self) -> None:
-        """Before each step: commits that are late are made now, or could be."""
-        for became, late in list(self.late.items()):
-            effect, server, steps = late.request.what, self.server, self.schedule.steps
-            if late.arrives:
-                if late.arrives == steps:
-                    del self.late[became]
-                    self.schedule.touched.add(self)
-                    self.apply(late.request)
+    def _time_out(self, request: Step) -> None:
+        """Resume the sender of ``request`` with an error after `REQUEST_TIMEOUT`."""
+        task = request.task
+        assert task is not None
+        if task.generation != request.generation or request.controller.crashed:
+            return
+        error = BackendUnavailable("no answer", unanswered=isinstance(request.payload, WRITES))
+        task.awaiting_timeout = True
+        self.scheduler.set_timer(
+            task.name, REQUEST_TIMEOUT, lambda: self._reply(request, None, error)
+        )
+
+    def process_late_writes(self, *, record_arrivals: bool) -> None:
+        """Apply the late writes that are planned for the current step. Call it before each step.
+
+        With ``record_arrivals``, also add the other late writes to `possible_arrivals` if they
+        would succeed now, and drop those that can never succeed.
+        """
+        server, step_number = self.server, self.scheduler.step_number
+        for timeout_step, write in list(self.late_writes.items()):
+            if write.arrival_step:
+                if write.arrival_step == step_number:
+                    del self.late_writes[timeout_step]
+                    self._apply(write.request)
                 continue
-            if late.looked == self.changes or steps <= self.schedule.last:
+            if write.checked_at == self.changes or not record_arrivals:
                 continue
-            late.looked = self.changes
+            write.checked_at = self.changes
+            effect = write.request.payload
             version = server.read(effect.vm).version
+            # An append wakes no session and succeeds at any version.
             wake, expected = getattr(effect, "wake", ()), getattr(effect, "expected", version)
-            living = all(server.alive(session) for session in (effect.author, *wake))
-            if not living or late.request.mark != server.settled[effect.author]:
-                del self.late[became]  # it never will be
+            all_alive = all(server.alive(session) for session in (effect.author, *wake))
+            if not all_alive or server.settled_since(effect.author, write.request.settle_count):
+                del self.late_writes[timeout_step]
             elif version == expected:
-                self.could.append((became, steps))
+                self.possible_arrivals.append((timeout_step, step_number))
             elif expected:
-                del self.late[became]
+                # Only version 0, which means that the VM is idle, can come back.
+                del self.late_writes[timeout_step]
 
-    # -- wake-ups ------------------------------------------------------------------------------
+    # -- events --------------------------------------------------------------------------------
 
-    def rouse(self, at: Controller) -> None:
-        """A receive that is under way ends, if it has something to return."""
-        if at.receiver is not None and at.receiving and at.sent(at.receiver[2]):
-            task, turn, _ = at.receiver
-            self.schedule.timers.pop(task.name, None)
-            self.schedule.add(Pending("take", at, task, turn))
+    def wake_receiver(self, controller: Controller) -> None:
+        """Queue the step that ends the controller's receive, if there is a result for it."""
+        receiver = controller.receiver
+        if receiver and controller.receiving and controller.can_receive(receiver.session):
+            self.scheduler.timers.pop(receiver.task.name, None)
+            self.scheduler.add(Step("receive", controller, receiver.task, receiver.generation))
 
-    def deliver(self, mail: Pending) -> None:
-        """A wake-up reaches its controller."""
-        session, event = mail.what
+    def deliver_event(self, step: Step) -> None:
+        """Put the event of an ``event`` step into its controller's inbox."""
+        session, event = step.payload
         if isinstance(event, Missed):
-            mail.at.missed = True
+            step.controller.missed_events = True
         else:
-            mail.at.inbox.setdefault(session, []).append(event)
-        self.rouse(mail.at)
+            step.controller.inbox.setdefault(session, []).append(event)
+        self.wake_receiver(step.controller)
 
-    def mishear(self, mail: Pending, how: str) -> None:
-        """A wake-up is lost, lost and told as missed, or comes twice."""
-        if how == "twice":
-            self.schedule.add(mail)
-            self.deliver(mail)
-        elif how == "missed":
-            self.deliver(mail._replace(what=(mail.what[0], Missed())))
+    def fail_event(self, step: Step, deviation: str) -> None:
+        """Duplicate an event (``twice``), replace it with `Missed` (``missed``), or drop it."""
+        if deviation == "twice":
+            self.scheduler.add(step)
+            self.deliver_event(step)
+        elif deviation == "missed":
+            session, _ = step.payload
+            self.deliver_event(step._replace(payload=(session, Missed())))
         else:
-            mail.at.deaf = True
-        self.schedule.touched.add(mail.at)
+            step.controller.lost_event = True
+        self.scheduler.touched.add(step.controller)
 
-    def _drain(self, session: str) -> None:
+    def _send_events(self, session: str) -> None:
+        """Queue a step for each event that the store has for ``session``."""
         for event in self.server.take(session):
-            mail = Pending("mail", self.homes[session], None, 0, (session, event))
-            self.schedule.add(mail)
+            controller = self.checker.history.session_hosts[session]
+            self.scheduler.add(Step("event", controller, None, 0, (session, event)))
 
-    def _remaining(self, at: Controller, sessions: frozenset[str]) -> dict[str, float]:
-        """Exact; or, from a store that tells, a moment that is not too early."""
-        if not self.tells_ends:
-            return self.server.remaining(sessions)
-        watcher = at.state.session.id if at.state.session else ""
-        left = self.server.remaining(sessions, watcher)
-        self._tell()
-        return {name: self.schedule.ttl if s > 0 else 0.0 for name, s in left.items()}
+    def _report_expiry(self) -> None:
+        """Send the `Ended` events that are due, and run again when the next one may be due."""
+        sessions = self.server.live_sessions()
+        for session in sessions:
+            self._send_events(session)
+        next_expiry = min(map(self.server.quiet_for, sessions), default=math.inf)
+        if next_expiry < math.inf:
+            self.scheduler.set_timer("store", next_expiry + EXPIRY_EVENT_DELAY, self._report_expiry)
 
-    def _tell(self) -> None:
-        """Send `Ended` of the sessions that have ended; and again when the next one may have."""
-        if not self.tells_ends:
-            return
-        living = self.server.living()
-        for session in living:
-            self._drain(session)
-        soonest = min(map(self.server.quiet_for, living), default=float("inf"))
-        if soonest < float("inf"):
-            self.schedule.timer("the store", soonest + SOON, self._tell)
+    # -- data loss -----------------------------------------------------------------------------
 
-    # -- its data ------------------------------------------------------------------------------
-
-    def lose_data(self) -> None:
-        """All values and sessions are gone; versions go on rising."""
-        self.forgotten |= frozenset(self.homes)
+    def wipe_store(self) -> None:
+        """Delete all values and sessions in the store. Versions keep increasing."""
         self.changes += 1
         self.server.lose_data()
-        self.schedule.touched.add(self)
-        for at in self.schedule.controllers:
-            at.excuse = at.excuse or "emptied"
-        self.schedule.judges.emptied()
-
-    def state(self) -> int:
-        """A hash of all that is in it, and under way to it."""
-        late = tuple((one.request.key, one.arrives) for one in self.late.values())
-        return hash((self.server.state(), self.forgotten, late))
+        self.scheduler.touched.add(self)
+        for controller in self.scheduler.controllers:
+            controller.record_fault("emptied")
+        self.checker.store_wiped()

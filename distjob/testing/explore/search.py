@@ -1,132 +1,90 @@
-"""All runs of a script that deviate at most so often from its usual schedule.
+"""A depth-first search through all runs of a script with a limited number of deviations.
 
-A run that still may deviate notes what else could have happened at each of its steps; each of those
-is a run of its own, from the start. What need not be run is said in the package's header.
+A run that has not used up its deviations notes the alternatives at each of its steps. Each
+alternative becomes a new plan, which is run from the start.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 from distjob import clock
-from distjob.testing.explore.aftermath import judge_the_end
-from distjob.testing.explore.checkers import Judges
-from distjob.testing.explore.deviations import Deviation, Plan, Stop
-from distjob.testing.explore.offers import offers
-from distjob.testing.explore.schedule import Schedule
-from distjob.testing.explore.scripts import BY_NAME, TTL, Script
-from distjob.testing.explore.users import User, connect
-from distjob.testing.sim.history import Violated
-
-LONGEST = 300.0
-"""Virtual seconds within which all users of any script are done."""
+from distjob.testing.engine.errors import InvariantViolation
+from distjob.testing.explore.deviations import Deviation, Plan, possible_deviations
+from distjob.testing.explore.schedule import Schedule, StopRun
+from distjob.testing.explore.scripts import BY_NAME, Script
 
 
-class Found(NamedTuple):
-    """A schedule in which something did not hold."""
+class Violation(NamedTuple):
+    """A plan under which an invariant did not hold."""
 
     plan: Plan
     invariant: str
-    text: str
-
-
-def play(
-    script: Script,
-    plan: Plan,
-    scout: Callable[[Schedule], None] | None = None,
-    told: Callable[[str], None] | None = None,
-) -> Schedule:
-    """One run; raises `Violated`, or `Stop` if the scout did."""
-    schedule = Schedule(plan, ttl=TTL, tells_ends=script.tells_ends, scout=scout, told=told)
-    judges = schedule.judges = Judges(schedule)
-    for name in dict.fromkeys(name for name, _ in script.users):
-        connect(schedule, name, max_queued=script.max_queued, pushed=script.pushed)
-    try:
-        schedule.go_on(lambda: all(at.state.session for at in schedule.controllers), 1.0)
-        for number, (name, steps) in enumerate(script.users):
-            user = User(judges, schedule.controller(name))
-            user.task = schedule.start(user.at, f"w{number}", steps(user))
-            schedule.users.append(user)
-        schedule.open = True
-        schedule.touched = {*schedule.controllers, schedule.net}
-        schedule.go_on(lambda: all(user.done for user in schedule.users), LONGEST)
-        schedule.open = False
-        for user in schedule.users:
-            if not user.done:
-                judges.fail("lost wake-ups", f"{user.task} is not done after {LONGEST:g} s")
-        judge_the_end(schedule, judges)
-    except (Violated, Stop):
-        raise
-    except Exception as error:
-        raise Violated("no surprise", f"at {schedule.now:.3f}: {error!r}") from error
-    finally:
-        for at in schedule.controllers:
-            for task in at.tasks:
-                task.op.close()
-    return schedule
+    message: str
 
 
 class Explorer:
-    """The search through the schedules of one script."""
+    """Runs every schedule of ``script`` that has at most ``depth`` deviations."""
 
     def __init__(self, script: Script, depth: int) -> None:
         self.script = script
         self.depth = depth
         self.runs = 0
-        self.stopped = 0
-        """Runs that came to a state that was known."""
-        self.found: list[Found] = []
-        self._seen: dict[int, int] = {}
-        """States, with how many deviations were left there."""
+        self.pruned = 0
+        """The number of runs that were stopped because they reached a known state."""
+        self.violations: list[Violation] = []
+        self._visited: dict[int, int] = {}
+        """The most deviations that a run had left in each state, by the state's fingerprint."""
 
-    def explore(
-        self, start: list[Plan] | None = None, *, most: int = 0, first: bool = False
-    ) -> None:
-        """From these plans on; at most so many runs, or until the first violation."""
-        todo = [()] if start is None else list(start)
-        while todo and not (most and self.runs >= most) and not (first and self.found):
-            todo += self.run(todo.pop())
+    def explore(self) -> None:
+        """Run the search. The results are in `runs`, `pruned` and `violations`."""
+        stack: list[Plan] = [()]
+        while stack:
+            stack += self._run(stack.pop())
 
-    def run(self, plan: Plan) -> list[Plan]:
-        """One run, and what is to be run because of it."""
+    def _run(self, plan: Plan) -> list[Plan]:
+        """Run one plan, and return the new plans that branch off from it."""
         self.runs += 1
-        left = self.depth - len(plan)
-        further: list[Plan] = []
+        budget = self.depth - len(plan)
+        branches: list[Plan] = []
 
-        def scout(schedule: Schedule) -> None:
-            if not left and schedule.pending:
-                return  # only states at rest are compared: that is most of the gain
-            state = schedule.state()
-            if self._seen.get(state, -1) >= left:
-                raise Stop(schedule.net.could)
-            self._seen[state] = left
-            if left and schedule.pending:
-                step = schedule.steps
-                further.extend((*plan, (step, deviation)) for deviation in offers(schedule))
+        def on_state(schedule: Schedule) -> None:
+            if not budget and schedule.pending:
+                return  # Hashing is slow, and states without pending steps give most of the gain.
+            fingerprint = schedule.fingerprint()
+            if self._visited.get(fingerprint, -1) >= budget:
+                raise StopRun
+            self._visited[fingerprint] = budget
+            if budget and schedule.pending:
+                branches.extend(
+                    (*plan, (schedule.step_number, deviation))
+                    for deviation in possible_deviations(schedule, schedule.users)
+                )
 
-        late: list[tuple[int, int]] = []
+        schedule = Schedule(self.script, plan, on_state=on_state)
         try:
-            late = play(self.script, plan, scout).net.could
-        except Stop as stop:
-            self.stopped += 1
-            late = stop.args[0]
-        except Violated as violated:
-            self.found.append(Found(plan, violated.invariant, str(violated)))
-        further += [arriving(plan, *one) for one in late]
-        return further
+            schedule.run()
+        except StopRun:
+            self.pruned += 1
+        except InvariantViolation as violation:
+            self.violations.append(Violation(plan, violation.invariant, str(violation)))
+            return branches
+        for timeout_step, arrival_step in schedule.network.possible_arrivals:
+            branches.append(_with_late_arrival(plan, timeout_step, arrival_step))
+        return branches
 
 
-def arriving(plan: Plan, became: int, step: int) -> Plan:
-    """The same, but that the commit that became late at one step is made at the other."""
+def _with_late_arrival(plan: Plan, timeout_step: int, arrival_step: int) -> Plan:
+    """Return ``plan``, changed so that the late write of one step arrives at ``arrival_step``."""
     return tuple(
-        (at, Deviation("late", number=step) if at == became else what) for at, what in plan
+        (step, Deviation("late", number=arrival_step) if step == timeout_step else deviation)
+        for step, deviation in plan
     )
 
 
-def explore(name: str, depth: int) -> tuple[str, int, int, list[Found], float]:
-    """One script: its name, runs, known states, violations and seconds."""
+def explore(name: str, depth: int) -> tuple[str, int, int, list[Violation], float]:
+    """Explore the named script. Return its name, runs, pruned runs, violations and seconds."""
     started, explorer = clock.monotonic(), Explorer(BY_NAME[name], depth)
     explorer.explore()
     seconds = clock.monotonic() - started
-    return name, explorer.runs, explorer.stopped, explorer.found, seconds
+    return name, explorer.runs, explorer.pruned, explorer.violations, seconds

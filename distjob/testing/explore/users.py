@@ -1,52 +1,51 @@
-"""What a user of a script can do: the real operations, told to the judges."""
+"""The operations that the explorer's scripts are written in.
+
+Each method of `User` runs a real protocol operation and reports its outcome to the checker. The
+methods do not raise when the operation fails or is cancelled, and they accept None for a lease that
+was not granted. A script therefore needs no error handling.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from msgspec.structs import replace
-
-from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown
+from distjob.errors import DistjobError
 from distjob.protocol import admin, async_job
-from distjob.protocol import lease as holding
-from distjob.protocol.begin import JobSpec, adopt, begin, begin_now
+from distjob.protocol import lease as lease_ops
+from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op, Wait, perform
-from distjob.protocol.housekeeping import callback_loop, housekeeping_loop, run_callbacks
-from distjob.protocol.keepalive import keepalive_loop, open_session
-from distjob.protocol.shutdown import close
-from distjob.protocol.state import ClientState
 from distjob.protocol.status import status
 from distjob.protocol.update import GRACE
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, mask_of
-from distjob.testing.explore.deviations import Cancelled, Surprise
+from distjob.testing.engine.errors import Cancelled
+from distjob.testing.engine.host import acquire
+from distjob.testing.explore.driver import Driver
 from distjob.testing.explore.history import Lease
-from distjob.testing.explore.schedule import Schedule
-from distjob.testing.explore.stage import Controller, Task
+from distjob.testing.explore.steps import Controller, Task, UnexpectedError
 
-if TYPE_CHECKING:
-    from distjob.testing.explore.checkers import Judges
-
-PATIENT = 45.0
-"""Seconds: longer than a few who died one after another keep anybody out."""
-HURT = (Cancelled, Surprise)
+DEFAULT_WAIT = 45.0
+"""A timeout in seconds that outlasts several sessions expiring one after another."""
 
 
 class User:
-    """One thread, or task, of a controller."""
+    """One user thread of a controller. The creator sets ``task`` to the task that runs it."""
 
-    def __init__(self, judges: Judges, at: Controller) -> None:
-        self.judges = judges
-        self.at = at
-        self.state = at.state
+    def __init__(self, driver: Driver, controller: Controller) -> None:
+        self.controller = controller
+        self.state = controller.state
         self.task: Task
-        self.busy = False
-        """It is in an operation."""
+        self.in_operation = False
+        """True while a protocol operation is running. Only then can the user be cancelled."""
+        self._driver = driver
+        self._checker = driver.checker
+        self._history = driver.checker.history
 
     @property
     def done(self) -> bool:
-        return self.task.done or not self.at.up
+        """Whether the user's script has finished, or its controller has crashed or closed."""
+        return self.task.done or not self.controller.up
 
     def begin(
         self,
@@ -56,153 +55,136 @@ class User:
         agent: AgentJob | None = None,
         kind: AsyncJob | None = None,
         parent: Lease | None = None,
-        loss: OnOwnerLoss = OnOwnerLoss.RELEASE,
-        wait: float | None = PATIENT,
-        most: float = math.inf,
-        fails: tuple[str, ...] = (),
+        on_owner_loss: OnOwnerLoss = OnOwnerLoss.RELEASE,
+        wait: float | None = DEFAULT_WAIT,
+        hold_limit: float = math.inf,
+        expected: tuple[str, ...] = (),
         adopts: bool = False,
     ) -> Op[Lease | None]:
-        """Begin a job; None if it was not granted. ``fails``: errors that need no fault.
+        """Begin or adopt a job. Return its lease, or None if the call did not get the job.
 
-        ``most``: seconds after which it is lost.
+        Args:
+            vm: The VM's name.
+            job: The type of a sync job.
+            agent: The type of an agent job.
+            kind: The type of an async job.
+            parent: The lease of an async job, to begin a nested job of it.
+            on_owner_loss: What happens to an async job when its owner's session ends.
+            wait: The timeout in seconds, or None to return at once if the VM is busy.
+            hold_limit: Seconds after which the job is lost even though its session is alive.
+            expected: The names of the error types that can occur without any fault.
+            adopts: Whether to adopt an ownerless async job of type ``kind``.
         """
-        step = parent.held.ticket.id if parent else ""
-        job = Job.ASYNC_NESTED if parent else Job.ASYNC if kind else job
-        kind = parent.held.ticket.kind if parent else kind
-        wish = JobSpec("", job=job, agent=agent, kind=kind, parent=step, adopts=adopts, hold=most)
-        wish = replace(wish, on_owner_loss=loss)
-        call = self.judges.ledger.calls_begin(self.at, vm, wish, wait, fails)
-        lost = ("LeaseLost", "NotOwner", "WrongJob") if parent and not parent.believed() else ()
-        if adopts:
-            op: Op[Any] = adopt(self.state, vm, call.wish)
-        else:
-            op = (
-                begin_now(self.state, vm, call.wish)
-                if wait is None
-                else begin(self.state, vm, call.wish, wait)
-            )
+        parent_id = ""
+        if parent:
+            job, kind, parent_id = Job.ASYNC_NESTED, parent.held.ticket.kind, parent.held.ticket.id
+            if not parent.in_use():
+                expected = (*expected, "LeaseLost", "NotOwner", "WrongJob")
+        elif kind:
+            job = Job.ASYNC
+        spec = JobSpec(
+            "",
+            job=job,
+            agent=agent,
+            kind=kind,
+            parent=parent_id,
+            on_owner_loss=on_owner_loss,
+            adopts=adopts,
+            hold=hold_limit,
+        )
+        call = self._history.add_begin(self.controller, vm, spec)
+        op = acquire(self.state, vm, call.spec, wait)
         try:
-            held = yield from self._do(call.name, op, (*fails, *lost))
+            held = yield from self._run(call.name, op, expected)
         finally:
-            call.open = False
+            call.in_progress = False
         if held is None:
             return None
-        lease = self.judges.ledger.granted(call, held)
-        self.judges.granted(lease)
+        lease = self._history.add_lease(call, held)
+        self._checker.check_grant(lease)
         return lease
 
-    def _do(self, name: str, op: Op[Any], fails: tuple[str, ...] = ()) -> Op[Any]:
-        """The operation's result; None if it was cancelled, or was refused with a reason."""
-        self.busy = True
+    def _run(self, name: str, op: Op[Any], expected: tuple[str, ...] = ()) -> Op[Any]:
+        """Return the operation's result, or None if it is cancelled or raises an allowed error."""
+        self.in_operation = True
         try:
             return (yield from op)
-        except HURT:
+        except (Cancelled, UnexpectedError):
             return None
         except DistjobError as error:
-            self.judges.raised(self.at, name, error, fails)
+            self._checker.check_error(self.controller, name, error, expected)
             return None
         finally:
-            self.busy = False
+            self.in_operation = False
 
     def hold(self, lease: Lease | None, seconds: float) -> Op[bool]:
-        """Use the job for so long; False if it was not granted, or is lost."""
-        if lease is None or lease.over:
+        """Keep the job for ``seconds``, and return whether it is still held afterwards."""
+        if lease is None or lease.finished:
             return False
         yield from self.pause(seconds)
-        if not lease.held.is_valid(self.at.monotonic()):
-            lease.over = True
-        return not lease.over
+        if not lease.held.is_valid(self.controller.monotonic()):
+            lease.finished = True
+        return not lease.finished
 
     def end(self, lease: Lease | None) -> Op[None]:
-        yield from self._part(lease, "end", holding.end)
+        """End the job."""
+        yield from self._release(lease, "end", lease_ops.end)
 
     def detach(self, lease: Lease | None) -> Op[None]:
-        yield from self._part(lease, "detach", async_job.detach_job)
+        """Give up an async job without ending it, so that another user can adopt it."""
+        yield from self._release(lease, "detach", async_job.detach_job)
 
-    def _part(self, lease: Lease | None, how: str, op: Callable[..., Op[None]]) -> Op[None]:
-        if lease is None or lease.over:
+    def _release(
+        self, lease: Lease | None, name: str, operation: Callable[..., Op[None]]
+    ) -> Op[None]:
+        if lease is None or lease.finished:
             return
-        lease.parting = how
+        lease.released_by = name
         try:
-            yield from self._do(f"{how} of {lease.call.name}", op(self.state, lease.held))
+            yield from self._run(f"{name} of {lease.call.name}", operation(self.state, lease.held))
         finally:
-            lease.over = True
+            lease.finished = True
 
-    def allow(self, lease: Lease | None, *jobs: Job) -> Op[None]:
-        """Set the async job's mask."""
-        if lease is not None and not lease.over:
+    def set_mask(self, lease: Lease | None, *jobs: Job) -> Op[None]:
+        """Set the types of sync jobs that the async job admits."""
+        if lease is not None and not lease.finished:
             op = async_job.update_job(self.state, lease.held, mask=mask_of(jobs), timeout=GRACE)
-            yield from self._do(f"mask of {lease.call.name}", op)
+            yield from self._run(f"mask of {lease.call.name}", op)
 
-    def say(self, lease: Lease | None, phase: str) -> Op[None]:
+    def set_phase(self, lease: Lease | None, phase: str) -> Op[None]:
         """Set the async job's phase."""
-        if lease is not None and not lease.over:
+        if lease is not None and not lease.finished:
             op = async_job.update_job(self.state, lease.held, phase=phase, timeout=GRACE)
-            yield from self._do(f"phase of {lease.call.name}", op)
+            yield from self._run(f"phase of {lease.call.name}", op)
 
-    def hears_abort(self, lease: Lease | None, seconds: float) -> Op[bool]:
-        """Wait for a request to abort the async job."""
-        if lease is None or lease.over:
+    def wait_for_abort(self, lease: Lease | None, seconds: float) -> Op[bool]:
+        """Wait up to ``seconds`` for an abort request, and return whether one arrived."""
+        if lease is None or lease.finished:
             return False
         op = async_job.wait_abort(self.state, lease.held, seconds)
-        return (yield from self._do(f"abort of {lease.call.name}", op)) is not None
+        return (yield from self._run(f"abort of {lease.call.name}", op)) is not None
 
-    def discard(self, vm: str, *fails: str) -> Op[None]:
-        self.judges.ledger.hands.append((self.at, ""))
-        yield from self._do(
-            "discard", admin.discard(self.state, vm), ("WrongJob", "NotOwner", *fails)
-        )
+    def discard(self, vm: str) -> Op[None]:
+        """End the VM's async job if there is one and it has no owner."""
+        self._history.force_calls.append((self.controller, ""))
+        yield from self._run("discard", admin.discard(self.state, vm), ("WrongJob", "NotOwner"))
 
     def evict(self, vm: str) -> Op[None]:
-        """Take out by force whoever is in the VM's record."""
-        seen = yield from self._do("status", status(self.state, vm))
-        if seen is not None and not seen.idle:
-            tickets = [job.ticket for job in (*seen.holders, *seen.waiters)]
-            self.judges.ledger.hands += [(self.at, ticket) for ticket in tickets]
-            yield from self._do("evict", admin.evict(self.state, vm, tickets))
+        """Evict all holders and waiters of the VM."""
+        vm_status = yield from self._run("status", status(self.state, vm))
+        if vm_status is not None and not vm_status.idle:
+            tickets = [job.ticket for job in (*vm_status.holders, *vm_status.waiters)]
+            self._history.force_calls += [(self.controller, ticket) for ticket in tickets]
+            yield from self._run("evict", admin.evict(self.state, vm, tickets))
 
-    def abort(self, vm: str, *fails: str) -> Op[None]:
-        """Ask the async job to stop."""
-        yield from self._do("abort", admin.abort(self.state, vm, "a user's"), fails)
+    def abort(self, vm: str, expected: tuple[str, ...] = ()) -> Op[None]:
+        """Ask the owner of the VM's async job to stop. ``expected`` names the allowed errors."""
+        yield from self._run("abort", admin.abort(self.state, vm, "test abort"), expected)
 
     def close(self) -> Op[None]:
-        """Close the client, whoever uses it."""
-        yield from closing(self.at)
+        """Close the client, even if other users of the controller are still using it."""
+        yield from self._driver.close_client(self.controller)
 
     def pause(self, seconds: float) -> Op[None]:
+        """Sleep for ``seconds``."""
         yield from perform(Wait(seconds))
-
-
-# -- controllers -----------------------------------------------------------------------------------
-
-
-def connect(
-    schedule: Schedule, name: str, *, max_queued: int = 0, pushed: bool = True
-) -> Controller:
-    """A controller, with all that it does in the background."""
-    at = Controller(schedule, name, max_queued=max_queued, pushed=pushed)
-    schedule.controllers.append(at)
-    for part, op in (("heart", _beating), ("hands", housekeeping_loop), ("calls", callback_loop)):
-        at.background += 1
-        schedule.start(at, part, op(at.state), background=True)
-    return at
-
-
-def _beating(state: ClientState) -> Op[None]:
-    yield from open_session(state)
-    yield from keepalive_loop(state)
-
-
-def closing(at: Controller) -> Op[None]:
-    """Close the client, as the drivers do."""
-    state = at.state
-    state.close()
-    at.interrupted = True
-    at.schedule.net.rouse(at)
-    yield from perform(Wait(60.0, at.at_rest))
-    try:
-        yield from close(state)
-    except (BackendUnavailable, OutcomeUnknown):
-        at.excuse = at.excuse or "not closed well"
-    yield from run_callbacks(state)
-    at.closed = True

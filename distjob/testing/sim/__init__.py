@@ -1,12 +1,17 @@
-"""Simulated worlds: the real protocol in virtual time, under faults drawn by seed.
+"""A randomized simulator: the real protocol in virtual time, with faults drawn from a seed.
 
-world.py                        a world, assembled and run
-machine.py profiles.py          a controller's host; which faults there are
-users.py workers.py longjobs.py what users do, also with async jobs
-calls.py                        what they asked for and were told
-faults.py disasters.py mishaps.py  what goes wrong: on the way, everywhere, to one of them
-request.py steps.py             a request on its way to the store; the back room in virtual time
-failover.py                     worlds whose store loses its last writes
-resource.py                     what the jobs guard
-judges/                         what must hold
+`world` is the entry point. It starts a random workload, injects faults, and checks the invariants
+listed in `checkers.invariants`. `failover` is a second scenario, in which the store loses writes.
+
+Each module imports only modules in its own row or below:
+
+    world, failover         scenarios
+    workload                starts and closes controllers
+    workers, async_jobs     simulated user threads
+    faults                  crashes, suspensions, partitions and store restarts
+    simulation              connects the machines to the network and the checkers
+    network                 carries requests and events, and loses or delays some
+    checkers, history       invariants, and the record of user calls that they are checked against
+    cluster, machine        the store and the controller processes
+    scheduler, profiles     virtual time; fault rates
 """

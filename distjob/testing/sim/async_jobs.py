@@ -1,12 +1,10 @@
-"""What workers of a simulated world do with async jobs: their own, and those of others.
+"""A simulated user thread that also operates on async jobs.
 
-Owners walk through phases, make steps, say progress, heed requests to abort, end or detach; others
-ask to abort, adopt, discard and, now and then, break a job by force.
+As an owner, it sets the mask, phase and progress, runs nested jobs, waits for abort requests, and
+ends or detaches the job. It also aborts, adopts, discards and evicts the jobs of other workers.
 """
 
 from __future__ import annotations
-
-from typing import TYPE_CHECKING
 
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError, LeaseLost
 from distjob.protocol import admin, async_job
@@ -16,230 +14,239 @@ from distjob.protocol.status import JobStatus, VMStatus, status
 from distjob.protocol.update import GRACE
 from distjob.rules.jobs import PLAIN_JOBS, AsyncJob, Job, mask_of
 from distjob.rules.ticket import AbortRequest, Progress
-from distjob.testing.sim import mishaps
-from distjob.testing.sim.workers import Cancelled, Worker
-
-if TYPE_CHECKING:
-    from distjob.testing.sim.history import Hand, Lease
+from distjob.testing.engine.errors import Cancelled
+from distjob.testing.sim.faults import maybe_disrupt_owner
+from distjob.testing.sim.history import ForceCall, Lease
+from distjob.testing.sim.workers import Worker
 
 PHASES = ("prepare", "perform", "finish")
 
 
-class LongWorker(Worker):
-    """A worker that owns async jobs, too, and meddles with others'."""
+class AsyncJobWorker(Worker):
+    """A worker that uses the whole async job API."""
 
-    def errand(self, vm: str) -> Op[None]:
-        dice = self.rng.random()
-        if dice < 0.1:
-            yield from self.ask_to_abort(vm)
-        elif dice < 0.15:
-            yield from self.salvage(vm)
-        elif dice < 0.17:
-            yield from self.evict(vm)
+    def run_round(self, vm: str) -> Op[None]:
+        """Run one random job, or abort, take over or evict another worker's job."""
+        roll = self.rng.random()
+        if roll < 0.1:
+            yield from self._abort(vm)
+        elif roll < 0.15:
+            yield from self._adopt_or_discard(vm)
+        elif roll < 0.17:
+            yield from self._evict(vm)
         else:
-            lease = yield from self.begin(vm, self.wish(), self.patience())
+            lease = yield from self.begin(vm, self.random_spec(), self.random_wait())
             if lease:
                 yield from self.hold(lease)
-                yield from self.part_with(lease)
+                yield from self._end_or_detach(lease)
             elif self.rng.random() < 0.4:
-                yield from self.salvage(vm)
+                yield from self._adopt_or_discard(vm)
 
-    # -- its own -------------------------------------------------------------------------------
+    # -- the worker's own async job ------------------------------------------------------------
 
-    def tend(self, lease: Lease) -> Op[bool]:
-        if lease.call.wish.job is not Job.ASYNC:
+    def between_writes(self, lease: Lease) -> Op[bool]:
+        """Run one random owner operation. After an abort request, usually return False to stop."""
+        if lease.call.spec.job is not Job.ASYNC:
             return True
-        dice, held = self.rng.random(), lease.held
-        if dice < 0.15:
-            mask = mask_of(job for job in PLAIN_JOBS if self.rng.random() < 0.5)
-            if (
-                yield from self.act(
-                    lease, async_job.update_job(self.state, held, mask=mask, timeout=GRACE)
-                )
-            ):
-                self.world.seen["mask set"] += 1
-        elif dice < 0.5:
-            yield from self.next_phase(lease)
-        elif dice < 0.6:
-            progress = Progress(round(self.rng.random(), 6), 1.0)
-            lease.progress = None
-            said = async_job.set_progress(self.state, held, progress, timeout=GRACE)
-            if (yield from self.act(lease, said)):
-                lease.progress = progress
-                self.world.seen["progress said"] += 1
-        elif dice < 0.88:
-            yield from self.go_on_with(lease)
+        roll = self.rng.random()
+        if roll < 0.15:
+            yield from self._set_mask(lease)
+        elif roll < 0.5:
+            yield from self._set_next_phase(lease)
+        elif roll < 0.6:
+            yield from self._set_progress(lease)
+        elif roll < 0.88:
+            yield from self._start_nested_job(lease)
         else:
-            yield from self.await_abort(lease)
-        if held.abort is not None:
-            self.world.seen["abort heard"] += 1
-        return not lease.over and (held.abort is None or self.rng.random() < 0.3)
+            yield from self._wait_for_abort(lease)
+        aborted = lease.held.abort is not None
+        if aborted:
+            self.sim.stats["abort seen"] += 1
+        return not lease.finished and (not aborted or self.rng.random() < 0.3)
 
-    def act(self, lease: Lease, op: Op[None]) -> Op[bool]:
-        """Change something of the job; whether that was acknowledged."""
-        lease.call.acting = True
-        self.may_be_cancelled(lease.call)
+    def _update(self, lease: Lease, op: Op[None]) -> Op[bool]:
+        """Run an operation that changes the async job, and return whether it succeeded."""
+        lease.call.updating = True
+        self.schedule_cancels(lease.call)
         try:
             yield from op
         except DistjobError as error:
-            self.watch.change_refused(lease, error)
+            self.checker.update_raised(lease, error)
             return False
         except Cancelled:
             return False
         finally:
-            lease.call.acting = False
+            lease.call.updating = False
         return True
 
-    def next_phase(self, lease: Lease) -> Op[None]:
+    def _set_mask(self, lease: Lease) -> Op[None]:
+        mask = mask_of(job for job in PLAIN_JOBS if self.rng.random() < 0.5)
+        op = async_job.update_job(self.state, lease.held, mask=mask, timeout=GRACE)
+        if (yield from self._update(lease, op)):
+            self.sim.stats["mask set"] += 1
+
+    def _set_next_phase(self, lease: Lease) -> Op[None]:
         held = lease.held
-        done = PHASES.index(held.phase) + 1 if held.phase else 0
-        phase = PHASES[done % len(PHASES)]
-        mishaps.near(self.machine, 0.25 if done > 1 else 0.1)
-        self.watch.long.says(lease, phase)
-        if (
-            yield from self.act(
-                lease, async_job.update_job(self.state, held, phase=phase, timeout=GRACE)
-            )
-        ):
-            self.watch.long.said(lease, phase)
+        next_index = PHASES.index(held.phase) + 1 if held.phase else 0
+        phase = PHASES[next_index % len(PHASES)]
+        maybe_disrupt_owner(self.sim, self.machine, 0.25 if next_index > 1 else 0.1)
+        self.checker.async_jobs.set_phase_started(lease, phase)
+        op = async_job.update_job(self.state, held, phase=phase, timeout=GRACE)
+        if (yield from self._update(lease, op)):
+            self.checker.async_jobs.set_phase_returned(lease, phase)
 
-    def await_abort(self, lease: Lease) -> Op[None]:
-        def told(_: AbortRequest) -> None:
-            lease.abort_told += 1
+    def _set_progress(self, lease: Lease) -> Op[None]:
+        progress = Progress(round(self.rng.random(), 6), 1.0)
+        lease.progress = None
+        op = async_job.set_progress(self.state, lease.held, progress, timeout=GRACE)
+        if (yield from self._update(lease, op)):
+            lease.progress = progress
+            self.sim.stats["progress set"] += 1
 
-        lease.call.acting = True
-        self.may_be_cancelled(lease.call)
+    def _wait_for_abort(self, lease: Lease) -> Op[None]:
+        """Wait briefly for an abort request, and sometimes register a callback for it first."""
+
+        def count_call(_: AbortRequest) -> None:
+            lease.abort_callback_calls += 1
+
+        state, held = self.state, lease.held
+        lease.call.updating = True
+        self.schedule_cancels(lease.call)
         try:
-            if self.rng.random() < 0.5 and not lease.abort_listens:
-                lease.abort_listens = yield from async_job.on_abort(self.state, lease.held, told)
-            seconds = self.rng.uniform(0.0, 3.0)
-            asked = yield from async_job.wait_abort(self.state, lease.held, seconds)
+            if self.rng.random() < 0.5 and not lease.has_abort_callback:
+                lease.has_abort_callback = yield from async_job.on_abort(state, held, count_call)
+            request = yield from async_job.wait_abort(state, held, self.rng.uniform(0.0, 3.0))
         except LeaseLost:
-            self.watch.told_lost(lease)
+            self.checker.lease_lost(lease)
         except ClientClosed as error:
-            self.watch.excused_error(lease.call, error)
+            self.checker.check_error_has_cause(lease.call, error)
         except Cancelled:
             pass
         else:
-            self.world.seen["abort awaited"] += asked is not None
+            self.sim.stats["abort awaited"] += request is not None
         finally:
-            lease.call.acting = False
+            lease.call.updating = False
 
-    def go_on_with(self, lease: Lease) -> Op[None]:
-        """A step, in this thread or in another."""
-        ticket = lease.held.ticket
-        until = lease.held.hold_until
-        step = JobSpec(
-            "", job=Job.ASYNC_NESTED, kind=ticket.kind, parent=ticket.id, hold_until=until
+    def _start_nested_job(self, parent: Lease) -> Op[None]:
+        """Run a nested job of ``parent``, either in this task or in a new one."""
+        ticket, vm = parent.held.ticket, parent.held.vm
+        spec = JobSpec(
+            "",
+            job=Job.ASYNC_NESTED,
+            kind=ticket.kind,
+            parent=ticket.id,
+            hold_until=parent.held.hold_until,
         )
         wait = self.rng.uniform(0.5, 10.0)
         if self.rng.random() < 0.5:
-            yield from self.step(lease, step, wait)
+            yield from self.run_nested_job(vm, spec, wait)
         else:
-            other = LongWorker(self.machine)
-            other.task = self.machine.run(f"n{self.world.steps}", other.step(lease, step, wait))
+            worker = AsyncJobWorker(self.sim, self.machine)
+            op = worker.run_nested_job(vm, spec, wait)
+            worker.task = self.machine.spawn(f"n{self.sim.steps}", op)
 
-    def step(self, parent: Lease, wish: JobSpec, wait: float) -> Op[None]:
-        """A nested job; the call is the parent's business as long as that is held."""
-        lease = yield from self.begin(parent.held.vm, wish, wait)
+    def run_nested_job(self, vm: str, spec: JobSpec, wait: float) -> Op[None]:
+        """Begin a nested job, write to the guarded resource twice, and end the job."""
+        lease = yield from self.begin(vm, spec, wait)
         if lease:
-            self.world.seen["nested"] += 1
-            if self.use(lease):
+            self.sim.stats["nested"] += 1
+            if self.write(lease):
                 yield from self.pause(0.2)
-                self.use(lease)
+                self.write(lease)
             yield from self.end(lease)
 
-    def part_with(self, lease: Lease) -> Op[None]:
-        """End it, or leave it to others."""
-        if lease.call.wish.job is not Job.ASYNC or lease.over:
+    def _end_or_detach(self, lease: Lease) -> Op[None]:
+        """End the job. Or detach an async job, and let up to two new workers race to adopt it."""
+        if lease.call.spec.job is not Job.ASYNC or lease.finished:
             yield from self.end(lease)
             return
         if self.rng.random() < 0.7:
             yield from self.pause(0.1)
-        mishaps.near(self.machine, 0.1)
+        maybe_disrupt_owner(self.sim, self.machine, 0.1)
         if self.rng.random() < 0.7:
             yield from self.end(lease)
             return
-        lease.call.leaving = True
-        yield from self.let_go(lease, async_job.detach_job)
+        lease.call.detach_called = True
+        yield from self.release(lease, async_job.detach_job)
         kind = lease.held.ticket.kind
-        up = [machine for machine in self.world.machines if machine.up]
-        if kind is not None and up:
-            for _ in range(self.rng.choice((0, 1, 2, 2))):
-                LongWorker(self.rng.choice(up)).start("heir", lease.call.vm, kind)
+        running = [machine for machine in self.sim.machines if machine.up]
+        if kind is None or not running:
+            return
+        for _ in range(self.rng.choice((0, 1, 2, 2))):
+            machine = self.rng.choice(running)
+            if not machine.state.closing:
+                worker = AsyncJobWorker(self.sim, machine)
+                op = worker.adopt(lease.call.vm, kind)
+                worker.task = machine.spawn(f"adopter{self.sim.steps}", op)
 
-    def start(self, name: str, vm: str, kind: AsyncJob) -> None:
-        """Adopt that job in a thread of its own."""
-        if not self.state.closing:
-            self.task = self.machine.run(f"{name}{self.world.steps}", self.adopt(vm, kind))
+    # -- other workers' jobs -------------------------------------------------------------------
 
-    # -- others' -------------------------------------------------------------------------------
-
-    def adopt(self, vm: str, kind: AsyncJob, meant: str = "") -> Op[None]:
-        wish = JobSpec("", job=Job.ASYNC, kind=kind, adopts=True, last_ticket=meant)
-        lease = yield from self.begin(vm, wish, None)
+    def adopt(self, vm: str, kind: AsyncJob, target: str = "") -> Op[None]:
+        """Adopt and use an async job. ``target`` is its ticket id, or empty for any job."""
+        spec = JobSpec("", job=Job.ASYNC, kind=kind, adopts=True, last_ticket=target)
+        lease = yield from self.begin(vm, spec, None)
         if lease:
             yield from self.hold(lease)
-            yield from self.part_with(lease)
+            yield from self._end_or_detach(lease)
 
-    def ask_to_abort(self, vm: str) -> Op[None]:
-        """Whichever async job runs, or the one that was seen a while ago."""
-        meant = ""
+    def _abort(self, vm: str) -> Op[None]:
+        """Abort either any running async job, or a specific one that was read a while earlier."""
+        target = ""
         if self.rng.random() < 0.4:
-            found = yield from self.look(vm)
-            if found is None or found.long is None:
+            vm_status = yield from self._read_status(vm)
+            if vm_status is None or vm_status.long is None:
                 return
-            meant = found.long.ticket
+            target = vm_status.long.ticket
             yield from self.pause(2.0)
-        plea = self.watch.pleas.asks(self.machine, vm, meant)
-        self.may_be_cancelled(plea)
+        call = self.checker.aborts.call_started(self.machine, vm, target)
+        self.schedule_cancels(call)
         try:
-            done = yield from admin.abort(self.state, vm, plea.name, meant)
+            job = yield from admin.abort(self.state, vm, call.name, target)
         except (DistjobError, Cancelled, GeneratorExit) as error:
-            self.watch.pleas.raised(plea, error)
+            self.checker.aborts.call_raised(call, error)
         else:
-            self.watch.pleas.returned(plea, done)
+            self.checker.aborts.call_returned(call, job)
 
-    def salvage(self, vm: str) -> Op[None]:
-        """Look for an async job that was left, and adopt or discard it."""
-        found = yield from self.look(vm)
-        job = found.long if found else None
+    def _adopt_or_discard(self, vm: str) -> Op[None]:
+        """Adopt or discard an ownerless async job. Sometimes try it on a job that has an owner."""
+        vm_status = yield from self._read_status(vm)
+        job = vm_status.long if vm_status else None
         if job is None or not (job.left or self.rng.random() < 0.2):
             return
-        meant = job.ticket if self.rng.random() < 0.5 else ""
-        if meant:
+        target = job.ticket if self.rng.random() < 0.5 else ""
+        if target:
             yield from self.pause(2.0)
         if self.rng.random() < 0.3:
-            yield from self.discard(vm, meant)
+            call = self.checker.evictions.call_started(self.machine, vm, None, target)
+            yield from self._run_force_call(call, admin.discard(self.state, vm, target))
         else:
-            yield from self.adopt(vm, kind_of(job), meant)
+            yield from self.adopt(vm, kind_of(job), target)
 
-    def discard(self, vm: str, meant: str) -> Op[None]:
-        hand = self.watch.force.lays_hand_on(self.machine, vm, None, meant)
-        yield from self.by_hand(hand, admin.discard(self.state, vm, meant))
-
-    def evict(self, vm: str) -> Op[None]:
-        """Break one or two jobs of others by force."""
-        found = yield from self.look(vm)
-        jobs = (*found.holders, *found.waiters) if found else ()
-        others = [job for job in jobs if self.watch.homes[job.session] is not self.machine]
+    def _evict(self, vm: str) -> Op[None]:
+        """Evict one or two holders or waiters that belong to other controllers."""
+        vm_status = yield from self._read_status(vm)
+        jobs = (*vm_status.holders, *vm_status.waiters) if vm_status else ()
+        others = [job for job in jobs if self.sim.session_hosts[job.session] is not self.machine]
         if not others:
             return
         tickets = frozenset(self.rng.choice(others).ticket for _ in range(2))
-        hand = self.watch.force.lays_hand_on(self.machine, vm, tickets)
-        yield from self.by_hand(hand, admin.evict(self.state, vm, sorted(tickets), hand.name))
+        call = self.checker.evictions.call_started(self.machine, vm, tickets)
+        op = admin.evict(self.state, vm, sorted(tickets), call.name)
+        yield from self._run_force_call(call, op)
 
-    def by_hand(self, hand: Hand, op: Op[JobStatus] | Op[list[JobStatus]]) -> Op[None]:
-        self.may_be_cancelled(hand)
+    def _run_force_call(self, call: ForceCall, op: Op[JobStatus] | Op[list[JobStatus]]) -> Op[None]:
+        """Run a discard or an evict, and report its outcome to the checker."""
+        self.schedule_cancels(call)
         try:
-            done = yield from op
+            result = yield from op
         except (DistjobError, Cancelled, GeneratorExit) as error:
-            self.watch.force.raised(hand, error)
+            self.checker.evictions.call_raised(call, error)
             return
-        jobs = [done] if isinstance(done, JobStatus) else done
-        self.watch.force.returned(hand, {job.ticket for job in jobs})
+        jobs = [result] if isinstance(result, JobStatus) else result
+        self.checker.evictions.call_returned(call, {job.ticket for job in jobs})
 
-    def look(self, vm: str) -> Op[VMStatus | None]:
+    def _read_status(self, vm: str) -> Op[VMStatus | None]:
+        """Return the VM's status, or None if the store is unavailable or the client is closed."""
         try:
             return (yield from status(self.state, vm))
         except (BackendUnavailable, ClientClosed):
@@ -247,5 +254,5 @@ class LongWorker(Worker):
 
 
 def kind_of(job: JobStatus) -> AsyncJob:
-    """The type of an async job, of its name."""
+    """Parse the type of an async job from its display name, such as ``async backup``."""
     return AsyncJob(job.job.removeprefix("async ").split(" + ")[0])

@@ -1,31 +1,30 @@
-"""Simulated worlds whose store loses its last writes at a fail-over.
+"""Simulation runs in which the store loses its last writes in a failover.
 
 Replication stalls, and later the replica is promoted with the data that it had. Some controllers
 keep using the old primary for a while. The store behaves as the Redis backend does: the old primary
-renews no session, the new one pauses grants, and replicated values need a replica that follows.
+renews no session, the new one pauses grants, and some writes must be confirmed by a replica.
 
-The judges of world.py compare each commit with the one before it, which a loss of writes breaks.
-These worlds check only what the users can observe:
+The usual checkers compare each commit with the one before it, which does not work when writes are
+lost. These runs therefore look only for problems that users can observe:
 
-    one holder   two leases for one slot are valid at the same moment
-    owner loss   a job that outlives its owner was acknowledged, and no replica has it
-    in time      a waiter is not granted a free slot, although no fault or pause prevents it
-    no surprise  an operation raises an error that is not distjob's
+    mutual exclusion     two leases for one slot are valid at the same moment
+    owner loss           a job that outlives its owner was acknowledged, but no replica has it
+    liveness             a waiter is not granted a free slot, although no fault or pause prevents it
+    no unexpected error  an operation raises an error that is not a `DistjobError`
 
-To replay one: ``python -m distjob.testing.sim.failover SEED``
+To replay a run: ``python -m distjob.testing.sim.failover SEED``
 """
 
 from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from itertools import combinations
 from typing import Any
 
 from distjob.errors import BackendUnavailable, DistjobError
-from distjob.protocol import lease as holding
+from distjob.protocol import lease as lease_ops
 from distjob.protocol.async_job import detach_job
 from distjob.protocol.begin import JobSpec, begin
 from distjob.protocol.effects import (
@@ -44,243 +43,273 @@ from distjob.protocol.state import HeldJob
 from distjob.rules.codec import decode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
 from distjob.rules.pause import due
-from distjob.store import Committed, Gone, Marked, Paused, Recovered, Reply, Settled, Versioned
-from distjob.testing.sim import mishaps
-from distjob.testing.sim.machine import Machine
-from distjob.testing.sim.network import Network, SimServer
+from distjob.store import Committed, Marked, Paused, Recovered, Settled
+from distjob.testing.engine.host import acquire
+from distjob.testing.engine.store import SimServer
+from distjob.testing.sim import faults
+from distjob.testing.sim.machine import Machine, Task
+from distjob.testing.sim.network import Network
 from distjob.testing.sim.profiles import Profile
-from distjob.testing.sim.workers import begins
-from distjob.testing.sim.world import World
+from distjob.testing.sim.simulation import Simulation
 
-PROFILE = Profile(name="failover", refused=0.01, unheard=0.02, late=0.01, drift=0.03)
-SPAN = 20.0
-"""Virtual seconds during which the users begin jobs."""
-PROMPT = 1.5
-"""Seconds within which a waiter must be granted a free slot when nothing is wrong."""
+PROFILE = Profile(
+    name="failover", refused_requests=0.01, lost_replies=0.02, late_writes=0.01, drift=0.03
+)
+DURATION = 20.0
+"""Virtual seconds during which the users begin jobs. Faults start in the first half."""
+MAX_GRANT_DELAY = 1.5
+"""Seconds within which a waiter must be granted a free slot when there is no fault or pause."""
+
+_BACKUP: dict[str, Any] = {"job": Job.ASYNC, "kind": AsyncJob.BACKUP}
+_SPECS = (
+    *(JobSpec("sync", job=job) for job in (Job.MODIFY, Job.QUERY, Job.QUERY)),
+    JobSpec("agent", agent=AgentJob.QUERY),
+    JobSpec("both", job=Job.QUERY, agent=AgentJob.QUERY),
+    JobSpec("async", **_BACKUP),
+    JobSpec("orphaning", on_owner_loss=OnOwnerLoss.ORPHAN, **_BACKUP),
+    JobSpec("adopt", adopts=True, **_BACKUP),
+)
+"""The jobs from which users choose."""
 
 
-class Replicated(SimServer):
+class ReplicatedServer(SimServer):
     """A server whose data can be copied to a replica."""
 
     paused_until = 0.0
+    """The virtual time until which this server refuses to grant jobs."""
 
-    def replica(self) -> Replicated:
-        """Return a server with the data that this one has now."""
-        other = copy.copy(self)  # the numbers of settlings stay shared: Redis restores them
-        vars(other).update(_values=dict(self._values), _sessions=copy.deepcopy(self._sessions))
-        return other
+    def replica(self) -> ReplicatedServer:
+        """Return a server with a copy of this server's current data."""
+        # The settle counts stay shared, because the Redis backend restores them after a failover.
+        replica = copy.copy(self)
+        vars(replica).update(_values=dict(self._values), _sessions=copy.deepcopy(self._sessions))
+        return replica
 
-    def promote(self, old: Replicated) -> None:
-        """Replace ``old``. Versions follow the clock, and session ids are never used twice."""
+    def promote(self, old: ReplicatedServer) -> None:
+        """Take over from the primary ``old`` without reusing any of its versions or session ids."""
         self._version, self._opened = old._version + 10_000, old._opened
 
 
-class LossyNetwork(Network):
-    """A primary with one replica. With ``pauses`` false, grants continue after a fail-over."""
+class FailoverNetwork(Network):
+    """A network to a primary with one replica. It does not report writes to the usual checkers.
 
-    server: Replicated
+    If ``pauses`` is false, the new primary grants jobs immediately after a failover.
+    """
 
-    def __init__(self, world: World, server: Replicated, *, pauses: bool) -> None:
-        super().__init__(world, server, PROFILE)
-        self.tells_ends = False
-        self.primary = server
-        self.stalled: Replicated | None = None
-        """The replica, while it receives no writes."""
-        self.behind: dict[Machine, Replicated] = {}
-        """The controllers that still use an old primary."""
+    server: ReplicatedServer
+
+    def __init__(self, sim: Simulation, *, pauses: bool) -> None:
+        super().__init__(sim, sim.checker)
+        self.reports_expiry = False
+        self.primary = self.server
+        self.stalled_replica: ReplicatedServer | None = None
+        """The replica, while replication is stalled."""
+        self.stale_primaries: dict[Machine, ReplicatedServer] = {}
+        """The old primary of each machine that has not yet noticed a failover."""
         self.epoch = 0
+        """The number of failovers so far."""
+        self._sim = sim
         self._pauses = pauses
-        self._opened_in: dict[str, int] = {}
+        self._session_epochs: dict[str, int] = {}
+        """The epoch in which each session was opened."""
 
-    def heal(self) -> None:
-        """Lose no more requests or replies."""
-        self.faulty = False
+    def disable_faults(self) -> None:
+        """Stop losing requests and replies."""
+        self.faults_enabled = False
 
-    def stall(self) -> None:
-        """Stop replication."""
-        self.stalled = self.stalled or self.primary.replica()
+    def stall_replication(self) -> None:
+        """Stop copying writes to the replica."""
+        self.stalled_replica = self.stalled_replica or self.primary.replica()
 
     def fail_over(self) -> None:
-        """Promote the replica. Each controller finds out at a moment of its own."""
-        world, old = self.world, self.primary
-        self.server = self.primary = self.stalled or old.replica()
+        """Promote the replica. Each machine notices the change after its own random delay."""
+        sim, old = self._sim, self.primary
+        self.server = self.primary = self.stalled_replica or old.replica()
         self.primary.promote(old)
-        self.stalled = None
+        self.stalled_replica = None
         self.epoch += 1
-        world.seen["lost writes"] += self.primary.scan() != old.scan()
+        sim.stats["lost writes"] += self.primary.scan() != old.scan()
         if self._pauses:
-            longest = max(machine.state.ttl for machine in world.machines)
-            self.primary.paused_until = world.now + longest
-        for machine in world.machines:
-            self.behind.setdefault(machine, old)
-            world.after(world.rng.random() ** 3 * world.ttl, self._switch, machine)
-            if world.rng.random() < 0.2:
-                mishaps.cut(world, machine)
+            longest_ttl = max(machine.state.ttl for machine in sim.machines)
+            self.primary.paused_until = sim.now + longest_ttl
+        for machine in sim.machines:
+            self.stale_primaries.setdefault(machine, old)
+            sim.after(sim.rng.random() ** 3 * sim.ttl, self._switch_to_primary, machine)
+            if sim.rng.random() < 0.2:
+                faults.partition(sim, machine)
 
-    def _switch(self, machine: Machine) -> None:
-        # The news of the fail-over may never reach a controller's listener.
-        if self.behind.pop(machine, None) and self.world.rng.random() < 0.5:
+    def _switch_to_primary(self, machine: Machine) -> None:
+        # In half of the cases, the machine's event connection never notices the failover.
+        if self.stale_primaries.pop(machine, None) and self._sim.rng.random() < 0.5:
             self._disconnect(machine)
 
-    def apply(self, machine: Machine, effect: Effect[Any], settled: int) -> Any:
+    def _server_of(self, machine: Machine) -> ReplicatedServer:
+        return self.stale_primaries.get(machine, self.primary)
+
+    def apply(self, machine: Machine, effect: Effect[Any], settle_count: int) -> Any:
+        """Execute a request on the server that ``machine`` believes to be the primary."""
         if isinstance(effect, KeepAlive | OpenSession):
-            self._switch(machine)  # a majority confirms the primary first
-        self.server = self.behind.get(machine, self.primary)
+            # Before these requests, the backend has a majority confirm which server is the primary.
+            self._switch_to_primary(machine)
+        self.server = self._server_of(machine)
         try:
-            reply = super().apply(machine, effect, settled)
+            reply = super().apply(machine, effect, settle_count)
         finally:
             self.server = self.primary
         if isinstance(effect, OpenSession):
-            self._opened_in[reply] = self.epoch
-        elif isinstance(effect, KeepAlive) and self._opened_in[effect.session] != self.epoch:
+            self._session_epochs[reply] = self.epoch
+        elif isinstance(effect, KeepAlive) and self._session_epochs[effect.session] != self.epoch:
             return reply and Recovered(self.epoch)
         return reply
 
-    def _commit(self, effect: Commit, settled: int) -> Any:
-        server, value = self.server, effect.value
-        if server.alive(effect.author) and settled != server.settled[effect.author]:
+    def _commit(self, effect: Commit, settle_count: int) -> Any:
+        sim, server, value = self._sim, self.server, effect.value
+        if server.settled_since(effect.author, settle_count):
             return Settled()
-        pause = server.paused_until - self.world.now
+        pause = server.paused_until - sim.now
         if isinstance(value, Marked) and value.exclusive and pause > 0:
-            self.world.seen["paused"] += 1
+            sim.stats["paused"] += 1
             return Paused(pause, "the simulated store has failed over")
-        reply: Reply = server.commit(effect.vm, effect.expected, value, effect.author, effect.wake)
+        reply = server.execute(effect, settle_count)
         if isinstance(reply, Committed):
             for session in sorted(effect.wake):
-                if self.behind.get(self.world.watch.homes[session], self.primary) is server:
-                    self._drain(session)
-            followed = server is self.primary and self.stalled is None
-            if isinstance(value, Marked) and value.replicated and not followed:
-                self.world.seen["not replicated"] += 1
-                return BackendUnavailable("simulated: no replica confirms", unanswered=True)
+                if self._server_of(sim.session_hosts[session]) is server:
+                    self._send_events(session)
+            replicating = server is self.primary and self.stalled_replica is None
+            if isinstance(value, Marked) and value.replicated and not replicating:
+                sim.stats["not replicated"] += 1
+                return BackendUnavailable("simulated: no replica confirmed", unanswered=True)
         return reply
 
-    def _append(self, effect: Append, settled: int) -> Versioned | Gone | Settled:
-        if self.server.alive(effect.author) and settled != self.server.settled[effect.author]:
-            return Settled()
-        return self.server.append(effect.vm, effect.line, effect.author)
+    def _append(self, effect: Append, settle_count: int) -> Any:
+        return self.server.execute(effect, settle_count)
 
 
-class FailoverWorld(World):
-    """One world with one to three fail-overs. `run` raises `Violated` if a check fails."""
+class FailoverSimulation(Simulation):
+    """A run with one to three failovers. ``pauses=False`` turns off the pause after each one."""
 
-    net: LossyNetwork
+    network: FailoverNetwork
 
-    def __init__(self, seed: int, *, pauses: bool = True, trace: bool = False) -> None:
-        super().__init__(seed, PROFILE, trace=trace)
+    def __init__(self, seed: int, *, pauses: bool = True, full_trace: bool = False) -> None:
+        super().__init__(seed, PROFILE, full_trace=full_trace)
         self.max_queued = 0
-        self.server = Replicated(lambda: self.now)
-        self.net = LossyNetwork(self, self.server, pauses=pauses)
-        self._leases: dict[HeldJob, Machine] = {}
-        self._due_since: dict[str, float] = {}
+        self.server = ReplicatedServer(lambda: self.now)
+        self.network = FailoverNetwork(self, pauses=pauses)
+        self._held: dict[HeldJob, Machine] = {}
+        """The jobs that users currently hold, with their machines."""
+        self._grantable_since: dict[str, float] = {}
+        """The time since which a waiter's slots have been free, by ticket id."""
 
     @property
-    def replay(self) -> str:
+    def replay_command(self) -> str:
         return f"python -m distjob.testing.sim.failover {self.seed}"
 
-    def _run(self) -> None:
-        rng, users = self.rng, []
+    def run_scenario(self) -> None:
+        rng, network = self.rng, self.network
+        users: list[Task] = []
         for name in "abcde"[: rng.randint(2, 5)]:
-            machine = Machine(self, name)
-            machine.state.pauses, machine.state.ttl = True, self.ttl * rng.choice((0.5, 1.0, 1.0))
-            self.machines.append(machine)
-            for op in (keepalive_loop, housekeeping_loop, callback_loop):
-                machine.run(op.__name__, op(machine.state))
-            users += [machine.run(f"w{n}", self._use(machine)) for n in range(rng.randint(1, 3))]
+            machine = self.add_machine(name)
+            machine.state.pauses = True
+            machine.state.ttl = self.ttl * rng.choice((0.5, 1.0, 1.0))
+            for loop in (keepalive_loop, housekeeping_loop, callback_loop):
+                machine.spawn(loop.__name__, loop(machine.state))
+            count = rng.randint(1, 3)
+            users += [machine.spawn(f"w{n}", self._run_user(machine)) for n in range(count)]
         for _ in range(rng.randint(1, 3)):
-            stall = rng.uniform(0.5, SPAN / 2)
-            self.after(stall, self.net.stall)
-            self.after(stall + rng.uniform(0.1, self.ttl), self.net.fail_over)
-        for fault in rng.sample((mishaps.crash, mishaps.sleep, mishaps.cut), rng.randint(0, 2)):
-            self.after(rng.uniform(0.5, SPAN / 2), fault, self, rng.choice(self.machines))
-        self.after(SPAN / 2, self.net.heal)
-        self._every(0.25, self._check_waiters)
-        self._go_on(200.0, lambda: self._check_leases() or all(user.done for user in users))
+            stall_at = rng.uniform(0.5, DURATION / 2)
+            self.after(stall_at, network.stall_replication)
+            self.after(stall_at + rng.uniform(0.1, self.ttl), network.fail_over)
+        machine_faults = (faults.crash, faults.suspend, faults.partition)
+        for fault in rng.sample(machine_faults, rng.randint(0, 2)):
+            self.after(rng.uniform(0.5, DURATION / 2), fault, self, rng.choice(self.machines))
+        self.after(DURATION / 2, network.disable_faults)
+        self._check_waiters_periodically()
+
+        def check_and_test_done() -> bool:
+            self._check_leases()  # The scheduler calls this function after every step.
+            return all(user.done for user in users)
+
+        self.run_until(200.0, check_and_test_done)
         if not all(user.done for user in users):
-            self.watch.fail("in time", "a user's call never returned")
+            self.fail("liveness", "a user's call never returned")
 
-    def _every(self, seconds: float, check: Callable[[], None]) -> None:
-        check()
-        self.after(seconds, self._every, seconds, check)
-
-    def _use(self, machine: Machine) -> Op[None]:
+    def _run_user(self, machine: Machine) -> Op[None]:
         """Begin, hold and end random jobs."""
-        rng, state = self.rng, machine.state
-        while self.now < SPAN:
+        rng = self.rng
+        while self.now < DURATION:
             yield from perform(Wait(rng.random() * 0.5))
-            vm, wish = rng.choice(self.vms), rng.choice(_WISHES)
+            vm, spec = rng.choice(self.vms), rng.choice(_SPECS)
             wait = rng.choice((None, 1.0, 2 * self.ttl))
             with suppress(DistjobError):
-                if (held := (yield from begins(state, vm, wish, wait))) is None:
+                held = yield from acquire(machine.state, vm, spec, wait)
+                if held is None:
                     continue
-                if held.ticket.stays and not wish.adopts:
+                if held.ticket.stays and not spec.adopts:
                     self._check_replicated(held)
                 yield from self._hold(machine, held)
 
     def _hold(self, machine: Machine, held: HeldJob) -> Op[None]:
+        """Hold a job for a random time, sometimes run a nested job, and end or detach the job."""
         rng, state = self.rng, machine.state
-        self._leases[held] = machine
-        self.seen["granted"] += 1
+        self._held[held] = machine
+        self.stats["granted"] += 1
         self.log(machine.name, f"holds {held.ticket.id} of {held.vm}")
-        epoch = self.net.epoch
-        longest = 4 * self.ttl if self.net.stalled else 2 * self.ttl  # a lost grant is held on
+        epoch = self.network.epoch
+        # A failover may lose a grant made during a stall. Hold it longer to provoke an overlap.
+        longest = 4 * self.ttl if self.network.stalled_replica else 2 * self.ttl
         yield from perform(Wait(rng.choice((0.1, 0.5, longest)) * rng.random()))
-        self.seen["survived"] += epoch != self.net.epoch and held.is_valid(state.clock.monotonic())
+        failed_over = epoch != self.network.epoch
+        self.stats["survived"] += failed_over and held.is_valid(state.clock.monotonic())
         if held.is_async and rng.random() < 0.5:
-            step = JobSpec(
+            spec = JobSpec(
                 "step", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=held.ticket.id
             )
             with suppress(DistjobError):
-                yield from self._hold(machine, (yield from begin(state, held.vm, step, 1.0)))
-        del self._leases[held]
-        yield from (detach_job if held.is_async and rng.random() < 0.2 else holding.end)(
-            state, held
-        )
+                nested = yield from begin(state, held.vm, spec, 1.0)
+                yield from self._hold(machine, nested)
+        del self._held[held]
+        release = detach_job if held.is_async and rng.random() < 0.2 else lease_ops.end
+        yield from release(state, held)
 
-    def _check_leases(self) -> bool:
-        """Run after every step."""
-        valid = [h for h, m in self._leases.items() if m.up and h.is_valid(m.clock.monotonic())]
-        for one, other in combinations(valid, 2):
-            if one.vm == other.vm and set(one.fence.own) & set(other.fence.own):
-                both = f"{one.ticket.id} and {other.ticket.id}"
-                self.watch.fail("one holder", f"{one.vm}: the leases of {both} are both valid")
-        return False
+    def _check_leases(self) -> None:
+        """Fail if two leases that are valid by their holders' clocks share a slot."""
+        valid = [
+            held
+            for held, machine in self._held.items()
+            if machine.up and held.is_valid(machine.clock.monotonic())
+        ]
+        for first, second in combinations(valid, 2):
+            if first.vm == second.vm and set(first.fence.own) & set(second.fence.own):
+                tickets = f"{first.ticket.id} and {second.ticket.id}"
+                self.fail("mutual exclusion", f"{first.vm}: the leases of {tickets} are both valid")
 
     def _check_replicated(self, held: HeldJob) -> None:
-        found = (self.net.stalled or self.net.primary).read(held.vm)
-        running = decode(held.vm, found.version, found.value).async_
-        alive = self.net.primary.alive(held.session.id)
-        if alive and not (running and running.outlives):
-            self.watch.fail("owner loss", f"{held.vm}: no replica has {held.ticket.id}")
+        """Fail if a new job that must outlive its owner would not survive a failover now."""
+        stored = (self.network.stalled_replica or self.network.primary).read(held.vm)
+        job = decode(held.vm, stored.version, stored.value).async_
+        if self.network.primary.alive(held.session.id) and not (job and job.outlives):
+            self.fail("owner loss", f"{held.vm}: no replica has {held.ticket.id}")
 
-    def _check_waiters(self) -> None:
-        """A due waiter claims its job when the pause ends."""
-        primary = self.net.primary
-        waiting = [
+    def _check_waiters_periodically(self) -> None:
+        """Fail if a waiter whose slots are free does not claim them soon after the pause ends."""
+        primary = self.network.primary
+        grantable = [
             ticket
-            for vm, found in primary.scan()
-            for ticket in due(decode(vm, found.version, found.value))
+            for vm, stored in primary.scan()
+            for ticket in due(decode(vm, stored.version, stored.value))
             if primary.alive(ticket.session)
-            # A fail-over can bring back a ticket that has left. The next commit removes it.
-            and (vm, ticket.id) in self.watch.homes[ticket.session].state.cleanup.in_flight
+            # A failover can bring back a withdrawn ticket. The next commit removes it again.
+            and (vm, ticket.id) in self.session_hosts[ticket.session].state.cleanup.in_flight
         ]
-        self._due_since = {t.id: self._due_since.get(t.id, self.now) for t in waiting}
-        self.seen["due"] += len(waiting)
-        calm = max(primary.paused_until, self.disturbed, SPAN / 2)
-        for ticket, since in self._due_since.items():
-            if self.now > max(since, calm) + PROMPT:
-                self.watch.fail("in time", f"{ticket} waits for a free slot")
+        self._grantable_since = {t.id: self._grantable_since.get(t.id, self.now) for t in grantable}
+        self.stats["due"] += len(grantable)
+        undisturbed_from = max(primary.paused_until, self.disturbed_until, DURATION / 2)
+        for ticket_id, since in self._grantable_since.items():
+            if self.now > max(since, undisturbed_from) + MAX_GRANT_DELAY:
+                self.fail("liveness", f"{ticket_id} still waits although its slots are free")
+        self.after(0.25, self._check_waiters_periodically)
 
-
-_LONG: dict[str, Any] = {"job": Job.ASYNC, "kind": AsyncJob.BACKUP}
-_WISHES = (
-    *(JobSpec("sync", job=job) for job in (Job.MODIFY, Job.QUERY, Job.QUERY)),
-    JobSpec("agent", agent=AgentJob.QUERY),
-    JobSpec("both", job=Job.QUERY, agent=AgentJob.QUERY),
-    JobSpec("async", **_LONG),
-    JobSpec("orphaning", on_owner_loss=OnOwnerLoss.ORPHAN, **_LONG),
-    JobSpec("adopt", adopts=True, **_LONG),
-)
 
 if __name__ == "__main__":
-    sys.stdout.write(f"{FailoverWorld(int(sys.argv[1]), trace=True).run().story()}\n")
+    finished = FailoverSimulation(int(sys.argv[1]), full_trace=True).run()
+    sys.stdout.write(f"{finished.format_trace()}\n")

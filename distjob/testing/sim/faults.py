@@ -1,82 +1,124 @@
-"""What happens to the controllers of a simulated world: crashes, sleeps, outages, clocks set.
+"""Faults of whole controllers and of the store: crashes, suspensions, partitions and restarts.
 
-Each strikes a controller that is up, at a moment drawn from the seed. All disasters are over before
-a world comes to its end. What befalls one controller alone is in mishaps.py.
+The run's profile limits how many of each occur, and the seed decides when and where. All faults are
+over before the run's final checks. Faults of single requests and events are in `network`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, TypeAlias
+from collections.abc import Callable
 
-from distjob.testing.sim import mishaps, workload
 from distjob.testing.sim.machine import Machine
-from distjob.testing.sim.profiles import SPAN
+from distjob.testing.sim.profiles import FAULT_PERIOD
+from distjob.testing.sim.simulation import Simulation
 
-if TYPE_CHECKING:
-    from distjob.testing.sim.world import World
-
-_Hit: TypeAlias = Callable[["World", Machine, Iterator[int]], None]
+Fault = Callable[[Simulation, Machine], None]
 
 
-def strike(world: World, errands: Iterator[int]) -> None:
-    """Draw what will happen, and when."""
-    rng, profile = world.rng, world.profile
-    kinds: list[tuple[int, str, _Hit]] = [
-        (profile.crashes, "crash", _crash),
-        (profile.sleeps, "sleep", _sleep),
-        (profile.cuts, "cut", _cut),
-        (profile.restarts, "restart", _restart),
-        (profile.jumps, "jump", _jump),
-        (profile.closes, "close", _close),
+def crash(sim: Simulation, machine: Machine) -> None:
+    """Kill the machine's process between two steps."""
+    sim.unclean = True
+    sim.disturb(sim.ttl, machine)
+    machine.crash()
+    sim.checker.machine_crashed(machine)
+
+
+def suspend(sim: Simulation, machine: Machine) -> None:
+    """Suspend the machine's process, possibly until after its session has expired."""
+    sim.unclean = True
+    seconds = sim.rng.uniform(0.2, 2.0) * sim.ttl
+    if machine.up and not machine.suspended:
+        sim.disturb(seconds, machine)
+        machine.suspend(seconds)
+
+
+def partition(sim: Simulation, machine: Machine) -> None:
+    """Cut the machine off from the store, possibly until after its session has expired."""
+    sim.unclean = True
+    sim.network.partition(machine, sim.rng.uniform(0.05, 1.8) * sim.ttl)
+
+
+def _restart_store(sim: Simulation, _machine: Machine) -> None:
+    wipe = sim.rng.random() < sim.profile.wipes / max(1, sim.profile.restarts)
+    sim.unclean = True
+    sim.stats["wipe"] += wipe
+    running = [machine for machine in sim.machines if machine.up]
+    sim.network.restart_store(running, sim.rng.uniform(0.05, 0.6) * sim.ttl, wipe=wipe)
+
+
+def _jump_wall_clock(sim: Simulation, machine: Machine) -> None:
+    machine.clock.wall_offset += sim.rng.choice((-3600.0, 3600.0))
+
+
+def schedule_faults(
+    sim: Simulation, *, start_controller: Callable[[int], None], close_client: Fault
+) -> None:
+    """Schedule the faults of the run's profile at random times within `FAULT_PERIOD`.
+
+    Args:
+        sim: The run.
+        start_controller: Starts a controller with the given number of workers. Most crashed
+            controllers are replaced in this way.
+        close_client: Starts to close the client of a machine.
+    """
+
+    def crash_and_replace(sim: Simulation, machine: Machine) -> None:
+        crash(sim, machine)
+        if sim.rng.random() < 0.7:
+            delay = sim.rng.random() * sim.ttl
+            sim.after(delay, start_controller, sim.rng.randint(1, 2))
+
+    def close_while_in_use(sim: Simulation, machine: Machine) -> None:
+        sim.disturb(sim.ttl, machine)
+        close_client(sim, machine)
+
+    profile = sim.profile
+    faults: list[tuple[int, str, Fault]] = [
+        (profile.crashes, "crash", crash_and_replace),
+        (profile.suspensions, "suspension", suspend),
+        (profile.partitions, "partition", partition),
+        (profile.restarts, "restart", _restart_store),
+        (profile.clock_jumps, "clock jump", _jump_wall_clock),
+        (profile.closes, "close", close_while_in_use),
     ]
-    for most, name, hit in kinds:
-        for _ in range(rng.randint(min(1, most), most)):
-            world.after(rng.uniform(0.0, SPAN), _befall, world, errands, name, hit)
+    for max_count, name, fault in faults:
+        for _ in range(sim.rng.randint(min(1, max_count), max_count)):
+            sim.after(sim.rng.uniform(0.0, FAULT_PERIOD), _inject_anywhere, sim, name, fault)
 
 
-def _befall(world: World, errands: Iterator[int], name: str, hit: _Hit) -> None:
-    up = [machine for machine in world.machines if machine.up and not machine.state.closing]
-    if up and world.net.faulty:
-        machine = world.rng.choice(up)
-        world.seen[name] += 1
-        world.log(machine.name, name)
-        hit(world, machine, errands)
+def _inject_anywhere(sim: Simulation, name: str, fault: Fault) -> None:
+    """Apply a fault to a random running machine."""
+    candidates = [machine for machine in sim.machines if machine.up and not machine.state.closing]
+    if candidates and sim.network.faults_enabled:
+        _inject(sim, sim.rng.choice(candidates), name, fault)
 
 
-def _crash(world: World, machine: Machine, errands: Iterator[int]) -> None:
-    mishaps.crash(world, machine)
-    if world.rng.random() < 0.7:
-        pause = world.rng.random() * world.ttl
-        world.after(pause, workload.start, world, errands, world.rng.randint(1, 2))
+def maybe_disrupt_owner(sim: Simulation, machine: Machine, probability: float) -> None:
+    """With ``probability``, crash, suspend or partition ``machine`` within the next 0.3 s.
+
+    Workers call this just before they change or end an async job, because faults at random times
+    rarely hit these moments. Only faults that the run's profile includes are used.
+    """
+    profile = sim.profile
+    faults: list[tuple[int, str, Fault]] = [
+        (profile.crashes, "crash", crash),
+        (profile.suspensions, "suspension", suspend),
+        (profile.partitions, "partition", partition),
+    ]
+    enabled = [(name, fault) for max_count, name, fault in faults if max_count]
+    if enabled and sim.rng.random() < probability:
+        name, fault = sim.rng.choice(enabled)
+        sim.after(sim.rng.random() ** 2 * 0.3, _inject_into_owner, sim, machine, name, fault)
 
 
-def _sleep(world: World, machine: Machine, errands: Iterator[int]) -> None:
-    del errands
-    mishaps.sleep(world, machine)
+def _inject_into_owner(sim: Simulation, machine: Machine, name: str, fault: Fault) -> None:
+    """Apply a fault to ``machine``, unless it is closing or is the last one running."""
+    others_up = any(other.up and other is not machine for other in sim.machines)
+    if machine.up and others_up and sim.network.faults_enabled and not machine.state.closing:
+        _inject(sim, machine, f"{name} of an owner", fault)
 
 
-def _cut(world: World, machine: Machine, errands: Iterator[int]) -> None:
-    del errands
-    mishaps.cut(world, machine)
-
-
-def _restart(world: World, machine: Machine, errands: Iterator[int]) -> None:
-    del machine, errands
-    wipe = world.rng.random() < world.profile.wipes / max(1, world.profile.restarts)
-    world.unclean = True
-    world.seen["wipe"] += wipe
-    up = [machine for machine in world.machines if machine.up]
-    world.net.restart(up, world.rng.uniform(0.05, 0.6) * world.ttl, wipe=wipe)
-
-
-def _jump(world: World, machine: Machine, errands: Iterator[int]) -> None:
-    del errands
-    machine.clock.jump += world.rng.choice((-3600.0, 3600.0))
-
-
-def _close(world: World, machine: Machine, errands: Iterator[int]) -> None:
-    del errands
-    machine.excused = True
-    world.disturb(world.ttl, machine)
-    workload.close_down(machine)
+def _inject(sim: Simulation, machine: Machine, name: str, fault: Fault) -> None:
+    sim.stats[name] += 1
+    sim.log(machine.name, name)
+    fault(sim, machine)

@@ -1,201 +1,170 @@
-"""A controller's host in a simulated world: its clocks, its tasks, and whether it is up or asleep.
+"""A controller process in a simulation run: its clocks, its client and its tasks.
 
-A `Task` is the simulated driver: it runs one operation of the protocol step by step, as the
-scheduler resumes it. What the steps ask for is performed by the world.
+A task runs one protocol operation, which is a generator of effects. The machine passes each effect
+to its ``perform`` callback, and the scheduler later resumes the task with the result.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
-from distjob.protocol.effects import Op
+from distjob.protocol.effects import Effect, Op
 from distjob.protocol.state import ClientState
 from distjob.rules.ticket import Owner
-from distjob.store import Event, Missed
+from distjob.testing.engine.host import WALL_CLOCK_START, BaseHost, BaseTask, Signal
+from distjob.testing.sim.scheduler import Scheduler
 
-if TYPE_CHECKING:
-    from distjob.testing.sim.world import World
+BACKGROUND_TASKS = 3
+"""Every client runs a keep-alive loop, a housekeeping loop and a callback loop."""
 
 
 class SimClock:
-    """One controller's clocks: its own rate and zero, and a wall clock that may be set."""
+    """The clocks of one machine. The monotonic clock has its own rate and a random origin."""
 
-    def __init__(self, world: World, rate: float) -> None:
-        self._world = world
+    def __init__(self, scheduler: Scheduler, rate: float) -> None:
+        self._scheduler = scheduler
         self._rate = rate
-        self._zero = world.rng.uniform(0.0, 1000.0)
-        self.jump = 0.0
+        self._origin = scheduler.rng.uniform(0.0, 1000.0)
+        self.wall_offset = 0.0
+        """The error of the wall clock in seconds."""
 
     def monotonic(self) -> float:
-        """For deadlines."""
-        return self._zero + self._rate * self._world.now
+        """Return the monotonic time, which is used for deadlines."""
+        return self._origin + self._rate * self._scheduler.now
 
     def wall(self) -> float:
-        """For people."""
-        return 1.7e9 + self._world.now + self.jump
+        """Return the Unix time, which is used for display only."""
+        return WALL_CLOCK_START + self._scheduler.now + self.wall_offset
 
-    def true_seconds(self, seconds: float) -> float:
-        """The world's seconds until this clock has gone on by ``seconds``."""
+    def to_virtual(self, seconds: float) -> float:
+        """Convert a duration on the monotonic clock to the scheduler's virtual seconds."""
         return max(0.0, seconds) / self._rate
 
 
-class SimSignal:
-    """A sticky flag that tasks wait for."""
-
-    __slots__ = ("_flag", "_waiting", "_world")
-
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self._flag = False
-        self._waiting: list[tuple[Task, int]] = []
-
-    def set(self) -> None:
-        """Let them go on."""
-        self._flag = True
-        for task, turn in self._waiting:
-            self._world.after(self._world.jitter(), task.resume, turn)
-        self._waiting.clear()
-
-    def clear(self) -> None:
-        """From now on they wait."""
-        self._flag = False
-
-    def wait(self, task: Task) -> bool:
-        """True if it is set; else the task will be resumed when it is."""
-        if not self._flag:
-            self._waiting.append((task, task.turn))
-        return self._flag
-
-
-class Task:
-    """An operation under way. ``turn`` counts its steps, so that late replies find nobody."""
+class Task(BaseTask):
+    """A protocol operation that runs on a `Machine`."""
 
     def __init__(self, machine: Machine, name: str, op: Op[Any]) -> None:
+        super().__init__(f"{machine.name}.{name}", op)
         self.machine = machine
-        self.name = f"{machine.name}.{name}"
-        self.op = op
-        self.turn = 0
-        self.done = False
 
-    def resume(self, turn: int, reply: Any = None, error: BaseException | None = None) -> None:
-        """Go on with a reply or an error, when the controller is awake."""
-        if turn != self.turn or self.done or self.machine.crashed:
+    def resume(
+        self, generation: int, reply: Any = None, error: BaseException | None = None
+    ) -> None:
+        """Continue the operation with a reply or an error, and perform its next effect.
+
+        Do nothing if the task has been resumed since ``generation``. If the machine is suspended,
+        defer the call until the suspension ends.
+        """
+        machine = self.machine
+        if generation != self.generation or self.done or machine.crashed:
             return
-        if self.machine.asleep:
-            self.machine.backlog.append((self, turn, reply, error))
+        if machine.suspended:
+            machine.backlog.append((self, generation, reply, error))
             return
-        self.turn += 1
-        world = self.machine.world
         try:
-            effect = self.op.send(reply) if error is None else self.op.throw(error)
+            effect = self.advance(reply, error)
         except StopIteration:
             self.done = True
-            world.log(self.name, "done")
+            machine.scheduler.log(self.name, "done")
         else:
-            world.perform(self, effect)
-
-    def drop(self) -> None:
-        """It is never run again, as if its process were gone."""
-        self.done = True
-        self.turn += 1
-        self.op.close()
+            machine.perform(self, effect)
 
 
-class Machine:
-    """A controller on its host: up, asleep, cut off, closed or crashed."""
+class Machine(BaseHost):
+    """A controller process, which can be suspended, partitioned from the store, or crashed.
 
-    def __init__(self, world: World, name: str) -> None:
-        self.world = world
-        self.name = name
-        drift = world.profile.drift
-        self.clock = SimClock(world, 1.0 + world.rng.uniform(-drift, drift))
-        self.state = ClientState(
+    Args:
+        scheduler: The source of time and randomness.
+        name: The controller's name.
+        perform: Carries out an effect and arranges for the task to be resumed.
+        ttl: The session TTL in seconds.
+        max_queued: The client's limit on jobs per VM, or 0 for no limit.
+        drift: The largest relative error in the rate of the monotonic clock.
+        reports_expiry: Whether the store sends `Ended` events when sessions expire.
+    """
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        name: str,
+        perform: Callable[[Task, Effect[Any]], None],
+        *,
+        ttl: float,
+        max_queued: int,
+        drift: float,
+        reports_expiry: bool,
+    ) -> None:
+        self.scheduler = scheduler
+        self.perform = perform
+        self.clock = SimClock(scheduler, 1.0 + scheduler.rng.uniform(-drift, drift))
+        state = ClientState(
             Owner(name, f"host-{name}", 1),
-            ttl=world.ttl,
+            ttl=ttl,
             wait=30.0,
-            max_queued=world.max_queued,
-            pushed=world.rng.random() < 0.7,
+            max_queued=max_queued,
+            pushed=scheduler.rng.random() < 0.7,
             clock=self.clock,
-            signal=lambda: SimSignal(world),
-            reports_ends=world.net.tells_ends,
+            signal=lambda: Signal(self._resume_soon),
+            reports_ends=reports_expiry,
         )
+        super().__init__(name, state)
         self.tasks: list[Task] = []
-        self.crashed = False
-        self.closed = False
-        self.asleep = False
-        self.cut_until = 0.0
-        self.excused = False
-        """A request failed, or it slept, or the store lost data: it may be told of trouble."""
-        self.disturbed = 0.0
-        """The end of its last sleep or outage."""
+        self.suspended = False
         self.backlog: list[tuple[Task, int, Any, BaseException | None]] = []
-        self.inbox: dict[str, list[Event]] = {}
-        self.pending: int = 0
-        """Requests under way."""
-        self.settled: Counter[str] = Counter()
-        """How often each of its sessions was settled, as far as it has heard."""
-        self.interrupted = False
-        self.reconnected = False
-        self.receiver: tuple[Task, int, str] | None = None
-        self.running = 3
-        """How many operations go on in the background: heart, hands and callbacks."""
-        self.stopped = SimSignal(world)
-        """Set when none of them does any more."""
+        """The `Task.resume` calls that were deferred during a suspension."""
+        self.partitioned_until = 0.0
+        self.had_fault = False
+        """True once a fault has affected this machine. Its calls may then report failures."""
+        self.disturbed_until = 0.0
+        """The virtual time at which the machine's last suspension or outage ends."""
+        self.requests_in_flight = 0
+        self.settle_counts: Counter[str] = Counter()
+        """The store's settle count for each session, as last reported to this machine."""
+        self.background_tasks = BACKGROUND_TASKS
+        """The number of background loops that are still running."""
+        self.background_stopped = Signal(self._resume_soon)
+        """Set when the last background loop has returned."""
 
-    def run(self, name: str, op: Op[Any]) -> Task:
-        """Begin an operation."""
+    def spawn(self, name: str, op: Op[Any]) -> Task:
+        """Start an operation in a new task."""
         task = Task(self, name, op)
         self.tasks.append(task)
-        self.world.after(self.world.jitter(), task.resume, 0)
+        self._resume_soon(task, 0)
         return task
 
-    def learn(self, settled: dict[str, int]) -> None:
-        """Hear how often sessions were settled; replies may overtake each other."""
-        for session, number in settled.items():
-            self.settled[session] = max(self.settled[session], number)
+    def update_settle_counts(self, counts: dict[str, int]) -> None:
+        """Merge the counts from a reply. Replies can arrive out of order, so keep the maximum."""
+        for session, count in counts.items():
+            self.settle_counts[session] = max(self.settle_counts[session], count)
 
-    @property
-    def up(self) -> bool:
-        return not self.crashed and not self.closed
-
-    def take(self, session: str) -> list[Event]:
-        """The events that a receive returns."""
-        events = self.inbox.pop(session, [])
-        if self.reconnected:
-            events = [Missed(), *events]
-        self.interrupted = self.reconnected = False
-        return events
-
-    @property
-    def receiving(self) -> bool:
-        """Whether a receive is under way that was not cancelled."""
-        return self.receiver is not None and self.receiver[0].turn == self.receiver[1]
-
-    def rouse(self) -> None:
-        """End a receive that is under way, if it has something to return."""
+    def wake_receiver(self) -> None:
+        """Resume the task that is blocked in a receive, if there is a result for it."""
         if self.receiver is None or not self.receiving:
             return
-        task, turn, session = self.receiver
-        if self.interrupted or self.reconnected or self.inbox.get(session):
+        task, generation, session = self.receiver
+        if self.can_receive(session):
             self.receiver = None
-            task.resume(turn, self.take(session))
+            task.resume(generation, self.take_events(session))
 
     def crash(self) -> None:
-        """Gone between two steps; what it has sent is on its way."""
+        """Kill the process between two steps. Requests already sent may still arrive."""
         self.crashed = True
         for task in self.tasks:
             task.drop()
 
-    def sleep(self, seconds: float) -> None:
-        """None of its steps runs for so long."""
-        if self.up and not self.asleep:
-            self.asleep = True
-            self.world.disturb(seconds, self)
-            self.world.after(seconds, self._wake)
+    def suspend(self, seconds: float) -> None:
+        """Stop running this machine's tasks for ``seconds``. Its clocks keep running."""
+        self.suspended = True
+        self.scheduler.after(seconds, self._end_suspension)
 
-    def _wake(self) -> None:
-        self.asleep = False
+    def _end_suspension(self) -> None:
+        self.suspended = False
         backlog, self.backlog = self.backlog, []
-        for task, turn, reply, error in backlog:
-            self.world.after(self.world.jitter(), task.resume, turn, reply, error)
+        for task, generation, reply, error in backlog:
+            self.scheduler.after(self.scheduler.jitter(), task.resume, generation, reply, error)
+
+    def _resume_soon(self, task: Task, generation: int) -> None:
+        self.scheduler.after(self.scheduler.jitter(), task.resume, generation)

@@ -1,16 +1,13 @@
-"""A store under faults: what goes wrong between controllers and a `MemoryServer`, drawn by seed.
+"""The network between the simulated controllers and the store.
 
-`Network` carries every request of a simulated world and every wake-up; it may lose, delay or
-double them on either way, and cuts controllers off. How often is said by a `Profile`. What happens
-to the controllers themselves is in disasters.py.
+It carries requests, replies and wake-up events with random delays. It also loses, delays and
+duplicates them at the rates of the run's `Profile`, and implements partitions and store outages.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from distjob.errors import BackendUnavailable
 from distjob.protocol.effects import (
@@ -18,294 +15,317 @@ from distjob.protocol.effects import (
     CloseSession,
     Commit,
     Effect,
-    KeepAlive,
     OpenSession,
-    Read,
     Receive,
     Remaining,
-    Scan,
     Settle,
 )
-from distjob.store import Committed, Event, Gone, Missed, Reply, Settled, Versioned
-from distjob.testing.memory import MemoryServer
-from distjob.testing.sim.profiles import Profile
-from distjob.testing.sim.request import Request
+from distjob.store import Committed, Event, Missed, Settled, Versioned
+from distjob.testing.engine.host import Receiver
+from distjob.testing.engine.store import WRITES
+from distjob.testing.sim.checkers.invariants import Checker
+from distjob.testing.sim.cluster import Cluster
+from distjob.testing.sim.machine import Machine, Task
+from distjob.testing.sim.profiles import REQUEST_TIMEOUT
 
-if TYPE_CHECKING:
-    from distjob.testing.sim.machine import Machine, Task
-    from distjob.testing.sim.world import World
-
-TIMEOUT = 0.5
-"""Seconds after which a client gives up on a reply, at most."""
-LATEST = 12.0
-"""TTLs that a commit may be on its way, at most: longer than any world goes on."""
-
-
-class SimServer(MemoryServer):
-    """A memory server that can lose what it holds, and be asked what is left in it."""
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        super().__init__(clock)
-        self.settled = Counter[str]()
-        """How often each session was settled."""
-
-    def lose_data(self) -> None:
-        """All values and sessions are gone; versions and session ids go on rising."""
-        self._values.clear()
-        self._sessions.clear()
-
-    def alive(self, session: str) -> bool:
-        """Whether ``session`` has not ended."""
-        return self._alive(session) is not None
-
-    def state(self) -> int:
-        """A hash of all that it holds."""
-        return hash(
-            (
-                tuple((s, d.deadline, frozenset(d.watched)) for s, d in self._sessions.items()),
-                tuple((vm, found.version, found.value) for vm, found in self._values.items()),
-                self._version,
-                tuple(sorted(self.settled.items())),
-            )
-        )
-
-    def living(self) -> list[str]:
-        """The sessions that have not ended."""
-        return [session for session in list(self._sessions) if self.alive(session)]
+MAX_WRITE_DELAY = 12.0
+"""The longest delay of a late write, in TTLs. That is longer than any run lasts."""
 
 
 class Network:
-    """Carries requests to the server and replies and wake-ups back, or does not."""
+    """Connects the machines of a cluster to its store, and reports each write to the checker."""
 
-    def __init__(self, world: World, server: SimServer, profile: Profile) -> None:
-        self.world = world
-        self.server = server
-        self.profile = profile
-        self.faulty = True
-        self.down = False
-        """The store can be reached by nobody."""
-        self.tells_ends = world.rng.random() < 0.5
-        """Whether the store sends `Ended`; it then can't tell when that will be."""
-        self.resent = set[str]()
-        """VMs of which a change was sent twice, as no store of ours does, by what lies below it."""
-        self._next: dict[str, float] = {}
-        """By session, when the next `Ended` could have to be sent to it."""
+    def __init__(self, cluster: Cluster, checker: Checker) -> None:
+        self.cluster = cluster
+        self.checker = checker
+        self.server = cluster.server
+        self.faults_enabled = True
+        """Cleared near the end of a run. No new faults of any kind start after that."""
+        self.store_down = False
+        self.reports_expiry = cluster.rng.random() < 0.5
+        """Whether the store sends `Ended` events. If so, it reports no exact expiry times."""
+        self._next_expiry_check: dict[str, float] = {}
+        """The time of the next scheduled `_report_expiry` call, by watching session."""
+
+    def reachable(self, machine: Machine) -> bool:
+        """Return whether ``machine`` can reach the store now."""
+        return not self.store_down and self.cluster.now >= machine.partitioned_until
+
+    def latency(self) -> float:
+        """Return a random one-way delay in seconds."""
+        return 0.0005 + 0.08 * self.cluster.rng.random() ** 3
+
+    def timeout(self) -> float:
+        """Return a random time in seconds after which a client stops waiting for a reply."""
+        return self.cluster.rng.uniform(0.1, REQUEST_TIMEOUT)
 
     # -- requests ------------------------------------------------------------------------------
 
-    def request(self, task: Task, effect: Effect[Any]) -> None:
-        """Send it; the task is resumed with what becomes of it."""
-        world, call = self.world, Request(self, task, effect)
-        there = self.delay()
-        if not self.reaches(task.machine):
-            if world.rng.random() < 0.5:
-                world.after(there, call.refuse)
+    def send(self, task: Task, effect: Effect[Any]) -> None:
+        """Send a request to the store. The task is later resumed with the reply or an error."""
+        cluster, rng = self.cluster, self.cluster.rng
+        request = Request(self, task, effect)
+        latency = self.latency()
+        if not self.reachable(task.machine):
+            if rng.random() < 0.5:
+                cluster.after(latency, request.refuse)
             else:
-                world.after(self.patience(), call.give_up)
+                cluster.after(self.timeout(), request.time_out)
             return
-        match self._fate(effect):
-            case "refused":
-                world.after(there, call.refuse)
-            case "unsent":
-                world.after(self.patience(), call.give_up)
-            case "unheard":
-                world.after(there, call.apply)
-                world.after(there + self.patience(), call.give_up)
-            case "late":
-                told = self.patience()
-                world.after(told, call.give_up)
-                if world.rng.random() < 0.3:
-                    world.after(there, call.apply)  # and once more, late
-                most = world.rng.choice((0.5, LATEST)) * world.ttl
-                world.after(max(told, world.rng.uniform(0.0, most)), call.apply)
-            case "resent" if isinstance(effect, Commit):
-                self.resent.add(effect.vm)
-                world.after(there, call.apply)
-                world.after(there + self.delay(), call.arrive)
+        match self._draw_fault(effect):
+            case "refused request":
+                cluster.after(latency, request.refuse)
+            case "lost request":
+                cluster.after(self.timeout(), request.time_out)
+            case "lost reply":
+                cluster.after(latency, request.apply)
+                cluster.after(latency + self.timeout(), request.time_out)
+            case "late write":
+                timeout = self.timeout()
+                cluster.after(timeout, request.time_out)
+                if rng.random() < 0.3:
+                    cluster.after(latency, request.apply)  # The late write is then a duplicate.
+                max_delay = rng.choice((0.5, MAX_WRITE_DELAY)) * cluster.ttl
+                cluster.after(max(timeout, rng.uniform(0.0, max_delay)), request.apply)
+            case "resent commit" if isinstance(effect, Commit):
+                cluster.resent_vms.add(effect.vm)
+                cluster.after(latency, request.apply)
+                cluster.after(latency + self.latency(), request.arrive)
             case _:
-                world.after(there, call.arrive)
+                cluster.after(latency, request.arrive)
 
-    def _fate(self, effect: Effect[Any]) -> str:
-        if not self.faulty:
-            return ""
-        profile, dice = self.profile, self.world.rng.random()
-        shares = [
-            ("refused", profile.refused),
-            ("unsent", profile.unsent),
-            ("unheard", profile.unheard),
-        ]
+    def _draw_fault(self, effect: Effect[Any]) -> str | None:
+        """Return the name of a random fault for this request, or None for normal delivery."""
+        if not self.faults_enabled:
+            return None
+        profile, roll = self.cluster.profile, self.cluster.rng.random()
+        probabilities = {
+            "refused request": profile.refused_requests,
+            "lost request": profile.lost_requests,
+            "lost reply": profile.lost_replies,
+        }
+        if isinstance(effect, Commit | Append):
+            probabilities["late write"] = profile.late_writes
         if isinstance(effect, Commit):
-            shares += [("late", profile.late), ("resent", profile.resent)]
-        if isinstance(effect, Append):
-            shares += [("late", profile.late)]
-        for fate, share in shares:
-            dice -= share
-            if dice < 0:
-                self.world.seen[fate] += 1
-                return fate
-        return ""
+            probabilities["resent commit"] = profile.resent_commits
+        for fault, probability in probabilities.items():
+            roll -= probability
+            if roll < 0:
+                self.cluster.stats[fault] += 1
+                return fault
+        return None
 
-    def apply(self, machine: Machine, effect: Effect[Any], settled: int) -> Any:
-        """What the store does, in one moment; ``settled``: the number that a commit carries."""
-        server = self.server
+    def apply(self, machine: Machine, effect: Effect[Any], settle_count: int) -> Any:
+        """Execute a request of ``machine`` in the store, and return the reply.
+
+        ``settle_count`` is the number of settles of the session that the sender knew of.
+        """
         match effect:
             case Commit():
-                return self._commit(effect, settled)
+                return self._commit(effect, settle_count)
             case Append():
-                return self._append(effect, settled)
-            case Settle(session):
-                server.settled[session] += 1
-                return None
-            case Read(vm):
-                return server.read(vm)
-            case Remaining(sessions):
-                return self._remaining(machine, sessions)
-            case KeepAlive(session):
-                return server.keep_alive(session)
-            case OpenSession(ttl, owner):
-                session = server.open_session(ttl, owner)
-                self.world.watch.homes[session] = machine
+                return self._append(effect, settle_count)
+            case Remaining(sessions) if self.reports_expiry:
+                return self._watch_sessions(machine.session_id, sessions)
+            case OpenSession():
+                session = self.server.execute(effect)
+                self.cluster.session_hosts[session] = machine
                 return session
             case CloseSession(session):
-                if not (self.tells_ends or machine.state.closing):
-                    # It was lost, and ends early: whoever waits for that knows the usual moment.
-                    self.world.disturb(server.remaining([session])[session])
-                server.close_session(session)
-                for other in server.living() if self.tells_ends else ():
-                    self._drain(other)
+                self._close_session(machine, session)
                 return None
-            case Scan():
-                return server.scan()
-        raise AssertionError(f"no such request: {effect}")
+        return self.server.execute(effect)
 
-    def _commit(self, effect: Commit, settled: int) -> Reply:
-        vm, author = effect.vm, effect.author
-        if self.server.alive(author) and settled != self.server.settled[author]:
-            self.world.seen["settled"] += 1
-            return Settled()
-        reply = self.server.commit(vm, effect.expected, effect.value, author, effect.wake)
-        if isinstance(reply, Committed):
-            self.world.watch.commits.committed(vm, author, reply.version, effect.value)
+    def _commit(self, effect: Commit, settle_count: int) -> Any:
+        reply = self.server.execute(effect, settle_count)
+        if isinstance(reply, Settled):
+            self.cluster.stats["rejected after settle"] += 1
+        elif isinstance(reply, Committed):
+            self.checker.commits.committed(effect.vm, effect.author, reply.version, effect.value)
             for session in sorted(effect.wake):
-                self._drain(session)
+                self._send_events(session)
         return reply
 
-    def _append(self, effect: Append, settled: int) -> Versioned | Gone | Settled:
-        vm, author = effect.vm, effect.author
-        if self.server.alive(author) and settled != self.server.settled[author]:
-            self.world.seen["settled"] += 1
-            return Settled()
-        reply = self.server.append(vm, effect.line, author)
-        if isinstance(reply, Versioned) and reply.value is not None:
-            self.world.seen["appended"] += 1
-            self.world.watch.commits.appended(vm, author, reply.value)
+    def _append(self, effect: Append, settle_count: int) -> Any:
+        reply = self.server.execute(effect, settle_count)
+        if isinstance(reply, Settled):
+            self.cluster.stats["rejected after settle"] += 1
+        elif isinstance(reply, Versioned) and reply.value is not None:
+            self.cluster.stats["appended"] += 1
+            self.checker.commits.appended(effect.vm, effect.author, reply.value)
         return reply
 
-    # -- wake-ups ------------------------------------------------------------------------------
+    def _close_session(self, machine: Machine, session: str) -> None:
+        if not (self.reports_expiry or machine.state.closing):
+            # The client closes a session that it considers lost. Waiters are not notified, and
+            # look again only at the session's original expiry time.
+            self.cluster.disturb(self.server.remaining([session])[session])
+        self.server.close_session(session)
+        if self.reports_expiry:
+            for other in self.server.live_sessions():
+                self._send_events(other)
+
+    # -- events --------------------------------------------------------------------------------
 
     def receive(self, task: Task, effect: Receive) -> None:
-        """Resume the task with the events of its session, when there are some."""
-        machine, turn = task.machine, task.turn
+        """Block the task until its session has events, it is interrupted, or it times out."""
+        cluster, machine, generation = self.cluster, task.machine, task.generation
         if machine.receiving:
-            self.world.watch.fail("no surprise", f"{task.name}: two receive at once")
-        if not self.reaches(machine):
+            cluster.fail("no unexpected error", f"{task.name}: another task is already receiving")
+        if not self.reachable(machine):
             error = BackendUnavailable("simulated: no connection to receive from")
-            self.world.after(self.delay(), task.resume, turn, None, error)
-        elif machine.interrupted or machine.reconnected or machine.inbox.get(effect.session):
-            self.world.after(0.0005, task.resume, turn, machine.take(effect.session))
+            cluster.after(self.latency(), task.resume, generation, None, error)
+        elif machine.can_receive(effect.session):
+            cluster.after(0.0005, task.resume, generation, machine.take_events(effect.session))
         else:
-            machine.receiver = (task, turn, effect.session)
-            seconds = machine.clock.true_seconds(effect.timeout)
-            self.world.after(seconds, self._quiet, machine, turn)
+            machine.receiver = Receiver(task, generation, effect.session)
+            timeout = machine.clock.to_virtual(effect.timeout)
+            cluster.after(timeout, self._receive_timed_out, machine, generation)
 
-    def _quiet(self, machine: Machine, turn: int) -> None:
-        if machine.receiver and machine.receiver[1] == turn:
-            task, _, session = machine.receiver
+    def _receive_timed_out(self, machine: Machine, generation: int) -> None:
+        receiver = machine.receiver
+        if receiver and receiver.generation == generation:
             machine.receiver = None
-            task.resume(turn, machine.take(session))
+            receiver.task.resume(generation, machine.take_events(receiver.session))
 
-    def _drain(self, session: str) -> None:
-        machine, world = self.world.watch.homes[session], self.world
+    def _send_events(self, session: str) -> None:
+        """Send the store's queued events for ``session``, losing or delaying some of them."""
+        cluster, rng, profile = self.cluster, self.cluster.rng, self.cluster.profile
+        machine = cluster.session_hosts[session]
         for event in self.server.take(session):
-            delay, dice = self.delay(), world.rng.random() if self.faulty else 1.0
-            if dice < self.profile.deaf:
-                world.seen["deaf"] += 1
-                if world.rng.random() < 0.5:
-                    world.after(world.rng.random(), self._deliver, machine, session, Missed())
+            delay = self.latency()
+            roll = rng.random() if self.faults_enabled else 1.0
+            if roll < profile.lost_events:
+                cluster.stats["lost event"] += 1
+                if rng.random() < 0.5:
+                    cluster.after(rng.random(), self._deliver, machine, session, Missed())
                 continue
-            dice -= self.profile.deaf
-            if dice < self.profile.slow:
-                world.seen["slow"] += 1
-                delay += world.rng.random() * world.ttl
-            elif dice < self.profile.slow + self.profile.doubled:
-                world.seen["doubled"] += 1
-                again = delay + world.rng.random() * world.ttl
-                world.after(again, self._deliver, machine, session, event)
-            world.after(delay, self._deliver, machine, session, event)
-
-    def _remaining(self, machine: Machine, sessions: frozenset[str]) -> dict[str, float]:
-        """Exact; or, from a store that tells, a moment that is not too early."""
-        if not self.tells_ends:
-            return self.server.remaining(sessions)
-        watcher = machine.state.session.id if machine.state.session else ""
-        left = self.server.remaining(sessions, watcher)
-        if watcher:
-            self._tell(watcher)
-        return {name: self.world.ttl if seconds > 0 else 0.0 for name, seconds in left.items()}
-
-    def _tell(self, watcher: str) -> None:
-        """Send `Ended` of each session that ``watcher`` watches, as soon as it has ended."""
-        self._drain(watcher)
-        now, at = self.world.now, self.world.now + self.server.quiet_for(watcher) + 0.001
-        later = now + 1e-6  # this one's own moment, but for rounding
-        if at < math.inf and not later < self._next.get(watcher, 0.0) <= at:
-            self._next[watcher] = at
-            self.world.after(at - now, self._tell, watcher)
+            roll -= profile.lost_events
+            if roll < profile.slow_events:
+                cluster.stats["slow event"] += 1
+                delay += rng.random() * cluster.ttl
+            elif roll < profile.slow_events + profile.duplicate_events:
+                cluster.stats["duplicate event"] += 1
+                duplicate_delay = delay + rng.random() * cluster.ttl
+                cluster.after(duplicate_delay, self._deliver, machine, session, event)
+            cluster.after(delay, self._deliver, machine, session, event)
 
     def _deliver(self, machine: Machine, session: str, event: Event) -> None:
-        if self.reaches(machine):
+        if self.reachable(machine):
             machine.inbox.setdefault(session, []).append(event)
-            machine.rouse()
+            machine.wake_receiver()
+
+    def _watch_sessions(self, watcher: str, sessions: frozenset[str]) -> dict[str, float]:
+        """Answer a `Remaining` request, and subscribe ``watcher`` to the sessions' expiry."""
+        remaining = self.server.watch_sessions(sessions, watcher, self.cluster.ttl)
+        if watcher:
+            self._report_expiry(watcher)
+        return remaining
+
+    def _report_expiry(self, watcher: str) -> None:
+        """Send the `Ended` events that are due, and run again when the next one may be due."""
+        self._send_events(watcher)
+        now = self.cluster.now
+        due = now + self.server.quiet_for(watcher) + 0.001
+        # The margin keeps rounding from making the current call look like a future one.
+        already_scheduled = now + 1e-6 < self._next_expiry_check.get(watcher, 0.0) <= due
+        if due < math.inf and not already_scheduled:
+            self._next_expiry_check[watcher] = due
+            self.cluster.after(due - now, self._report_expiry, watcher)
 
     # -- outages -------------------------------------------------------------------------------
 
-    def cut(self, machine: Machine, seconds: float) -> None:
-        """Cut one controller off the store."""
-        self.world.disturb(seconds, machine)
-        machine.cut_until = max(machine.cut_until, self.world.now + seconds)
+    def partition(self, machine: Machine, seconds: float) -> None:
+        """Make the store unreachable from one machine for ``seconds``."""
+        self.cluster.disturb(seconds, machine)
+        machine.partitioned_until = max(machine.partitioned_until, self.cluster.now + seconds)
         self._disconnect(machine)
 
-    def restart(self, machines: list[Machine], seconds: float, *, wipe: bool) -> None:
-        """The store is away for everybody, and back with its data or without."""
-        if self.down:
+    def restart_store(self, machines: list[Machine], seconds: float, *, wipe: bool) -> None:
+        """Take the store down for ``seconds``. With ``wipe``, it comes back without its data."""
+        if self.store_down:
             return
-        self.down = True
-        self.world.disturb(seconds, *machines)
+        self.store_down = True
+        self.cluster.disturb(seconds, *machines)
         for machine in machines:
             self._disconnect(machine)
-        self.world.after(seconds, self._back, wipe)
+        self.cluster.after(seconds, self._finish_restart, wipe)
 
-    def _back(self, wipe: bool) -> None:
-        self.down = False
+    def _finish_restart(self, wipe: bool) -> None:
+        self.store_down = False
         if wipe:
             self.server.lose_data()
-            self.world.watch.wiped()
+            self.checker.store_wiped()
 
     def _disconnect(self, machine: Machine) -> None:
-        machine.reconnected = True
-        if machine.receiver:
-            (task, turn, _), machine.receiver = machine.receiver, None
-            error = BackendUnavailable("simulated: the connection broke")
-            self.world.after(self.delay(), task.resume, turn, None, error)
+        """Break the machine's event connection, which fails a receive that is in progress."""
+        machine.missed_events = True
+        if receiver := machine.receiver:
+            machine.receiver = None
+            error = BackendUnavailable("simulated: connection lost")
+            self.cluster.after(
+                self.latency(), receiver.task.resume, receiver.generation, None, error
+            )
 
-    def reaches(self, machine: Machine) -> bool:
-        """Whether the store can be reached from there now."""
-        return not self.down and self.world.now >= machine.cut_until
 
-    def delay(self) -> float:
-        """Seconds on the way."""
-        return 0.0005 + 0.08 * self.world.rng.random() ** 3
+class Request:
+    """A request in flight. `Network.send` decides which of its methods run, and when."""
 
-    def patience(self) -> float:
-        """Seconds until a client gives up."""
-        return self.world.rng.uniform(0.1, TIMEOUT)
+    __slots__ = ("_effect", "_generation", "_network", "_settle_count", "_task")
+
+    def __init__(self, network: Network, task: Task, effect: Effect[Any]) -> None:
+        self._network = network
+        self._task = task
+        self._generation = task.generation
+        self._effect = effect
+        self._settle_count = task.machine.settle_counts.get(getattr(effect, "author", ""), 0)
+        task.machine.requests_in_flight += 1
+
+    def apply(self) -> Any:
+        """Execute the request unless the store is down. Send no reply."""
+        if self._network.store_down:
+            return None
+        reply = self._network.apply(self._task.machine, self._effect, self._settle_count)
+        self._network.cluster.log(self._task.name, self._effect, reply)
+        return reply
+
+    def arrive(self) -> None:
+        """Execute the request and send the reply, or time out if the store is unreachable."""
+        network, cluster = self._network, self._network.cluster
+        if not network.reachable(self._task.machine):
+            cluster.after(network.timeout(), self.time_out)
+            return
+        reply = self.apply()
+        settle_counts = dict(network.server.settle_counts)
+        cluster.after(network.latency(), self._deliver_reply, reply, settle_counts)
+
+    def _deliver_reply(self, reply: Any, settle_counts: dict[str, int]) -> None:
+        """Resume the task with the reply, unless the connection has broken in the meantime.
+
+        ``settle_counts`` are the store's counts when it sent the reply. A `BackendUnavailable`
+        reply stands for a write that the store applied but could not confirm.
+        """
+        machine = self._task.machine
+        if not self._network.reachable(machine) or isinstance(reply, BackendUnavailable):
+            self.time_out()
+            return
+        if isinstance(self._effect, Settle) or isinstance(reply, Settled):
+            machine.update_settle_counts(settle_counts)
+        machine.requests_in_flight -= 1
+        self._task.resume(self._generation, reply)
+
+    def refuse(self) -> None:
+        """Fail the request with an error that says it was certainly not applied."""
+        self._fail(unanswered=False)
+
+    def time_out(self) -> None:
+        """Fail the request for lack of a reply. The outcome of a write is then unknown."""
+        self._fail(unanswered=isinstance(self._effect, WRITES))
+
+    def _fail(self, *, unanswered: bool) -> None:
+        outcome = "unanswered" if unanswered else "refused"
+        self._task.machine.requests_in_flight -= 1
+        self._task.machine.had_fault = True
+        self._network.cluster.log(self._task.name, self._effect, outcome)
+        error = BackendUnavailable(f"simulated: {outcome}", unanswered=unanswered)
+        self._task.resume(self._generation, None, error)

@@ -1,97 +1,123 @@
-"""Which faults a simulated world has, and how many: one profile for each kind, one for all at once.
+"""Fault profiles: which faults a simulation run injects, and how often.
 
-Numbers only. What each fault does is in faults.py (the store and the network) and disasters.py
-(controllers).
+This module holds only the numbers. `network` implements the faults of requests and events, and
+`faults` implements those of whole controllers and of the store.
 """
 
 from __future__ import annotations
 
 import msgspec
 
+FAULT_PERIOD = 6.0
+"""Crashes, outages and other scheduled faults start within this many virtual seconds."""
+REQUEST_TIMEOUT = 0.5
+"""The longest time in seconds that a simulated client waits for a reply."""
+
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True):
-    """Which faults a world has. Shares are of the requests or messages, counts are at most."""
+    """The faults of a run. A float is a probability, and an int is the maximum count per run."""
 
     name: str
-    refused: float = 0.0
-    """Requests that never leave: connection refused."""
-    unsent: float = 0.0
-    """Requests lost on the way there: unanswered, not applied."""
-    unheard: float = 0.0
-    """Replies lost on the way back: unanswered, applied."""
-    late: float = 0.0
-    """Changes applied after the client was told that they are unanswered."""
-    resent: float = 0.0
-    """Changes that the client library sends twice: applied twice, the second reply counts."""
-    deaf: float = 0.0
-    """Wake-ups lost; half of them in silence, half followed by `Missed`."""
-    slow: float = 0.0
-    """Wake-ups that take up to a TTL."""
-    doubled: float = 0.0
-    """Wake-ups that come twice."""
+    refused_requests: float = 0.0
+    """The connection is refused, so the request is never sent."""
+    lost_requests: float = 0.0
+    """The request times out and is not applied."""
+    lost_replies: float = 0.0
+    """The request times out but is applied."""
+    late_writes: float = 0.0
+    """A commit or append is applied after it has timed out."""
+    resent_commits: float = 0.0
+    """The client library sends a commit twice. The caller gets the second reply."""
+    lost_events: float = 0.0
+    """A wake-up event is lost. Half of the losses are silent, and half are reported as `Missed`."""
+    slow_events: float = 0.0
+    """A wake-up event is delayed by up to one TTL."""
+    duplicate_events: float = 0.0
+    """A wake-up event is delivered twice."""
     crashes: int = 0
-    cuts: int = 0
-    """Times that one controller can't reach the store."""
+    """A controller crashes."""
+    partitions: int = 0
+    """One controller cannot reach the store for a while."""
     restarts: int = 0
-    """Times that nobody can."""
+    """The store is down for a while."""
     wipes: int = 0
-    """Restarts at which the store loses all data; its versions go on rising."""
-    sleeps: int = 0
-    """Times that a controller is stopped, its monotonic clock going on."""
-    jumps: int = 0
-    """Times that a wall clock is set to an hour before or after."""
+    """The store loses all data in a restart. Its versions keep increasing."""
+    suspensions: int = 0
+    """A controller's process is suspended while its monotonic clock keeps running."""
+    clock_jumps: int = 0
+    """A wall clock is set forward or back by an hour."""
     closes: int = 0
-    """Controllers closed while they work."""
+    """A client is closed while it is in use."""
     drift: float = 0.0
-    """How far the rate of a monotonic clock is from the store's."""
+    """Not a probability: the largest relative error in the rate of a monotonic clock."""
     sweeps: bool = False
-    """Each controller takes out, again and again, what dead ones have left."""
-    holds: float = 0.0
-    """Jobs that may be held for a short time only."""
+    """Whether every controller periodically removes the jobs of expired sessions."""
+    hold_limits: float = 0.0
+    """A job is begun with a short limit on how long it may be held."""
     cancels: float = 0.0
-    """Begins and ends that are cancelled, some of them twice."""
+    """A call is cancelled. The same probability applies to cancelling it again."""
 
     @property
     def lossy(self) -> bool:
-        """Whether single requests fail."""
-        return bool(self.refused or self.unsent or self.unheard or self.late)
+        """Whether individual requests can fail."""
+        return bool(
+            self.refused_requests or self.lost_requests or self.lost_replies or self.late_writes
+        )
 
 
-SPAN = 6.0
-"""Virtual seconds in which disasters happen."""
-_ALL = (
+# A profile's name is part of the random seed, so renaming a profile changes all its runs.
+_PROFILES = (
     Profile(name="calm", cancels=0.1),
-    Profile(name="lossy", refused=0.04, unsent=0.04, unheard=0.06, cancels=0.05),
-    Profile(name="late", late=0.08, resent=0.08, cancels=0.1),
-    Profile(name="crash", crashes=4, cancels=0.05),
-    Profile(name="cut", cuts=3, restarts=1, cancels=0.05),
-    Profile(name="wipe", restarts=2, wipes=2, cuts=1),
-    Profile(name="sleep", sleeps=4, cancels=0.05),
-    Profile(name="deaf", deaf=0.4, slow=0.2, doubled=0.2, crashes=1, cancels=0.05),
-    Profile(name="clocks", jumps=4, drift=0.03, crashes=1, closes=1, cancels=0.05),
-    Profile(name="limits", holds=0.5, crashes=1, cuts=1, sleeps=1, unheard=0.02, cancels=0.05),
     Profile(
-        name="swept", sweeps=True, unheard=0.03, late=0.03, crashes=3, sleeps=2, cuts=1, closes=1
+        name="lossy", refused_requests=0.04, lost_requests=0.04, lost_replies=0.06, cancels=0.05
+    ),
+    Profile(name="late", late_writes=0.08, resent_commits=0.08, cancels=0.1),
+    Profile(name="crash", crashes=4, cancels=0.05),
+    Profile(name="cut", partitions=3, restarts=1, cancels=0.05),
+    Profile(name="wipe", restarts=2, wipes=2, partitions=1),
+    Profile(name="sleep", suspensions=4, cancels=0.05),
+    Profile(
+        name="deaf", lost_events=0.4, slow_events=0.2, duplicate_events=0.2, crashes=1, cancels=0.05
+    ),
+    Profile(name="clocks", clock_jumps=4, drift=0.03, crashes=1, closes=1, cancels=0.05),
+    Profile(
+        name="limits",
+        hold_limits=0.5,
+        crashes=1,
+        partitions=1,
+        suspensions=1,
+        lost_replies=0.02,
+        cancels=0.05,
+    ),
+    Profile(
+        name="swept",
+        sweeps=True,
+        lost_replies=0.03,
+        late_writes=0.03,
+        crashes=3,
+        suspensions=2,
+        partitions=1,
+        closes=1,
     ),
     Profile(
         name="storm",
-        refused=0.02,
-        unsent=0.02,
-        unheard=0.03,
-        late=0.03,
-        resent=0.03,
-        deaf=0.2,
-        slow=0.1,
-        doubled=0.1,
+        refused_requests=0.02,
+        lost_requests=0.02,
+        lost_replies=0.03,
+        late_writes=0.03,
+        resent_commits=0.03,
+        lost_events=0.2,
+        slow_events=0.1,
+        duplicate_events=0.1,
         crashes=2,
-        cuts=2,
+        partitions=2,
         restarts=1,
         wipes=1,
-        sleeps=2,
-        jumps=2,
+        suspensions=2,
+        clock_jumps=2,
         closes=1,
         drift=0.03,
         cancels=0.08,
     ),
 )
-PROFILES = {profile.name: profile for profile in _ALL}
+PROFILES = {profile.name: profile for profile in _PROFILES}

@@ -1,187 +1,186 @@
-"""A worker of a simulated world: one thread of a controller, that begins jobs and ends them.
+"""A simulated user thread that begins, uses and ends random jobs.
 
-It uses the real operations of the protocol, cancelled now and then; it tells the watch what it
-asked for and what it was told, and judges nothing itself. What it does with async jobs is in
-longjobs.py.
+A worker runs the real protocol operations and cancels some of them. It reports each call and its
+result to the checker, which decides whether the result is correct. The subclass in `async_jobs`
+adds the operations on async jobs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from distjob.errors import ClientClosed, DistjobError, LeaseLost, NotOwner, OutcomeUnknown
-from distjob.protocol import lease as holding
-from distjob.protocol.begin import JobSpec, adopt, begin, begin_now
+from distjob.protocol import lease as lease_ops
+from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op, Wait, perform
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, OnOwnerLoss, mask_of
-from distjob.testing.sim.history import Call
+from distjob.testing.engine.errors import Cancelled
+from distjob.testing.engine.host import acquire
+from distjob.testing.sim.history import BeginCall, Lease, UserCall
 from distjob.testing.sim.machine import Machine, Task
+from distjob.testing.sim.simulation import Simulation
 
-if TYPE_CHECKING:
-    from distjob.testing.sim.history import Asking, Lease
-
-_KINDS = [kind for kind in AsyncJob if kind is not AsyncJob.MAINTENANCE]  # a person's
-
-
-class Cancelled(BaseException):
-    """What a cancellation throws into an operation (KeyboardInterrupt, asyncio's)."""
-
-
-def begins(state: ClientState, vm: str, wish: JobSpec, wait: float | None) -> Op[HeldJob | None]:
-    """The operation that a client runs for this wish; it waits, unless ``wait`` is None."""
-    if wish.adopts:
-        return (yield from adopt(state, vm, wish))
-    if wait is None:
-        return (yield from begin_now(state, vm, wish))
-    return (yield from begin(state, vm, wish, wait))
+# Maintenance jobs are begun by operators with `distjob hold`, not by programs.
+_ASYNC_KINDS = [kind for kind in AsyncJob if kind is not AsyncJob.MAINTENANCE]
 
 
 class Worker:
-    """One thread of a controller."""
+    """One user thread of a controller. The creator sets ``task`` to the task that runs it."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, sim: Simulation, machine: Machine) -> None:
+        self.sim = sim
         self.machine = machine
         self.state = machine.state
-        self.world = machine.world
-        self.rng = machine.world.rng
-        self.watch = machine.world.watch
+        self.rng = sim.rng
+        self.checker = sim.checker
         self.task: Task
 
-    def work(self, errands: Iterator[int]) -> Op[None]:
-        """Job after job, while there are some."""
-        while self.state.session is None:  # a user has no client before it is connected
+    def run(self, rounds: Iterator[int]) -> Op[None]:
+        """Work on a random VM once for each item of ``rounds``, which workers may share."""
+        while self.state.session is None:  # A real user gets the client only once it is connected.
             yield from perform(Wait(0.05))
-        for _ in errands:
+        for _ in rounds:
             yield from self.pause(0.4)
             if self.state.closing:
                 return
-            yield from self.errand(self.rng.choice(self.world.vms))
+            yield from self.run_round(self.rng.choice(self.sim.vms))
 
-    def errand(self, vm: str) -> Op[None]:
-        """One job of this VM."""
-        lease = yield from self.begin(vm, self.wish(), self.patience())
+    def run_round(self, vm: str) -> Op[None]:
+        """Begin, use and end one random job."""
+        lease = yield from self.begin(vm, self.random_spec(), self.random_wait())
         if lease:
             yield from self.hold(lease)
             yield from self.end(lease)
 
-    def wish(self) -> JobSpec:
-        rng, dice = self.rng, self.rng.random()
-        if dice < 0.25:
+    def random_spec(self) -> JobSpec:
+        """Return the arguments for a random async, agent, sync, or sync and agent job."""
+        rng, roll = self.rng, self.rng.random()
+        if roll < 0.25:
             policy = rng.choice(list(OnOwnerLoss))
             mask = rng.choice((None, None, mask_of(rng.sample(PLAIN_JOBS, rng.randrange(4)))))
-            kind = rng.choice(_KINDS)
+            kind = rng.choice(_ASYNC_KINDS)
             return JobSpec("", job=Job.ASYNC, kind=kind, mask=mask, on_owner_loss=policy)
         agent = rng.choice(list(AgentJob))
-        if dice < 0.35:
+        if roll < 0.35:
             return JobSpec("", agent=agent)
         job = rng.choice(PLAIN_JOBS)
-        return JobSpec("", job=job, agent=agent if dice < 0.45 else None)
+        return JobSpec("", job=job, agent=agent if roll < 0.45 else None)
 
-    def patience(self) -> float | None:
-        dice = self.rng.random()
-        if dice < 0.2:
+    def random_wait(self) -> float | None:
+        """Return a random timeout in seconds for a begin, or None for a begin without waiting."""
+        roll = self.rng.random()
+        if roll < 0.2:
             return None
-        return self.rng.uniform(0.0, 1.5) if dice < 0.45 else self.rng.uniform(2.0, 25.0)
+        return self.rng.uniform(0.0, 1.5) if roll < 0.45 else self.rng.uniform(2.0, 25.0)
 
-    def begin(self, vm: str, wish: JobSpec, wait: float | None) -> Op[Lease | None]:
-        holds = self.world.profile.holds
-        if holds and not wish.adopts and self.rng.random() < holds:
-            wish = replace(wish, hold=self.rng.uniform(0.1, 3.0))
-        call = self.watch.calls_begin(self.machine, vm, wish, wait)
-        self.may_be_cancelled(call)
+    def begin(self, vm: str, spec: JobSpec, wait: float | None) -> Op[Lease | None]:
+        """Begin or adopt a job. Return its lease, or None if the call did not get the job."""
+        hold_limits = self.sim.profile.hold_limits
+        if hold_limits and not spec.adopts and self.rng.random() < hold_limits:
+            spec = replace(spec, hold=self.rng.uniform(0.1, 3.0))
+        call = self.checker.begin_started(self.machine, vm, spec, wait)
+        self.schedule_cancels(call)
         try:
-            held = yield from begins(self.state, vm, call.wish, wait)
+            held = yield from acquire(self.state, vm, call.spec, wait)
         except (DistjobError, Cancelled, GeneratorExit) as error:
-            self.watch.raised(call, error)
+            self.checker.begin_raised(call, error)
             return None
-        return self.watch.returned(call, held)
+        return self.checker.begin_returned(call, held)
 
-    def may_be_cancelled(self, asking: Asking) -> None:
-        moment, rng = 0.0, self.rng
-        while rng.random() < self.world.profile.cancels:
-            moment += rng.random() ** 2 * rng.choice((0.1, 3.0))
-            self.world.after(moment, self.cancel, asking)
+    def schedule_cancels(self, call: UserCall) -> None:
+        """Schedule zero or more cancellations of ``call`` at random times."""
+        delay, rng = 0.0, self.rng
+        while rng.random() < self.sim.profile.cancels:
+            delay += rng.random() ** 2 * rng.choice((0.1, 3.0))
+            self.sim.after(delay, self._cancel, call)
 
-    def cancel(self, asking: Asking) -> None:
-        acting = isinstance(asking, Call) and asking.acting
-        ending = isinstance(asking, Call) and asking.ending
-        if not (asking.open or ending or acting) or self.task.done or self.machine.asleep:
+    def _cancel(self, call: UserCall) -> None:
+        """Cancel the operation that is in progress for ``call`` or its job, if there is one."""
+        updating = isinstance(call, BeginCall) and call.updating
+        releasing = isinstance(call, BeginCall) and call.releasing
+        active = call.in_progress or releasing or updating
+        if not active or self.task.done or self.machine.suspended:
             return
-        self.world.seen["cancel"] += 1
-        self.world.log(self.task.name, f"cancel {asking.name}")
-        step = isinstance(asking, Call) and asking.wish.parent
-        if self.rng.random() < 0.2 and not step and not acting:
-            self.task.drop()  # as Python does with a generator that nobody has any more
+        self.sim.stats["cancel"] += 1
+        self.sim.log(self.task.name, f"cancel {call.name}")
+        nested = isinstance(call, BeginCall) and call.spec.parent
+        if self.rng.random() < 0.2 and not nested and not updating:
+            self.task.drop()  # Simulate an operation that is garbage-collected while suspended.
         else:
-            self.task.resume(self.task.turn, None, Cancelled())
+            self.task.resume(self.task.generation, None, Cancelled())
 
     def hold(self, lease: Lease) -> Op[None]:
-        """Use what the job is for."""
+        """Keep the job for a random time, and write to the guarded resource now and then."""
         if self.rng.random() < 0.3:
-            yield from self.listen(lease)
+            yield from self._add_lost_callback(lease)
         for _ in range(self.rng.randint(0, 7 if lease.held.is_async else 4)):
-            if not self.use(lease) or not (yield from self.tend(lease)):
+            if not self.write(lease) or not (yield from self.between_writes(lease)):
                 return
-            yield from self.pause(self.rng.choice((0.1, 0.3, 0.3, self.world.ttl)))
-        self.use(lease)
+            yield from self.pause(self.rng.choice((0.1, 0.3, 0.3, self.sim.ttl)))
+        self.write(lease)
 
-    def tend(self, lease: Lease) -> Op[bool]:
-        """What else its holder does while it is held; False: it is to end."""
+    def between_writes(self, lease: Lease) -> Op[bool]:
+        """Do other work with a held job, and return whether to keep it. Subclasses add the work."""
         yield from ()
-        return not lease.over
+        return not lease.finished
 
-    def use(self, lease: Lease) -> bool:
-        """Write to the guarded resource; False if the holder has found that it is lost."""
-        if self.world.polite:
+    def write(self, lease: Lease) -> bool:
+        """Write to the guarded resource. Return False if a check found the lease lost first."""
+        if self.sim.checks_leases:
             try:
-                holding.check(self.state, lease.held)
+                lease_ops.check(self.state, lease.held)
             except LeaseLost:
-                self.watch.told_lost(lease)
+                self.checker.lease_lost(lease)
                 return False
-        self.watch.writes(lease)
+        self.checker.write_resource(lease)
         return True
 
-    def listen(self, lease: Lease) -> Op[None]:
-        def told() -> None:
-            lease.told += 1
+    def _add_lost_callback(self, lease: Lease) -> Op[None]:
+        def count_call() -> None:
+            lease.lost_callback_calls += 1
 
-        lease.listens = yield from holding.on_lost(self.state, lease.held, told)
+        lease.has_lost_callback = yield from lease_ops.on_lost(self.state, lease.held, count_call)
 
     def end(self, lease: Lease) -> Op[None]:
-        if not lease.over:
-            yield from self.let_go(lease, holding.end)
+        """End the job, unless the user has already found it lost."""
+        if not lease.finished:
+            yield from self.release(lease, lease_ops.end)
 
-    def let_go(self, lease: Lease, how: Callable[[ClientState, HeldJob], Op[None]]) -> Op[None]:
-        """End or detach."""
-        call = lease.call
-        lease.over = call.ending = True
-        call.ended = not call.leaving
-        self.may_be_cancelled(call)
-        forced = lease.held.ticket.id in self.watch.force.taken
-        begun = call.ended and lease.held.is_valid(self.state.clock.monotonic())
+    def release(
+        self, lease: Lease, operation: Callable[[ClientState, HeldJob], Op[None]]
+    ) -> Op[None]:
+        """Run ``operation``, which ends or detaches the job, and report its outcome."""
+        call, held = lease.call, lease.held
+        lease.finished = call.releasing = True
+        call.end_called = not call.detach_called
+        self.schedule_cancels(call)
+        evicted = held.ticket.id in self.checker.history.evicted_at
+        ended_while_valid = call.end_called and held.is_valid(self.state.clock.monotonic())
         try:
-            yield from how(self.state, lease.held)
+            yield from operation(self.state, held)
         except LeaseLost:
-            if lease.held.evicted and call.vm in self.world.net.resent:
-                lease.listens = False  # its own commit, sent twice, looks like another's hand
+            if held.evicted and call.vm in self.sim.resent_vms:
+                # When the client's own commit is sent twice, it looks like an eviction.
+                lease.has_lost_callback = False
             else:
-                self.watch.told_lost(lease)
-                call.ended = begun  # and then its session may leave no orphan
+                self.checker.lease_lost(lease)
+                # A job that was still valid when end was called must not become an orphan.
+                call.end_called = ended_while_valid
         except NotOwner as error:
-            self.watch.fail("no surprise", f"{call.name}: {error}")
+            self.sim.fail("no unexpected error", f"{call.name}: {error}")
         except (OutcomeUnknown, ClientClosed) as error:
-            call.ended = call.ended and lease.held.ended  # not if it was closed before
-            self.watch.excused_error(call, error)
-            call.ended = call.ended and lease.held.ended  # or the closing client refused it at once
+            # A client that is closed or closing refuses the call before it marks the job as ended.
+            call.end_called = call.end_called and held.ended
+            self.checker.check_error_has_cause(call, error)
         except (Cancelled, GeneratorExit):
             pass
         else:
-            self.watch.let_go(lease, forced=forced)
-        call.ending = False
+            self.checker.release_returned(lease, evicted=evicted)
+        call.releasing = False
 
-    def pause(self, most: float) -> Op[None]:
-        yield from perform(Wait(self.rng.random() ** 2 * most))
+    def pause(self, max_seconds: float) -> Op[None]:
+        """Sleep for a random time of up to ``max_seconds``. Short times are more likely."""
+        yield from perform(Wait(self.rng.random() ** 2 * max_seconds))

@@ -1,17 +1,13 @@
-"""The users of a simulated world: its controllers, how they begin and close, and the last of them.
-
-What their workers do is in workers.py and longjobs.py.
-"""
+"""Starts and closes the controllers of a simulation run, with their workers and other tasks."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.protocol import admin
-from distjob.protocol import lease as holding
+from distjob.protocol import lease as lease_ops
 from distjob.protocol.begin import JobSpec
 from distjob.protocol.coalesce import SHARED_ERRORS
 from distjob.protocol.effects import Op, Wait, perform
@@ -22,84 +18,79 @@ from distjob.protocol.state import ClientState
 from distjob.protocol.status import orphans
 from distjob.protocol.sweep import sweep
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
-from distjob.testing.sim.async_jobs import LongWorker, kind_of
-from distjob.testing.sim.machine import Machine, Task
-from distjob.testing.sim.profiles import SPAN
-from distjob.testing.sim.workers import begins
+from distjob.testing.engine.host import acquire
+from distjob.testing.sim.async_jobs import AsyncJobWorker, kind_of
+from distjob.testing.sim.machine import BACKGROUND_TASKS, Machine
+from distjob.testing.sim.profiles import FAULT_PERIOD
+from distjob.testing.sim.simulation import Simulation
 
-if TYPE_CHECKING:
-    from distjob.testing.sim.world import World
-
-
-_IN_ALL_WAYS = JobSpec("", job=Job.ASYNC, kind=AsyncJob.START, agent=AgentJob.QUERY)
-"""What any other job of the VM keeps out."""
+_EXCLUSIVE_JOB = JobSpec("", job=Job.ASYNC, kind=AsyncJob.START, agent=AgentJob.QUERY)
+"""A job that can start only when all three slots of the VM are free."""
 
 
-def populate(world: World) -> Iterator[int]:
-    """Controllers and their workers; returns the errands that they share."""
-    rng = world.rng
-    errands = iter(range(rng.randint(10, 30)))
-    for _ in range(rng.randint(2, 5)):
-        start(world, errands, workers=rng.randint(1, 4))
-    return errands
+def start_workload(sim: Simulation) -> Iterator[int]:
+    """Start a random number of controllers. Return the rounds of work that their workers share."""
+    rounds = iter(range(sim.rng.randint(10, 30)))
+    for _ in range(sim.rng.randint(2, 5)):
+        start_controller(sim, rounds, sim.rng.randint(1, 4))
+    return rounds
 
 
-def all_done(world: World) -> bool:
-    """Whether every worker has come to its end."""
-    return all(m.crashed or m.closed or all(t.done for t in m.tasks[3:]) for m in world.machines)
-
-
-def close_down(machine: Machine) -> Task:
-    """Close the client as `Client.close` does."""
-    return machine.run("close", _closing(machine))
-
-
-def janitor(world: World) -> Machine:
-    """A new controller that begins and ends a job of each VM, and closes."""
-    machine = _machine(world)
-    machine.run("janitor", _tidying(machine))
-    return machine
-
-
-# -- controllers -----------------------------------------------------------------------------------
-
-
-def _machine(world: World) -> Machine:
-    machine = Machine(world, chr(ord("a") + len(world.machines)))
-    world.machines.append(machine)
-    for name, op in (("heart", _beating), ("hands", housekeeping_loop), ("calls", callback_loop)):
-        machine.run(name, _in_the_background(machine, op))
-    return machine
-
-
-def start(world: World, errands: Iterator[int], workers: int) -> None:
-    """A new controller with so many workers, unless the world comes to its end."""
-    if not world.net.faulty:
+def start_controller(sim: Simulation, rounds: Iterator[int], workers: int) -> None:
+    """Start a controller with ``workers`` user threads, unless the run is already ending."""
+    if not sim.network.faults_enabled:
         return
-    machine = _machine(world)
+    machine = start_client(sim)
     for number in range(workers):
-        worker = LongWorker(machine)
-        worker.task = machine.run(f"w{number}", worker.work(errands))
-    if world.profile.sweeps:
-        machine.run("broom", _sweeping(machine))
+        worker = AsyncJobWorker(sim, machine)
+        worker.task = machine.spawn(f"w{number}", worker.run(rounds))
+    if sim.profile.sweeps:
+        machine.spawn("sweep", _sweep_periodically(sim, machine.state))
 
 
-def _sweeping(machine: Machine) -> Op[None]:
-    state, world = machine.state, machine.world
-    while world.now < 2 * SPAN and not state.closing:
-        yield from perform(Wait(state.ttl / 4))
-        with suppress(*SHARED_ERRORS):
-            world.seen["swept"] += len((yield from sweep(state)))
+def start_client(sim: Simulation) -> Machine:
+    """Add a machine and start its client's background loops."""
+    machine = sim.add_machine(chr(ord("a") + len(sim.machines)))
+    loops = (
+        ("keepalive", _connect_and_keep_alive),
+        ("housekeeping", housekeeping_loop),
+        ("callbacks", callback_loop),
+    )
+    for name, loop in loops:
+        machine.spawn(name, _run_background_loop(machine, loop))
+    return machine
 
 
-def _in_the_background(machine: Machine, op: Callable[[ClientState], Op[None]]) -> Op[None]:
-    yield from op(machine.state)
-    machine.running -= 1
-    if not machine.running:
-        machine.stopped.set()
+def all_workers_done(sim: Simulation) -> bool:
+    """Return whether the running machines have no unfinished tasks except background loops."""
+    return all(
+        task.done
+        for machine in sim.machines
+        if machine.up
+        for task in machine.tasks[BACKGROUND_TASKS:]
+    )
 
 
-def _beating(state: ClientState) -> Op[None]:
+def close_client(sim: Simulation, machine: Machine) -> None:
+    """Start a task that closes the machine's client, as `Client.close` does."""
+    machine.spawn("close", _close(sim, machine))
+
+
+def start_cleanup_controller(sim: Simulation) -> Machine:
+    """Start a controller that removes everything left in the store, and then closes."""
+    machine = start_client(sim)
+    machine.spawn("cleanup", _clean_up(sim, machine))
+    return machine
+
+
+def _run_background_loop(machine: Machine, loop: Callable[[ClientState], Op[None]]) -> Op[None]:
+    yield from loop(machine.state)
+    machine.background_tasks -= 1
+    if not machine.background_tasks:
+        machine.background_stopped.set()
+
+
+def _connect_and_keep_alive(state: ClientState) -> Op[None]:
     while state.session is None and not state.closing:
         try:
             yield from open_session(state)
@@ -108,44 +99,54 @@ def _beating(state: ClientState) -> Op[None]:
     yield from keepalive_loop(state)
 
 
-def _closing(machine: Machine) -> Op[None]:
-    state, world = machine.state, machine.world
-    if machine.pending:  # what is on its way may be applied between the last look and the end
-        world.unclean = True
+def _sweep_periodically(sim: Simulation, state: ClientState) -> Op[None]:
+    """Remove the tickets of expired sessions from all VMs, until well after the last fault."""
+    while sim.now < 2 * FAULT_PERIOD and not state.closing:
+        yield from perform(Wait(state.ttl / 4))
+        with suppress(*SHARED_ERRORS):
+            sim.stats["swept"] += len((yield from sweep(state)))
+
+
+def _close(sim: Simulation, machine: Machine) -> Op[None]:
+    state = machine.state
+    if machine.requests_in_flight:
+        # Such a request may be applied after close has read the record but before the session ends.
+        sim.unclean = True
     state.close()
     machine.interrupted = True
-    machine.rouse()
-    yield from perform(Wait(60.0, machine.stopped))
+    machine.wake_receiver()
+    yield from perform(Wait(60.0, machine.background_stopped))
     try:
         yield from close(state)
     except (BackendUnavailable, OutcomeUnknown):
-        world.unclean = True
+        sim.unclean = True
     yield from run_callbacks(state)
     machine.closed = True
 
 
-def _tidying(machine: Machine) -> Op[None]:
-    """Adopt and end, or discard, what was left; then a job of each VM shows that nothing is."""
-    state, watch = machine.state, machine.world.watch
+def _clean_up(sim: Simulation, machine: Machine) -> Op[None]:
+    """Discard or end all ownerless async jobs, then prove that every VM is free, and close."""
+    state, evictions = machine.state, sim.checker.evictions
     while state.session is None:
         yield from perform(Wait(0.05))
-    for found in (yield from orphans(state)):
-        if machine.world.rng.random() < 0.5:
-            hand = watch.force.lays_hand_on(machine, found.vm, None)
-            watch.force.returned(hand, {(yield from admin.discard(state, found.vm)).ticket})
-        elif found.long is not None:
-            wish = JobSpec("", job=Job.ASYNC, kind=kind_of(found.long), adopts=True)
-            yield from _begin_and_end(machine, found.vm, wish)
-    for vm in machine.world.vms:
-        yield from _begin_and_end(machine, vm, _IN_ALL_WAYS)
-    yield from _closing(machine)
+    for vm_status in (yield from orphans(state)):
+        if sim.rng.random() < 0.5:
+            call = evictions.call_started(machine, vm_status.vm, None)
+            discarded = yield from admin.discard(state, vm_status.vm)
+            evictions.call_returned(call, {discarded.ticket})
+        elif vm_status.long is not None:
+            spec = JobSpec("", job=Job.ASYNC, kind=kind_of(vm_status.long), adopts=True)
+            yield from _begin_and_end(sim, machine, vm_status.vm, spec)
+    for vm in sim.vms:
+        yield from _begin_and_end(sim, machine, vm, _EXCLUSIVE_JOB)
+    yield from _close(sim, machine)
 
 
-def _begin_and_end(machine: Machine, vm: str, wish: JobSpec) -> Op[None]:
-    wait = None if wish.adopts else 20.0
-    call = machine.world.watch.calls_begin(machine, vm, wish, wait)
-    held = yield from begins(machine.state, vm, call.wish, wait)
-    lease = machine.world.watch.returned(call, held)
+def _begin_and_end(sim: Simulation, machine: Machine, vm: str, spec: JobSpec) -> Op[None]:
+    wait = None if spec.adopts else 20.0
+    call = sim.checker.begin_started(machine, vm, spec, wait)
+    held = yield from acquire(machine.state, vm, call.spec, wait)
+    lease = sim.checker.begin_returned(call, held)
     if held is not None and lease is not None:
-        lease.over = call.ended = True
-        yield from holding.end(machine.state, held)
+        lease.finished = call.end_called = True
+        yield from lease_ops.end(machine.state, held)

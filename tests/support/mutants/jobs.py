@@ -16,10 +16,11 @@ from distjob.rules.codec import decode, encode
 from distjob.rules.fence import Fence, fence_of
 from distjob.rules.jobs import Slot
 from distjob.rules.record import JobRecord
+from distjob.testing.engine.host import Signal
+from distjob.testing.engine.store import SimServer
 from distjob.testing.memory import MemoryServer
-from distjob.testing.sim import machine, workload
-from distjob.testing.sim.network import SimServer
-from distjob.testing.sim.resource import Resource
+from distjob.testing.sim import workload
+from distjob.testing.sim.checkers.resource import GuardedResource
 
 Patch = pytest.MonkeyPatch
 
@@ -75,13 +76,13 @@ def tokens_restart_after_data_loss(patch: Patch) -> None:
 
 
 def guard_accepts_everything(patch: Patch) -> None:
-    patch.setattr(Resource, "refuses", staticmethod(lambda marks, fence: False))
+    patch.setattr(GuardedResource, "rejects", staticmethod(lambda marks, fence: False))
 
 
 def guard_comparison_inverted(patch: Patch) -> None:
     patch.setattr(
-        Resource,
-        "refuses",
+        GuardedResource,
+        "rejects",
         staticmethod(lambda marks, fence: any(fence.token > mark for mark in marks.values())),
     )
 
@@ -92,7 +93,7 @@ def guard_updates_only_own_slots(patch: Patch) -> None:
     def learn(marks: dict[Slot, int], fence: Fence) -> None:
         marks.update(dict.fromkeys(fence.own, fence.token))
 
-    patch.setattr(Resource, "learn", staticmethod(learn))
+    patch.setattr(GuardedResource, "raise_marks", staticmethod(learn))
 
 
 def guard_merges_slots(patch: Patch) -> None:
@@ -260,7 +261,7 @@ def records_unreadable(patch: Patch) -> None:
 
 
 def signals_never_cleared(patch: Patch) -> None:
-    patch.setattr(machine.SimSignal, "clear", lambda self: None)
+    patch.setattr(Signal, "clear", lambda self: None)
 
 
 def wakeup_computation_raises(patch: Patch) -> None:

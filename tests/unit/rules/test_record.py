@@ -16,7 +16,7 @@ from distjob.rules.messages import full_text
 from distjob.rules.record import LONGEST_LINE, JobRecord
 from distjob.rules.ticket import Owner, Ticket, Verdict
 from distjob.rules.wakeups import SHORT, stirred, watched, woken
-from distjob.testing.sim.checkers.model import Plain
+from distjob.testing.engine.model import ModelRecord
 
 OWNER = Owner("ctl", "host", 7)
 count = itertools.count(1)
@@ -227,7 +227,7 @@ def test_a_line_is_at_most_so_long():
     record = waiting(msgspec.structs.replace(record, queue=wakeups), ticket(Job.MODIFY))
     for one in (ticket(Job.DESTROY), ticket(Job.ASYNC, kind=AsyncJob.SAVE)):
         assert asking(record, one) == (Verdict.FULL, record)
-        assert Plain(encode(record.at(3))).full(msgspec.to_builtins(one), 0)
+        assert ModelRecord(encode(record.at(3))).queue_full(msgspec.to_builtins(one), 0)
     assert asking(record, ticket(agent=AgentJob.QUERY))[0] is Verdict.GRANTED
     assert asking(record, ticket(Job.MODIFY), wait=False)[0] is Verdict.BUSY
     text = full_text("vm", record, ticket(Job.DESTROY), 0, 0.0)

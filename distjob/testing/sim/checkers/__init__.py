@@ -1,8 +1,4 @@
-"""What must hold in a simulated world.
+"""Invariant checkers for simulation runs. `invariants` lists the invariants and is the entry point.
 
-plain.py                    the rules once more, written in the dumbest way, as judge
-invariants.py commits.py    always; at a commit
-longwatch.py forcewatch.py  of async jobs; of what is taken by force
-pleas.py                    of requests to abort
-overdue.py aftermath.py     of who waits; in the end
+Checkers only observe. They draw no random numbers and do not change the store or the clients.
 """

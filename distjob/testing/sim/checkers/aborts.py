@@ -1,12 +1,6 @@
-"""What must hold of requests to abort in a simulated world: whom they reach, and what is refused.
-
-Told of commits by longwatch.py, and by the users of what they ask for. As the rest of the watch it
-draws nothing and changes nothing.
-"""
+"""Checks that abort requests reach the right async job and are refused only for a true reason."""
 
 from __future__ import annotations
-
-from typing import TYPE_CHECKING
 
 from distjob.errors import (
     BackendUnavailable,
@@ -17,86 +11,75 @@ from distjob.errors import (
     WrongJob,
 )
 from distjob.protocol.status import JobStatus
-from distjob.testing.sim.checkers.commits import Parts
-from distjob.testing.sim.checkers.model import Plain
-from distjob.testing.sim.history import Plea
-
-if TYPE_CHECKING:
-    from distjob.testing.sim.checkers.invariants import Watch
-    from distjob.testing.sim.machine import Machine
+from distjob.testing.engine.model import ModelRecord
+from distjob.testing.sim.checkers.base import BaseChecker, CommitDiff
+from distjob.testing.sim.history import AbortCall
+from distjob.testing.sim.machine import Machine
 
 
-class PleaWatch:
-    """Judges requests to abort."""
+class AbortChecker(BaseChecker):
+    """Checks abort calls, as reported by workers, and the commits that store their requests."""
 
-    def __init__(self, watch: Watch) -> None:
-        self.watch = watch
-        self.of: dict[str, list[Plea]] = {}
-        """Per VM."""
+    def call_started(self, machine: Machine, vm: str, target: str) -> AbortCall:
+        """Record an abort call. ``target`` is the job's ticket id, or empty for any async job."""
+        number = sum(map(len, self.history.aborts.values())) + 1
+        call = AbortCall(machine, f"abort{number}", vm, target, self.cluster.now)
+        self.history.aborts.setdefault(vm, []).append(call)
+        self.observe(vm, [call])
+        self.cluster.log(machine.name, f"{call.name}: abort {vm} {target}")
+        return call
 
-    def asks(self, machine: Machine, vm: str, meant: str) -> Plea:
-        """A user asks for an abort; ``meant``: the ticket that it names, or nothing."""
-        count = sum(map(len, self.of.values()))
-        plea = Plea(machine, f"plea{count + 1}", vm, meant, self.watch.world.now)
-        self.of.setdefault(vm, []).append(plea)
-        self.watch.commits.judge(vm, [plea])
-        self.watch.world.log(machine.name, f"{plea.name}: abort {vm} {meant}")
-        return plea
+    def check_commit(self, vm: str, old: ModelRecord, new: ModelRecord, diff: CommitDiff) -> None:
+        """Check a commit that changed the abort request of a running async job."""
+        job, request = new.async_job, new.async_state["abort"] or {}
+        calls = self.history.aborts.get(vm, ())
+        call = next((call for call in calls if call.name == request.get("reason")), None)
+        if job is None or old.async_state["abort"] or call is None or not call.may_commit:
+            self.fail("abort delivery", f"{vm}: unexpected abort request {request} on {old}")
+        job_id = self.history.job_id(job["id"])
+        if call.machine is not diff.machine or call.aborted_job not in (None, job_id):
+            message = f"{vm}: {call.name} aborted {call.aborted_job}, and now {job_id}"
+            self.fail("abort delivery", message)
+        # Compare job ids and not ticket ids, because the job may have been adopted.
+        if call.target and self.history.job_id(call.target) != job_id:
+            self.fail("abort delivery", f"{vm}: {call.name} targets {call.target}, not {job}")
+        if "abort" not in old.async_state["mask"]:
+            self.fail("abort delivery", f"{vm}: the mask does not admit {call.name}: {old}")
+        call.aborted_job = job_id
+        self.stats["abort stored"] += 1
+        self.stats["abort stored during a sync job"] += "sync" in new.slots
 
-    def sees(self, plea: Plea, state: Plain) -> None:
-        """What the record says at a moment since it was asked for."""
-        running = state.running
-        plea.jobs.add(self.watch.long.born(running["id"]) if running else "")
-        if running and state.long["abort"]:
-            plea.asked.add(running["id"])
-        elif running and "abort" not in state.long["mask"]:
-            plea.masked = True
+    def call_returned(self, call: AbortCall, status: JobStatus) -> None:
+        """Check that the job named by a successful call really has an abort request."""
+        self._finish(call)
+        call.may_commit = False
+        if status.ticket not in call.saw_aborted:
+            self.fail(
+                "abort delivery",
+                f"{call.name} reported an abort of {status.ticket},"
+                f" but the store has requests for {sorted(call.saw_aborted)}",
+            )
+        self.stats["abort"] += 1
 
-    def made(self, vm: str, old: Plain, new: Plain, parts: Parts) -> None:
-        """A commit has changed what the async job, which goes on, is asked for."""
-        running, asked = new.running, new.long["abort"] or {}
-        plea = next((p for p in self.of.get(vm, ()) if p.name == asked.get("reason")), None)
-        if running is None or old.long["abort"] or plea is None or not plea.stands:
-            self.watch.fail("abort heard", f"{vm}: {asked} was not asked of this job: {old}")
-        job = self.watch.long.born(running["id"])
-        if plea.machine is not parts.here or plea.made not in (None, job):
-            self.watch.fail("abort heard", f"{vm}: {plea.name} has asked {plea.made}, now {job}")
-        if plea.meant and self.watch.long.born(plea.meant) != job:  # it may have a new owner
-            self.watch.fail("abort heard", f"{vm}: {plea.name} means {plea.meant}, not {running}")
-        if "abort" not in old.long["mask"]:
-            self.watch.fail("abort heard", f"{vm}: {plea.name} was masked out: {old}")
-        plea.made = job
-        self.watch.world.seen["asked to abort"] += 1
-        self.watch.world.seen["asked to abort in a step"] += "sync" in new.seats
-
-    def returned(self, plea: Plea, status: JobStatus) -> None:
-        """It was acknowledged."""
-        self._close(plea)
-        plea.stands = False
-        if status.ticket not in plea.asked:
-            said = f"asked {status.ticket} to abort, and the store says {sorted(plea.asked)}"
-            self.watch.fail("abort heard", f"{plea.name} {said}")
-        self.watch.world.seen["abort"] += 1
-
-    def raised(self, plea: Plea, error: BaseException) -> None:
-        """It has failed, or was cancelled."""
-        if plea.machine.crashed:
+    def call_raised(self, call: AbortCall, error: BaseException) -> None:
+        """Check the error of an abort call that failed or was cancelled."""
+        if call.machine.crashed:
             return
-        self.watch.commits.judge(plea.vm, [plea])
-        self._close(plea)
+        self.observe(call.vm, [call])
+        self._finish(call)
         match error:
             case WrongJob():
-                plea.stands = False
-                self.watch.check_refusal(plea, error, right=plea.none or plea.changed)
+                call.may_commit = False
+                self.check_refusal(call, error, valid=call.saw_no_job or call.saw_job_change)
             case JobTimeout():
-                plea.stands = False
-                self.watch.check_refusal(plea, error, right=plea.masked)
+                call.may_commit = False
+                self.check_refusal(call, error, valid=call.saw_masked)
             case OutcomeUnknown() | BackendUnavailable() | ClientClosed():
-                plea.stands = isinstance(error, OutcomeUnknown)
-                self.watch.excused_error(plea, error)
+                call.may_commit = isinstance(error, OutcomeUnknown)
+                self.check_error_has_cause(call, error)
             case DistjobError():
-                self.watch.fail("no surprise", f"{plea.name}: {error!r}")
+                self.fail("no unexpected error", f"{call.name}: {error!r}")
 
-    def _close(self, plea: Plea) -> None:
-        plea.open = False
-        self.watch.on_time(plea)
+    def _finish(self, call: AbortCall) -> None:
+        call.in_progress = False
+        self.check_time_limit(call)

@@ -1,163 +1,186 @@
-"""What must hold of async jobs in a simulated world: who owns them, what is kept, who is told.
+"""Checks the life cycle of async jobs: ownership, adoption, and their mask, phase and progress.
 
-Told of commits by commits.py, and by the users of what they say and hear. As the rest of the watch
-it draws nothing and changes nothing.
+An async job loses its owner in one of two ways. It is *detached* when the owner gives it up, and
+*orphaned* when the owner's session ends and the job was confirmed to outlive that session.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from distjob.testing.sim.checkers.commits import Parts
-from distjob.testing.sim.checkers.model import Plain, PlainTicket, may_outlive
-from distjob.testing.sim.history import Lease
-
-if TYPE_CHECKING:
-    from distjob.testing.sim.checkers.invariants import Watch
-    from distjob.testing.sim.machine import Machine
+from distjob.testing.engine.model import ModelRecord, ModelTicket, may_outlive
+from distjob.testing.sim.checkers.aborts import AbortChecker
+from distjob.testing.sim.checkers.base import BaseChecker, CommitDiff
+from distjob.testing.sim.cluster import Cluster
+from distjob.testing.sim.history import History, Lease
+from distjob.testing.sim.machine import Machine
 
 
-class LongWatch:
-    """Judges the life of async jobs."""
+class AsyncJobChecker(BaseChecker):
+    """Checks commits that change an async job, and the results of its owner's calls."""
 
-    def __init__(self, watch: Watch) -> None:
-        self.watch = watch
-        self._saying: dict[str, set[str]] = {}
-        """By ticket, the phases that its owner may be setting."""
-        self._born: dict[str, str] = {}
-        """By ticket of an owner, that of the first owner of the same job."""
-        self._found: dict[str, tuple[str, str]] = {}
-        """By ticket of one who has adopted: phase and request to abort at that moment."""
+    def __init__(self, cluster: Cluster, history: History, aborts: AbortChecker) -> None:
+        super().__init__(cluster, history)
+        self._aborts = aborts
+        self._pending_phases: dict[str, set[str]] = {}
+        """The phases that an owner's commits may still store, by ticket id."""
+        self._state_at_adoption: dict[str, tuple[str, str]] = {}
+        """The phase and abort reason at the time of an adoption, by the adopter's ticket id."""
 
     # -- commits -------------------------------------------------------------------------------
 
-    def tidied(self, running: PlainTicket, here: Machine) -> bool:
-        """Whether this orphan is taken out by who has left it, and should not have."""
-        call = self.watch.calls[running["api"]]
-        return call.machine is here and (call.lease is None or call.ended) and not call.leaving
+    def may_clean_up(self, orphan: ModelTicket, machine: Machine) -> bool:
+        """Return whether ``machine`` left this orphan by accident and so may remove it.
 
-    def freed(self, vm: str, old: Plain, parts: Parts) -> None:
-        """A job was freed while it had an owner, and not by force."""
-        running = old.running
-        assert running is not None
-        call = self.watch.calls[running["api"]]
-        again = len(self.watch.commits.granted[running["id"]]) > 1  # its begin was applied twice
-        timed_out = call.lease is not None and call.lease.timed_out
-        given_up = call.lease is None or call.ended or again or timed_out
-        if old.outlives and (running["id"] in parts.dead or not given_up):
-            self.watch.fail("owner loss", f"{vm}: {running['id']} was to stay when its owner went")
-        if running["id"] in parts.own and call.wish.adopts and call.lease is None:
-            self.watch.fail("owner loss", f"{vm}: {call.name} adopted, was cancelled, and ended it")
+        That is the case if the begin call never returned the job, or if the user called end.
+        """
+        call = self.history.begin_of(orphan)
+        unwanted = call.lease is None or call.end_called
+        return call.machine is machine and unwanted and not call.detach_called
 
-    def check(self, vm: str, old: Plain, new: Plain, parts: Parts) -> None:
-        """What the author has changed of the async job was its to change."""
-        was, now = old.running, new.running
-        if now is not None:
-            first: str = was["id"] if was and parts.heir is now else now["id"]
-            self._born.setdefault(now["id"], self._born.get(first, first))
-        if now is None:
-            self._count_loss(old, parts)
-        elif was is not None and was["id"] == now["id"]:
-            self._check_changes(vm, old, new, parts)
-        elif parts.heir is now:
-            self._check_heir(vm, old, new, parts)
-        elif not new.fresh:
-            self.watch.fail("phase kept", f"{vm}: a new job has what was said of another: {new}")
+    def check_release(self, vm: str, old: ModelRecord, diff: CommitDiff) -> None:
+        """Check a commit that removed an async job that had an owner, without using force."""
+        job = old.async_job
+        assert job is not None
+        call = self.history.begin_of(job)
+        granted_twice = len(self.history.tokens[job["id"]]) > 1
+        unwanted = (
+            call.lease is None or call.end_called or granted_twice or call.lease.hold_limit_reached
+        )
+        if old.outlives and (job["id"] in diff.expired or not unwanted):
+            self.fail("owner loss", f"{vm}: {job['id']} ended instead of becoming an orphan")
+        if job["id"] in diff.ended and call.spec.adopts and call.lease is None:
+            self.fail("owner loss", f"{vm}: the cancelled adoption {call.name} ended the job")
 
-    def _check_changes(self, vm: str, old: Plain, new: Plain, parts: Parts) -> None:
-        watch, running = self.watch, new.running
-        assert running is not None
-        home, call = watch.homes[running["session"]], watch.calls[running["api"]]
-        changed = {name for name, said in new.long.items() if old.long[name] != said}
-        if changed & {"mask", "phase", "progress"} and (home is not parts.here or old.left):
-            watch.fail("phase kept", f"{vm}: {parts.author} changed {old} into {new}")
-        said = new.long["phase"]
-        if "phase" in changed and said not in self._saying.get(running["id"], ()):
-            watch.fail("phase kept", f"{vm}: it became {said!r}, which its owner did not say")
-        if "abort" in changed:
-            watch.pleas.made(vm, old, new, parts)
-        if "outlives" in changed and not (
-            new.outlives and may_outlive(running) and running["session"] == parts.author
-        ):
-            watch.fail("owner loss", f"{vm}: {parts.author} made {old} into {new}")
-        if "left" not in changed:
+    def check_commit(self, vm: str, old: ModelRecord, new: ModelRecord, diff: CommitDiff) -> None:
+        """Check that the commit's author was allowed to make its changes to the async job."""
+        old_job, new_job = old.async_job, new.async_job
+        if new_job is None:
+            self._count_release(old, diff)
             return
-        lives = watch.world.server.alive(running["session"])
-        closes = home is parts.here and home.state.closing
-        late = call.ended and not call.ending and running["session"] == parts.author
-        given_back = call.wish.adopts and (call.lease is None or call.lease.over)
-        given_back = given_back or (call.lease is not None and call.lease.timed_out)
-        if old.left or not new.left:
-            watch.fail("owner loss", f"{vm}: {old} became {new}")
-        elif new.left == "orphaned" and (not old.outlives or (lives and not closes)):
-            watch.fail("owner loss", f"{vm}: it was orphaned, and should not have been: {old}")
-        elif new.left == "orphaned" and late:
-            watch.fail("owner loss", f"{vm}: its owner had called end, and left an orphan: {old}")
-        elif new.left == "detached" and not (home is parts.here and (call.leaving or given_back)):
-            watch.fail("owner loss", f"{vm}: it was detached, and its owner did not want that")
-        else:
-            watch.world.seen[f"{new.left} in phase {said or 'none'}"] += 1
-            watch.world.seen["given back"] += new.left == "detached" and not call.leaving
+        first_owners = self.history.first_owners
+        previous: str = old_job["id"] if old_job and diff.adopter is new_job else new_job["id"]
+        first_owners.setdefault(new_job["id"], first_owners.get(previous, previous))
+        if old_job is not None and old_job["id"] == new_job["id"]:
+            self._check_update(vm, old, new, diff)
+        elif diff.adopter is new_job:
+            self._check_adoption(vm, old, new, diff)
+        elif not new.async_state_is_initial:
+            self.fail("async job state", f"{vm}: a new job has another job's state: {new}")
 
-    def _check_heir(self, vm: str, old: Plain, new: Plain, parts: Parts) -> None:
-        watch, was, now = self.watch, old.running, new.running
-        if was is None or now is None:
-            watch.fail("owner loss", f"{vm}: {parts.heir} adopted nothing")
-        meant = watch.calls[now["api"]].meant
-        if meant not in ("", was["id"]):
-            watch.fail("owner loss", f"{vm}: {now['api']} means {meant}, and adopted {was['id']}")
-        if not old.left and not old.outlives:
-            watch.fail("owner loss", f"{vm}: {was['id']} has ended with its owner, not been left")
-        kept = {**old.long, "left": "", "outlives": may_outlive(now)}
-        policies = [ticket.get("on_owner_loss", "release") for ticket in (was, now)]
-        if new.long != kept or was["kind"] != now["kind"] or policies[0] != policies[1]:
-            watch.fail("phase kept", f"{vm}: adopted, {old} became {new}")
-        self._found[now["id"]] = new.long["phase"], (new.long["abort"] or {}).get("reason", "")
-        watch.world.seen[f"{old.left or 'of the dead'}, adopted"] += 1
+    def _check_update(self, vm: str, old: ModelRecord, new: ModelRecord, diff: CommitDiff) -> None:
+        """Check a commit after which the async slot holds the same ticket as before."""
+        job = new.async_job
+        assert job is not None
+        from_owner = self.cluster.session_hosts[job["session"]] is diff.machine
+        changed = {key for key, value in new.async_state.items() if old.async_state[key] != value}
+        if changed & {"mask", "phase", "progress"} and (not from_owner or old.owner_gone):
+            self.fail("async job state", f"{vm}: non-owner {diff.author} changed {old} to {new}")
+        phase = new.async_state["phase"]
+        if "phase" in changed and phase not in self._pending_phases.get(job["id"], ()):
+            self.fail("async job state", f"{vm}: the owner did not set the phase {phase!r}")
+        if "abort" in changed:
+            self._aborts.check_commit(vm, old, new, diff)
+        if "outlives" in changed and not (
+            new.outlives and may_outlive(job) and job["session"] == diff.author
+        ):
+            self.fail("owner loss", f"{vm}: {diff.author} changed 'outlives': {old} to {new}")
+        if old.owner_gone != new.owner_gone:
+            self._check_owner_loss(vm, old, new, diff)
 
-    def _count_loss(self, old: Plain, parts: Parts) -> None:
-        running = old.running
-        if running and not old.left and running["id"] in parts.dead:
-            self.watch.world.seen[f"released in phase {old.long['phase'] or 'none'}"] += 1
+    def _check_owner_loss(
+        self, vm: str, old: ModelRecord, new: ModelRecord, diff: CommitDiff
+    ) -> None:
+        """Check a commit that marked the async job as orphaned or detached."""
+        job = new.async_job
+        assert job is not None
+        call = self.history.begin_of(job)
+        from_owner = self.cluster.session_hosts[job["session"]] is diff.machine
+        if old.owner_gone or not new.owner_gone:
+            self.fail("owner loss", f"{vm}: an ownerless job changed from {old} to {new}")
+        if new.owner_gone == "orphaned":
+            owner_is_closing = from_owner and diff.machine.state.closing
+            if not old.outlives or (self.alive(job["session"]) and not owner_is_closing):
+                self.fail("owner loss", f"{vm}: the job was wrongly orphaned: {old}")
+            if call.end_called and not call.releasing and job["session"] == diff.author:
+                self.fail("owner loss", f"{vm}: the owner called end but left an orphan: {old}")
+        elif new.owner_gone == "detached":
+            # The client itself detaches an unused adoption, and a job at its hold limit.
+            unused_adoption = call.spec.adopts and (call.lease is None or call.lease.finished)
+            at_limit = call.lease is not None and call.lease.hold_limit_reached
+            if not (from_owner and (call.detach_called or unused_adoption or at_limit)):
+                self.fail("owner loss", f"{vm}: the job was detached without its owner's request")
+        self.stats[f"{new.owner_gone} in phase {new.async_state['phase'] or 'none'}"] += 1
+        self.stats["auto-detached"] += new.owner_gone == "detached" and not call.detach_called
 
-    # -- what users say and are told -----------------------------------------------------------
+    def _check_adoption(
+        self, vm: str, old: ModelRecord, new: ModelRecord, diff: CommitDiff
+    ) -> None:
+        """Check that a commit adopted the intended job and preserved the job's state."""
+        old_job, new_job = old.async_job, new.async_job
+        if old_job is None or new_job is None:
+            self.fail("owner loss", f"{vm}: {diff.adopter} adopted a job that does not exist")
+        call = self.history.begin_of(new_job)
+        if call.target not in ("", old_job["id"]):
+            message = f"{vm}: {call.name} targets {call.target} but adopted {old_job['id']}"
+            self.fail("owner loss", message)
+        if not old.owner_gone and not old.outlives:
+            self.fail("owner loss", f"{vm}: {old_job['id']} was adopted but ends with its owner")
+        expected = {**old.async_state, "left": "", "outlives": may_outlive(new_job)}
+        if (
+            new.async_state != expected
+            or old_job["kind"] != new_job["kind"]
+            or old_job.get("on_owner_loss", "release") != new_job.get("on_owner_loss", "release")
+        ):
+            self.fail("async job state", f"{vm}: the adoption changed {old} to {new}")
+        abort_reason = (new.async_state["abort"] or {}).get("reason", "")
+        self._state_at_adoption[new_job["id"]] = new.async_state["phase"], abort_reason
+        self.stats[f"{old.owner_gone or 'expired'}, adopted"] += 1
 
-    def says(self, lease: Lease, phase: str) -> None:
-        """An owner sets the phase."""
-        self._saying.setdefault(lease.held.ticket.id, set()).add(phase)
+    def _count_release(self, old: ModelRecord, diff: CommitDiff) -> None:
+        job = old.async_job
+        if job and not old.owner_gone and job["id"] in diff.expired:
+            self.stats[f"released in phase {old.async_state['phase'] or 'none'}"] += 1
 
-    def said(self, lease: Lease, phase: str) -> None:
-        """It was acknowledged: no other can come late."""
-        self._saying[lease.held.ticket.id] = set()
-        state = self._state(lease)
-        if state is not None and state.long["phase"] != phase:
-            self.watch.fail("phase kept", f"{lease.call.name} set {phase!r}: {state}")
-        self.watch.world.seen["phase set"] += 1
+    # -- calls of the owner --------------------------------------------------------------------
 
-    def adopted(self, lease: Lease) -> None:
-        """An adoption has returned: it has found the job as it was."""
-        held, found = lease.held, self._found.get(lease.held.ticket.id)
-        asked = held.abort.reason if held.abort else ""
-        if found is None or found[0] != held.phase or (found[1] and found[1] != asked):
-            self.watch.fail("phase kept", f"{lease.call.name} adopted, and found {held.phase!r}")
-        self.watch.world.seen["adopted"] += 1
+    def set_phase_started(self, lease: Lease, phase: str) -> None:
+        """Record that the owner is about to set ``phase``."""
+        self._pending_phases.setdefault(lease.held.ticket.id, set()).add(phase)
 
-    def parted(self, lease: Lease) -> None:
-        """A detach was acknowledged."""
-        state = self._state(lease)
-        if state is not None and not state.left:
-            self.watch.fail("owner loss", f"{lease.call.name} was detached: {state}")
-        said = lease.progress
-        if said and state and (state.long["progress"] or {}).get("done") != said.done:
-            self.watch.fail("phase kept", f"{lease.call.name} had come to {said}: {state.long}")
-        self.watch.world.seen["detached"] += 1
+    def set_phase_returned(self, lease: Lease, phase: str) -> None:
+        """Check that ``phase`` is stored. From now on, no earlier phase may arrive late."""
+        self._pending_phases[lease.held.ticket.id] = set()
+        record = self._record_with(lease)
+        if record is not None and record.async_state["phase"] != phase:
+            message = f"{lease.call.name} set the phase {phase!r}, but the store has {record}"
+            self.fail("async job state", message)
+        self.stats["phase set"] += 1
 
-    def born(self, ticket_id: str) -> str:
-        """The ticket of the first owner of this one's job."""
-        return self._born.get(ticket_id, "")
+    def adopt_returned(self, lease: Lease) -> None:
+        """Check that the new owner sees the phase and abort request that the job had."""
+        held = lease.held
+        stored = self._state_at_adoption.get(held.ticket.id)
+        if stored is None:
+            self.fail("async job state", f"{lease.call.name} returned without an adopting commit")
+        phase, abort_reason = stored
+        seen_reason = held.abort.reason if held.abort else ""
+        if phase != held.phase or (abort_reason and abort_reason != seen_reason):
+            message = f"{lease.call.name} adopted {stored} but sees {(held.phase, seen_reason)}"
+            self.fail("async job state", message)
+        self.stats["adopted"] += 1
 
-    def _state(self, lease: Lease) -> Plain | None:
-        """The record, if the async job in it is this ticket's."""
-        state = self.watch.states.get(lease.call.vm) or Plain()
-        running = state.running
-        return state if running and running["id"] == lease.held.ticket.id else None
+    def detach_returned(self, lease: Lease) -> None:
+        """Check that the job has no owner in the store and that its last progress is stored."""
+        record, name = self._record_with(lease), lease.call.name
+        if record is not None and not record.owner_gone:
+            self.fail("owner loss", f"{name} detached its job, but the store has {record}")
+        progress = lease.progress
+        if progress and record and record.progress_done != progress.done:
+            message = f"{name} set {progress}, but the store has {record.async_state}"
+            self.fail("async job state", message)
+        self.stats["detached"] += 1
+
+    def _record_with(self, lease: Lease) -> ModelRecord | None:
+        """Return the VM's record if its async slot still holds the lease's ticket."""
+        record = self.history.record(lease.call.vm)
+        job = record.async_job
+        return record if job and job["id"] == lease.held.ticket.id else None

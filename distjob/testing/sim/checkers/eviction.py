@@ -1,12 +1,10 @@
-"""What must hold of jobs that are taken by force in a simulated world, by discard and by evict.
+"""Checks the calls that remove other controllers' jobs by force: evict and discard.
 
-Told of commits by commits.py, and by the users of what they want to take and are told of it. As the
-rest of the watch it draws nothing and changes nothing.
+An evicted waiter gets a notice in the VM's record. The notice must stay there until the waiter's
+client has seen it, so that the waiter fails with `JobEvicted` and does not queue again.
 """
 
 from __future__ import annotations
-
-from typing import TYPE_CHECKING
 
 from distjob.errors import (
     BackendUnavailable,
@@ -17,136 +15,136 @@ from distjob.errors import (
     OutcomeUnknown,
     WrongJob,
 )
-from distjob.testing.sim.checkers.commits import Parts
-from distjob.testing.sim.checkers.model import Plain
-from distjob.testing.sim.history import Asking, Call, Hand
-
-if TYPE_CHECKING:
-    from distjob.testing.sim.checkers.invariants import Watch
-    from distjob.testing.sim.machine import Machine
+from distjob.testing.engine.model import ModelRecord
+from distjob.testing.sim.checkers.base import BaseChecker, CommitDiff
+from distjob.testing.sim.cluster import Cluster
+from distjob.testing.sim.history import BeginCall, ForceCall, History
+from distjob.testing.sim.machine import Machine
 
 
-class ForceWatch:
-    """Judges what is taken by force."""
+class EvictionChecker(BaseChecker):
+    """Checks evict and discard calls, their commits, and what the evicted users observe."""
 
-    def __init__(self, watch: Watch) -> None:
-        self.watch = watch
-        self.hands: dict[str, list[Hand]] = {}
-        """Per VM, the discards and evictions."""
-        self.taken: dict[str, float] = {}
-        """Tickets that were taken out by force, and when."""
-        self._hit: dict[str, set[str]] = {}
-        """The calls that they were of, and the hands that may have done it."""
-        self.evicted: set[str] = set()
-        """The calls that were taken out while they waited, and are not to come back."""
+    def __init__(self, cluster: Cluster, history: History) -> None:
+        super().__init__(cluster, history)
+        self._evicted_waiters: set[str] = set()
+        """The names of the begin calls that were evicted while they waited."""
 
-    def named(self, here: Machine, vm: str, old: Plain) -> set[str]:
-        """The tickets that this controller may take out by force now."""
-        running, named = old.running, set[str]()
-        alive = self.watch.world.server.alive
-        for hand in self.hands.get(vm, ()):
-            if hand.machine is not here or not hand.stands:
-                continue
-            if hand.tickets is not None:
-                named |= hand.tickets
-            elif running and hand.meant not in ("", running["id"]):
-                continue
-            elif running and (old.left or (old.outlives and not alive(running["session"]))):
-                named.add(running["id"])
-        return named
+    # -- evict and discard calls ---------------------------------------------------------------
 
-    def lays_hand_on(
-        self, machine: Machine, vm: str, tickets: frozenset[str] | None, meant: str = ""
-    ) -> Hand:
-        """A user discards the async job, the one that is ``meant``, or evicts these tickets."""
-        count = sum(map(len, self.hands.values()))
-        hand = Hand(machine, f"hand{count + 1}", vm, tickets, meant, self.watch.world.now)
-        self.hands.setdefault(vm, []).append(hand)
-        self.watch.commits.judge(vm, [hand])
-        what = f"discard {meant}" if tickets is None else f"evict {sorted(tickets)}"
-        self.watch.world.log(machine.name, f"{hand.name}: {what} {vm}")
-        return hand
+    def call_started(
+        self, machine: Machine, vm: str, tickets: frozenset[str] | None, target: str = ""
+    ) -> ForceCall:
+        """Record a call that evicts ``tickets``, or discards the async job if ``tickets`` is None.
 
-    def returned(self, hand: Hand, tickets: set[str]) -> None:
-        """It has said what it took out."""
-        hand.open = hand.stands = False
-        self.watch.world.seen["discarded" if hand.tickets is None else "evicted by force"] += 1
-        self._check_told(hand, tickets)
+        ``target`` is the ticket id of the job to discard, or empty for any async job.
+        """
+        number = sum(map(len, self.history.force_calls.values())) + 1
+        call = ForceCall(machine, f"force{number}", vm, tickets, target, self.cluster.now)
+        self.history.force_calls.setdefault(vm, []).append(call)
+        self.observe(vm, [call])
+        action = f"discard {target}" if tickets is None else f"evict {sorted(tickets)}"
+        self.cluster.log(machine.name, f"{call.name}: {action} {vm}")
+        return call
 
-    def raised(self, hand: Hand, error: BaseException) -> None:
-        """It has failed, or was cancelled."""
-        if hand.machine.crashed:
+    def call_returned(self, call: ForceCall, reported: set[str]) -> None:
+        """Check that the ticket ids ``reported`` by a call match the tickets that it removed."""
+        call.in_progress = call.may_commit = False
+        self.stats["discarded" if call.tickets is None else "evict returned"] += 1
+        had_fault = call.machine.had_fault
+        if call.tickets is None:
+            reported_jobs = {self.history.job_id(ticket_id) for ticket_id in reported}
+            job = self.history.record(call.vm).async_job
+            gone = job is None or self.history.job_id(job["id"]) not in reported_jobs
+            valid = call.removed >= reported or call.saw_released or (had_fault and gone)
+        else:
+            unreported = call.removed - call.ambiguous - reported
+            valid = call.vm in self.cluster.resent_vms or (
+                not unreported and (had_fault or reported <= call.removed)
+            )
+        if not valid:
+            message = f"{call.name} removed {call.removed} but reported {reported}"
+            self.fail("valid refusals", message)
+
+    def call_raised(self, call: ForceCall, error: BaseException) -> None:
+        """Check the error of an evict or discard call that failed or was cancelled."""
+        if call.machine.crashed:
             return
-        self.watch.commits.judge(hand.vm, [hand])
-        hand.open = False
+        self.observe(call.vm, [call])
+        call.in_progress = False
         match error:
             case NotOwner() | WrongJob():
-                hand.stands = False
-                right = hand.owned if isinstance(error, NotOwner) else hand.none
-                self.watch.check_refusal(hand, error, right=right)
+                call.may_commit = False
+                valid = call.saw_live_owner if isinstance(error, NotOwner) else call.saw_no_job
+                self.check_refusal(call, error, valid=valid)
             case OutcomeUnknown() | BackendUnavailable() | ClientClosed():
-                hand.stands = isinstance(error, OutcomeUnknown)
-                self.watch.excused_error(hand, error)
+                call.may_commit = isinstance(error, OutcomeUnknown)
+                self.check_error_has_cause(call, error)
             case DistjobError():
-                self.watch.fail("no surprise", f"{hand.name}: {error!r}")
+                self.fail("no unexpected error", f"{call.name}: {error!r}")
 
-    def took(self, vm: str, old: Plain, parts: Parts) -> None:
-        """A commit took these out by force."""
-        for ticket in parts.came:
-            self.taken.pop(ticket["id"], None)
-        if not parts.forced:
-            return
-        nobodys = old.running if old.left else None
-        for ticket in old.tickets():
-            if ticket["id"] in parts.forced and ticket is not nobodys:
-                self.taken[ticket["id"]] = self.watch.world.now
-                names = {hand.name for hand in self.hands.get(vm, ()) if hand.machine is parts.here}
-                self._hit.setdefault(ticket["api"], set()).update(names)
-                if ticket in old.queue:
-                    self.evicted.add(ticket["api"])
-                self.watch.world.seen["taken by force"] += 1
-        hands = [h for h in self.hands.get(vm, ()) if h.machine is parts.here and h.stands]
-        for hand in hands:
-            fell = {t["id"] for t in old.tickets() if hand.names(t)} & parts.forced
-            hand.took |= fell
-            hand.shared |= fell if len(hands) > 1 else set()
+    # -- commits -------------------------------------------------------------------------------
 
-    def heard(self, vm: str, old: Plain, new: Plain, parts: Parts) -> None:
-        """What somebody is told stands in the record until it knows, or has died."""
-        for ticket in old.told.keys() - new.told.keys():
-            session = old.told[ticket]
-            if self.watch.homes[session] is not parts.here and self.watch.world.server.alive(
-                session
+    def evictable(self, machine: Machine, vm: str, record: ModelRecord) -> set[str]:
+        """Return the ids of the tickets that calls of ``machine`` may remove by force now."""
+        job, ticket_ids = record.async_job, set[str]()
+        for call in self.history.force_calls.get(vm, ()):
+            if call.machine is not machine or not call.may_commit:
+                continue
+            if call.tickets is not None:
+                ticket_ids |= call.tickets
+            elif (
+                job
+                and call.target in ("", job["id"])
+                and (record.owner_gone or (record.outlives and not self.alive(job["session"])))
             ):
-                self.watch.fail("force told", f"{vm}: {ticket} was to be told: {old} -> {new}")
+                ticket_ids.add(job["id"])
+        return ticket_ids
 
-    def refused(self, call: Call, error: JobEvicted) -> None:
-        """One who waited was told that it was evicted."""
-        by = error.by.controller if error.by else ""
-        right = error.reason in self._hit.get(call.name, ()) and call.name in self.evicted
-        if not right or by not in {h.machine.name for h in self.hands[call.vm]}:
-            self.watch.fail("true refusals", f"{call.name}: {error}")
-        self.watch.world.seen["told of eviction"] += 1
+    def record_commit(self, vm: str, old: ModelRecord, diff: CommitDiff) -> None:
+        """Record which tickets a commit removed by force, and which calls may have done it."""
+        history = self.history
+        for ticket in diff.added:
+            history.evicted_at.pop(ticket["id"], None)
+        if not diff.forced:
+            return
+        calls = [call for call in history.force_calls.get(vm, ()) if call.machine is diff.machine]
+        for ticket in old.owned_tickets():
+            if ticket["id"] in diff.forced:
+                history.evicted_at[ticket["id"]] = self.cluster.now
+                history.evicted_by.setdefault(ticket["api"], set()).update(c.name for c in calls)
+                if ticket in old.queue:
+                    self._evicted_waiters.add(ticket["api"])
+                self.stats["ticket evicted"] += 1
+        active_calls = [call for call in calls if call.may_commit]
+        for call in active_calls:
+            removed = {t["id"] for t in old.tickets() if call.covers(t)} & diff.forced
+            call.removed |= removed
+            if len(active_calls) > 1:
+                call.ambiguous |= removed
 
-    def back(self, call: Call) -> None:
-        """One was granted its job: that was not evicted, unless its session has ended since."""
-        if call.name in self.evicted and not call.machine.excused:
-            self.watch.fail("force told", f"{call.name} was evicted, and has come back")
+    def check_notices(self, vm: str, old: ModelRecord, new: ModelRecord, diff: CommitDiff) -> None:
+        """Check that only the evicted controller removes its notice, unless its session ended."""
+        for ticket_id in old.eviction_notices.keys() - new.eviction_notices.keys():
+            session = old.eviction_notices[ticket_id]
+            if self.cluster.session_hosts[session] is not diff.machine and self.alive(session):
+                message = f"{vm}: the notice for {ticket_id} was removed unread: {old} -> {new}"
+                self.fail("eviction notice", message)
 
-    def hit(self, asking: Asking) -> bool:
-        """Whether the ticket of this call was taken out by force at some time."""
-        return asking.name in self._hit
+    # -- begin calls of the evicted users ------------------------------------------------------
 
-    def _check_told(self, hand: Hand, tickets: set[str]) -> None:
-        """A discard or an eviction has said what it took out."""
-        excused, resent = hand.machine.excused, hand.vm in self.watch.world.net.resent
-        if hand.tickets is None:
-            mine = {self.watch.long.born(ticket) for ticket in tickets}
-            now = (self.watch.states.get(hand.vm) or Plain()).running
-            gone = now is None or self.watch.long.born(now["id"]) not in mine
-            right = hand.took >= tickets or hand.released or (excused and gone)
-        else:
-            missed = hand.took - hand.shared - tickets
-            right = resent or (not missed and (excused or tickets <= hand.took))
-        if not right:
-            self.watch.fail("true refusals", f"{hand.name} took {hand.took}, and said {tickets}")
+    def check_evicted_error(self, call: BeginCall, error: JobEvicted) -> None:
+        """Check that a waiter was really evicted, by the controller and for the reason given."""
+        controller = error.by.controller if error.by else ""
+        if (
+            error.reason not in self.history.evicted_by.get(call.name, ())
+            or call.name not in self._evicted_waiters
+            or controller not in {c.machine.name for c in self.history.force_calls[call.vm]}
+        ):
+            self.fail("valid refusals", f"{call.name} was wrongly refused: {error}")
+        self.stats["waiter saw eviction"] += 1
+
+    def check_grant(self, call: BeginCall) -> None:
+        """Fail if an evicted waiter got its job, unless a fault may have cost it its session."""
+        if call.name in self._evicted_waiters and not call.machine.had_fault:
+            self.fail("eviction notice", f"{call.name} was evicted but queued again")

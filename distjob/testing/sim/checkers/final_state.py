@@ -1,83 +1,81 @@
-"""What must hold when a simulated world has come to rest, when all have closed, and in the end.
+"""Checks that a simulation run leaves no tickets, sessions or client state behind.
 
-As the rest of the watch it draws nothing and changes nothing.
+The three checks run in this order: after the users have finished, after the clients have closed,
+and after a new controller has cleaned up.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from distjob.protocol.state import SWEEPER
-from distjob.testing.sim.checkers.model import Plain
+from distjob.testing.engine.model import ModelRecord
+from distjob.testing.sim.checkers.base import BaseChecker
 from distjob.testing.sim.history import Lease
 
-if TYPE_CHECKING:
-    from distjob.testing.sim.checkers.invariants import Watch
-    from distjob.testing.sim.world import World
 
+class FinalStateChecker(BaseChecker):
+    """Checks the store and the clients at the end of a run."""
 
-class Aftermath:
-    """Judges what stays behind."""
+    def check_idle(self) -> None:
+        """Check the state after all users have finished and housekeeping has had time to run.
 
-    def __init__(self, watch: Watch) -> None:
-        self.watch = watch
-
-    def at_rest(self) -> None:
-        """All users have gone home, and everybody had time to tidy up. Who was left may stay."""
-        server, world = self.watch.world.server, self.watch.world
-        lost = [session for session in self.watch.authors if not server.alive(session)]
-        world.unclean = world.unclean or any(self.watch.homes[session].up for session in lost)
-        for vm, calls in self.watch.open.items():
-            if calls:
-                self.watch.fail("in time", f"{vm}: {calls[0].name} never returned")
-            if pleas := [plea for plea in self.watch.pleas.of.get(vm, ()) if plea.open]:
-                self.watch.fail("in time", f"{vm}: {pleas[0].name} never returned")
-        for vm, version in server.scan():
+        Async jobs without an owner may remain. This method also updates ``cluster.unclean``.
+        """
+        cluster, history = self.cluster, self.history
+        expired = [session for session in history.writers if not self.alive(session)]
+        cluster.unclean |= any(cluster.session_hosts[session].up for session in expired)
+        for vm, begins in history.open_begins.items():
+            for call in (*begins, *history.aborts.get(vm, ())):
+                if call.in_progress:
+                    self.fail("liveness", f"{vm}: {call.name} never returned")
+        for vm, stored in cluster.server.scan():
             if vm == SWEEPER:
-                continue  # whose client keeps it until it closes
-            state = Plain(version.value)
-            living = [t["id"] for t in state.owned() if server.alive(t["session"])]
-            living += [ticket for ticket, session in state.told.items() if server.alive(session)]
-            if living or not (world.unclean or state.left):
-                self.watch.fail("nothing left", f"{vm}: {state}, of which alive: {living}")
-        for machine in world.machines:
-            client = machine.state
-            held = client.holdings.by_vm.keys() - {SWEEPER}
-            if machine.up and (
-                client.waiting.by_vm
-                or client.cleanup.pending
-                or held
-                or client.holdings.with_pending_progress
-            ):
-                left = f"{client.waiting.by_vm} {client.cleanup.pending} {held} {client.holdings.with_pending_progress}"
-                self.watch.fail("nothing left", f"controller {machine.name}: {left}")
-            world.seen["old view kept"] += len(client.cache.snapshots) if machine.up else 0
-        for lease in self.watch.leases.values():
-            self._check_told(lease)
+                continue  # A client keeps the sweeper's lock until it closes.
+            record = ModelRecord(stored.value)
+            live = [t["id"] for t in record.owned_tickets() if self.alive(t["session"])]
+            live += [t for t, session in record.eviction_notices.items() if self.alive(session)]
+            if live or not (cluster.unclean or record.owner_gone):
+                self.fail("no leaks", f"{vm}: {record} remains; tickets of live sessions: {live}")
+        for machine in cluster.machines:
+            state = machine.state
+            held = state.holdings.by_vm.keys() - {SWEEPER}
+            remaining = (
+                state.waiting.by_vm,
+                state.cleanup.pending,
+                held,
+                state.holdings.with_pending_progress,
+            )
+            if machine.up and any(remaining):
+                self.fail("no leaks", f"controller {machine.name} still has {remaining}")
+            self.stats["stale snapshot kept"] += len(state.cache.snapshots) if machine.up else 0
+        for lease in history.leases.values():
+            self._check_callbacks(lease)
 
-    def _check_told(self, lease: Lease) -> None:
-        machine = lease.call.machine
-        if lease.told > 1 or (lease.told and lease.ended_well):
-            self.watch.fail("no false alarm", f"{lease.call.name} was told of its loss wrongly")
-        if lease.listens and lease.lost_in_use and not lease.told and machine.up:
-            self.watch.fail("no false alarm", f"{lease.call.name} was not told of its loss")
-        if lease.abort_told > 1:
-            self.watch.fail("abort heard", f"{lease.call.name} was told twice")
+    def _check_callbacks(self, lease: Lease) -> None:
+        """Check that a lease's callbacks ran when they had to, and at most once."""
+        name, calls = lease.call.name, lease.lost_callback_calls
+        if calls > 1 or (calls and lease.released_cleanly):
+            self.fail("failure reporting", f"{name}: the loss callback ran too often ({calls})")
+        if lease.has_lost_callback and lease.lost_in_use and not calls and lease.call.machine.up:
+            self.fail("failure reporting", f"{name} was lost, but its loss callback never ran")
+        if lease.abort_callback_calls > 1:
+            self.fail("abort delivery", f"{name}: the abort callback ran more than once")
 
-    def closed(self, world: World) -> None:
-        """All controllers have closed or crashed."""
-        if open_ := [machine.name for machine in world.machines if machine.up]:
-            self.watch.fail("in time", f"close never returned: {open_}")
-        values = {vm: Plain(version.value) for vm, version in world.server.scan()}
-        world.orphans = any(state.running for state in values.values())
-        owned = [f"{vm}: {state}" for vm, state in values.items() if any(state.owned())]
-        if not world.unclean and (left := [*owned, *world.server.living()]):
-            self.watch.fail("nothing left", f"{left}")
+    def check_closed(self) -> None:
+        """Check the store after all clients were closed, and set ``cluster.has_orphans``."""
+        cluster = self.cluster
+        if still_up := [machine.name for machine in cluster.machines if machine.up]:
+            self.fail("liveness", f"close never returned on {still_up}")
+        records = {vm: ModelRecord(stored.value) for vm, stored in cluster.server.scan()}
+        cluster.has_orphans = any(record.async_job for record in records.values())
+        owned = [f"{vm}: {record}" for vm, record in records.items() if any(record.owned_tickets())]
+        if not cluster.unclean and (remaining := [*owned, *cluster.server.live_sessions()]):
+            self.fail("no leaks", f"all clients closed cleanly, but the store has {remaining}")
 
-    def clean(self, world: World) -> None:
-        """The janitor has gone, too."""
-        for vm, version in world.server.scan():
-            if vm != SWEEPER:  # of one that died: whoever sweeps next takes it out
-                self.watch.fail("nothing left", f"{vm}: {Plain(version.value)}")
-        if left := world.server.living():
-            self.watch.fail("nothing left", f"sessions: {left}")
+    def check_empty(self) -> None:
+        """Check that the store is empty after the final cleanup."""
+        for vm, stored in self.cluster.server.scan():
+            # The next sweep removes the sweeper's lock of a crashed controller.
+            if vm != SWEEPER:
+                self.fail("no leaks", f"{vm}: {ModelRecord(stored.value)} remains")
+        if sessions := self.cluster.server.live_sessions():
+            self.fail("no leaks", f"sessions remain: {sessions}")

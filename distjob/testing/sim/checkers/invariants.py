@@ -1,36 +1,34 @@
-"""What must hold in a simulated world, at every commit, at every step of a user, and at its end.
+"""The invariants of a simulation run, and the checker that coordinates all checks.
 
-The watch sees what the store really holds and what each user was told, and compares: a user never
-sees the store, the store never sees who believes what. It judges by the rules of plain.py, draws
-nothing and changes nothing. Commits are judged in commits.py, what is special to async jobs in
-longwatch.py, writes to what the jobs guard in resource.py, who is forgotten in overdue.py. A broken
-invariant raises `Violated` with its name:
+Workers report their calls and results to the checker, and the network reports every write that the
+store applies. The checker compares the two views with each other and with the reference model. It
+raises `InvariantViolation` with the name on the left if it finds the problem on the right:
 
-    one holder          two who believe that they hold a slot, or one whose job is not in the store
-    tokens rise         a grant's token is not larger than every earlier one of its VM and slot
-    guard               the resource took the write of one whose job was void to a grant that had
-                        written before, or refused a polite holder
-    let in              a commit let in others than the oldest that may start, or too many
-    steps               a step let in that is not of the async job's owner
-    life and death      a commit voided a job of a session that lives, or is of one that has ended
-    owner loss          an async job ended with its owner and should have stayed, or the reverse
-    phase kept          phase, mask or progress lost, late, or changed by another than the owner
-    abort heard         a request to abort that its owner does not hear of, or that nobody made
-    force told          a job taken by force whose holder is not told, or whose late end succeeds;
-                        an evicted waiter that is not told, or asks again
-    true refusals       told "busy", "full", "timed out", "no owner" or the like, and it was not so
-    in time             a begin that outlasts its wait, a waiter that nobody wakes, a job of nobody
-    nothing left        values, sessions or state that stay behind
-    no false alarm      trouble reported where there was none; a loss not told, or told twice
-    no surprise         an operation ended with an error that is not distjob's, or not this one's
-    no spinning         steps without end (raised by the world)
+    mutual exclusion     two valid leases share a slot, or a valid lease is not in the store
+    token order          a grant's token is not larger than all earlier ones of its VM and slot
+    fencing              the resource accepted a write from a superseded job, or rejected a write
+                         from a holder that had just checked its lease
+    grant order          a commit did not grant exactly the oldest waiters that may start, or it
+                         exceeded the queue limit
+    nested jobs          a nested job does not belong to the owner of the async job
+    session expiry       a commit removed a live session's ticket, or came from an expired session
+    owner loss           an async job ended with its owner but had to survive, or the reverse
+    async job state      a phase, mask or progress was lost, delayed, or changed by a non-owner
+    abort delivery       the owner missed an abort request, or a request appeared without a call
+    eviction notice      an evicted holder or waiter was not notified, the holder's end succeeded,
+                         or the waiter queued again
+    valid refusals       a call was refused (busy, queue full, timeout, ...) for a false reason
+    liveness             a call overran its timeout, a waiter was not woken, or a ticket that no
+                         user wants stayed in the store
+    no leaks             values, sessions or client state remain at the end of the run
+    failure reporting    a failure was reported without a fault, or a loss was not reported once
+    no unexpected error  an operation raised an error that it must not raise
+    termination          the run exceeded its step limit (raised by the scheduler)
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, NoReturn
 
 from distjob.errors import (
     BackendUnavailable,
@@ -46,237 +44,180 @@ from distjob.errors import (
 )
 from distjob.protocol.begin import JobSpec
 from distjob.protocol.state import HeldJob
-from distjob.testing.sim.checkers.aborts import PleaWatch
-from distjob.testing.sim.checkers.async_jobs import LongWatch
-from distjob.testing.sim.checkers.commits import Commits
-from distjob.testing.sim.checkers.eviction import ForceWatch
-from distjob.testing.sim.checkers.final_state import Aftermath
-from distjob.testing.sim.checkers.liveness import Overdue
-from distjob.testing.sim.checkers.model import Plain
-from distjob.testing.sim.history import Asking, Call, Lease, Plea, Violated
-from distjob.testing.sim.resource import Resource
-
-if TYPE_CHECKING:
-    from distjob.testing.sim.machine import Machine
-    from distjob.testing.sim.world import World
+from distjob.testing.sim.checkers.aborts import AbortChecker
+from distjob.testing.sim.checkers.async_jobs import AsyncJobChecker
+from distjob.testing.sim.checkers.base import DRIFT_MARGIN, BaseChecker
+from distjob.testing.sim.checkers.commits import CommitChecker
+from distjob.testing.sim.checkers.eviction import EvictionChecker
+from distjob.testing.sim.checkers.final_state import FinalStateChecker
+from distjob.testing.sim.checkers.liveness import LivenessChecker
+from distjob.testing.sim.checkers.resource import GuardedResource
+from distjob.testing.sim.cluster import Cluster
+from distjob.testing.sim.history import BeginCall, History, Lease
+from distjob.testing.sim.machine import Machine
 
 
-class Watch:
-    """Sees everything."""
+class Checker(BaseChecker):
+    """Checks begin calls and leases, and owns the specialized checkers."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.calls: dict[str, Call] = {}
-        self.open: dict[str, list[Call]] = {}
-        """Per VM, the begin calls that have not returned."""
-        self.leases: dict[str, Lease] = {}
-        """By ticket."""
-        self.held: dict[str, list[Lease]] = {}
-        """Per VM, the leases that are not over, and some that are."""
-        self.homes: dict[str, Machine] = {}
-        """Which controller opened a session."""
-        self.authors: set[str] = set()
-        self.states: dict[str, Plain] = {}
-        self.commits = Commits(self)
-        self.long = LongWatch(self)
-        self.force = ForceWatch(self)
-        self.pleas = PleaWatch(self)
-        self.overdue = Overdue(self)
-        self.end = Aftermath(self)
-        self.resource = Resource(self)
-        self._lost_sessions: set[str] = set()
+    def __init__(self, cluster: Cluster) -> None:
+        history = History()
+        super().__init__(cluster, history)
+        self.resource = GuardedResource(cluster)
+        self.aborts = AbortChecker(cluster, history)
+        self.async_jobs = AsyncJobChecker(cluster, history, self.aborts)
+        self.evictions = EvictionChecker(cluster, history)
+        self.commits = CommitChecker(
+            cluster, history, self.async_jobs, self.evictions, self.resource
+        )
+        self.liveness = LivenessChecker(cluster, history)
+        self.final_state = FinalStateChecker(cluster, history)
 
-    def fail(self, invariant: str, message: str) -> NoReturn:
-        """Stop the world."""
-        raise Violated(invariant, f"at {self.world.now:.4f}: {invariant}: {message}")
+    # -- begin calls ---------------------------------------------------------------------------
 
-    # -- what users are told -------------------------------------------------------------------
-
-    def calls_begin(self, machine: Machine, vm: str, wish: JobSpec, wait: float | None) -> Call:
-        """A user calls begin, or what begins a job."""
-        call = Call(machine, f"job{len(self.calls) + 1}", vm, wish, wait, self.world.now)
-        self.calls[call.name] = call
-        self.open.setdefault(vm, []).append(call)
-        self.commits.judge(vm, [call])
-        how = "no wait" if wait is None else f"wait {wait:.2f}"
-        what = "adopt" if wish.adopts else "begin"
-        self.world.log(machine.name, f"{call.name}: {what} {vm} {wish.job} {wish.agent}, {how}")
+    def begin_started(
+        self, machine: Machine, vm: str, spec: JobSpec, wait: float | None
+    ) -> BeginCall:
+        """Record a begin or adopt call. The user must pass the result's ``spec`` to the client."""
+        history = self.history
+        call = BeginCall(machine, f"job{len(history.begins) + 1}", vm, spec, wait, self.cluster.now)
+        history.begins[call.name] = call
+        history.open_begins.setdefault(vm, []).append(call)
+        self.observe(vm, [call])
+        timeout = "no wait" if wait is None else f"wait {wait:.2f}"
+        action = "adopt" if spec.adopts else "begin"
+        self.cluster.log(
+            machine.name, f"{call.name}: {action} {vm} {spec.job} {spec.agent}, {timeout}"
+        )
         return call
 
-    def returned(self, call: Call, held: HeldJob | None) -> Lease | None:
-        """A begin has returned."""
-        self._close(call)
+    def begin_returned(self, call: BeginCall, held: HeldJob | None) -> Lease | None:
+        """Check the result of a begin call. Return its lease, or None if the VM was busy."""
+        self._finish(call)
         if held is None:
-            self.world.seen["busy"] += 1
-            if call.wait is not None or not call.busy:
-                self.fail("true refusals", f"{call.name} was told busy, and nothing was in its way")
+            self.stats["busy"] += 1
+            if call.wait is not None or not call.saw_busy:
+                self.fail("valid refusals", f"{call.name} wrongly reported that the VM is busy")
             return None
-        lease = call.lease = self.leases[held.ticket.id] = Lease(call, held, self.world.now)
-        self.world.seen["granted"] += 1
-        if held.token not in self.commits.granted.get(held.ticket.id, ()):
-            self.fail("tokens rise", f"{call.name} has token {held.token}, granted otherwise")
-        for other in self.believers(call.vm):
-            if set(other.slots) & set(lease.slots) and self._counts(lease):
-                self.fail("one holder", f"{call.name} and {other.call.name} hold a slot")
-        self.force.back(call)
-        if call.wish.adopts:
-            self.long.adopted(lease)
-        self.held.setdefault(call.vm, []).append(lease)
+        lease = call.lease = self.history.leases[held.ticket.id] = Lease(call, held)
+        self.stats["granted"] += 1
+        if held.token not in self.history.tokens.get(held.ticket.id, ()):
+            self.fail(
+                "token order", f"{call.name} has token {held.token}, which it was not granted"
+            )
+        self._check_exclusive(lease)
+        self.evictions.check_grant(call)
+        if call.spec.adopts:
+            self.async_jobs.adopt_returned(lease)
+        self.history.open_leases.setdefault(call.vm, []).append(lease)
         return lease
 
-    def raised(self, call: Call, error: BaseException) -> None:
-        """A begin has raised."""
+    def begin_raised(self, call: BeginCall, error: BaseException) -> None:
+        """Check the error of a begin call that failed or was cancelled."""
         if call.machine.crashed:
             return
-        self.commits.judge(call.vm, [call])
-        self._close(call)
-        self.world.seen[type(error).__name__] += 1
+        self.observe(call.vm, [call])
+        self._finish(call)
+        self.stats[type(error).__name__] += 1
         match error:
             case JobTimeout():
                 self._check_timeout(call, error)
             case JobEvicted():
-                self.force.refused(call, error)
+                self.evictions.check_evicted_error(call, error)
             case QueueFull():
-                if not call.full:
-                    self.fail("true refusals", f"{call.name} was told full, which it never was")
-            case NotOwner() if call.wish.adopts:
-                self.check_refusal(call, error, right=call.owned)
-            case WrongJob() if call.wish.adopts:
-                self.check_refusal(call, error, right=call.none)
+                if not call.saw_queue_full:
+                    self.fail("valid refusals", f"{call.name} wrongly reported a full queue")
+            case NotOwner() if call.spec.adopts:
+                self.check_refusal(call, error, valid=call.saw_live_owner)
+            case WrongJob() if call.spec.adopts:
+                self.check_refusal(call, error, valid=call.saw_no_job)
             case NotOwner():
-                parent = self.leases.get(call.wish.parent)
-                if parent is None or self._counts(parent):
-                    self.fail("true refusals", f"{call.name} is a step of what is held")
+                parent = self.history.leases.get(call.spec.parent)
+                if parent is None or self.history.is_valid(parent):
+                    self.fail("valid refusals", f"{call.name} wrongly reported a lost parent job")
             case LeaseLost() | OutcomeUnknown() | BackendUnavailable() | ClientClosed():
-                self.excused_error(call, error)
+                self.check_error_has_cause(call, error)
             case DistjobError():
-                self.fail("no surprise", f"{call.name}: {error!r}")
+                self.fail("no unexpected error", f"{call.name}: {error!r}")
 
-    def _check_timeout(self, call: Call, error: JobTimeout) -> None:
-        if call.wait is None or (self.world.now - call.started) * 1.04 < call.wait:
-            self.fail("true refusals", f"{call.name} timed out before its time")
-        if not (error.blockers or call.machine.excused or call.wish.parent):
-            self.fail("true refusals", f"{call.name} timed out, nobody in its way")
+    def _check_timeout(self, call: BeginCall, error: JobTimeout) -> None:
+        if call.wait is None or (self.cluster.now - call.started) * DRIFT_MARGIN < call.wait:
+            self.fail("valid refusals", f"{call.name} timed out early")
+        if not (error.blockers or call.machine.had_fault or call.spec.parent):
+            self.fail("valid refusals", f"{call.name} timed out without naming a blocking job")
 
-    def check_refusal(self, asking: Asking, error: DistjobError, *, right: bool) -> None:
-        """Of what asks for another's async job."""
-        what = (
-            "adopt"
-            if isinstance(asking, Call) and asking.wish.adopts
-            else "abort"
-            if isinstance(asking, Plea)
-            else "other"
-        )
-        if not right:
-            self.fail("true refusals", f"{asking.name}: {error}")
-        self.world.seen[f"{what} refused: {type(error).__name__}"] += 1
-        self.world.seen[f"{what} lost the race"] += asking.left
-
-    def let_go(self, lease: Lease, *, forced: bool) -> None:
-        """An end or a detach has returned; ``forced``: the job had been taken before it began."""
-        if forced and not lease.call.machine.excused:
-            self.fail("force told", f"{lease.call.name} was taken by force, and has ended well")
-        lease.ended_well = True
-        if lease.call.leaving:
-            self.long.parted(lease)
-
-    def told_lost(self, lease: Lease) -> None:
-        """A user was told that the lease is lost, and stops."""
-        self.world.seen["lease lost"] += 1
-        lease.lost_in_use = lease.lost_in_use or not lease.over
-        lease.over, lease.call.ended = True, False
-        if lease.held.ticket.id in self.force.taken:
-            self.world.seen["told of force"] += 1
-        elif lease.timed_out:
-            self.world.seen["held too long"] += 1
-        elif not lease.call.machine.excused:
-            self.fail("no false alarm", f"{lease.call.name} is lost, and there was no fault")
-
-    def change_refused(self, lease: Lease, error: DistjobError) -> None:
-        """A change of mask, phase or progress has raised."""
-        if isinstance(error, NotOwner) and self._counts(lease):
-            self.fail("no surprise", f"{lease.call.name}: {error}")
-        self.excused_error(lease.call, error)
-
-    def excused_error(self, asking: Asking, error: DistjobError) -> None:
-        """Trouble that may be reported only where there is some."""
-        machine = asking.machine
-        right = machine.state.closing if isinstance(error, ClientClosed) else machine.excused
-        lease = None
-        if isinstance(asking, Call):  # no step begins of a job whose time is over
-            lease = asking.lease or self.leases.get(asking.wish.parent)
-        by_force = isinstance(error, LeaseLost) and (
-            self.force.hit(asking)
-            or asking.vm in self.world.net.resent
-            or (lease is not None and lease.timed_out)
-        )
-        if not (right or by_force):
-            self.fail("no false alarm", f"{asking.name}: {error!r}")
-
-    def crashed(self, machine: Machine) -> None:
-        """Its calls will never return."""
-        for call in self.calls.values():
-            if call.machine is machine and call.open:
-                self._close(call)
-        for one in (*chain(*self.force.hands.values()), *chain(*self.pleas.of.values())):
-            one.open = one.open and one.machine is not machine
-
-    def _close(self, call: Call) -> None:
-        call.open = False
-        self.open[call.vm].remove(call)
+    def _finish(self, call: BeginCall) -> None:
+        call.in_progress = False
+        self.history.open_begins[call.vm].remove(call)
         if not call.machine.crashed:
-            self.on_time(call)
+            self.check_time_limit(call)
 
-    def on_time(self, call: Call | Plea) -> None:
-        """It has not lasted too long."""
-        since = max(call.started, call.machine.disturbed)
-        if self.world.now - since > call.longest * 1.04:
-            self.fail("in time", f"{call.name} outlasts its {call.longest:.2f} s")
+    # -- leases --------------------------------------------------------------------------------
 
-    # -- the guarded resource ------------------------------------------------------------------
-
-    def writes(self, lease: Lease) -> None:
-        """A holder writes to what the job guards, with its fence."""
-        fence = lease.held.fence
+    def write_resource(self, lease: Lease) -> None:
+        """Write to the guarded resource with the lease's fence, and check the outcome."""
+        fence, name = lease.held.fence, lease.call.name
         accepted = self.resource.write(lease)
-        self.world.log(lease.call.name, f"writes with {fence}", accepted)
+        self.cluster.log(name, f"writes with {fence}", accepted)
         if not accepted:
-            self.world.seen["write refused"] += 1
-            if self.world.polite and not self._forgotten(lease):
-                self.fail("guard", f"{lease.call.name} is polite, its {fence} was refused")
-        for other in self.believers(lease.call.vm):
-            if other is not lease and set(other.slots) & set(lease.slots) and self._counts(lease):
-                self.fail("one holder", f"{lease.call.name} and {other.call.name} both write")
+            self.stats["write refused"] += 1
+            if self.cluster.checks_leases and not self.history.revoked(lease):
+                self.fail("fencing", f"{name} checked its lease, but {fence} was rejected")
+        self._check_exclusive(lease)
 
-    def believers(self, vm: str) -> Iterator[Lease]:
-        """The leases that their users believe in, while the store keeps its word."""
-        leases = self.held[vm] = [lease for lease in self.held.get(vm, ()) if not lease.over]
-        for lease in leases:
-            if self._counts(lease):
-                yield lease
+    def _check_exclusive(self, lease: Lease) -> None:
+        """Fail if ``lease`` is valid and shares a slot with another valid lease."""
+        for other in self.history.valid_leases(lease.call.vm):
+            overlap = other is not lease and set(other.slots) & set(lease.slots)
+            if overlap and self.history.is_valid(lease):
+                message = f"{lease.call.name} and {other.call.name} hold the same slot"
+                self.fail("mutual exclusion", message)
 
-    def _counts(self, lease: Lease) -> bool:
-        """Believed, and nobody has broken it."""
-        return not self._forgotten(lease) and lease.believed()
+    def release_returned(self, lease: Lease, *, evicted: bool) -> None:
+        """Check a successful end or detach. ``evicted`` says if the job was evicted beforehand."""
+        if evicted and not lease.call.machine.had_fault:
+            self.fail("eviction notice", f"{lease.call.name} was evicted but ended without error")
+        lease.released_cleanly = True
+        if lease.call.detach_called:
+            self.async_jobs.detach_returned(lease)
 
-    def _forgotten(self, lease: Lease) -> bool:
-        """The store has lost its session, or it was taken away by force."""
-        return (
-            lease.held.session.id in self._lost_sessions or lease.held.ticket.id in self.force.taken
-        )
+    def lease_lost(self, lease: Lease) -> None:
+        """Record that a user got `LeaseLost` and stopped. Fail if the loss has no cause."""
+        self.stats["lease lost"] += 1
+        lease.lost_in_use = lease.lost_in_use or not lease.finished
+        lease.finished = True
+        lease.call.end_called = False
+        if lease.held.ticket.id in self.history.evicted_at:
+            self.stats["holder saw eviction"] += 1
+        elif lease.hold_limit_reached:
+            self.stats["held too long"] += 1
+        elif not lease.call.machine.had_fault:
+            self.fail("failure reporting", f"{lease.call.name} was lost without a fault")
 
-    # -- what the store does -------------------------------------------------------------------
+    def update_raised(self, lease: Lease, error: DistjobError) -> None:
+        """Check the error of a call that sets an async job's mask, phase or progress."""
+        if isinstance(error, NotOwner) and self.history.is_valid(lease):
+            self.fail("no unexpected error", f"{lease.call.name}: {error}")
+        self.check_error_has_cause(lease.call, error)
 
-    def wiped(self) -> None:
-        """The store has lost all data."""
-        self.states.clear()
-        self._lost_sessions.update(self.homes)
-        for machine in self.world.machines:
-            machine.excused = True
-        for vm in {*self.open, *self.force.hands, *self.pleas.of}:
-            self.commits.judge(vm, self.asking(vm))
+    # -- faults --------------------------------------------------------------------------------
 
-    def asking(self, vm: str) -> tuple[Asking, ...]:
-        """All who ask something of this VM, and some who did."""
-        hands, pleas = self.force.hands.get(vm, ()), self.pleas.of.get(vm, ())
-        return (*self.open.get(vm, ()), *hands, *pleas)
+    def machine_crashed(self, machine: Machine) -> None:
+        """Mark the calls of a crashed machine as finished, because they will never return."""
+        history = self.history
+        for begin in history.begins.values():
+            if begin.machine is machine and begin.in_progress:
+                self._finish(begin)
+        for call in (*chain(*history.force_calls.values()), *chain(*history.aborts.values())):
+            if call.machine is machine:
+                call.in_progress = False
+
+    def store_wiped(self) -> None:
+        """Record that the store has lost all records and sessions."""
+        history = self.history
+        history.records.clear()
+        history.wiped_sessions.update(self.cluster.session_hosts)
+        for machine in self.cluster.machines:
+            machine.had_fault = True
+        for vm in {*history.open_begins, *history.force_calls, *history.aborts}:
+            self.observe(vm, history.calls_on(vm))

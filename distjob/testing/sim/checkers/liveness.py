@@ -1,118 +1,141 @@
-"""Who is forgotten in a simulated world: looked for every half second.
+"""Checks that the protocol makes progress.
 
-Whoever has been in the same bad way for longer than the protocol may take, counted from the last
-disturbance, fails the watch. It draws nothing and changes nothing.
+Every half second the checker looks for stalls: states that the protocol must resolve, such as a
+waiter that has not noticed its grant. A stall fails the run if it lasts longer than its time limit,
+counted from the end of the last fault.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from distjob.protocol.async_job import PROGRESS_INTERVAL
-from distjob.testing.sim.checkers.model import Plain, PlainTicket
-from distjob.testing.sim.history import Lease
+from distjob.testing.engine.model import ModelRecord, ModelTicket
+from distjob.testing.sim.checkers.base import BaseChecker
+from distjob.testing.sim.cluster import Cluster
+from distjob.testing.sim.history import History, Lease
 
-if TYPE_CHECKING:
-    from distjob.testing.sim.checkers.invariants import Watch
+CHECK_INTERVAL = 0.5
+"""Virtual seconds between two checks."""
 
 
-class _Stuck(NamedTuple):
+class _Stall(NamedTuple):
     invariant: str
-    why: str
-    most: float
-    """Seconds, beside what everything takes."""
+    message: str
+    extra_time: float
+    """Seconds that this stall may last, on top of the allowance that all stalls get."""
 
 
-class Overdue:
-    """Remembers since when who is stuck."""
+class LivenessChecker(BaseChecker):
+    """Tracks how long each stall has lasted."""
 
-    def __init__(self, watch: Watch) -> None:
-        self.watch = watch
-        self._since: dict[str, float] = {}
+    def __init__(self, cluster: Cluster, history: History) -> None:
+        super().__init__(cluster, history)
+        self._first_seen: dict[str, float] = {}
 
-    def tick(self) -> None:
-        """Every half second: is anybody forgotten?"""
-        watch, world = self.watch, self.watch.world
-        for calls in watch.open.values():
+    def check_periodically(self) -> None:
+        """Schedule a check for every `CHECK_INTERVAL` of the rest of the run."""
+        self.cluster.after(CHECK_INTERVAL, self._check)
+
+    def _check(self) -> None:
+        cluster = self.cluster
+        for calls in self.history.open_begins.values():
             for call in calls:
-                if not call.machine.asleep:
-                    watch.on_time(call)
-        stuck = dict(self._all())
-        self._since = {key: self._since.get(key, world.now) for key in stuck}
-        slack = 1.0 + 0.5 + (3.0 if world.profile.lossy else 0.0)
-        for key, (invariant, why, most) in stuck.items():
-            if world.now - max(self._since[key], world.disturbed) > slack + most:
-                watch.fail(invariant, f"{key}: {why}")
+                if not call.machine.suspended:
+                    self.check_time_limit(call)
+        stalls = dict(self._find_stalls())
+        self._first_seen = {key: self._first_seen.get(key, cluster.now) for key in stalls}
+        allowance = 1.0 + CHECK_INTERVAL + (3.0 if cluster.profile.lossy else 0.0)
+        for key, stall in stalls.items():
+            since = max(self._first_seen[key], cluster.disturbed_until)
+            if cluster.now - since > allowance + stall.extra_time:
+                self.fail(stall.invariant, f"{key}: {stall.message}")
+        self.check_periodically()
 
-    def _all(self) -> Iterator[tuple[str, _Stuck]]:
-        world = self.watch.world
-        for vm, state in self.watch.states.items():
-            would = self.watch.commits.alive_only(vm)
-            if found := self._unknown(state):
-                yield f"{vm} orphan", found
-            for ticket_id, session in state.told.items():
-                if world.server.alive(session) and self.watch.homes[session].up:
-                    why = f"nobody has told it that it was evicted, {vm}: {state}"
-                    yield f"{ticket_id} told", _Stuck("force told", why, world.ttl)
-            for ticket in state.owned():
-                if found := self._forgotten(vm, ticket, state, would):
-                    yield ticket["id"], found
-        for leases in self.watch.held.values():
+    def _find_stalls(self) -> Iterator[tuple[str, _Stall]]:
+        """Yield each current stall with a key that identifies it from one check to the next."""
+        for vm, record in self.history.records.items():
+            cleaned = self.record_without_expired(vm)
+            if stall := self._unwanted_orphan(record):
+                yield f"{vm} orphan", stall
+            for ticket_id, session in record.eviction_notices.items():
+                if self.alive(session) and self.cluster.session_hosts[session].up:
+                    message = f"the waiter has not read its eviction notice, {vm}: {record}"
+                    yield (
+                        f"{ticket_id} notice",
+                        _Stall("eviction notice", message, self.cluster.ttl),
+                    )
+            for ticket in record.owned_tickets():
+                if stall := self._stalled_ticket(vm, ticket, record, cleaned):
+                    yield ticket["id"], stall
+        for leases in self.history.open_leases.values():
             for lease in leases:
-                if lease.believed():
-                    yield from self._untold(lease)
+                if lease.in_use():
+                    yield from self._stalled_updates(lease)
 
-    def _unknown(self, state: Plain) -> _Stuck | None:
-        """An orphan whose owner never knew of it, or had ended it, and is there to take it out."""
-        running = state.running
-        if running is None or state.left != "orphaned":
-            return None
-        call = self.watch.calls[running["api"]]
-        if call.open or not call.machine.up or call.wish.adopts:
-            return None
-        if call.lease is not None and not call.ended:
-            return None
-        return _Stuck("owner loss", f"nobody knows of this orphan: {state}", self.watch.world.ttl)
+    def _unwanted_orphan(self, record: ModelRecord) -> _Stall | None:
+        """Find an orphan that its running controller must remove.
 
-    def _forgotten(self, vm: str, ticket: PlainTicket, state: Plain, would: Plain) -> _Stuck | None:
-        world, call = self.watch.world, self.watch.calls[ticket["api"]]
-        nobodys = _Stuck("in time", f"nobody has it any more, {vm}: {state}", world.ttl)
-        most = world.ttl if world.profile.deaf or world.profile.slow else 0.0
-        if not world.server.alive(ticket["session"]):
+        The controller must do so if the begin call never returned the job or the user called end.
+        """
+        job = record.async_job
+        if job is None or record.owner_gone != "orphaned":
             return None
-        if not call.open and (call.lease is None or not call.lease.believed()):
-            return nobodys
-        mine = call.machine.state.session
-        if mine is None or mine.id != ticket["session"]:
-            return nobodys
-        seated = any(seat["id"] == ticket["id"] for seat in state.seats.values())
-        if seated and call.open and call.wait is not None:
-            return _Stuck("in time", f"it was let in and does not know, {vm}: {state}", most)
-        if not seated and any(seat["id"] == ticket["id"] for seat in would.seats.values()):
-            return _Stuck("in time", f"it waits for the dead, {vm}: {state}", most)
+        call = self.history.begin_of(job)
+        if call.in_progress or not call.machine.up or call.spec.adopts:
+            return None
+        if call.lease is not None and not call.end_called:
+            return None
+        return _Stall("owner loss", f"no user knows of this orphan: {record}", self.cluster.ttl)
+
+    def _stalled_ticket(
+        self, vm: str, ticket: ModelTicket, record: ModelRecord, cleaned: ModelRecord
+    ) -> _Stall | None:
+        """Find out whether a live session's ticket is abandoned or waits without a reason.
+
+        ``cleaned`` is ``record`` without the tickets of expired sessions.
+        """
+        if not self.alive(ticket["session"]):
+            return None
+        ttl, profile, call = self.cluster.ttl, self.cluster.profile, self.history.begin_of(ticket)
+        unused = not call.in_progress and (call.lease is None or not call.lease.in_use())
+        if unused or call.machine.session_id != ticket["session"]:
+            return _Stall("liveness", f"the ticket is abandoned, {vm}: {record}", ttl)
+        delay = ttl if profile.lost_events or profile.slow_events else 0.0
+        granted = record.is_granted(ticket["id"])
+        if granted and call.in_progress and call.wait is not None:
+            return _Stall("liveness", f"the waiter missed its grant, {vm}: {record}", delay)
+        if not granted and cleaned.is_granted(ticket["id"]):
+            return _Stall("liveness", f"only expired sessions block it, {vm}: {record}", delay)
         return None
 
-    def _untold(self, lease: Lease) -> Iterator[tuple[str, _Stuck]]:
-        """What a holder should have heard. Wake-ups that are lost in silence are made up for by
-        nothing: no store of ours loses them so.
+    def _stalled_updates(self, lease: Lease) -> Iterator[tuple[str, _Stall]]:
+        """Find evictions and abort requests that a holder has not seen, and unwritten progress.
+
+        Profiles that lose events are skipped. The protocol does not make up for a holder's event
+        that is lost silently, because no supported store loses events in that way.
         """
-        watch, world, machine = self.watch, self.watch.world, lease.call.machine
-        mine, vm = lease.held.ticket.id, lease.call.vm
-        taken = watch.force.taken.get(mine)
-        if world.profile.deaf:
+        ttl, profile, machine = self.cluster.ttl, self.cluster.profile, lease.call.machine
+        if profile.lost_events:
             return
-        late = world.ttl if world.profile.slow else 0.0
-        if taken is not None and (lease.held.is_async or machine.disturbed < taken):
-            yield f"{mine} taken", _Stuck("force told", f"{lease.call.name} was not told", late)
-        state = watch.states.get(vm) or Plain()
-        running = state.running
-        if running is None or running["id"] != mine or state.left:
+        ticket_id, vm, name = lease.held.ticket.id, lease.call.vm, lease.call.name
+        delay = ttl if profile.slow_events else 0.0
+        evicted_at = self.history.evicted_at.get(ticket_id)
+        if evicted_at is not None and (lease.held.is_async or machine.disturbed_until < evicted_at):
+            stall = _Stall("eviction notice", f"{name} has not seen its eviction", delay)
+            yield f"{ticket_id} evicted", stall
+        record = self.history.record(vm)
+        job = record.async_job
+        if job is None or job["id"] != ticket_id or record.owner_gone:
             return
-        if state.long["abort"] and lease.held.abort is None:
-            why = f"{lease.call.name} has not heard, {vm}: {state}"
-            yield f"{mine} to abort", _Stuck("abort heard", why, late)
-        said = lease.progress
-        if said is not None and (state.long["progress"] or {}).get("done") != said.done:
-            why = f"{lease.call.name} has come to {said}, {vm} has {state.long['progress']}"
-            yield f"{mine} {said}", _Stuck("phase kept", why, PROGRESS_INTERVAL + world.ttl)
+        if record.async_state["abort"] and lease.held.abort is None:
+            message = f"{name} has not seen the abort request, {vm}: {record}"
+            yield f"{ticket_id} abort", _Stall("abort delivery", message, delay)
+        progress = lease.progress
+        if progress is not None and record.progress_done != progress.done:
+            message = f"{name} set {progress}, but {vm} has {record.async_state['progress']}"
+            yield (
+                f"{ticket_id} {progress}",
+                _Stall("async job state", message, PROGRESS_INTERVAL + ttl),
+            )

@@ -1,0 +1,43 @@
+"""The state of a simulation run that the network, the checkers and the workload all read."""
+
+from __future__ import annotations
+
+from distjob.testing.engine.store import SimServer
+from distjob.testing.sim.machine import Machine
+from distjob.testing.sim.profiles import Profile
+from distjob.testing.sim.scheduler import Scheduler
+
+
+class Cluster(Scheduler):
+    """A store and its controllers in virtual time, with settings drawn from the seed."""
+
+    def __init__(self, seed: int, profile: Profile, *, full_trace: bool = False) -> None:
+        super().__init__(f"{profile.name} {seed}", full_trace=full_trace)
+        self.seed = seed
+        self.profile = profile
+        self.ttl = self.rng.choice((2.0, 4.0, 10.0))
+        """The session TTL in seconds."""
+        self.max_queued = self.rng.choice((0, 0, 2, 3, 5))
+        """The clients' limit on jobs per VM, or 0 for no limit."""
+        self.checks_leases = self.rng.random() < 0.6
+        """Whether holders check their lease before each write to the guarded resource."""
+        self.vms = [f"vm{number}" for number in range(self.rng.randint(1, 3))]
+        self.server = SimServer(lambda: self.now)
+        self.machines: list[Machine] = []
+        self.session_hosts: dict[str, Machine] = {}
+        """The machine that opened each session."""
+        self.disturbed_until = 0.0
+        """When the last outage, suspension or crash ends. Liveness is measured from this time."""
+        self.unclean = False
+        """True if a session may have ended while it still had tickets in the store."""
+        self.has_orphans = False
+        """True if async jobs without an owner remain after all clients have closed."""
+        self.resent_vms = set[str]()
+        """VMs for which a commit was sent twice. No backend does that, but a lower layer might."""
+
+    def disturb(self, seconds: float, *machines: Machine) -> None:
+        """Record that a fault affects ``machines`` and may delay jobs for the next ``seconds``."""
+        self.disturbed_until = max(self.disturbed_until, self.now + seconds)
+        for machine in machines:
+            machine.had_fault = True
+            machine.disturbed_until = max(machine.disturbed_until, self.now + seconds)
