@@ -1,7 +1,8 @@
-"""What of a setting may be shown: passwords in URLs and secret fields are blotted out.
+"""Hide secrets in settings before they are logged or displayed.
 
-A field is secret if its name says so, or if it is marked ``Annotated[str, Meta(extra={"secret":
-True})]``. Errs on the side of hiding. Knows nothing of files and backends.
+Passwords in URLs and the values of secret fields are replaced by ``***``. A field is secret if its
+name suggests it, or if it is declared as ``Annotated[str, Meta(extra={"secret": True})]``. When in
+doubt, these functions hide too much rather than too little.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from typing import Annotated, Any, get_origin
 import msgspec
 
 HIDDEN = "***"
-# Greedy, since a password that was not percent-encoded may hold any of ":/?#@ ".
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
+# The next two are greedy, because a password that is not percent-encoded may contain ":/?#@ ".
 _URL = re.compile(r"(\A[^:]*://[^:]*?:).*(@)", re.DOTALL)
 _USERINFO = re.compile(r"(\A[^:]*?:).*(@)", re.DOTALL)
 _QUERY = re.compile(r"([?&;][^=&;]*(?:pass|pwd|secret|token|key)[^=&;]*=)[^&#]*", re.IGNORECASE)
@@ -23,18 +24,21 @@ _PLAIN_KEY = re.compile(r"[A-Za-z0-9_.-]{1,40}")
 
 
 def redacted(text: str) -> str:
-    """``text`` without the password of a URL, or of anything like ``user:password@host``."""
-    form = _URL if _SCHEME.match(text) else _USERINFO
-    return _QUERY.sub(rf"\1{HIDDEN}", form.sub(rf"\1{HIDDEN}\2", text))
+    """Return ``text`` with the password hidden, if it is a URL or ``user:password@host``."""
+    pattern = _URL if _SCHEME.match(text) else _USERINFO
+    return _QUERY.sub(rf"\1{HIDDEN}", pattern.sub(rf"\1{HIDDEN}\2", text))
 
 
-def key_shown(key: str) -> str:
-    """A key of the file as an error may show it: `{url:redis://...}` makes a value the key."""
+def printable_key(key: str) -> str:
+    """Return ``key`` if it looks like a settings key, and otherwise only its length.
+
+    A missing space, as in ``{url:redis://...}``, makes YAML read a secret value as part of the key.
+    """
     return key if _PLAIN_KEY.fullmatch(key) else f"<key of {len(key)} characters>"
 
 
 def is_secret(field: msgspec.structs.FieldInfo) -> bool:
-    """Whether the values of a Struct's field are never to be shown."""
+    """Return whether the value of a Struct field must never be shown."""
     return bool(_SECRET_NAME.search(field.encode_name)) or any(
         bool((meta.extra or {}).get("secret"))
         for meta in (field.type.__metadata__ if get_origin(field.type) is Annotated else ())
@@ -42,18 +46,24 @@ def is_secret(field: msgspec.structs.FieldInfo) -> bool:
     )
 
 
-def shown(value: object, path: str, templates: Mapping[str, str], *, secret: bool = False) -> str:
-    """A repr of ``value``, found at key ``path``, that may be logged.
+def redacted_repr(
+    value: object, path: str, templates: Mapping[str, str], *, secret: bool = False
+) -> str:
+    """Return a repr of ``value`` that is safe to log.
 
-    ``templates`` holds, by key path, what stood in the file in place of a value that came from a
-    variable or a file.
+    Args:
+        value: A setting, or a Struct or container of settings.
+        path: The key path of ``value``.
+        templates: Maps a key path to the text to show instead of a value that came from a
+            variable or a file.
+        secret: Whether ``value`` belongs to a secret field.
     """
     if path in templates:
         return repr(redacted(templates[path]))
     if isinstance(value, msgspec.Struct):
         fields = (
             f"{field.name}="
-            + shown(
+            + redacted_repr(
                 getattr(value, field.name),
                 f"{path}.{field.encode_name}",
                 templates,
@@ -65,7 +75,7 @@ def shown(value: object, path: str, templates: Mapping[str, str], *, secret: boo
     if isinstance(value, Mapping):
         items = (
             f"{key!r}: "
-            + shown(
+            + redacted_repr(
                 item,
                 f"{path}.{key}",
                 templates,
@@ -76,15 +86,15 @@ def shown(value: object, path: str, templates: Mapping[str, str], *, secret: boo
         return f"{{{', '.join(items)}}}"
     if isinstance(value, list | tuple | set | frozenset):
         parts = [
-            shown(item, f"{path}[{index}]", templates, secret=secret)
+            redacted_repr(item, f"{path}[{index}]", templates, secret=secret)
             for index, item in enumerate(value)
         ]
         return f"[{', '.join(parts)}]"
     if secret and value not in (None, ""):
         return repr(HIDDEN)
-    return repr(redacted(value)) if isinstance(value, str) else _plain(value)
+    return repr(redacted(value)) if isinstance(value, str) else _scalar_repr(value)
 
 
-def _plain(value: Any) -> str:
-    plain = value is None or isinstance(value, bool | int | float)
-    return repr(value) if plain else f"<{type(value).__name__}>"
+def _scalar_repr(value: Any) -> str:
+    is_scalar = value is None or isinstance(value, bool | int | float)
+    return repr(value) if is_scalar else f"<{type(value).__name__}>"

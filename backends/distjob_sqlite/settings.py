@@ -24,7 +24,7 @@ class SqliteSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             extra={
                 "right": "a path of 1 to 4096 characters, none of them NUL",
                 "also": "file filename database db url",
-                "begins": "at the settings",
+                "relative_to": "settings file",
             },
             description="The file; made if missing, its directory is not. A relative path begins "
             "at the folder of the settings file. On a local disk: network file systems are "

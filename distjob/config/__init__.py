@@ -1,18 +1,10 @@
-"""Settings: from a YAML file, a mapping or nothing, to typed, checked, frozen values.
+"""Load and validate distjob's settings, and connect to the store that they name.
 
-    __init__.py   the settings all backends share; `load`, `open_backend`
-    source.py     Python values -> a tree that knows its lines; the look of an error
-    yamltree.py   a YAML file -> the same tree
-    kinds.py      what a type annotation allows, in words
-    build.py      the tree and a Struct type -> an object; ${VAR} and K_file; unknown keys
-    meant.py      what somebody most likely meant
-    backends.py   the entry points of ``distjob.backends``
-    paste.py      settings as YAML, without secrets (what may be shown: `distjob.redact`)
-    schema.py     JSON Schema of the file
-    promises.py   what each backend promises, as a table
+`load` reads a YAML file, a store URL or a mapping, and returns immutable `Settings`. Invalid
+settings raise `ConfigError` with the file, the line, the key path and the expected value. Errors
+never include the actual value, because it may be a secret.
 
-Every mistake is one ConfigError with file, line, key path and what would be right, and no error
-ever shows a value. Imports no client library and knows no backend by name but the default's.
+This package imports no client library. Backends are looked up by name, see `backends.py`.
 """
 
 from __future__ import annotations
@@ -29,11 +21,11 @@ import msgspec
 
 from distjob.backend.identity import Identity, Write
 from distjob.config import backends
-from distjob.config.build import FILE, Builder
-from distjob.config.hints import for_path, for_store, home_of
+from distjob.config.build import FILE_SUFFIX, Builder
+from distjob.config.hints import missing_file_hint, sqlite_file_hint, suggest_key_path
 from distjob.config.tree import Node, Source, read_python
 from distjob.errors import ConfigError
-from distjob.redact import shown
+from distjob.redact import redacted_repr
 from distjob.store import AsyncStore, Store
 from distjob.validation import MAX_TTL, MAX_WAIT, MIN_TTL, check_ttl, check_wait
 
@@ -51,26 +43,26 @@ __all__ = [
 log = logging.getLogger("distjob")
 _NAMESPACE = r"^[A-Za-z0-9._-]{1,64}\Z"
 _STORE_ID = r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\Z"
-_A_STORE_ID = "a UUID in lower case, as 'distjob init' prints it"
+_STORE_ID_FORMAT = "a UUID in lower case, as 'distjob init' prints it"
 _NO_IDENTITY = "backend {!r} does not keep an identity: remove this key"
 _URL = re.compile(r"[a-z][a-z0-9+.-]*://")
-_MAX_FILE = 1 << 20
+_MAX_FILE_BYTES = 1 << 20
 
 
 class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How jobs are asked for."""
+    """Defaults for job requests."""
 
     wait: Annotated[
         float,
-        msgspec.Meta(ge=0, le=MAX_WAIT, description="Seconds that a begin waits for its job."),
+        msgspec.Meta(ge=0, le=MAX_WAIT, description="Seconds that begin waits for a job."),
     ] = 30.0
     max_queued: Annotated[
         int,
         msgspec.Meta(
             ge=0,
             le=1_000_000,
-            description="Jobs held and waited for, of one VM, beyond which a begin is refused. "
-            "0: no limit.",
+            description="Maximum number of held and queued jobs per VM; further requests are "
+            "rejected. 0: no limit.",
         ),
     ] = 0
 
@@ -79,14 +71,15 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class SessionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How long a controller that went silent is believed to live."""
+    """Settings of the session that represents a controller in the store."""
 
     ttl: Annotated[
         float,
         msgspec.Meta(
             ge=MIN_TTL,
             le=MAX_TTL,
-            description="Seconds after which the jobs of a controller that died are free.",
+            description="Seconds after the last renewal at which a session expires and its jobs "
+            "are released.",
         ),
     ] = 10.0
 
@@ -95,25 +88,25 @@ class SessionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 
 class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The keys of the file that are no backend's section."""
+    """The settings that do not belong to a backend's section."""
 
     namespace: Annotated[
         str,
         msgspec.Meta(
             pattern=_NAMESPACE,
             extra={"right": "text of 1 to 64 characters of A-Z a-z 0-9 . _ -"},
-            description="1 to 64 of A-Z, a-z, 0-9, dot, underscore, hyphen. Controllers "
-            "of one namespace share jobs.",
+            description="1 to 64 characters of A-Z, a-z, 0-9, dot, underscore, hyphen. "
+            "Controllers in the same namespace share jobs.",
         ),
     ] = "default"
     store_id: Annotated[
         str,
         msgspec.Meta(
             pattern=_STORE_ID,
-            extra={"right": f"text: {_A_STORE_ID}"},
+            extra={"right": f"text: {_STORE_ID_FORMAT}"},
             description="The identity that the namespace must have, as `distjob init` prints it. "
-            "Any other store is refused, and so is one that has lost its data. Left out: the "
-            "identity that a client finds when it connects.",
+            "Any other store is refused, and so is one that has lost its data. Default: the "
+            "identity that the client finds when it connects.",
         ),
     ] = msgspec.field(default_factory=str)  # a factory keeps "" out of the schema
     controller: Annotated[
@@ -121,8 +114,8 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         msgspec.Meta(
             pattern=r"^[^\x00-\x1f\x7f]{1,255}\Z",
             extra={"right": "text of 1 to 255 characters on one line"},
-            description="1 to 255 characters on one line, shown to people with the pid. "
-            "Left out: the host's name.",
+            description="The name of this controller, shown with its pid in status and errors. "
+            "1 to 255 characters on one line. Default: the host name.",
         ),
     ] = msgspec.field(default_factory=lambda: socket.gethostname() or "unknown")
     job: JobSettings = JobSettings()
@@ -130,32 +123,38 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     backend: Annotated[
         str,
         msgspec.Meta(
-            description="The store that is used: the name of its section. Left out: the only "
-            "section's, or sqlite where there is none."
+            description="The backend to use, which is also the name of its section. Default: the "
+            "backend of the only section, or sqlite if there is no section."
         ),
     ] = "sqlite"
 
 
-_SECTIONS: Mapping[str, type[msgspec.Struct]] = {"job": JobSettings, "session": SessionSettings}
+_COMMON_SECTIONS: Mapping[str, type[msgspec.Struct]] = {
+    "job": JobSettings,
+    "session": SessionSettings,
+}
 
 
 class Settings(Common, frozen=True, kw_only=True):
-    """What `load` returns. Immutable, to be shared freely; its repr shows no secret."""
+    """Validated settings, as returned by `load`.
+
+    Instances are immutable and can be shared between threads. Their repr hides secrets.
+    """
 
     section: Any = None
-    """The settings of the backend that is used, of the type that its `Backend` names."""
+    """The settings of the selected backend: an instance of its `Backend.settings` type."""
     templates: Mapping[str, str] = msgspec.field(default_factory=dict)
-    """By key path, what to show in place of values that came from a variable or a file."""
+    """Maps a key path to the text to display for a value that came from a variable or a file."""
 
     def __post_init__(self) -> None:
         if not re.match(_NAMESPACE, self.namespace):
             raise ConfigError("namespace: must be 1 to 64 characters of A-Z a-z 0-9 . _ -")
         if self.store_id != "" and not re.match(_STORE_ID, str(self.store_id)):
-            raise ConfigError(f"store_id: must be {_A_STORE_ID}")
+            raise ConfigError(f"store_id: must be {_STORE_ID_FORMAT}")
 
     def __rich_repr__(self) -> list[tuple[str, Any]]:
-        """The fields, with secrets blotted out, for rich as well as for `repr`."""
-        section = _Verbatim(shown(self.section, self.backend, self.templates))
+        """Return the fields with secrets hidden. Used by rich and by `__repr__`."""
+        section = _Verbatim(redacted_repr(self.section, self.backend, self.templates))
         names = Common.__struct_fields__
         return [*((name, getattr(self, name)) for name in names), ("section", section)]
 
@@ -165,60 +164,84 @@ class Settings(Common, frozen=True, kw_only=True):
 
 
 class _Verbatim(str):
-    """A text that is its own repr."""
+    """A string whose repr has no quotes."""
 
     __slots__ = ()
     __repr__ = str.__str__
 
 
-def sets(source: str | os.PathLike[str], key: str) -> bool:
-    """Return whether ``source`` sets the top-level ``key`` itself. Raises ConfigError."""
+def has_key(source: str | os.PathLike[str], key: str) -> bool:
+    """Return whether the settings file sets the top-level ``key``, directly or as ``key_file``.
+
+    Raises:
+        ConfigError: The file cannot be read or parsed.
+    """
     _, root = _read(source)
-    return isinstance(root.value, dict) and not root.value.keys().isdisjoint((key, key + FILE))
+    return isinstance(root.value, dict) and not root.value.keys().isdisjoint(
+        (key, key + FILE_SUFFIX)
+    )
 
 
 def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = None) -> Settings:
-    """Read and check settings; nothing is connected to.
+    """Read and validate settings, without connecting to the store. Thread-safe.
 
-    ``source``: the path of a YAML file; a URL of the store, such as ``redis://localhost:6379/0``,
-    which leaves all else as it is by default; a mapping of the same shape as the file (from code,
-    ``${VAR}`` and ``K_file`` have their meaning there, too); None for the file that the environment
-    variable DISTJOB_CONFIG names, else the defaults; or Settings, which are returned as they are.
-    Relative paths in ``K_file``, and that of a store's file, are taken from the file's folder, in a
-    mapping from the current one.
+    A value can contain ``${VAR}``, which is replaced by that environment variable. A text key ``K``
+    can be written as ``K_file``, with the path of a file that contains the value. Both also work in
+    a mapping. Relative paths in ``K_file`` and ``sqlite.path`` start at the directory of the
+    settings file, or at the current directory for a mapping.
 
-    Raises ConfigError, once, for the first mistake: it names file, line, key path and what would
-    be right, and never shows a value. Thread-safe.
+    Args:
+        source: One of the following.
+
+            - The path of a YAML file.
+            - A store URL, such as ``redis://localhost:6379/0``. Other settings keep their defaults.
+            - A mapping with the same structure as the file.
+            - `Settings`, which are returned unchanged.
+            - None: the file named by ``DISTJOB_CONFIG`` if that is set, otherwise the defaults.
+
+    Returns:
+        The validated settings.
+
+    Raises:
+        ConfigError: The settings are invalid. The message describes the first problem, with file,
+            line, key path and the expected value. It never includes the actual value.
     """
     if isinstance(source, Settings):
         return source
-    where, root = _read(source)
-    builder = Builder(where)
-    root = builder.expanded(root)
+    origin, root = _read(source)
+    builder = Builder(origin)
+    root = builder.expand_variables(root)
     if root.value is None:
         root = Node({})
     if not isinstance(root.value, dict):
-        right = f"must be a mapping of settings, such as 'namespace: prod'{root.hint}"
-        raise where.fail("", root.line, right)
-    known = backends.installed()
-    rest = {
+        message = f"must be a mapping of settings, such as 'namespace: prod'{root.hint}"
+        raise origin.error("", root.line, message)
+    installed = backends.installed()
+    common_nodes = {
         name: node
         for name, node in root.value.items()
-        if name in Common.__struct_fields__ or name not in known
+        if name in Common.__struct_fields__ or name not in installed
     }
-    sections = {name: node for name, node in root.value.items() if name not in rest}
-    for key, node in rest.items():
+    sections = {name: node for name, node in root.value.items() if name not in common_nodes}
+    for key, node in common_nodes.items():
         if key not in Common.__struct_fields__:
-            home = home_of(key, root.value, known, _SECTIONS, Common.__struct_defaults__[-1])
-            if home:
-                raise where.fail(key, node.line, f"unknown key; did you mean {home}?")
-    common: Common = builder.struct(Node(rest, root.line), Common, "", more=known)
-    if sections and not rest.keys() & {"backend", f"backend{FILE}"}:
-        common = msgspec.structs.replace(common, backend=_only(sections, root, where))
-    if common.backend not in known:
-        line = next((rest[key].line for key in ("backend", "backend_file") if key in rest), 0)
-        said = "" if "backend" in builder.templates else common.backend
-        raise where.fail("backend", line, backends.unknown(said, known))
+            key_path = suggest_key_path(
+                key, root.value, installed, _COMMON_SECTIONS, Common.__struct_defaults__[-1]
+            )
+            if key_path:
+                raise origin.error(key, node.line, f"unknown key; did you mean {key_path}?")
+    common: Common = builder.build_struct(
+        Node(common_nodes, root.line), Common, "", extra_keys=installed
+    )
+    if sections and not common_nodes.keys() & {"backend", f"backend{FILE_SUFFIX}"}:
+        common = msgspec.structs.replace(common, backend=_infer_backend(sections, root, origin))
+    if common.backend not in installed:
+        line = next(
+            (common_nodes[key].line for key in ("backend", "backend_file") if key in common_nodes),
+            0,
+        )
+        name = "" if "backend" in builder.templates else common.backend  # may be a secret
+        raise origin.error("backend", line, backends.unknown_backend_message(name, installed))
     built = {
         name: builder.build(node, backends.find(name).settings, name)
         for name, node in sections.items()
@@ -228,12 +251,14 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
         built[common.backend] = builder.build(Node({}, root.line), settings, common.backend)
     section = built[common.backend]
     if common.store_id and not backends.find(common.backend).identifies:
-        raise where.fail("store_id", root.line_of("store_id"), _NO_IDENTITY.format(common.backend))
+        raise origin.error(
+            "store_id", root.line_of("store_id"), _NO_IDENTITY.format(common.backend)
+        )
     common, section = _fit_to_ttl(common, section, sections.get(common.backend))
-    if found := backends.mistake(common.backend, section, common.session.ttl):
-        path, right = found
+    if problem := backends.check_against_ttl(common.backend, section, common.session.ttl):
+        path, message = problem
         line = root.line_of(path) or root.line_of("session.ttl") or root.line_of(common.backend)
-        raise where.fail(path, line, builder.without_secrets(right))
+        raise origin.error(path, line, builder.without_secrets(message))
     return Settings(
         **{name: getattr(common, name) for name in Common.__struct_fields__},
         section=section,
@@ -249,26 +274,37 @@ def _fit_to_ttl(common: Common, section: Any, node: Node | None) -> tuple[Common
         ttl = raise_ttl(common.backend, common.session.ttl, shortest)
         common = msgspec.structs.replace(common, session=SessionSettings(ttl=ttl))
     keys = node.value if node is not None and isinstance(node.value, dict) else {}
-    if "timeout" not in keys and f"timeout{FILE}" not in keys:
+    if "timeout" not in keys and f"timeout{FILE_SUFFIX}" not in keys:
         section = backends.limit_default_timeout(common.backend, section, common.session.ttl)
     return common, section
 
 
-def _only(sections: Mapping[str, Node], root: Node, where: Source) -> str:
-    """The store that is meant where none is named: that of the only section.
+def _infer_backend(sections: Mapping[str, Node], root: Node, origin: Source) -> str:
+    """Return the backend to use if ``backend`` is not set: the one of the only section.
 
-    A lock in a file of this host would else be taken for one in the server that was described.
+    Falling back to SQLite would silently lock in a local file, although the settings describe a
+    server.
     """
     name, *others = sections
     if others:
         line = next(iter(sections.values())).line or root.line
-        said = f"say which is used: there are sections of {', '.join(sections)}"
-        raise where.fail("backend", line, said)
+        message = f"is required, because there are several sections: {', '.join(sections)}"
+        raise origin.error("backend", line, message)
     return name
 
 
 def shards_of(settings: Settings) -> int:
-    """How many stores the VMs are spread over: see `distjob.rules.shards`."""
+    """Return the number of shards that the VMs are distributed over.
+
+    Args:
+        settings: The result of `load`.
+
+    Returns:
+        The number of shards; 1 for a store that is not sharded.
+
+    Raises:
+        ConfigError: The backend is not installed or cannot be imported.
+    """
     return backends.shards(settings.backend, _section(settings))
 
 
@@ -281,75 +317,109 @@ def identities_of(settings: Settings, write: Write = "never") -> list[Identity]:
 
 
 def open_backend(settings: Settings, shard: int = 0, identity: Identity | None = None) -> Store:
-    """Connect to the store that ``settings`` name, or to one of its shards; the caller closes it.
+    """Open a blocking connection to the configured store, or to one of its shards.
 
-    ``identity`` makes all shards of one client expect the same namespace; by default only
-    ``store_id`` is expected.
+    Most programs call `distjob.connect` instead, which returns a client.
 
-    Raises ConfigError for a backend that is unknown, whose client library is missing (it says
-    what to install) or whose server can't be used; BackendUnavailable if it can't be reached.
+    Args:
+        settings: The result of `load`.
+        shard: The index of the shard, from 0 to ``shards_of(settings) - 1``.
+        identity: The namespace identity to expect. A sharded client passes it so that all its
+            shards expect the same one. By default only ``store_id`` is checked.
+
+    Returns:
+        The open store. The caller must close it.
+
+    Raises:
+        ConfigError: The backend is unknown, its client library is not installed, or the server
+            cannot be used with these settings.
+        BackendUnavailable: The server cannot be reached.
     """
-    where = settings.backend, _section(settings), settings.namespace
+    section, ttl = _section(settings), settings.session.ttl
     identity = identity or identities_of(settings)[0]
-    return backends.connect(*where, settings.session.ttl, shard, identity=identity)
+    return backends.connect(
+        settings.backend, section, settings.namespace, ttl, shard, identity=identity
+    )
 
 
 async def open_backend_async(
     settings: Settings, shard: int = 0, identity: Identity | None = None
 ) -> AsyncStore:
-    """As `open_backend`, on asyncio: the store belongs to the event loop that runs."""
-    where = settings.backend, _section(settings), settings.namespace
+    """Open an asyncio connection to the configured store, or to one of its shards.
+
+    Args:
+        settings: The result of `load`.
+        shard: The index of the shard, from 0 to ``shards_of(settings) - 1``.
+        identity: The namespace identity to expect, as for `open_backend`.
+
+    Returns:
+        The open store, bound to the running event loop. The caller must close it.
+
+    Raises:
+        ConfigError: The backend is unknown, its client library is not installed, or the server
+            cannot be used with these settings.
+        BackendUnavailable: The server cannot be reached.
+    """
+    section, ttl = _section(settings), settings.session.ttl
     identity = identity or identities_of(settings)[0]
-    return await backends.connect_async(*where, settings.session.ttl, shard, identity=identity)
+    return await backends.connect_async(
+        settings.backend, section, settings.namespace, ttl, shard, identity=identity
+    )
 
 
 def _section(settings: Settings) -> Any:
+    """Return the backend's section, or its defaults if ``settings`` was built without one."""
     if settings.section is None:
         return load({"backend": settings.backend}).section
     return settings.section
 
 
 def json_schema() -> dict[str, Any]:
-    """JSON Schema (2020-12) of the whole file, with the sections of all installed backends."""
+    """Return the JSON Schema (2020-12) of the settings file, for all installed backends."""
     from distjob.config.schema import file_schema
 
     return file_schema(Common)
 
 
 def _read(source: object) -> tuple[Source, Node]:
-    if source is None and (named := os.environ.get("DISTJOB_CONFIG")):
-        source = Path(named)  # as the command does: they would have two stores else
+    """Parse any ``source`` that `load` accepts. Return its origin, for errors, and its tree."""
+    if source is None and (env_path := os.environ.get("DISTJOB_CONFIG")):
+        source = Path(
+            env_path
+        )  # The command reads this variable too. Both must use the same store.
     if source is None or isinstance(source, Mapping):
-        where = Source("settings", Path())
-        return where, read_python({} if source is None else source, where)
+        origin = Source("settings", Path())
+        return origin, read_python({} if source is None else source, origin)
     if isinstance(source, str) and _URL.match(source):
-        where = Source("the URL of the store", Path())
-        return where, read_python(backends.of_url(source), where)
+        origin = Source("store URL", Path())
+        return origin, read_python(backends.url_to_mapping(source), origin)
     if not isinstance(source, str | os.PathLike) or isinstance(fspath := os.fspath(source), bytes):
         raise ConfigError(
-            "settings are the path of a YAML file, a URL, a mapping or None, not"
-            f" {type(source).__name__}"
+            "settings must be the path of a YAML file, a URL, a mapping or None,"
+            f" got {type(source).__name__}"
         )
     path = Path(fspath)
-    where = Source(fspath, path.parent)
+    origin = Source(fspath, path.parent)
     try:
         with path.open("rb") as file:
-            data = file.read(_MAX_FILE + 1)
+            data = file.read(_MAX_FILE_BYTES + 1)
     except (OSError, ValueError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not a path"
-        raise where.fail("", 0, f"can't be read: {reason}{for_path(fspath)}") from None
+        reason = error.strerror if isinstance(error, OSError) else "not a valid path"
+        raise origin.error("", 0, f"cannot be read: {reason}{missing_file_hint(fspath)}") from None
     if data.startswith(b"SQLite format 3\0"):
-        raise where.fail("", 0, f"is an SQLite store, not a settings file; {for_store(path)}")
-    if len(data) > _MAX_FILE:
-        raise where.fail("", 0, f"is larger than {_MAX_FILE} bytes: not a settings file")
+        raise origin.error(
+            "", 0, f"is an SQLite store, not a settings file; {sqlite_file_hint(path)}"
+        )
+    if len(data) > _MAX_FILE_BYTES:
+        raise origin.error("", 0, f"is larger than {_MAX_FILE_BYTES} bytes; is it a settings file?")
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise where.fail("", line, "is not UTF-8; save it as UTF-8") from None
-    from distjob.config.yaml_reader import read_yaml  # a mapping needs no YAML
+        raise origin.error("", line, "is not UTF-8; save it as UTF-8") from None
+    from distjob.config.yaml_reader import read_yaml  # imported late: only files need PyYAML
 
-    root = read_yaml(text, where)
+    root = read_yaml(text, origin)
     if not root.value:
-        log.warning("%s is empty: all settings are the defaults", where.name)
-    return where, root
+        log.warning("%s is empty: all settings are the defaults", origin.name)
+    return origin, root

@@ -1,7 +1,7 @@
-"""Which backends are installed, and how one is opened.
+"""Find installed backends and connect to their stores.
 
-Knows no backend by name: NAME is the package ``distjob_NAME``, or an entry point of
-``distjob.backends``. A backend is imported only when its section or its store is needed.
+The backend called NAME is the package ``distjob_NAME``, or an entry point in the group
+``distjob.backends``. A backend is imported only when its settings or its store are needed.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from distjob.validation import suggestion
 GROUP = "distjob.backends"
 
 
-class Point(Protocol):
-    """Where a backend is: an `importlib.metadata.EntryPoint`, or as good as one."""
+class EntryPoint(Protocol):
+    """The part of `importlib.metadata.EntryPoint` that is needed to load a backend."""
 
     @property
     def name(self) -> str: ...
@@ -40,15 +40,15 @@ class Point(Protocol):
 
 
 @cache
-def entry_points() -> Iterable[Point]:
-    """The backends that are installed. Kept, as each look reads a file of every package."""
-    from importlib import metadata  # with email and zipfile
+def entry_points() -> Iterable[EntryPoint]:
+    """Return the entry points of all backends. Cached, because the scan reads every package."""
+    from importlib import metadata  # imported late: it pulls in email and zipfile
 
     return metadata.entry_points(group=GROUP)
 
 
-class _Package:
-    """The backend ``name``, if it is a package of its own."""
+class _PackageEntryPoint:
+    """An entry point for the package ``distjob_<name>``, created without reading any metadata."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -59,84 +59,100 @@ class _Package:
         return import_module(self.module).backend
 
 
-class _Installed(Mapping[str, Point]):
-    """One that is looked up is found without the entry points, if it can be.
+class _InstalledBackends(Mapping[str, EntryPoint]):
+    """The installed backends by name.
 
-    To read these takes a quarter of all the time that a command needs.
+    A lookup tries the package ``distjob_<name>`` first, because scanning the entry points takes a
+    quarter of the run time of a command.
     """
 
-    def __getitem__(self, name: str) -> Point:
+    def __getitem__(self, name: str) -> EntryPoint:
         if name.isidentifier() and find_spec(f"distjob_{name}") is not None:
-            return _Package(name)
-        return self._named()[name]
+            return _PackageEntryPoint(name)
+        return self._by_name()[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._named())
+        return iter(self._by_name())
 
     def __len__(self) -> int:
-        return len(self._named())
+        return len(self._by_name())
 
-    def _named(self) -> Mapping[str, Point]:
-        found: dict[str, Point] = {}
-        for point in entry_points():
-            other = found.setdefault(point.name, point)
-            if other.value != point.value:
+    def _by_name(self) -> Mapping[str, EntryPoint]:
+        by_name: dict[str, EntryPoint] = {}
+        for entry_point in entry_points():
+            other = by_name.setdefault(entry_point.name, entry_point)
+            if other.value != entry_point.value:
                 raise ConfigError(
-                    f"two backends are named {point.name!r}: {other.value} and {point.value};"
-                    " uninstall one of them"
+                    f"two backends are named {entry_point.name!r}: {other.value} and"
+                    f" {entry_point.value}; uninstall one of them"
                 )
-        return found
+        return by_name
 
 
-def installed() -> Mapping[str, Point]:
-    """The installed backends by name. Raises ConfigError if two packages claim one name."""
-    return _Installed()
+def installed() -> Mapping[str, EntryPoint]:
+    """Return the installed backends by name.
+
+    Using the mapping raises `ConfigError` if two packages register the same name.
+    """
+    return _InstalledBackends()
 
 
 def find(name: str) -> Backend:
-    """The backend called ``name``, imported. Raises ConfigError if there is none that works."""
+    """Import and return the backend called ``name``.
+
+    Raises:
+        ConfigError: The backend is not installed, cannot be imported, or is not a `Backend`.
+    """
     known = installed()
     if name not in known:
-        raise ConfigError(f"backend: {unknown(name, known)}")
-    point = known[name]
+        raise ConfigError(f"backend: {unknown_backend_message(name, known)}")
+    entry_point = known[name]
     try:
-        backend = point.load()
+        backend = entry_point.load()
     except (ImportError, AttributeError) as error:
-        raise ConfigError(f"backend {name!r} ({point.value}) can't be loaded: {error}") from error
+        raise ConfigError(
+            f"backend {name!r} ({entry_point.value}) cannot be loaded: {error}"
+        ) from error
     if not isinstance(backend, Backend):
         raise ConfigError(
-            f"backend {name!r} ({point.value}) is a {type(backend).__name__},"
+            f"backend {name!r} ({entry_point.value}) is a {type(backend).__name__},"
             " not a distjob.store.Backend"
         )
     return backend
 
 
-def of_url(url: str) -> Mapping[str, Any]:
-    """The settings that a URL stands for. Raises ConfigError, which does not show the URL."""
+def url_to_mapping(url: str) -> Mapping[str, Any]:
+    """Convert a store URL to the equivalent settings mapping.
+
+    Raises:
+        ConfigError: The URL is invalid. The message omits it, because it may contain a password.
+    """
     scheme = url.partition(":")[0]
     schemes: list[str] = []
-    for name in _likely(scheme):
+    for name in _candidates(scheme):
         try:
-            made = find(name).urls
+            parsers = find(name).urls
         except ConfigError:
             if name == scheme:
                 raise
-            continue  # it can't be loaded: `load` says so to who uses it
-        schemes += made
-        if scheme in made:
+            continue  # A broken backend is reported only when it is selected.
+        schemes += parsers
+        if scheme in parsers:
             try:
-                return {"backend": name, name: made[scheme](url)}
+                return {"backend": name, name: parsers[scheme](url)}
             except Mistake as error:
-                raise ConfigError(f"the URL of the store {error.right}") from None
-    listed = ", ".join(f"{one}://" for one in sorted(schemes))
+                raise ConfigError(f"store URL: {error.right}") from None
+    listed = ", ".join(f"{item}://" for item in sorted(schemes))
     raise ConfigError(
-        f"no store has URLs that begin with {scheme}://{suggestion(scheme, schemes)}"
-        f" (known: {listed})"
+        f"unknown store URL scheme {scheme}://{suggestion(scheme, schemes)} (known: {listed})"
     )
 
 
-def _likely(scheme: str) -> Iterator[str]:
-    """All backends; the one of that name is the first, and mostly the last that is needed."""
+def _candidates(scheme: str) -> Iterator[str]:
+    """Yield the names of all backends, starting with the one named ``scheme``.
+
+    That one usually handles the URL, so the others need not be imported.
+    """
     known = installed()
     if scheme in known:
         yield scheme
@@ -145,7 +161,9 @@ def _likely(scheme: str) -> Iterator[str]:
 
 def shortest_ttl(name: str) -> float:
     """Return the shortest session TTL, in seconds, that the backend ``name`` supports."""
-    return min((promise.shortest_ttl for promise in find(name).promises.values()), default=0.0)
+    return min(
+        (guarantees.shortest_ttl for guarantees in find(name).promises.values()), default=0.0
+    )
 
 
 def limit_default_timeout(name: str, section: Any, ttl: float) -> Any:
@@ -155,23 +173,26 @@ def limit_default_timeout(name: str, section: Any, ttl: float) -> Any:
     return section
 
 
-def mistake(name: str, section: Any, ttl: float) -> tuple[str, str] | None:
-    """The key path of what does not go with that ``ttl``, and what would be right."""
+def check_against_ttl(name: str, section: Any, ttl: float) -> tuple[str, str] | None:
+    """Check a backend's ``section`` against the session TTL.
+
+    Returns:
+        The key path and the message of the first problem, or None if there is none.
+    """
     backend = find(name)
     shortest = shortest_ttl(name)
     if ttl < shortest:
-        right = f"must be at least {shortest:g}: {name} has no shorter sessions"
-        return "session.ttl", right
+        return "session.ttl", f"must be at least {shortest:g}, the minimum for {name}"
     try:
         if backend.check is not None:
             backend.check(section, ttl)
-    except Mistake as found:
-        return f"{name}.{found.key}", found.right
+    except Mistake as error:
+        return f"{name}.{error.key}", error.right
     return None
 
 
 def shards(name: str, section: Any) -> int:
-    """How many stores the VMs are spread over, by these settings."""
+    """Return the number of shards that the backend ``name`` uses with the settings ``section``."""
     return find(name).shards(section)
 
 
@@ -184,16 +205,21 @@ def connect(
     *,
     identity: Identity | None = None,
 ) -> Store:
-    """Open the store of the backend called ``name``. Raises ConfigError, BackendUnavailable."""
-    backend, identity = _checked(name, section, ttl), identity or Identity(namespace, ttl)
-    more = {"identity": identity} if backend.identifies else {}
-    with _extra(name, backend):
+    """Open a blocking connection to one shard of the backend ``name``.
+
+    Raises:
+        ConfigError: The settings are invalid, or the client library is not installed.
+        BackendUnavailable: The store cannot be reached.
+    """
+    backend, identity = _find_and_check(name, section, ttl), identity or Identity(namespace, ttl)
+    kwargs = {"identity": identity} if backend.identifies else {}
+    with _explain_missing_library(name, backend):
         if backend.connect is not None:
             from distjob._compat.backend import complete_store
 
             return complete_store(backend.connect(section, namespace, ttl))
         world = Threads()
-        source = backend.source(section, namespace, ttl, world, shard, **more)
+        source = backend.source(section, namespace, ttl, world, shard, **kwargs)
         return Blocking(now(opened(source, world, ttl, identity)))
 
 
@@ -206,18 +232,18 @@ async def connect_async(
     *,
     identity: Identity | None = None,
 ) -> AsyncStore:
-    """As `connect`, for the event loop that runs."""
-    backend, identity = _checked(name, section, ttl), identity or Identity(namespace, ttl)
-    more = {"identity": identity} if backend.identifies else {}
-    with _extra(name, backend):
+    """Open a connection like `connect`, but for the running event loop."""
+    backend, identity = _find_and_check(name, section, ttl), identity or Identity(namespace, ttl)
+    kwargs = {"identity": identity} if backend.identifies else {}
+    with _explain_missing_library(name, backend):
         if backend.connect is not None:
             from distjob._compat import backend as deprecated
 
             return await deprecated.connect_async(name, backend, section, namespace, ttl)
-        from distjob.backend.tasks import Tasks  # a blocking program needs no asyncio
+        from distjob.backend.tasks import Tasks  # imported late: blocking programs skip asyncio
 
         world = Tasks()
-        source = backend.source(section, namespace, ttl, world, shard, **more)
+        source = backend.source(section, namespace, ttl, world, shard, **kwargs)
         return await opened(source, world, ttl, identity)
 
 
@@ -239,33 +265,34 @@ def records_to_migrate(name: str, section: Any, namespace: str) -> int | None:
         return pending.records
 
     try:
-        with _extra(name, backend):
+        with _explain_missing_library(name, backend):
             return now(told(count(), connecting=True))
     finally:
         world.close()
 
 
-def _checked(name: str, section: Any, ttl: float) -> Backend:
+def _find_and_check(name: str, section: Any, ttl: float) -> Backend:
+    """Return the backend ``name``. Raise `ConfigError` unless ``section`` is valid for it."""
     backend = find(name)
     if not isinstance(section, backend.settings):
         raise ConfigError(
-            f"{name}: must be {backend.settings.__name__}, is {type(section).__name__};"
+            f"{name}: must be {backend.settings.__name__}, got {type(section).__name__};"
             " use distjob.config.load"
         )
-    if found := mistake(name, section, ttl):
-        raise ConfigError(": ".join(found))
+    if problem := check_against_ttl(name, section, ttl):
+        raise ConfigError(": ".join(problem))
     return backend
 
 
 @contextmanager
-def _extra(name: str, backend: Backend) -> Iterator[None]:
-    """Say what to install if the client library is not there."""
+def _explain_missing_library(name: str, backend: Backend) -> Iterator[None]:
+    """Turn a missing client library into a `ConfigError` that says what to install."""
     try:
         yield
     except ModuleNotFoundError as error:
-        own = installed()[name].module.partition(".")[0]
+        backend_package = installed()[name].module.partition(".")[0]
         missing = (error.name or "").partition(".")[0]
-        if not backend.extra or missing in ("", own, "distjob"):
+        if not backend.extra or missing in ("", backend_package, "distjob"):
             raise
         raise ConfigError(
             f"backend {name!r} needs the package {missing!r}, which is not installed:"
@@ -273,7 +300,10 @@ def _extra(name: str, backend: Backend) -> Iterator[None]:
         ) from error
 
 
-def unknown(name: str, known: Collection[str]) -> str:
-    """What to say about a backend that is not there; ``name`` only serves to find its like."""
+def unknown_backend_message(name: str, known: Collection[str]) -> str:
+    """Return the error message for a backend that is not installed.
+
+    ``name`` is used only to suggest a similar name. It is not shown, because it may be a secret.
+    """
     listed = ", ".join(sorted(known)) or "none"
     return f"no backend of this name is installed{suggestion(name, known)} (known: {listed})"

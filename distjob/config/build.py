@@ -1,8 +1,7 @@
-"""The tree of a settings file and a Struct type -> a checked object.
+"""Convert the parsed tree of a settings file to validated msgspec Structs.
 
-Decides how ``${VAR}`` and ``K_file`` are filled in, and says what would be right for a value that
-is not. The types come from the Structs alone. No error shows a value: what stands there may be a
-secret, or next to one.
+This module expands ``${VAR}``, reads ``K_file`` keys, and reports unknown keys and wrong types.
+Errors never include a value, because any value may be or contain a secret.
 """
 
 from __future__ import annotations
@@ -18,200 +17,234 @@ import msgspec
 
 from distjob.backend.sections import Mistake
 from distjob.config.field_types import (
-    also,
+    accepts_text,
+    alternative_names,
     describe,
-    is_place,
-    item_kind,
-    joined_by,
-    kind_of,
-    members,
-    struct_in,
-    takes_text,
-    wrong,
+    describe_value,
+    find_struct,
+    is_relative_to_settings,
+    item_type,
+    list_separator,
+    mismatch_message,
+    union_members,
 )
-from distjob.config.tree import Node, Source, child
+from distjob.config.tree import Node, Source, child_path
 from distjob.errors import ConfigError
 from distjob.redact import HIDDEN, is_secret, redacted
 from distjob.validation import suggestion
 
 log = logging.getLogger("distjob")
-FILE = "_file"
-_MAX_SECRET = 1 << 16
+FILE_SUFFIX = "_file"
+_MAX_SECRET_BYTES = 1 << 16
 _VARIABLE = re.compile(r"\$(\$)?\{([^}]*)(\})?")
-_BARE = re.compile(r"([^$]*://[^$]*:)?\$[A-Za-z_][A-Za-z0-9_]*(?(1)@.*)")
-"""``$NAME`` alone, or as the password of a URL."""
-_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_UNBRACED_VARIABLE = re.compile(r"([^$]*://[^$]*:)?\$[A-Za-z_][A-Za-z0-9_]*(?(1)@.*)")
+"""Matches ``$NAME`` without braces, as a whole value or as the password of a URL."""
+_VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _Fields = Mapping[str, msgspec.structs.FieldInfo]
 T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Builder:
-    """Builds the objects of one source; ``templates`` says afterwards what was filled in where."""
+    """Builds settings objects from the tree of one source.
+
+    Attributes:
+        templates: Maps the key path of each value that came from a variable or a file to the text
+            to display instead of it.
+    """
 
     def __init__(self, source: Source) -> None:
         self._source = source
         self._secrets: set[str] = set()
         self.templates: dict[str, str] = {}
 
-    def expanded(self, node: Node, path: str = "") -> Node:
-        """A copy of the tree with every ``${VAR}`` filled in. Raises ConfigError."""
+    def expand_variables(self, node: Node, path: str = "") -> Node:
+        """Return a copy of the tree with each ``${VAR}`` replaced by its value.
+
+        Raises:
+            ConfigError: A variable is malformed or not set.
+        """
         if isinstance(node.value, dict):
             items = node.value.items()
-            value: Any = {key: self.expanded(item, child(path, key)) for key, item in items}
+            value: Any = {
+                key: self.expand_variables(item, child_path(path, key)) for key, item in items
+            }
         elif isinstance(node.value, list):
-            value = [self.expanded(item, f"{path}[{i}]") for i, item in enumerate(node.value)]
+            value = [
+                self.expand_variables(item, f"{path}[{i}]") for i, item in enumerate(node.value)
+            ]
         elif isinstance(node.value, str) and "${" in node.value:
-            value = _VARIABLE.sub(lambda found: self._variable(found, node, path), node.value)
+            value = _VARIABLE.sub(lambda match: self._substitute(match, node, path), node.value)
             self.templates[path] = node.value
             self._secrets.add(value)
             return Node(value, node.line, node.hint, template=node.value)
         else:
-            if isinstance(node.value, str) and _BARE.fullmatch(node.value):
+            if isinstance(node.value, str) and _UNBRACED_VARIABLE.fullmatch(node.value):
                 log.warning(
-                    "%s: a variable is written ${NAME}; this is taken as it is",
-                    self._source.fail(path, node.line, ""),
+                    "%s: '$NAME' is not expanded; write ${NAME} for an environment variable",
+                    self._source.error(path, node.line, ""),
                 )
             return node
         return Node(value, node.line, node.hint)
 
-    def build(self, node: Node, kind: Any, path: str) -> Any:
-        """``node`` as a ``kind``, which is a Struct or what a Struct's field may be."""
-        value, allowed = node.value, members(kind)
-        if isinstance(value, list) and (by := joined_by(kind)):
+    def build(self, node: Node, annotation: Any, path: str) -> Any:
+        """Convert ``node``, found at key ``path``, to the type ``annotation``.
+
+        Raises:
+            ConfigError: The value does not match the type.
+        """
+        value, allowed = node.value, union_members(annotation)
+        if isinstance(value, list) and (separator := list_separator(annotation)):
             texts = [self.build(v, str, f"{path}[{i}]") for i, v in enumerate(value)]
-            return self._converted(node, by.join(texts), kind, path)
-        if (struct := struct_in(allowed)) and (
+            return self._convert(node, separator.join(texts), annotation, path)
+        if (struct := find_struct(allowed)) and (
             isinstance(value, dict) or (value is None and type(None) not in allowed)
         ):
-            return self.struct(node if value else Node({}, node.line), struct, path)
+            return self.build_struct(node if value else Node({}, node.line), struct, path)
         if isinstance(value, dict):
-            item = item_kind(allowed, dict, 0)
-            value = {key: self.build(v, item, child(path, key)) for key, v in value.items()}
+            item = item_type(allowed, dict, 0)
+            value = {key: self.build(v, item, child_path(path, key)) for key, v in value.items()}
         elif isinstance(value, list):
             value = [
-                self.build(v, item_kind(allowed, list, i), f"{path}[{i}]")
+                self.build(v, item_type(allowed, list, i), f"{path}[{i}]")
                 for i, v in enumerate(value)
             ]
-        return self._converted(node, value, kind, path)
+        return self._convert(node, value, annotation, path)
 
-    def struct(self, node: Node, struct: type[T], path: str, more: Collection[str] = ()) -> T:
-        """The mapping ``node`` as a ``struct``; ``more`` are keys to name among the known ones."""
+    def build_struct(
+        self, node: Node, struct: type[T], path: str, extra_keys: Collection[str] = ()
+    ) -> T:
+        """Convert the mapping ``node``, found at key ``path``, to an instance of ``struct``.
+
+        The error for an unknown key lists ``extra_keys`` along with the fields of ``struct``.
+        """
         fields = {field.encode_name: field for field in msgspec.structs.fields(struct)}
         nodes = {}
         for key, item in node.value.items():
-            name = _without_file(key, fields)
+            name = _field_name(key, fields)
             if name not in fields:
-                meant = (name for name, field in fields.items() if key in also(field.type))
-                self._unknown(key, next(meant, key), item, sorted({*fields, *more}), path)
+                candidates = (
+                    name for name, field in fields.items() if key in alternative_names(field.type)
+                )
+                self._raise_unknown_key(
+                    key, next(candidates, key), item, sorted({*fields, *extra_keys}), path
+                )
             if name in nodes:
-                both = f"both {name} and {name}{FILE} are given; remove one of them"
-                raise self._source.fail(child(path, name), item.line, both)
-            nodes[name] = item if name == key else self._from_file(key, name, item, path)
+                message = f"both {name} and {name}{FILE_SUFFIX} are given; remove one of them"
+                raise self._source.error(child_path(path, name), item.line, message)
+            nodes[name] = item if name == key else self._node_from_file(key, name, item, path)
         for name, field in fields.items():
             if field.required and name not in nodes:
-                right = f"is missing; it must be {describe(field.type)}"
-                raise self._source.fail(child(path, name), node.line, right)
+                message = f"is missing; it must be {describe(field.type)}"
+                raise self._source.error(child_path(path, name), node.line, message)
         values = {
-            fields[name].name: self._field(item, fields[name], child(path, name))
+            fields[name].name: self._build_field(item, fields[name], child_path(path, name))
             for name, item in nodes.items()
         }
         line = node.line
         try:
-            return self._placed(struct(**values))
+            return self._resolve_paths(struct(**values))
         except Mistake as error:
-            said = self.without_secrets(error.right)
+            message = self.without_secrets(error.right)
             line = nodes[error.key].line if error.key in nodes else line
-            path = child(path, error.key)
+            path = child_path(path, error.key)
         except (ValueError, TypeError, ConfigError) as error:
-            said = self._scrubbed(str(error))
-        raise self._source.fail(path, line, said)
+            message = self._scrub(str(error))
+        raise self._source.error(path, line, message)
 
-    def _placed(self, built: T) -> T:
-        """``built``, with paths that mean the same file to whoever reads the settings."""
+    def _resolve_paths(self, instance: T) -> T:
+        """Return ``instance`` with relative paths resolved against the settings file's directory.
+
+        All readers of the settings then use the same file, whatever their working directory.
+        """
         paths = {
             field.name: str(self._source.folder.absolute() / path)
-            for field in msgspec.structs.fields(built)
-            if is_place(field.type)
-            and not (path := getattr(built, field.name)).startswith(("/", "~"))
+            for field in msgspec.structs.fields(instance)
+            if is_relative_to_settings(field.type)
+            and not (path := getattr(instance, field.name)).startswith(("/", "~"))
         }
-        return msgspec.structs.replace(built, **paths) if paths else built
+        return msgspec.structs.replace(instance, **paths) if paths else instance
 
-    def _field(self, node: Node, field: msgspec.structs.FieldInfo, path: str) -> Any:
+    def _build_field(self, node: Node, field: msgspec.structs.FieldInfo, path: str) -> Any:
         if is_secret(field) and isinstance(node.value, str):
             self._secrets.add(node.value)
         return self.build(node, field.type, path)
 
-    def _unknown(
-        self, key: str, like: str, node: Node, known: Collection[str], path: str
+    def _raise_unknown_key(
+        self, key: str, lookalike: str, node: Node, known: Collection[str], path: str
     ) -> NoReturn:
-        space = "; is a space missing after its ':'?" if ":" in key else ""
-        said = f"unknown key{suggestion(like, known)}{space} (known: {', '.join(known)})"
-        raise self._source.fail(child(path, key), node.line, said)
+        hint = "; is a space missing after its ':'?" if ":" in key else ""
+        message = f"unknown key{suggestion(lookalike, known)}{hint} (known: {', '.join(known)})"
+        raise self._source.error(child_path(path, key), node.line, message)
 
-    def _converted(self, node: Node, value: Any, kind: Any, path: str) -> Any:
-        filled_in = node.template is not None and not takes_text(kind)
-        said = ""
+    def _convert(self, node: Node, value: Any, annotation: Any, path: str) -> Any:
+        """Convert ``value`` with msgspec. Text from a variable may become a number or a boolean."""
+        substituted = node.template is not None and not accepts_text(annotation)
+        message = ""
         if isinstance(value, str) and not _is_unicode(value):
-            said = "is not valid Unicode: it holds a lone surrogate"
-            raise self._source.fail(path, node.line, said)
+            message = "is not valid Unicode: it contains a lone surrogate"
+            raise self._source.error(path, node.line, message)
         try:
-            result = msgspec.convert(value, kind, strict=not filled_in)
+            result = msgspec.convert(value, annotation, strict=not substituted)
         except msgspec.ValidationError:
-            said = wrong(value, kind, node.hint)
+            message = mismatch_message(value, annotation, node.hint)
         else:
             if isinstance(result, float) and not math.isfinite(result):
-                said = f"must be {describe(kind)}, and finite"
-        if said:
-            raise self._source.fail(path, node.line, said)
+                message = f"must be {describe(annotation)}, and finite"
+        if message:
+            raise self._source.error(path, node.line, message)
         return result
 
-    def _variable(self, found: re.Match[str], node: Node, path: str) -> str:
-        escaped, name, closed = found.groups()
-        said = ""
+    def _substitute(self, match: re.Match[str], node: Node, path: str) -> str:
+        """Return the replacement for one ``${...}`` match."""
+        escaped, name, closed = match.groups()
+        message = ""
         if escaped:
-            return found[0][1:]
+            return match[0][1:]
         if not closed:
-            said = "'${' without '}'; write ${NAME} for a variable, $${ for the characters"
-        elif not _NAME.fullmatch(name):
-            said = "${...} must hold the name of a variable, nothing else; $${ means the characters"
+            message = "'${' without '}'; write ${NAME} for a variable, or $${ for a literal '${'"
+        elif not _VARIABLE_NAME.fullmatch(name):
+            message = "${...} must contain only a variable name; write $${ for a literal '${'"
         elif name not in os.environ:
-            said = f"the environment variable {name} is not set"
-        if said:
-            raise self._source.fail(path, node.line, said)
+            message = f"the environment variable {name} is not set"
+        if message:
+            raise self._source.error(path, node.line, message)
         self._secrets.add(os.environ[name])
         return os.environ[name]
 
-    def _from_file(self, key: str, name: str, node: Node, path: str) -> Node:
-        text = self._file_text(node, child(path, key))
+    def _node_from_file(self, key: str, name: str, node: Node, path: str) -> Node:
+        text = self._read_file(node, child_path(path, key))
         self._secrets.add(text)
-        self.templates[child(path, name)] = HIDDEN
+        self.templates[child_path(path, name)] = HIDDEN
         return Node(text, node.line, template=HIDDEN)
 
-    def _file_text(self, node: Node, path: str) -> str:
+    def _read_file(self, node: Node, path: str) -> str:
+        """Return the content of the file that ``node`` names, without one trailing line end."""
         if not isinstance(node.value, str) or not node.value:
-            raise self._source.fail(path, node.line, f"must be a path, is {kind_of(node.value)}")
+            raise self._source.error(
+                path, node.line, f"must be a path, got {describe_value(node.value)}"
+            )
         try:
             with (self._source.folder / node.value).open("rb") as file:
-                data = file.read(_MAX_SECRET + 1)
+                data = file.read(_MAX_SECRET_BYTES + 1)
             text = data.decode()
         except OSError as error:
-            said = f"this file can't be read: {error.strerror}"
+            message = f"this file cannot be read: {error.strerror}"
         except UnicodeDecodeError:
-            said = "this file is not UTF-8"
+            message = "this file is not UTF-8"
         except ValueError:
-            said = "this is not a path"
+            message = "is not a valid path"
         else:
-            if len(data) <= _MAX_SECRET:
+            if len(data) <= _MAX_SECRET_BYTES:
                 return text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")
-            said = f"this file is larger than {_MAX_SECRET} bytes"
-        raise self._source.fail(path, node.line, said)
+            message = f"this file is larger than {_MAX_SECRET_BYTES} bytes"
+        raise self._source.error(path, node.line, message)
 
-    def _scrubbed(self, text: str) -> str:
-        """What a Struct's own check said, without anything that looks as if it must be hidden."""
+    def _scrub(self, text: str) -> str:
+        """Hide known secrets and URL passwords in an error message from a Struct's own checks."""
         return redacted(self.without_secrets(text))
 
     def without_secrets(self, text: str) -> str:
-        """``text``, if it should hold a value that must not be shown."""
+        """Return ``text`` with each secret seen so far replaced by ``***``."""
         for secret in sorted(self._secrets - {""}, key=len, reverse=True):
             for form in (secret, repr(secret)[1:-1]):
                 text = text.replace(form, HIDDEN)
@@ -222,8 +255,12 @@ def _is_unicode(text: str) -> bool:
     return not any("\ud800" <= character <= "\udfff" for character in text)
 
 
-def _without_file(key: str, fields: _Fields) -> str:
-    """``K`` for ``K_file``, if K is a text that this Struct has and ``K_file`` is no field."""
-    name = key.removesuffix(FILE)
-    stands_for = key not in fields and name in fields and takes_text(fields[name].type)
-    return name if stands_for else key
+def _field_name(key: str, fields: _Fields) -> str:
+    """Return the field that ``key`` sets.
+
+    That is ``K`` for a key ``K_file``, if ``K`` is a text field and ``K_file`` is not a field
+    itself.
+    """
+    name = key.removesuffix(FILE_SUFFIX)
+    is_file_key = key not in fields and name in fields and accepts_text(fields[name].type)
+    return name if is_file_key else key

@@ -1,7 +1,7 @@
-"""Settings as YAML that can be pasted: what is in force, spelled out, without its secrets.
+"""Format the effective settings as YAML, including defaults and without secrets.
 
-What came from a variable is shown as that variable. What must not be shown, or came from a file,
-is a comment that says so: it is to be put back.
+A value that came from an environment variable is shown as that variable. A secret, or a value that
+came from a file, becomes a comment that tells the user to fill it in.
 """
 
 from __future__ import annotations
@@ -14,18 +14,19 @@ from typing import Any
 import msgspec
 
 from distjob.config import Common, Settings
-from distjob.config.tree import child
+from distjob.config.tree import child_path
 from distjob.redact import HIDDEN, is_secret, redacted
 
-_PLAIN = re.compile(r"[A-Za-z/][A-Za-z0-9_./-]*")
-_NOT_TEXT = {"true", "false", "yes", "no", "on", "off", "null", "y", "n"}
+_UNQUOTED = re.compile(r"[A-Za-z/][A-Za-z0-9_./-]*")
+_YAML_KEYWORDS = {"true", "false", "yes", "no", "on", "off", "null", "y", "n"}
 _VARIABLE = re.compile(r"\$\{[A-Za-z_][A-Za-z0-9_]*\}")
 
 
 def as_yaml(settings: Settings) -> str:
-    """The file that means these settings."""
+    """Return the text of a YAML file that is equivalent to ``settings``."""
     common = {name: getattr(settings, name) for name in Common.__struct_fields__}
-    if not settings.store_id:  # an empty value is refused, so that an empty variable unpins nothing
+    # `load` rejects an empty store_id, so that an empty variable cannot disable the check.
+    if not settings.store_id:
         del common["store_id"]
     nested = [name for name, value in common.items() if isinstance(value, msgspec.Struct)]
     lines: list[str] = []
@@ -45,42 +46,51 @@ def _lines(
     *,
     secret: bool = False,
 ) -> Iterator[str]:
+    """Yield the YAML lines for one key and its value."""
     if path in templates:
-        yield _scalar(indent, key, _template(templates[path]), hidden=templates[path] == HIDDEN)
+        yield _scalar_line(
+            indent, key, _redact_template(templates[path]), hidden=templates[path] == HIDDEN
+        )
     elif isinstance(value, msgspec.Struct):
         yield f"{indent}{key}:"
         for field in msgspec.structs.fields(value):
             item, name = getattr(value, field.name), field.encode_name
             if item is not None:
-                where = child(path, name)
+                field_path = child_path(path, name)
                 hide = is_secret(field)
-                yield from _lines(name, item, where, templates, f"{indent}  ", secret=hide)
+                yield from _lines(name, item, field_path, templates, f"{indent}  ", secret=hide)
     elif isinstance(value, list | tuple):
-        shown = (
-            _template(templates.get(f"{path}[{i}]", item)) if isinstance(item, str) else item
+        items = (
+            _redact_template(templates.get(f"{path}[{i}]", item)) if isinstance(item, str) else item
             for i, item in enumerate(value)
         )
-        yield f"{indent}{key}: [{', '.join(map(_text, shown))}]"
+        yield f"{indent}{key}: [{', '.join(map(_format_scalar, items))}]"
     else:
         hidden = secret and value != ""
-        yield _scalar(indent, key, redacted(value) if isinstance(value, str) else value, hidden)
+        yield _scalar_line(
+            indent, key, redacted(value) if isinstance(value, str) else value, hidden
+        )
 
 
-def _scalar(indent: str, key: str, value: object, hidden: bool) -> str:
+def _scalar_line(indent: str, key: str, value: object, hidden: bool) -> str:
     if hidden:
-        return f"{indent}# {key}: {HIDDEN}  # a secret, or from a file: put it back"
-    line = f"{indent}{key}: {_text(value)}"
-    return f"{line}  # put back what {HIDDEN} stands for" if HIDDEN in line else line
+        return f"{indent}# {key}: {HIDDEN}  # a secret, or read from a file: fill it in"
+    line = f"{indent}{key}: {_format_scalar(value)}"
+    return f"{line}  # replace {HIDDEN} with the real value" if HIDDEN in line else line
 
 
-def _template(text: str) -> str:
-    """A variable in the place of a password is no secret; anything else there is."""
-    marked = _VARIABLE.sub(HIDDEN, text)
-    return text if redacted(marked) == marked else redacted(text)
+def _redact_template(text: str) -> str:
+    """Hide a literal password in ``text``, but keep a ``${VAR}`` that stands in for one."""
+    masked = _VARIABLE.sub(HIDDEN, text)
+    return text if redacted(masked) == masked else redacted(text)
 
 
-def _text(value: object) -> str:
-    """A scalar; JSON's are YAML's."""
-    if isinstance(value, str) and _PLAIN.fullmatch(value) and value.lower() not in _NOT_TEXT:
+def _format_scalar(value: object) -> str:
+    """Format a scalar for YAML. Quoting uses JSON, which is a subset of YAML."""
+    if (
+        isinstance(value, str)
+        and _UNQUOTED.fullmatch(value)
+        and value.lower() not in _YAML_KEYWORDS
+    ):
         return value
     return json.dumps(value, ensure_ascii=False)

@@ -1,7 +1,4 @@
-"""What a type annotation of a settings Struct allows, for the builder and for people.
-
-Pure: a kind is what a Struct's field may be annotated with; nothing here has seen a file.
-"""
+"""Inspect the type annotations of settings fields, and describe them in error messages."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 import msgspec
 from msgspec import inspect
 
-_WORDS: tuple[tuple[type, str], ...] = (
+_VALUE_DESCRIPTIONS: tuple[tuple[type, str], ...] = (
     (bool, "true or false"),
     (int, "a whole number"),
     (float, "a decimal number"),
@@ -23,7 +20,7 @@ _WORDS: tuple[tuple[type, str], ...] = (
     (tuple, "a list"),
     (Mapping, "a mapping"),
 )
-_SIMPLE: tuple[tuple[type[inspect.Type], str], ...] = (
+_TYPE_DESCRIPTIONS: tuple[tuple[type[inspect.Type], str], ...] = (
     (inspect.NoneType, "null"),
     (inspect.BoolType, "true or false"),
     (inspect.StructType, "a mapping"),
@@ -34,25 +31,30 @@ _SIMPLE: tuple[tuple[type[inspect.Type], str], ...] = (
 )
 
 
-def members(kind: Any) -> tuple[Any, ...]:
-    """The alternatives of a union, without ``Annotated``; of anything else, itself."""
-    if get_origin(kind) is Annotated:
-        return members(get_args(kind)[0])
-    if get_origin(kind) in (Union, types.UnionType):
-        return tuple(member for option in get_args(kind) for member in members(option))
-    return (kind,)
+def union_members(annotation: Any) -> tuple[Any, ...]:
+    """Return the members of a union, without ``Annotated``. Any other type is its only member."""
+    if get_origin(annotation) is Annotated:
+        return union_members(get_args(annotation)[0])
+    if get_origin(annotation) in (Union, types.UnionType):
+        return tuple(member for option in get_args(annotation) for member in union_members(option))
+    return (annotation,)
 
 
-def struct_in(allowed: Collection[Any]) -> type[msgspec.Struct] | None:
-    """The Struct among the alternatives."""
-    structs = (kind for kind in allowed if isinstance(kind, type))
-    return next((kind for kind in structs if issubclass(kind, msgspec.Struct)), None)
+def find_struct(allowed: Collection[Any]) -> type[msgspec.Struct] | None:
+    """Return the first Struct class among the types ``allowed``, or None."""
+    classes = (annotation for annotation in allowed if isinstance(annotation, type))
+    return next(
+        (annotation for annotation in classes if issubclass(annotation, msgspec.Struct)), None
+    )
 
 
-def item_kind(allowed: Collection[Any], container: type, index: int) -> Any:
-    """What a list holds at ``index``, or a mapping as values; Any if nobody knows."""
-    for kind in allowed:
-        args, origin = get_args(kind), get_origin(kind)
+def item_type(allowed: Collection[Any], container: type, index: int) -> Any:
+    """Return the element type of the list or dict type among ``allowed``; ``Any`` if unknown.
+
+    ``container`` is ``list`` or ``dict``. ``index`` selects the element of a fixed-length tuple.
+    """
+    for annotation in allowed:
+        args, origin = get_args(annotation), get_origin(annotation)
         if not args or not isinstance(origin, type):
             continue
         if container is dict and issubclass(origin, Mapping):
@@ -64,38 +66,39 @@ def item_kind(allowed: Collection[Any], container: type, index: int) -> Any:
     return Any
 
 
-def joined_by(kind: Any) -> str:
-    """What a list of texts is joined by where a text is wanted; empty if a list is wrong there.
+def list_separator(annotation: Any) -> str:
+    """Return the separator that joins a list given for a text field; empty if lists are invalid.
 
-    ``Meta(extra={"joined": ","})`` says it.
+    A field declares it with ``Meta(extra={"joined": ","})``.
     """
-    return _extra(kind, "joined")
+    return _meta_extra(annotation, "joined")
 
 
-def also(kind: Any) -> Collection[str]:
-    """What people may call the field of this kind, from other programs' settings.
+def alternative_names(annotation: Any) -> Collection[str]:
+    """Return the names that other programs use for this field, for "did you mean" hints.
 
-    ``Meta(extra={"also": "host port"})`` says it.
+    A field declares them with ``Meta(extra={"also": "host port"})``.
     """
-    return _extra(kind, "also").split()
+    return _meta_extra(annotation, "also").split()
 
 
-def is_place(kind: Any) -> bool:
-    """Whether it is a path that begins at the folder of the settings, if it is relative.
+def is_relative_to_settings(annotation: Any) -> bool:
+    """Return whether the field is a path that is relative to the directory of the settings file.
 
-    ``Meta(extra={"begins": "at the settings"})`` says it, of a file that all their readers share.
+    A field declares this with ``Meta(extra={"relative_to": "settings file"})``. It is meant for a
+    file that all readers of the settings must share.
     """
-    return bool(_extra(kind, "begins"))
+    return bool(_meta_extra(annotation, "relative_to"))
 
 
-def _extra(kind: Any, name: str) -> str:
-    metas = (meta for meta in get_args(kind) if isinstance(meta, msgspec.Meta))
-    return next((str(found) for m in metas if (found := (m.extra or {}).get(name))), "")
+def _meta_extra(annotation: Any, name: str) -> str:
+    metas = (meta for meta in get_args(annotation) if isinstance(meta, msgspec.Meta))
+    return next((str(value) for m in metas if (value := (m.extra or {}).get(name))), "")
 
 
-def takes_text(kind: Any) -> bool:
-    """Whether a text can be right, so that a variable's text is taken as it is."""
-    for member in members(kind):
+def accepts_text(annotation: Any) -> bool:
+    """Return whether the type accepts a string, so that a variable's value needs no conversion."""
+    for member in union_members(annotation):
         if member in (str, Any):
             return True
         if get_origin(member) is Literal and any(isinstance(a, str) for a in get_args(member)):
@@ -105,83 +108,99 @@ def takes_text(kind: Any) -> bool:
     return False
 
 
-def kind_of(value: object) -> str:
-    """What a value is, in the words of the one who wrote it."""
+def describe_value(value: object) -> str:
+    """Return the type of ``value`` in plain words, such as ``a whole number``."""
     if value is None:
         return "empty (null)"
-    return next((word for kind, word in _WORDS if isinstance(value, kind)), type(value).__name__)
+    return next(
+        (label for annotation, label in _VALUE_DESCRIPTIONS if isinstance(value, annotation)),
+        type(value).__name__,
+    )
 
 
-def describe(kind: Any) -> str:
-    """What would be right: ``a number from 0.1 to 86400``.
+def describe(annotation: Any) -> str:
+    """Return the values that a type allows in plain words: ``a number from 0.1 to 86400``.
 
-    ``Meta(extra={"right": ...})`` says it in the place of a pattern.
+    A field can replace the generated text with ``Meta(extra={"right": ...})``, for example to avoid
+    showing a regular expression.
     """
-    return _described(inspect.type_info(kind))
+    return _describe_info(inspect.type_info(annotation))
 
 
-def wrong(value: object, kind: Any, hint: str) -> str:
-    """Why ``value`` is not a ``kind``, without showing it."""
-    right, is_now = describe(kind), kind_of(value)
-    text = f"must be {right}"
+def mismatch_message(value: object, annotation: Any, hint: str) -> str:
+    """Return the error message for a ``value`` that does not match its type, without the value.
+
+    ``hint`` is advice from the parser, to append if the value has the wrong type.
+    """
+    expected, actual = describe(annotation), describe_value(value)
+    text = f"must be {expected}"
     if isinstance(value, float) and not math.isfinite(value):
         return f"{text}, and finite"
-    number = right.startswith("a number") and is_now in ("a whole number", "a decimal number")
-    listed = isinstance(value, str) and right.startswith("one of")
-    if right.startswith(is_now) or number or listed:
-        return text + _help(kind)
-    if isinstance(value, str) and takes_text(kind):
+    out_of_range = expected.startswith("a number") and actual in (
+        "a whole number",
+        "a decimal number",
+    )
+    not_a_choice = isinstance(value, str) and expected.startswith("one of")
+    if expected.startswith(actual) or out_of_range or not_a_choice:
+        return text + _description_suffix(annotation)
+    if isinstance(value, str) and accepts_text(annotation):
         return text
-    if isinstance(value, bool | int | float) and takes_text(kind):
-        hint += "; to mean text, put it in quotes"
-    elif isinstance(value, str) and "number" in right:
+    if isinstance(value, bool | int | float) and accepts_text(annotation):
+        hint += "; put it in quotes to make it text"
+    elif isinstance(value, str) and "number" in expected:
         hint = " (numbers are written like 10 or 2.5, without quotes and units)"
-    elif isinstance(value, str) and right == "a list":
+    elif isinstance(value, str) and expected == "a list":
         hint = "; write it in brackets: [...]"
-    elif isinstance(value, str) and not hint and (struct := struct_in(members(kind))):
+    elif isinstance(value, str) and not hint and (struct := find_struct(union_members(annotation))):
         hint = f"; write {{{struct.__struct_encode_fields__[0]}: ...}}"
-    return f"{text}, is {is_now}{hint}"
+    return f"{text}, got {actual}{hint}"
 
 
-def _help(kind: Any) -> str:
-    """The description's first sentence, unless what is right was said in words already."""
-    metas = (meta for meta in get_args(kind) if isinstance(meta, msgspec.Meta))
+def _description_suffix(annotation: Any) -> str:
+    """Return ": " and the first sentence of the field's description, to append to an error.
+
+    The result is empty if the field has no description, or has its own text for the allowed values.
+    """
+    metas = (meta for meta in get_args(annotation) if isinstance(meta, msgspec.Meta))
     notes = (meta.description for meta in metas if "right" not in (meta.extra or {}))
     return next((f": {note.partition('. ')[0]}" for note in notes if note), "")
 
 
-def _described(info: inspect.Type) -> str:
+def _describe_info(info: inspect.Type) -> str:
     if isinstance(info, inspect.Metadata):
-        right: str = (info.extra or {}).get("right", "")
-        return right or _described(info.type)
+        expected: str = (info.extra or {}).get("right", "")
+        return expected or _describe_info(info.type)
     if isinstance(info, inspect.UnionType):
-        return " or ".join(_described(option) for option in info.types)
+        return " or ".join(_describe_info(option) for option in info.types)
     if isinstance(info, inspect.IntType | inspect.FloatType):
-        return _number(info)
+        return _describe_number(info)
     if isinstance(info, inspect.StrType):
-        return _text(info)
+        return _describe_text(info)
     if isinstance(info, inspect.LiteralType):
         return "one of " + ", ".join(repr(value) for value in info.values)
     if isinstance(info, inspect.EnumType):
         return "one of " + ", ".join(repr(option.value) for option in info.cls)
-    return next((words for kind, words in _SIMPLE if isinstance(info, kind)), type(info).__name__)
+    return next(
+        (label for annotation, label in _TYPE_DESCRIPTIONS if isinstance(info, annotation)),
+        type(info).__name__,
+    )
 
 
-def _number(info: inspect.IntType | inspect.FloatType) -> str:
-    word = "a whole number" if isinstance(info, inspect.IntType) else "a number"
+def _describe_number(info: inspect.IntType | inspect.FloatType) -> str:
+    label = "a whole number" if isinstance(info, inspect.IntType) else "a number"
     if info.ge is not None and info.le is not None:
-        return f"{word} from {info.ge:.15g} to {info.le:.15g}"
+        return f"{label} from {info.ge:.15g} to {info.le:.15g}"
     bounds = (("at least", info.ge), ("above", info.gt), ("at most", info.le), ("below", info.lt))
-    said = [f"{words} {bound:.15g}" for words, bound in bounds if bound is not None]
-    return " ".join([word, " and ".join(said)]).strip()
+    parts = [f"{name} {bound:.15g}" for name, bound in bounds if bound is not None]
+    return " ".join([label, " and ".join(parts)]).strip()
 
 
-def _text(info: inspect.StrType) -> str:
+def _describe_text(info: inspect.StrType) -> str:
     text = "text"
     if info.min_length or info.max_length is not None:
         low, high = info.min_length or 0, info.max_length
         text += f" of {low} to {high} characters" if high is not None else f" of at least {low}"
     if info.pattern:
-        shown = info.pattern.replace(r"\Z", "$")
-        text += f" that matches {shown}"
+        pattern = info.pattern.replace(r"\Z", "$")
+        text += f" that matches {pattern}"
     return text

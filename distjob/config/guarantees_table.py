@@ -1,6 +1,6 @@
-"""The guarantees of all installed backends as one table, for the docs and for people.
+"""Format the `distjob.store.Guarantees` of all installed backends as a table.
 
-It decides the words for each field of `distjob.store.Guarantees`, and nothing else.
+``distjob config backends`` prints the table, and the documentation includes it.
 """
 
 from __future__ import annotations
@@ -11,35 +11,58 @@ from distjob.config import backends
 from distjob.store import Guarantees
 
 
-def _restart(it: Guarantees) -> str:
-    return f"only with `{it.durable_with}`" if it.durable and it.durable_with else _yes(it.durable)
+def _restart(guarantees: Guarantees) -> str:
+    return (
+        f"only with `{guarantees.durable_with}`"
+        if guarantees.durable and guarantees.durable_with
+        else _yes_no(guarantees.durable)
+    )
 
 
-def _failover(it: Guarantees) -> str:
-    if it.failover != "lossy":
-        return it.failover
-    return "grants pause for one TTL" if it.pauses else "may lose the last writes"
+def _failover(guarantees: Guarantees) -> str:
+    if guarantees.failover != "lossy":
+        return guarantees.failover
+    return "grants pause for one TTL" if guarantees.pauses else "may lose the last writes"
 
 
-_CLAIMS: tuple[tuple[str, Callable[[Guarantees], str]], ...] = (
-    ("clients", lambda it: {"network": "on any host", "host": "of one host"}.get(it.reach, "")),
-    ("wake-ups", lambda it: "pushed" if it.wakes == "push" else "polled"),
-    ("a session's end", lambda it: "told" if it.ends == "told" else "looked for in time"),
+_COLUMNS: tuple[tuple[str, Callable[[Guarantees], str]], ...] = (
+    (
+        "clients",
+        lambda guarantees: {"network": "on any host", "host": "of one host"}.get(
+            guarantees.reach, ""
+        ),
+    ),
+    ("wake-ups", lambda guarantees: "pushed" if guarantees.wakes == "push" else "polled"),
+    (
+        "a session's end",
+        lambda guarantees: "told" if guarantees.ends == "told" else "looked for in time",
+    ),
     ("survives a restart", _restart),
-    ("tokens rise across loss of all data", lambda it: _yes(it.versions_survive_loss)),
-    ("tokens rise over", lambda it: f"the whole {it.versions}"),
+    (
+        "tokens rise across loss of all data",
+        lambda guarantees: _yes_no(guarantees.versions_survive_loss),
+    ),
+    ("tokens rise over", lambda guarantees: f"the whole {guarantees.versions}"),
     ("fail-over", _failover),
-    ("shortest TTL", lambda it: f"{it.shortest_ttl:g} s" if it.shortest_ttl else "any"),
+    (
+        "shortest TTL",
+        lambda guarantees: f"{guarantees.shortest_ttl:g} s" if guarantees.shortest_ttl else "any",
+    ),
     (
         "a dead controller's jobs end within",
-        lambda it: f"TTL + {it.grace:g} s" if it.grace else "TTL",
+        lambda guarantees: f"TTL + {guarantees.grace:g} s" if guarantees.grace else "TTL",
     ),
-    ("an idle VM leaves", lambda it: it.idle),
-    ("largest record", lambda it: f"{it.largest_value:,} bytes" if it.largest_value else "-"),
+    ("an idle VM leaves", lambda guarantees: guarantees.idle),
+    (
+        "largest record",
+        lambda guarantees: (
+            f"{guarantees.largest_value:,} bytes" if guarantees.largest_value else "-"
+        ),
+    ),
 )
 
 
-_SHORT = (
+_SHORT_COLUMNS = (
     "clients",
     "survives a restart",
     "fail-over",
@@ -49,33 +72,38 @@ _SHORT = (
 
 
 def cells(*, short: bool = False) -> list[list[str]]:
-    """Titles; then a row for each installed backend and its topologies, a column for each claim."""
-    claims = [claim for claim in _CLAIMS if not short or claim[0] in _SHORT]
-    titles = ["store", *(title for title, _ in claims)]
-    return [titles, *([name, *(say(it) for _, say in claims)] for name, it in _stores())]
+    """Return the header row, followed by one row for each backend and topology.
+
+    With ``short``, only the most important columns are included.
+    """
+    columns = [column for column in _COLUMNS if not short or column[0] in _SHORT_COLUMNS]
+    titles = ["store", *(title for title, _ in columns)]
+    return [
+        titles,
+        *(
+            [name, *(format_cell(guarantees) for _, format_cell in columns)]
+            for name, guarantees in _stores()
+        ),
+    ]
 
 
 def table(*, short: bool = False) -> str:
-    """The same as Markdown."""
+    """Return the rows of `cells` as a Markdown table."""
     titles, *rows = cells(short=short)
     lines = [titles, ["---"] * len(titles), *rows]
     return "\n".join(f"| {' | '.join(row)} |" for row in lines)
 
 
 def _stores() -> Iterator[tuple[str, Guarantees]]:
-    for name in sorted(backends.installed(), key=_order):
-        promises = backends.find(name).promises
-        for topology, promised in promises.items():
-            yield f"`{name}`" + (f" {topology}" if len(promises) > 1 else ""), promised
+    for name in sorted(backends.installed(), key=_sort_key):
+        by_topology = backends.find(name).promises
+        for topology, guarantees in by_topology.items():
+            yield f"`{name}`" + (f" {topology}" if len(by_topology) > 1 else ""), guarantees
 
 
-def _order(name: str) -> tuple[bool, str]:
+def _sort_key(name: str) -> tuple[bool, str]:
     return name != "sqlite", name  # the default first
 
 
-def _plus(seconds: float) -> str:
-    return f" + {seconds:g} s" if seconds else ""
-
-
-def _yes(claimed: bool) -> str:
-    return "yes" if claimed else "no"
+def _yes_no(value: bool) -> str:
+    return "yes" if value else "no"

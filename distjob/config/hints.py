@@ -1,6 +1,6 @@
-"""What somebody most likely meant by settings that can't be: what errors add as advice.
+"""Suggestions that configuration errors offer, such as "did you mean session.ttl?".
 
-No text here shows a value, since any value can be a secret.
+No suggestion includes the value of a setting, because any value may be a secret.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from distjob.config import backends
-from distjob.config.build import FILE
+from distjob.config.build import FILE_SUFFIX
 from distjob.config.tree import Node
 from distjob.errors import ConfigError
 
@@ -20,66 +20,77 @@ if TYPE_CHECKING:
 
 
 def refuse_keywords(names: Iterable[str]) -> NoReturn:
-    """`connect` was called with keyword arguments that it does not take."""
-    given = ", ".join(f"{name}=" for name in names)
+    """Raise `TypeError` for keyword arguments that `connect` does not accept."""
+    keywords = ", ".join(f"{name}=" for name in names)
     raise TypeError(
-        f"connect() takes no {given}: give the settings as one mapping, as in"
-        " connect({'redis': {'url': 'redis://host:6379/0'}, 'session': {'ttl': 10}}),"
-        " or as the store's URL, or as the path of a YAML file"
+        f"connect() does not accept {keywords}; pass a store URL, the path of a YAML file, or one"
+        " mapping, as in connect({'redis': {'url': 'redis://host:6379/0'}, 'session': {'ttl': 10}})"
     )
 
 
-def for_path(text: str) -> str:
-    """What to add if there is no settings file ``text``: the URL that may be meant by it."""
+def missing_file_hint(text: str) -> str:
+    """Return a hint for a missing settings file whose path looks like an address or backend name.
+
+    The result is empty for any other path.
+    """
     scheme, colon, rest = text.partition(":")
     if rest.isdecimal():
         return "; for a server give its URL, such as redis://host:6379 or etcd://host:2379"
     if scheme not in backends.installed() or (not colon and scheme != text):
         return ""
-    return f"; for the store of that name give a mapping, or a URL: {scheme}://..."
+    return f"; to use the backend of that name, give a mapping or a URL: {scheme}://..."
 
 
-def for_store(path: Path) -> str:
-    """What to write for an SQLite file that was given in place of settings."""
+def sqlite_file_hint(path: Path) -> str:
+    """Return a hint for an SQLite database that was passed instead of a settings file."""
     return f"give the URL sqlite://{path.absolute()}, or the mapping {{'sqlite': {{'path': ...}}}}"
 
 
-def home_of(
+def suggest_key_path(
     key: str,
     root: Mapping[str, Node],
-    known: Collection[str],
+    installed: Collection[str],
     sections: Mapping[str, type[msgspec.Struct]],
     default: str,
 ) -> str:
-    """Where a key that stands at the top belongs, as in ``session.ttl``; empty if nowhere.
+    """Return the full path of a key that was misplaced at the top level, such as ``session.ttl``.
 
-    ``sections``: those that belong to no backend; ``default``: the backend that is used if none is
-    named. A backend whose section is in the file comes first: the key may lack its indent. Of the
-    others only one that is alone with such a key can be meant.
+    The common sections and the backends that the file uses are searched first, because the key may
+    only lack its indentation. Any other backend is suggested only if no second one has the key.
+
+    Args:
+        key: The unknown top-level key.
+        root: The top-level mapping of the file.
+        installed: The names of the installed backends.
+        sections: The types of the sections that belong to no backend, by name.
+        default: The backend that is used if the file names none.
+
+    Returns:
+        The key path, or an empty string if there is no good guess.
     """
-    homes = dict(sections)
-    named = root["backend"].value if "backend" in root else default
-    for name in [*(name for name in root if name in known), named]:
-        if isinstance(name, str) and name in known:
-            homes[name] = backends.find(name).settings
-    if likely := _fields(key, homes):
-        return likely[0]
-    others = _fields(key, dict(_found(known)))
+    candidates = dict(sections)
+    selected = root["backend"].value if "backend" in root else default
+    for name in [*(name for name in root if name in installed), selected]:
+        if isinstance(name, str) and name in installed:
+            candidates[name] = backends.find(name).settings
+    if matches := _matching_paths(key, candidates):
+        return matches[0]
+    others = _matching_paths(key, dict(_loadable_settings(installed)))
     return others[0] if len(others) == 1 else ""
 
 
-def _found(known: Collection[str]) -> Iterator[tuple[str, type[msgspec.Struct]]]:
-    """The settings of all backends but those that are broken, which nobody has named."""
-    for name in known:
+def _loadable_settings(installed: Collection[str]) -> Iterator[tuple[str, type[msgspec.Struct]]]:
+    """Yield the name and settings type of each backend, skipping those that fail to load."""
+    for name in installed:
         with suppress(ConfigError):
             yield name, backends.find(name).settings
 
 
-def _fields(key: str, sections: Mapping[str, type[msgspec.Struct]]) -> list[str]:
-    """Those that ``key`` may name, with their sections."""
+def _matching_paths(key: str, sections: Mapping[str, type[msgspec.Struct]]) -> list[str]:
+    """Return each ``section.field`` that ``key`` could be a spelling of."""
     return [
         f"{section}.{field}"
         for section, struct in sections.items()
         for field in struct.__struct_encode_fields__
-        if key in (field, f"{field}{FILE}", f"{section}_{field}", f"{section}.{field}")
+        if key in (field, f"{field}{FILE_SUFFIX}", f"{section}_{field}", f"{section}.{field}")
     ]

@@ -1,7 +1,7 @@
-"""JSON Schema (2020-12) of the settings file, for editors and CI.
+"""Generate the JSON Schema (2020-12) of the settings file, for editors and CI.
 
-Decides how what `load` does beyond the types is put into a schema: a backend's section, the
-``K_file`` keys, ``${VAR}`` in place of a number. The rest is msgspec's.
+msgspec generates the schema of each Struct. This module adds the other things that `load` accepts:
+a section for each backend, ``K_file`` keys, and ``${VAR}`` in place of any scalar.
 """
 
 from __future__ import annotations
@@ -12,27 +12,27 @@ from typing import Any, get_args
 import msgspec
 
 from distjob.config import backends
-from distjob.config.build import FILE
-from distjob.config.field_types import joined_by, members, takes_text
+from distjob.config.build import FILE_SUFFIX
+from distjob.config.field_types import accepts_text, list_separator, union_members
 from distjob.errors import ConfigError
 
 Schema = dict[str, Any]
 _VARIABLE = "variable"
-_ABOUT = ("description", "default")
-_BOUNDED = ("pattern", "minLength", "maxLength", "format")
+_ANNOTATION_KEYS = ("description", "default")
+_STRING_CONSTRAINTS = ("pattern", "minLength", "maxLength", "format")
 
 
 def file_schema(common: type[msgspec.Struct]) -> Schema:
-    """The schema of a file with the keys of ``common`` and a section for each backend."""
+    """Return the schema of a file with the fields of ``common`` and a section for each backend."""
     sections = dict(_sections())
     structs = list(
-        dict.fromkeys(s for top in (common, *sections.values()) for s in structs_of(top))
+        dict.fromkeys(s for top in (common, *sections.values()) for s in nested_structs(top))
     )
     references, defs = msgspec.json.schema_components(structs, ref_template="#/$defs/{name}")
     by_struct = dict(zip(structs, references, strict=True))
     for struct, reference in by_struct.items():
         name = reference["$ref"].rpartition("/")[2]
-        defs[name] = _strict(_with_variables(defs[name]), struct)
+        defs[name] = _with_file_keys(_with_variables(defs[name]), struct)
     top = defs.pop(by_struct[common]["$ref"].rpartition("/")[2])
     for name in sorted(backends.installed()):
         section = by_struct[sections[name]] if name in sections else {"type": "object"}
@@ -40,13 +40,13 @@ def file_schema(common: type[msgspec.Struct]) -> Schema:
     for name in ("job", "session"):
         top["properties"][name] = _or_null(top["properties"][name], defs)
     defs[_VARIABLE] = {
-        "description": "A text in which ${NAME} stands for an environment variable.",
+        "description": "Text in which ${NAME} is replaced by an environment variable.",
         "type": "string",
         "pattern": r"\$\{[A-Za-z_][A-Za-z0-9_]*\}",
     }
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
-        "$id": "urn:distjob:settings:1",  # a name, not an address: the schema depends on backends
+        "$id": "urn:distjob:settings:1",  # a URN, because the schema depends on the backends
         **top,
         "type": ["object", "null"],  # an empty file is all defaults
         "title": "distjob settings",
@@ -60,59 +60,66 @@ def _sections() -> Iterator[tuple[str, type[msgspec.Struct]]]:
         try:
             yield name, backends.find(name).settings
         except ConfigError:
-            continue  # it can't be loaded: `load` says so to who uses it
+            continue  # A broken backend is reported only when it is selected.
 
 
-def structs_of(kind: Any) -> Iterator[type[msgspec.Struct]]:
-    """The Structs that an annotation leads to."""
-    for member in members(kind):
+def nested_structs(annotation: Any) -> Iterator[type[msgspec.Struct]]:
+    """Yield every Struct class that occurs in a type annotation, recursively."""
+    for member in union_members(annotation):
         if isinstance(member, type) and issubclass(member, msgspec.Struct):
             yield member
             for field in msgspec.structs.fields(member):
-                yield from structs_of(field.type)
+                yield from nested_structs(field.type)
         else:
             for argument in get_args(member):
-                yield from structs_of(argument)
+                yield from nested_structs(argument)
 
 
 def _with_variables(schema: Any) -> Any:
-    """Wherever a text would be wrong as such, allow one that holds a variable."""
+    """Return ``schema``, extended to allow ``${VAR}`` wherever it rejects arbitrary text."""
     if isinstance(schema, list):
         return [_with_variables(item) for item in schema]
     if not isinstance(schema, dict):
         return schema
-    keep = ("default", "enum", "const", "required", "examples")
-    schema = {key: v if key in keep else _with_variables(v) for key, v in schema.items()}
+    literal_keys = ("default", "enum", "const", "required", "examples")
+    schema = {key: v if key in literal_keys else _with_variables(v) for key, v in schema.items()}
     if isinstance(pattern := schema.get("pattern"), str):
-        schema["pattern"] = pattern.replace(r"\Z", "$")  # which is what \Z is in JavaScript
-    bounded = schema.get("type") == "string" and any(key in schema for key in _BOUNDED)
-    if bounded or "enum" in schema or schema.get("type") in ("integer", "number", "boolean"):
-        about = {key: schema.pop(key) for key in _ABOUT if key in schema}
-        return {"anyOf": [schema, {"$ref": f"#/$defs/{_VARIABLE}"}], **about}
+        schema["pattern"] = pattern.replace(r"\Z", "$")  # JavaScript has no \Z
+    constrained = schema.get("type") == "string" and any(
+        key in schema for key in _STRING_CONSTRAINTS
+    )
+    if constrained or "enum" in schema or schema.get("type") in ("integer", "number", "boolean"):
+        annotations = {key: schema.pop(key) for key in _ANNOTATION_KEYS if key in schema}
+        return {"anyOf": [schema, {"$ref": f"#/$defs/{_VARIABLE}"}], **annotations}
     return schema
 
 
-def _strict(schema: Schema, struct: type[msgspec.Struct]) -> Schema:
-    """No other keys, and ``K_file`` for each text ``K``, but not both."""
+def _with_file_keys(schema: Schema, struct: type[msgspec.Struct]) -> Schema:
+    """Allow ``K_file`` instead of each text key ``K``, and forbid unknown keys.
+
+    Also allow a list for each text field that joins lists.
+    """
     properties, required = schema["properties"], set(schema.get("required", ()))
     rules: list[Schema] = []
     for field in msgspec.structs.fields(struct):
-        name, other = field.encode_name, field.encode_name + FILE
-        if joined_by(field.type):
-            listed = {"type": "array", "items": {"type": "string"}, "minItems": 1}
-            about = {k: properties[name].pop(k) for k in _ABOUT if k in properties[name]}
-            properties[name] = {"anyOf": [properties[name], listed], **about}
-        if not takes_text(field.type) or other in properties:
+        name, file_key = field.encode_name, field.encode_name + FILE_SUFFIX
+        if list_separator(field.type):
+            array = {"type": "array", "items": {"type": "string"}, "minItems": 1}
+            annotations = {
+                k: properties[name].pop(k) for k in _ANNOTATION_KEYS if k in properties[name]
+            }
+            properties[name] = {"anyOf": [properties[name], array], **annotations}
+        if not accepts_text(field.type) or file_key in properties:
             continue
-        properties[other] = {
+        properties[file_key] = {
             "description": f"A file whose content is the value of {name!r}.",
             "type": "string",
             "minLength": 1,
         }
-        rules.append({"not": {"type": "object", "required": [name, other]}})
+        rules.append({"not": {"type": "object", "required": [name, file_key]}})
         if name in required:
             required.discard(name)
-            rules.append({"anyOf": [{"required": [name]}, {"required": [other]}]})
+            rules.append({"anyOf": [{"required": [name]}, {"required": [file_key]}]})
     schema["required"] = sorted(required)
     schema["additionalProperties"] = False
     if rules:
@@ -121,8 +128,11 @@ def _strict(schema: Schema, struct: type[msgspec.Struct]) -> Schema:
 
 
 def _or_null(schema: Schema, defs: dict[str, Schema]) -> Schema:
-    """A section that may be empty. Editors show what stands beside ``anyOf``, not within."""
-    about = defs.get(schema.get("$ref", "").rpartition("/")[2], {}).get("description")
-    told = {"description": about} if about else {}
+    """Return the schema of a section that may also be empty (null).
+
+    The description and default move next to ``anyOf``, because editors ignore them inside it.
+    """
+    text = defs.get(schema.get("$ref", "").rpartition("/")[2], {}).get("description")
+    description = {"description": text} if text else {}
     default = {"default": schema.pop("default")} if "default" in schema else {}
-    return {**told, "anyOf": [schema, {"type": "null"}], **default}
+    return {**description, "anyOf": [schema, {"type": "null"}], **default}

@@ -1,7 +1,7 @@
-"""Python values -> a tree of `Node` that knows its lines, and what an error looks like.
+"""The parsed form of settings: a tree of `Node` objects with line numbers.
 
-Knows nothing of the settings, nor of YAML: a program that passes a mapping needs none.
-No error shows a value, since any value can be a secret that was misplaced.
+This module builds the tree from Python values and does not import PyYAML, which only files need.
+Errors never include a value, because any value may be a misplaced secret.
 """
 
 from __future__ import annotations
@@ -13,48 +13,56 @@ from typing import Any
 import msgspec
 
 from distjob.errors import ConfigError
-from distjob.redact import key_shown, redacted
+from distjob.redact import printable_key, redacted
 
 
 class Node(msgspec.Struct, kw_only=False):
-    """A value; mappings are ``dict[str, Node]``, lists are ``list[Node]``."""
+    """One value of the settings. A mapping is ``dict[str, Node]``, and a list is ``list[Node]``."""
 
     value: Any
     line: int = 0
-    """Where it, or its key, stands in the file; 0: not in a file."""
+    """The line of the value, or of its key; 0 if it did not come from a file."""
     hint: str = ""
-    """What to add if its type is wrong."""
+    """Advice to append to the error if the value has the wrong type."""
     template: str | None = None
-    """What stood there before variables were filled in; None: it was written as it is."""
+    """The text before variables were expanded; None if the value is literal."""
 
     def line_of(self, path: str) -> int:
-        """Where the key ``path``, or that of a file with its value, stands; 0: it is not there."""
+        """Return the line of the dotted key ``path`` or of its ``_file`` form, else 0."""
         node: Node | None = self
         for key in path.split("."):
-            held = node.value if node is not None and isinstance(node.value, dict) else {}
-            node = held.get(key) or held.get(f"{key}_file")
+            children = node.value if node is not None and isinstance(node.value, dict) else {}
+            node = children.get(key) or children.get(f"{key}_file")
         return node.line if node is not None else 0
 
 
 class Source:
-    """Where settings come from: its name for errors, and the folder for relative paths."""
+    """The origin of settings: a name for error messages, and the base of relative paths."""
 
     def __init__(self, name: str, folder: Path) -> None:
-        self.name = redacted(name)  # a URL passed by mistake
+        self.name = redacted(name)  # The name may be a URL with a password.
         self.folder = folder
 
-    def fail(self, path: str, line: int, text: str) -> ConfigError:
-        """The error for what stands at key ``path``, to be raised ``from None``."""
-        place = f"{self.name}:{line}" if line else self.name
-        return ConfigError(": ".join(part for part in (place, path, text) if part))
+    def error(self, path: str, line: int, text: str) -> ConfigError:
+        """Return a `ConfigError` of the form "name:line: path: text".
+
+        Inside an ``except`` block, raise it ``from None``: the original error may contain the
+        value.
+        """
+        location = f"{self.name}:{line}" if line else self.name
+        return ConfigError(": ".join(part for part in (location, path, text) if part))
 
 
 def read_python(value: object, source: Source, path: str = "") -> Node:
-    """The tree of a mapping passed by a program. Raises ConfigError."""
+    """Convert nested Python mappings and lists to a tree.
+
+    Raises:
+        ConfigError: A key is not a string, or the value is nested too deeply.
+    """
     try:
         return _python_node(value, source, path)
     except RecursionError:
-        raise source.fail(path, 0, "is nested too deeply, or in itself") from None
+        raise source.error(path, 0, "is nested too deeply, or contains itself") from None
 
 
 def _python_node(value: object, source: Source, path: str) -> Node:
@@ -62,14 +70,14 @@ def _python_node(value: object, source: Source, path: str) -> Node:
         nodes = {}
         for key, item in value.items():
             if not isinstance(key, str):
-                raise source.fail(path, 0, f"keys must be text, one is {type(key).__name__}")
-            nodes[key] = _python_node(item, source, child(path, key))
+                raise source.error(path, 0, f"keys must be text, got {type(key).__name__}")
+            nodes[key] = _python_node(item, source, child_path(path, key))
         return Node(nodes)
     if isinstance(value, list | tuple):
         return Node([_python_node(item, source, f"{path}[{i}]") for i, item in enumerate(value)])
     return Node(str(value) if isinstance(value, PurePath) else value)
 
 
-def child(path: str, key: str) -> str:
-    """The path of ``key`` in the mapping at ``path``, as an error may show it."""
-    return f"{path}.{key_shown(key)}" if path else key_shown(key)
+def child_path(path: str, key: str) -> str:
+    """Return the dotted path of ``key`` inside the mapping at ``path``, safe to show in errors."""
+    return f"{path}.{printable_key(key)}" if path else printable_key(key)

@@ -9,8 +9,8 @@ from urllib.parse import SplitResult, parse_qsl, urlencode
 
 import msgspec
 
-from distjob.config import Settings, load, sets
-from distjob.config.backends import of_url
+from distjob.config import Settings, has_key, load
+from distjob.config.backends import url_to_mapping
 from distjob.errors import ConfigError
 from distjob.validation import MAX_LABEL, MAX_VM_BYTES
 
@@ -72,7 +72,7 @@ def settings_from_url(parsed: SplitResult, options: Mapping[str, Any], member: b
             )
         # No default is safe: members with a plain URL use "tooz", and members of earlier releases
         # with such a file use "default".
-        if not sets(file, "namespace"):
+        if not has_key(file, "namespace"):
             raise ConfigError(
                 f"{parsed.scheme}: the settings file names no namespace. Add 'namespace: default'"
                 f" if running members use this file, or 'namespace: {NAMESPACE}' to share locks"
@@ -91,7 +91,7 @@ def settings_from_url(parsed: SplitResult, options: Mapping[str, Any], member: b
             else {}
         )
         namespace = driver_options.get("namespace", NAMESPACE)
-        settings = load({**of_url(url), "namespace": namespace, "session": session})
+        settings = load({**url_to_mapping(url), "namespace": namespace, "session": session})
     return msgspec.structs.replace(settings, controller=controller_name(member))
 
 

@@ -86,7 +86,7 @@ def test_yaml_dump_hides_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     (tmp_path / "word").write_text("hunter3")
     base = {"backend": "redis", "redis": {}}
     for url, expected in (
-        ("redis://me:hunter1@h/0", 'url: "redis://me:***@h/0"  # put back what *** stands for'),
+        ("redis://me:hunter1@h/0", 'url: "redis://me:***@h/0"  # replace *** with the real value'),
         ("redis://me:${PASS}@h/0", 'url: "redis://me:${PASS}@h/0"'),
     ):
         output = as_yaml(load(base | {"redis": {"url": url}}))
@@ -100,7 +100,7 @@ def test_yaml_dump_hides_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
             }
         )
     )
-    assert "  # password: ***  # a secret, or from a file: put it back" in output
+    assert "  # password: ***  # a secret, or read from a file: fill it in" in output
     assert "hunter" not in output
 
 

@@ -68,7 +68,9 @@ def test_a_memory_store_has_a_name_and_no_more(url: str) -> None:
 
 def test_settings_as_keywords_are_told_where_they_go() -> None:
     keywords: Any = {"backend": "redis", "password": "secret"}
-    with pytest.raises(TypeError, match=r"takes no backend=, password=: .* one mapping") as error:
+    with pytest.raises(
+        TypeError, match=r"does not accept backend=, password=; .* one mapping"
+    ) as error:
         connect(**keywords)
     assert "secret" not in str(error.value)
     with pytest.raises(TypeError, match="one mapping"):
@@ -82,7 +84,7 @@ async def opened(**keywords: Any) -> None:
 
 @pytest.mark.parametrize("name", ["redis", "redis:/localhost"])
 def test_the_name_of_a_store_is_no_file(name: str) -> None:
-    with pytest.raises(ConfigError, match=r"can't be read: .* a URL: redis://\.\.\."):
+    with pytest.raises(ConfigError, match=r"cannot be read: .* a URL: redis://\.\.\."):
         connect(name)
 
 

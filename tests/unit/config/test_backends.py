@@ -33,7 +33,7 @@ def test_open_backend() -> None:
     assert opened.verbs.source.asked == ("test://localhost", "default", 10.0)
     with pytest.raises(ConfigError, match=r"backend: no backend .* did you mean 'test'"):
         open_backend(Settings(backend="tset", section=Section()))
-    with pytest.raises(ConfigError, match="test: must be Section, is dict"):
+    with pytest.raises(ConfigError, match="test: must be Section, got dict"):
         open_backend(Settings(backend="test", section={}))
 
 
@@ -62,7 +62,9 @@ def test_the_only_section_is_of_the_store_that_is_meant() -> None:
     assert load({"namespace": "prod"}).backend == "sqlite"
     several = {"redis": {"timeout": 1}, "sqlite": {"path": "jobs.db"}}
     assert load({"backend": "redis", **several}).backend == "redis"
-    assert "backend: say which is used: there are sections of redis, sqlite" in error_of(several)
+    assert "backend: is required, because there are several sections: redis, sqlite" in error_of(
+        several
+    )
 
 
 def test_a_missing_client_library() -> None:

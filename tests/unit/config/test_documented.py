@@ -13,8 +13,8 @@ import pytest
 
 from distjob import config
 from distjob.config import backends, load
-from distjob.config.field_types import describe, item_kind, members, struct_in
-from distjob.config.schema import structs_of
+from distjob.config.field_types import describe, find_struct, item_type, union_members
+from distjob.config.schema import nested_structs
 from support.config import SECRET
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
@@ -23,10 +23,10 @@ DEPLOY = Path(__file__).parents[3] / "deploy"
 @pytest.mark.parametrize("name", ["", "sqlite", "redis", "etcd", "zookeeper"])
 def test_nobody_has_to_read_a_pattern(name: str) -> None:
     patterns = 0
-    for struct in structs_of(backends.find(name).settings if name else config.Common):
+    for struct in nested_structs(backends.find(name).settings if name else config.Common):
         for field in msgspec.structs.fields(struct):
             patterns += "pattern=" in repr(field.type)
-            for kind in (field.type, item_kind(members(field.type), list, 0)):
+            for kind in (field.type, item_type(union_members(field.type), list, 0)):
                 assert "matches" not in describe(kind), field.name
     assert patterns
 
@@ -85,7 +85,7 @@ def test_every_backend_and_topology_has_an_example() -> None:
 def keys_of(prefix: str, struct: type[msgspec.Struct]) -> Iterator[tuple[str, str]]:
     """All keys of a section, those of its subsections too: (as in the page, as in a file)."""
     for field in msgspec.structs.fields(struct):
-        inner = struct_in(members(field.type))
+        inner = find_struct(union_members(field.type))
         yield f"`{prefix}.{field.encode_name}`", f"{field.encode_name}:"
         if inner is not None:
             yield from keys_of(f"{prefix}.{field.encode_name}", inner)

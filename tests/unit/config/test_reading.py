@@ -74,30 +74,33 @@ test:
         ("test: {nodes: [{host: a}, {hots: b}]}", "1: test.nodes[1].hots: unknown key"),
         ("test: {nodes: [{port: 1}]}", "1: test.nodes[0].host: is missing; it must be text"),
         ("test:\n  nodes:\n  - host: a\n    port: 0", "4: test.nodes[0].port: must be a whole num"),
-        ("test: {ports: [1, x]}", "test.ports[1]: must be a whole number, is text"),
-        ("test: {labels: {a: 1}}", "test.labels.a: must be text, is a whole number; to mean text"),
+        ("test: {ports: [1, x]}", "test.ports[1]: must be a whole number, got text"),
+        (
+            "test: {labels: {a: 1}}",
+            "test.labels.a: must be text, got a whole number; put it in quotes",
+        ),
         ("test: {mode: both}", "test.mode: must be one of 'cluster', 'single'"),
-        ("test: {count: 1.5}", "test.count: must be a whole number or null, is a decimal number"),
+        ("test: {count: 1.5}", "test.count: must be a whole number or null, got a decimal number"),
         ("test: {ratio: .inf}", "test.ratio: must be a number, and finite"),
         ("session: {ttl: .nan}", "session.ttl: must be a number from 0.1 to 86400, and finite"),
         ("session: {ttl: 0.01}", "session.ttl: must be a number from 0.1 to 86400"),
         ("session: {ttl: 86401}", "session.ttl: must be a number from 0.1 to 86400"),
         (
             "session: {ttl: '3'}",
-            "is text (numbers are written like 10 or 2.5, without quotes and units)",
+            "got text (numbers are written like 10 or 2.5, without quotes and units)",
         ),
         ("session: {ttl: 12:30}", "base 60"),
         ("session: {ttl: 010}", "octal"),
-        ("session: {ttl: yes}", "is true or false (YAML reads on, off, yes and no"),
-        ("session: 3", "session: must be a mapping, is a whole number"),
-        ("session: [3]", "session: must be a mapping, is a list"),
+        ("session: {ttl: yes}", "got true or false (YAML reads on, off, yes and no"),
+        ("session: 3", "session: must be a mapping, got a whole number"),
+        ("session: [3]", "session: must be a mapping, got a list"),
         ("job: {wait: -1}", "job.wait: must be a number from 0 to 31536000"),
         ("job: {wait: 1.0e+400}", "and finite"),
         (f"job: {{wait: 1{'0' * 400}}}", "job.wait: must be a number from 0"),
         (f"job: {{max_queued: 1{'0' * 5000}}}", "job.max_queued: "),
         ("job: {max_queued: true}", "job.max_queued: must be a whole number from 0 to 1000000"),
-        ("namespace: on", "must be text of 1 to 64 characters of A-Z a-z 0-9 . _ -, is true"),
-        ("namespace: 12", "is a whole number; to mean text, put it in quotes"),
+        ("namespace: on", "must be text of 1 to 64 characters of A-Z a-z 0-9 . _ -, got true"),
+        ("namespace: 12", "got a whole number; put it in quotes to make it text"),
         ("namespace: 2024-01-01", "reads this as a date"),
         ("namespace: 2024-99-01", "reads this as a date"),
         ("namespace:", "namespace: must be text of 1 to 64 characters"),
@@ -118,7 +121,7 @@ test:
         ("<<: {a: 1}", "merge keys"),
         ("a: !!python/object:os.system x", "1: a: tags"),
         ("a: !!binary aGk=", "tags"),
-        ("a: !!int x", "no number"),
+        ("a: !!int x", "not a valid number"),
         ("- a", "must be a mapping of settings"),
         ("text", "must be a mapping of settings"),
         ("a: b\n  c: d", "2: column 4: YAML syntax error: mapping values are not allowed here"),
@@ -128,14 +131,20 @@ test:
         ("[" * 5000, "nested too deeply"),
         ("backend: sqlit", "1: backend: no backend of this name is installed; did you mean 'sqli"),
         ("\nbackend: x", "2: backend: no backend of this name is installed (known: bare, broken"),
-        ("backend: [redis]", "backend: must be text, is a list"),
-        ("backend: broken", "backend 'broken' (test_pkg.store:backend) can't be loaded: no module"),
+        ("backend: [redis]", "backend: must be text, got a list"),
+        (
+            "backend: broken",
+            "backend 'broken' (test_pkg.store:backend) cannot be loaded: no module",
+        ),
         ("backend: wrong", "is a object, not a distjob.store.Backend"),
         ("backend: bare", "bare.address: is missing; it must be text"),
         ("job_file: x", "job_file: unknown key"),
         ("session: {ttl_file: x}", "session.ttl_file: unknown key"),
-        ("test: {password_file: }", "test.password_file: must be a path, is empty"),
-        ("test: {password_file: /no/such}", "password_file: this file can't be read: No such file"),
+        ("test: {password_file: }", "test.password_file: must be a path, got empty"),
+        (
+            "test: {password_file: /no/such}",
+            "password_file: this file cannot be read: No such file",
+        ),
         ("test: {password_file: /dev/zero}", "password_file: this file is larger than 65536"),
         ("test: {pin: ab}", "test.pin: must be text that matches"),
         ("test: {password_file: b, password: a}", "read: No such file"),
@@ -156,7 +165,7 @@ test:
         ("backend: etcd\nsession: {ttl: 3}\netcd: {timeout: 30}", "3: etcd.timeout: " + LATE),
         ("namespace: ${NOT_SET}", "namespace: the environment variable NOT_SET is not set"),
         ("namespace: a${NUMBER", "'${' without '}'"),
-        ("namespace: ${NUMBER:-3}", "the name of a variable, nothing else"),
+        ("namespace: ${NUMBER:-3}", "must contain only a variable name"),
     ],
 )
 def test_mistakes(write: Write, text: str, told: str) -> None:
@@ -169,14 +178,14 @@ def test_mistakes(write: Write, text: str, told: str) -> None:
 
 
 def test_files_that_are_none(tmp_path: Path, write: Write) -> None:
-    assert "no.yaml: can't be read: No such file" in error_of(tmp_path / "no.yaml")
-    assert "can't be read: Is a directory" in error_of(str(tmp_path))
+    assert "no.yaml: cannot be read: No such file" in error_of(tmp_path / "no.yaml")
+    assert "cannot be read: Is a directory" in error_of(str(tmp_path))
     assert "distjob.yaml:2: is not UTF-8" in error_of(write(b"a: 1\nb: \xff"))
     assert "larger than" in error_of("/dev/zero")
-    assert "not a path" in error_of("a\x00b")
+    assert "not a valid path" in error_of("a\x00b")
     told = error_of(write(b"SQLite format 3\0" + bytes(2 << 20)))
     assert f"is an SQLite store, not a settings file; give the URL sqlite://{tmp_path}/" in told
-    assert "not int" in error_of(3)
+    assert "got int" in error_of(3)
     assert "u:***@h" in error_of(f"Redis://u:{SECRET}@h")
     assert "for a server give its URL, such as redis://" in error_of("localhost:6379")
 
@@ -213,10 +222,10 @@ def test_a_url_is_a_configuration(url: str, section: dict[str, Any]) -> None:
         ("etcd://h/prefix", "must be etcd://"),
         ("zookeeper:///chroot", "must be zookeeper://host1"),
         ("zookeeper://h:0", "zookeeper.hosts"),
-        ("reddis://h", "no store has URLs that begin with reddis://; did you mean 'redis'?"),
+        ("reddis://h", "unknown store URL scheme reddis://; did you mean 'redis'?"),
         ("mysql://h", "etcd://, memory://, redis://, rediss://, sqlite://, unix://, zookeeper://"),
         (f"etcd://me:{SECRET}@@h", "must be etcd://"),
-        (f"reddis://me:{SECRET}@h", "no store has URLs"),
+        (f"reddis://me:{SECRET}@h", "unknown store URL scheme"),
     ],
 )
 def test_a_url_that_is_none(url: str, said: str) -> None:
@@ -327,23 +336,23 @@ def test_settings_made_by_hand_are_checked() -> None:
 @pytest.mark.parametrize(
     ("text", "advice"),
     [
-        ("job:\n\twait: 3\n", "that is a tab: indent with blanks"),
-        ("redis:\n  url:redis://h\n", "redis: must be a mapping, is text; is a space missing"),
-        ("job:\n  wait: 3\n ttl: 4\n", "is this line indented as its neighbours are?"),
-        ("job:\n wait: 3\n   max_queued: 3\n", "is this line indented as its neighbours are?"),
+        ("job:\n\twait: 3\n", "found a tab: indent with spaces"),
+        ("redis:\n  url:redis://h\n", "redis: must be a mapping, got text; is a space missing"),
+        ("job:\n  wait: 3\n ttl: 4\n", "check the indentation of this line"),
+        ("job:\n wait: 3\n   max_queued: 3\n", "check the indentation of this line"),
         ("job:\n  wait: a: b\n", "text with special characters needs quotes"),
         ("[redis]\nurl = 'redis://h'\n", "this is not YAML: TOML or INI? write key: value"),
         ("backend = 'redis'\n[redis]\nurl = 'redis://h'\n", "'namespace: prod'; this is not YAML"),
-        ("redis: redis://h\n", "redis: must be a mapping, is text; write {url: ...}"),
-        ("sqlite: /jobs.db\n", "sqlite: must be a mapping, is text; write {path: ...}"),
-        ("etcd: {endpoints: h:2379}\n", "must be a list, is text; write it in brackets: [...]"),
+        ("redis: redis://h\n", "redis: must be a mapping, got text; write {url: ...}"),
+        ("sqlite: /jobs.db\n", "sqlite: must be a mapping, got text; write {path: ...}"),
+        ("etcd: {endpoints: h:2379}\n", "must be a list, got text; write it in brackets: [...]"),
         ("backend:redis\n", "such as 'namespace: prod'; is a space missing after the ':'?"),
         (
             "redis:\nurl: redis://h\nbackend: redis\n",
             ":2: url: unknown key; did you mean redis.url?",
         ),
         ("redis:\nurl: redis://h\n", ":2: url: unknown key; did you mean redis.url?"),
-        ("job: {}\n---\njob: {}\n", "one file is one document: remove the line '---'"),
+        ("job: {}\n---\njob: {}\n", "the file must contain one document: remove the line '---'"),
         ("backend: redis\nurl_file: x\n", "url_file: unknown key; did you mean redis.url?"),
         ("ttl: 3\n", "ttl: unknown key; did you mean session.ttl?"),
         ("session_ttl: 3\n", "session_ttl: unknown key; did you mean session.ttl?"),
@@ -382,15 +391,16 @@ def test_an_empty_file_is_told(write: Write, text: str, caplog: pytest.LogCaptur
 
 def test_a_variable_of_bytes_that_are_no_text_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BYTES", "12\udcff")  # as Python has them
-    told = "session.ttl: is not valid Unicode: it holds a lone surrogate"
+    told = "session.ttl: is not valid Unicode: it contains a lone surrogate"
     assert told in error_of({"session": {"ttl": "${BYTES}"}})
 
 
 def test_a_variable_without_braces_is_told(write: Write, caplog: pytest.LogCaptureFixture) -> None:
     path = write("controller: $HOST_NAME\n")
     assert load(path).controller == "$HOST_NAME"
+    warning = "'$NAME' is not expanded; write ${NAME} for an environment variable"
     assert [record.getMessage() for record in caplog.records] == [
-        f"{path}:1: controller: a variable is written ${{NAME}}; this is taken as it is"
+        f"{path}:1: controller: {warning}"
     ]
 
 

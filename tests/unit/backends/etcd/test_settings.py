@@ -71,7 +71,7 @@ TLS = "is for TLS: all etcd.endpoints must begin with https://"
     [
         ({"endpoints": ["a:1", "b"]}, "endpoints[1]", ENDPOINT),
         ({"endpoints": [f"u:{SECRET}@h:1"]}, "endpoints[0]", ENDPOINT),
-        ({"endpoints": [1]}, "endpoints[0]", f"{ENDPOINT}, is a whole number"),
+        ({"endpoints": [1]}, "endpoints[0]", f"{ENDPOINT}, got a whole number"),
         ({"endpoints": ["a:0"]}, "endpoints", "a port, behind the host's ':', is a number"),
         ({"endpoints": ["a:65536"]}, "endpoints", "a port, behind the host's ':', is a number"),
         ({"endpoints": ["https://a:1", "b:1"]}, "endpoints", "all begin with https:// or none"),
