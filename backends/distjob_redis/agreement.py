@@ -18,15 +18,15 @@ from redis.exceptions import AskError
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout
 from distjob.backend.source import Fault
-from distjob_redis.client.cluster import Slot
-from distjob_redis.client.server import Ask, Command, Place, Server, all_of
+from distjob_redis.client.cluster import ClusterRouter
+from distjob_redis.client.server import Command, Execute, Router, Server, raise_on_fault
 from distjob_redis.faults import Address
 from distjob_redis.layout import FORMAT, Layout
 from distjob_redis.migration import CRC32_PLACEMENT, migrated_format
-from distjob_redis.settings import MOST_SHARDS, RedisSettings
+from distjob_redis.settings import MAX_SHARDS, RedisSettings
 
-SHARDED_WAKES = (7, 0)
-"""The first version with SPUBLISH. Before, a cluster carries each wake-up to all of its nodes."""
+SPUBLISH_VERSION = (7, 0)
+"""The first version with SPUBLISH. Older clusters broadcast each wake-up to all nodes."""
 _CLUSTER_FORMAT = re.compile(rb"(\d+) shards=(\d+) wake=(PUBLISH|SPUBLISH)")
 
 
@@ -41,61 +41,65 @@ class Agreement:
         self._namespace = namespace
         self._identity = identity
         self.layout = Layout(namespace, shard if self._shards > 1 else None)
-        self.sharded_wakes = False
+        self.has_spublish = False
         """Whether all nodes have SPUBLISH. Set it before `establish`."""
         self.crc32_placement: bool | None = None
         """Whether the namespace has the placement of 0.1.0; None until a format is accepted."""
 
-    async def greet(self, at: Address, ask: Ask) -> None:
+    async def check_connection(self, address: Address, execute: Execute) -> None:
         """Check the identity on a new connection, before anything else uses it. Raises `Fault`."""
         if not self._identity.value:
             return  # `establish` follows, after the server itself has been checked
         key, proposal = self.layout.identity, self._identity.proposal()
         try:
-            stored = await ask("GET", key)
+            stored = await execute("GET", key)
         except AskError:
             return  # another node has the shard; a connection to that node is checked
         if stored is None and proposal:
             if self._cluster:
                 return  # `verify` copies it from the other shards when a session is opened
-            await ask("SET", key, proposal, "NX")
-            stored = await ask("GET", key)
-        self._identity.check(stored, f"Redis at {at[0]}:{at[1]}" if at[1] else "Redis")
+            await execute("SET", key, proposal, "NX")
+            stored = await execute("GET", key)
+        self._identity.check(
+            stored, f"Redis at {address[0]}:{address[1]}" if address[1] else "Redis"
+        )
 
-    async def verify(self, place: Place) -> None:
+    async def verify(self, router: Router) -> None:
         """Check that the shard still has both keys, and write them again if that is allowed.
 
         Data can be lost without a new connection, by FLUSHALL for example. Raises `Fault`.
         """
-        asked = [("GET", self.layout.identity), ("GET", self.layout.format)]
-        identity, stored_format = all_of(await place.exchange(asked))
+        reads = [("GET", self.layout.identity), ("GET", self.layout.format)]
+        identity, stored_format = raise_on_fault(await router.exchange(reads))
         if identity and stored_format:
-            self._identity.check(identity, f"Redis at {place.name}")
-            self._check_placement(stored_format, place)
+            self._identity.check(identity, f"Redis at {router.name}")
+            self._check_placement(stored_format, router)
         else:
-            await place.servers()  # slots may have moved since the client connected
-            await self.establish(place, {})
+            await router.servers()  # slots may have moved since the client connected
+            await self.establish(router, {})
 
-    async def establish(self, place: Place, down: dict[Server, Fault]) -> None:
+    async def establish(self, router: Router, down: dict[Server, Fault]) -> None:
         """Check both keys, and write those that are missing. Raises `Fault`.
 
         ``down`` holds the nodes that have just failed. They are not waited for again.
         """
-        where, identity = f"Redis at {place.name}", self._identity
+        where, identity = f"Redis at {router.name}", self._identity
         proposal, agreed = identity.proposal(), self._format()
         if not proposal:  # checked first, so that nothing is written into a wrong store
-            identity.check(await place.ask("GET", self.layout.identity), where)
-        if isinstance(place, Slot):
-            agreed, proposal = await self._spread(place, proposal, down)
-        commands = _claim(self.layout.format, agreed)
-        self._check_format(all_of(await place.exchange(commands, change=True))[1], place)
+            identity.check(await router.execute("GET", self.layout.identity), where)
+        if isinstance(router, ClusterRouter):
+            agreed, proposal = await self._sync_shards(router, proposal, down)
+        commands = _set_and_get(self.layout.format, agreed)
+        self._check_format(
+            raise_on_fault(await router.exchange(commands, is_write=True))[1], router
+        )
         self.layout.publish = ("SPUBLISH",) if b"wake=SPUBLISH" in agreed else ()
         if proposal:
-            commands = _claim(self.layout.identity, proposal, overwrite=identity.overwrites)
-            identity.check(all_of(await place.exchange(commands, change=True))[1], where)
+            commands = _set_and_get(self.layout.identity, proposal, overwrite=identity.overwrites)
+            identity.check(raise_on_fault(await router.exchange(commands, is_write=True))[1], where)
 
-    async def _spread(
-        self, place: Slot, proposal: str, down: dict[Server, Fault]
+    async def _sync_shards(
+        self, router: ClusterRouter, proposal: str, down: dict[Server, Fault]
     ) -> tuple[bytes, str]:
         """Compare with all shards that answer, and copy the keys to those that lack them.
 
@@ -103,25 +107,31 @@ class Agreement:
         """
         root = Layout(self._namespace)
         # All possible shards: a controller with more shards may hold jobs beyond ours.
-        possible = [Layout(self._namespace, number) for number in range(MOST_SHARDS)]
-        ours = [root, *possible[: self._shards]] if self._shards > 1 else [root]
+        possible = [Layout(self._namespace, number) for number in range(MAX_SHARDS)]
+        own_layouts = [root, *possible[: self._shards]] if self._shards > 1 else [root]
         format_keys = [layout.format for layout in (root, *possible)]
-        identity_keys = [layout.identity for layout in ours]
+        identity_keys = [layout.identity for layout in own_layouts]
         keys = [*format_keys, *identity_keys]
-        replies = await place.scatter([("GET", key) for key in keys], down)
+        replies = await router.scatter([("GET", key) for key in keys], down)
         stored = dict(zip(keys, replies, strict=True))
 
         formats = _present(stored, format_keys)
-        if not formats:  # the namespace is new only if no node that is down can say otherwise
-            all_of([stored[layout.format] for layout in ours])
-            formats = [all_of(await place.scatter(_claim(root.format, self._format()), down))[1]]
+        if not formats:  # the namespace counts as new only if all of our shards responded
+            raise_on_fault([stored[layout.format] for layout in own_layouts])
+            formats = [
+                raise_on_fault(
+                    await router.scatter(_set_and_get(root.format, self._format()), down)
+                )[1]
+            ]
         for found in formats:
-            self._check_format(found, place)
-        copies = {layout.format: formats[0] for layout in ours}
+            self._check_format(found, router)
+        copies = {layout.format: formats[0] for layout in own_layouts}
 
         if proposal and not self._identity.overwrites:
             known = _present(stored, identity_keys)
-            known = known or [all_of(await place.scatter(_claim(root.identity, proposal), down))[1]]
+            known = known or [
+                raise_on_fault(await router.scatter(_set_and_get(root.identity, proposal), down))[1]
+            ]
             proposal = known[0].decode(errors="replace")
         if proposal:
             copies |= dict.fromkeys(identity_keys, proposal.encode())
@@ -131,61 +141,62 @@ class Agreement:
         ]
         if self._identity.overwrites:
             writes.append(("SET", root.identity, proposal))
-        await place.scatter(writes, down)
+        await router.scatter(writes, down)
         return formats[0], proposal
 
     def _format(self) -> bytes:
         """Return the format that this client gives a new namespace."""
         if not self._cluster:
             return b"%d" % FORMAT
-        wake = b"SPUBLISH" if self.sharded_wakes else b"PUBLISH"
+        wake = b"SPUBLISH" if self.has_spublish else b"PUBLISH"
         placement = CRC32_PLACEMENT if self.crc32_placement else b""
         return b"%d shards=%d wake=%s%s" % (FORMAT, self._shards, wake, placement)
 
-    def _check_format(self, found: bytes | None, place: Place) -> None:
+    def _check_format(self, found: bytes | None, router: Router) -> None:
         """Raise `Fault` if this client cannot share a namespace of that format.
 
         The fault is `OldLayout` if the client can share the namespace after a migration.
         """
         found = found or b"?"
-        self._check_settings(found, place)
+        self._check_settings(found, router)
         if migrated_format(found):
-            raise OldLayout(f"Redis at {place.name}")
-        self._check_placement(found, place)
+            raise OldLayout(f"Redis at {router.name}")
+        self._check_placement(found, router)
 
-    def _check_placement(self, found: bytes, place: Place) -> None:
+    def _check_placement(self, found: bytes, router: Router) -> None:
         """Adopt the placement in the first format, and raise `Fault` if it changes later."""
         crc32 = found.endswith(CRC32_PLACEMENT)
         if self.crc32_placement not in (None, crc32):
-            text = f"Redis at {place.name}: this namespace now assigns VMs to other shards"
+            text = f"Redis at {router.name}: this namespace now assigns VMs to other shards"
             raise Fault(text, "it was recreated; restart this controller", unfit=True)
         self.crc32_placement = crc32
 
-    def _check_settings(self, found: bytes, place: Place) -> None:
+    def _check_settings(self, found: bytes, router: Router) -> None:
         """Raise `Fault` if the format, once migrated, does not match this client's settings."""
-        ours = self._format().removesuffix(CRC32_PLACEMENT)
+        expected = self._format().removesuffix(CRC32_PLACEMENT)
         current = (migrated_format(found) or found).removesuffix(CRC32_PLACEMENT)
-        if current == ours:
+        if current == expected:
             return
-        mine, theirs = _CLUSTER_FORMAT.fullmatch(ours), _CLUSTER_FORMAT.fullmatch(current)
-        if mine is None or theirs is None or mine[1] != theirs[1]:
-            wrong = (
-                f"is kept in format {found.decode(errors='replace')}, this distjob reads format "
-                f"{ours.decode()}: run the same version with the same settings on every controller"
+        local, remote = _CLUSTER_FORMAT.fullmatch(expected), _CLUSTER_FORMAT.fullmatch(current)
+        if local is None or remote is None or local[1] != remote[1]:
+            problem = (
+                f"has format {found.decode(errors='replace')}, but this distjob reads format "
+                f"{expected.decode()}: run the same version with the same settings on every "
+                "controller"
             )
-        elif mine[2] != theirs[2]:
-            wrong = (
-                f"has {theirs[2].decode()} shards, redis.cluster.shards is {mine[2].decode()} "
-                "here: set the same on every controller"
+        elif local[2] != remote[2]:
+            problem = (
+                f"has {remote[2].decode()} shards, but redis.cluster.shards is "
+                f"{local[2].decode()}: use the same value on every controller"
             )
-        elif theirs[3] == b"SPUBLISH":
-            wrong = f"needs version {SHARDED_WAKES[0]} on every node"
+        elif remote[3] == b"SPUBLISH":
+            problem = f"needs version {SPUBLISH_VERSION[0]} on every node"
         else:
             return
-        raise Fault(f"Redis at {place.name}: this namespace {wrong}", unfit=True)
+        raise Fault(f"Redis at {router.name}: this namespace {problem}", unfit=True)
 
 
-def _claim(key: bytes, value: bytes | str, *, overwrite: bool = False) -> list[Command]:
+def _set_and_get(key: bytes, value: bytes | str, *, overwrite: bool = False) -> list[Command]:
     """Return the commands that set ``key`` if it is missing, and then read it."""
     return [("SET", key, value) if overwrite else ("SET", key, value, "NX"), ("GET", key)]
 

@@ -1,4 +1,5 @@
--- The server's clock in microseconds since 1970, read once per script. Precedes the scripts that use it.
+-- The server's clock in microseconds since 1970, read once per script.
+-- This file is prepended to the scripts that use it.
 local time
 local function microseconds()
   time = time or redis.call('TIME')

@@ -1,16 +1,22 @@
--- The commit: one compare-and-set on one VM's value, with its wake-ups, all or nothing.
+-- Commit: compare-and-set one VM's value and publish its wake-ups, atomically.
 --
---   KEYS  version counter, the VM, the author's session, the epoch, the sessions to wake ...
---   ARGV  the expected version ("0": no value), ":" .. the new value ("": remove it), the author's
---         number as it is known, the marks ("x": exclusive, "r": replicated), and perhaps what to
---         wake with: SPUBLISH in a cluster; else PUBLISH
+--   KEYS  the version counter, the VM, the author's session, the epoch, the sessions to wake ...
+--   ARGV  1: the expected version ("0": no value)
+--         2: ":" .. the new value ("": delete the value)
+--         3: the session's settle number as known to the author
+--         4: flags ("x": exclusive, "r": replicated)
+--         5: the wake-up command (optional: SPUBLISH in a cluster; default PUBLISH)
 --
--- Answers the new version (an integer); or what the VM holds instead, "version:value" or nil;
--- or a list: of the sessions that have ended, as places in KEYS counted from the author's = 0, or
--- of -1 and the author's number, if that was raised: the commit was overtaken by a settling.
--- An exclusive value is refused during a pause: {-2, the remaining microseconds}; see epoch.lua.
--- A replicated value is answered {"made", the new version, the replication id, the replicas}.
--- Knows nothing of jobs: values are opaque. Runs on Redis 6.2 and later, and on Valkey.
+-- Returns one of:
+--   an integer              committed; the new version
+--   {"made", the new version, the replication id, the number of replicas}
+--                           committed, with the flag "r"
+--   "version:value" or nil  conflict; the VM's current value
+--   {index, ...}            these sessions have ended (0: the author, 1: the first to wake, ...)
+--   {-1, number}            the session was settled after this was sent; its new settle number
+--   {-2, microseconds}      exclusive commits are paused for this long; see epoch.lua
+--
+-- Values are opaque to this script. It runs on Redis 6.2 and later, and on Valkey.
 
 local author = redis.call('GET', KEYS[3])
 if not author then
@@ -22,13 +28,13 @@ if tonumber(number) > tonumber(ARGV[3]) then
 end
 
 local expected = ARGV[1]
-local held = redis.call('GET', KEYS[2])
-if held then
-  if string.sub(held, 1, #expected + 1) ~= expected .. ':' then
-    return held
+local stored = redis.call('GET', KEYS[2])
+if stored then
+  if string.sub(stored, 1, #expected + 1) ~= expected .. ':' then
+    return stored
   end
 elseif expected ~= '0' then
-  return held
+  return stored
 end
 
 local epoch = ARGV[4] ~= '' and load_epoch(KEYS[4], 1000 * string.match(rest, '^:%w*:(%d+):'), false)
@@ -50,11 +56,11 @@ for i = 5, #KEYS do
   end
 end
 if #ended > 0 then
-  -- Who had them may live, and count on them: he hears of it before anybody takes his place.
-  for _, place in ipairs(ended) do
-    local channel, number = string.match(KEYS[place + 4], '^(.*)%.(%d+)$')
+  -- Their clients may be alive and still rely on them: notify them before their jobs are taken over.
+  for _, index in ipairs(ended) do
+    local channel, suffix = string.match(KEYS[index + 4], '^(.*)%.(%d+)$')
     if channel then
-      redis.pcall(ARGV[5] or 'PUBLISH', channel, 'ended:' .. number)
+      redis.pcall(ARGV[5] or 'PUBLISH', channel, 'ended:' .. suffix)
     end
   end
   return ended
@@ -66,8 +72,8 @@ if type(version) == 'table' then
 end
 local digits = string.format('%.0f', version)
 
--- The VM first: a server that is out of memory refuses a script's first write only, so a SET is
--- refused before anything was changed, and a DEL, which gives memory back, still gets through.
+-- Write the VM first. A server that is out of memory checks only a script's first write, so a SET
+-- fails before anything has changed, and a DEL, which frees memory, still succeeds.
 local new = digits
 if ARGV[2] == '' then
   redis.call('DEL', KEYS[2])
@@ -77,20 +83,20 @@ else
 end
 redis.call('SET', KEYS[1], digits)
 if tonumber(number) < tonumber(ARGV[3]) then
-  -- A fail-over has lost the settling; what came before it must not be let in again.
+  -- A fail-over has lost a settle. Restore the number, so that older commits stay rejected.
   redis.call('SET', KEYS[3], ARGV[3] .. rest, 'KEEPTTL')
 end
 
 if #KEYS > 4 then
-  -- A subscriber that is slow must not pile up large records: it reads them instead.
+  -- Omit a large value, which would pile up at a slow subscriber. The subscriber reads it instead.
   if #new > 65536 then
     new = digits
   end
   local message = string.format('%d:', #KEYS[2]) .. KEYS[2] .. new
   for i = 5, #KEYS do
-    local channel, place = string.match(KEYS[i], '^(.*)%.(%d+)$')
-    -- pcall: the change is made, and a wake-up is only a hint; an error would deny the change.
-    redis.pcall(ARGV[5] or 'PUBLISH', channel, place .. ':' .. secrets[i] .. ':' .. message)
+    local channel, suffix = string.match(KEYS[i], '^(.*)%.(%d+)$')
+    -- pcall: the commit has been applied, so a failed wake-up (only a hint) must not report an error.
+    redis.pcall(ARGV[5] or 'PUBLISH', channel, suffix .. ':' .. secrets[i] .. ':' .. message)
   end
 end
 if string.find(ARGV[4], 'r') then

@@ -1,8 +1,9 @@
-"""What happens once, at connect: the servers are found and checked, the layout is agreed on.
+"""Connect to Redis: discover and check the servers, and agree on the namespace's format.
 
-The first controller writes the layout into the namespace, and each checks it against its own:
-how values are kept, among how many shards, and how sessions are woken. Two controllers that saw
-that differently would not see each other's jobs. Then all that will ever be sent is sent once.
+The first controller writes the format into the namespace: the key layout, the number of shards and
+the wake-up command. Every other controller compares it with its own, because controllers with
+different formats would not see each other's jobs. Finally every command is tried once, to detect
+missing permissions early.
 """
 
 from __future__ import annotations
@@ -20,23 +21,28 @@ from distjob.backend.source import Fault
 from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob.store import ABSENT
-from distjob_redis.agreement import SHARDED_WAKES, Agreement
-from distjob_redis.client.cluster import Slot
-from distjob_redis.client.factory import Maker
-from distjob_redis.client.sentinel import Primary
-from distjob_redis.client.server import Command, Place, Server
-from distjob_redis.faults import suspect_tls
-from distjob_redis.guarantees import PROMISES
+from distjob_redis.agreement import SPUBLISH_VERSION, Agreement
+from distjob_redis.client.cluster import ClusterRouter
+from distjob_redis.client.factory import ServerFactory
+from distjob_redis.client.sentinel import SentinelRouter
+from distjob_redis.client.server import Command, Router, Server
+from distjob_redis.faults import add_tls_advice
+from distjob_redis.guarantees import GUARANTEES
 from distjob_redis.layout import APPEND, COMMIT, OVERDUE, SETTLE, Layout, session_value
 from distjob_redis.migration import find_pending, migrate
-from distjob_redis.safety import NO_EVICTION, evicting, exposed, secret_of
+from distjob_redis.safety import (
+    NO_EVICTION_ADVICE,
+    credentials_of,
+    eviction_problem,
+    exposure_problem,
+)
 from distjob_redis.settings import RedisSettings
 from distjob_redis.source import RedisSource
-from distjob_redis.url import taken_apart
+from distjob_redis.url import parse_url
 
 log = logging.getLogger("distjob.redis")
 
-OLDEST = (6, 2)
+MIN_VERSION = (6, 2)
 
 
 class VerifiedSource(RedisSource):
@@ -50,7 +56,7 @@ class VerifiedSource(RedisSource):
     async def open(self, ttl: float, owner: str) -> str:
         session = await super().open(ttl, owner)
         try:
-            await self.agreement.verify(self.place)  # afterwards: no loss can come in between
+            await self.agreement.verify(self.router)  # after opening, so no data loss is missed
         except Fault:
             with contextlib.suppress(Fault):  # otherwise it expires
                 await self.end(session)
@@ -58,7 +64,7 @@ class VerifiedSource(RedisSource):
         return session
 
 
-async def connected(
+async def open_source(
     settings: RedisSettings,
     namespace: str,
     ttl: float,
@@ -67,38 +73,41 @@ async def connected(
     *,
     identity: Identity | None = None,
 ) -> RedisSource:
-    """The source of servers that can be used. Raises `ConfigError`, `Fault`; then all is closed."""
+    """Connect to one shard and return its source.
+
+    Raises `ConfigError` or `Fault`, after closing all connections.
+    """
     identity = identity or Identity(namespace, ttl)
     agreement = Agreement(settings, namespace, shard, identity)
-    layout, maker = agreement.layout, Maker(settings, world, agreement.greet)
+    layout, factory = agreement.layout, ServerFactory(settings, world, agreement.check_connection)
     down: dict[Server, Fault] = {}
-    place = _place_for(settings, maker, layout)
+    router = _create_router(settings, factory, layout)
     try:
-        facts = await _facts(place, down)
-        if isinstance(place, Slot):
-            await place.compare()
-        oldest = min(numbers(str(one["redis_version"])) for one in facts)
-        agreement.sharded_wakes = oldest >= SHARDED_WAKES
+        infos = await _check_servers(router, down)
+        if isinstance(router, ClusterRouter):
+            await router.check_same_cluster()
+        oldest = min(parse_version(str(info["redis_version"])) for info in infos)
+        agreement.has_spublish = oldest >= SPUBLISH_VERSION
         try:
-            await agreement.establish(place, down)
+            await agreement.establish(router, down)
         except OldLayout:
-            await migrate(place, namespace)
-            await agreement.establish(place, down)
-        durable = all(one.get("appendfsync") == "always" and one["aof_enabled"] for one in facts)
-        promised = msgspec.structs.replace(
-            PROMISES[place.kind],
+            await migrate(router, namespace)
+            await agreement.establish(router, down)
+        durable = all(info.get("appendfsync") == "always" and info["aof_enabled"] for info in infos)
+        guarantees = msgspec.structs.replace(
+            GUARANTEES[router.kind],
             durable=durable,
             pauses=settings.failover_pause,
             placement="crc32" if agreement.crc32_placement else "rendezvous",
         )
-        source = VerifiedSource(place, layout, promised, world, ttl)
+        source = VerifiedSource(router, layout, guarantees, world, ttl)
         source.agreement = agreement
-        await _rehearse(place, layout, source.name)
+        await _test_commands(router, layout, source.name)
         await source.register()
     except BaseException as error:
-        await place.close()
-        if isinstance(error, Fault) and not (settings.tls or taken_apart(settings.url).tls):
-            suspect_tls(error)
+        await router.close()
+        if isinstance(error, Fault) and not (settings.tls or parse_url(settings.url).tls):
+            add_tls_advice(error)
         raise
     return source
 
@@ -107,54 +116,54 @@ async def pending_migration(
     settings: RedisSettings, namespace: str, world: World
 ) -> PendingMigration | None:
     """Return what has to be migrated, without changing anything. Raises `Fault`."""
-    place = _place_for(settings, Maker(settings, world), Layout(namespace))
+    router = _create_router(settings, ServerFactory(settings, world), Layout(namespace))
     try:
-        return await find_pending(place, namespace)
+        return await find_pending(router, namespace)
     finally:
-        await place.close()
+        await router.close()
 
 
-def _place_for(settings: RedisSettings, maker: Maker, layout: Layout) -> Place:
+def _create_router(settings: RedisSettings, factory: ServerFactory, layout: Layout) -> Router:
     """Return the server, Sentinel primary or cluster slot that has the keys of ``layout``."""
     if settings.sentinel is not None:
-        return Primary(maker, settings.sentinel)
+        return SentinelRouter(factory, settings.sentinel)
     if settings.cluster is not None:
-        return Slot(maker, settings.cluster, layout.prefix)
-    return maker.single()
+        return ClusterRouter(factory, settings.cluster, layout.prefix)
+    return factory.single()
 
 
-async def _facts(place: Place, down: dict[Server, Fault]) -> list[Mapping[str, Any]]:
+async def _check_servers(router: Router, down: dict[Server, Fault]) -> list[Mapping[str, Any]]:
     """Read and check each server's INFO. Cluster nodes that fail are added to ``down``."""
-    found: list[Mapping[str, Any]] = []
+    infos: list[Mapping[str, Any]] = []
     failure: Fault | None = None
-    servers = await place.servers()
-    for server in (*servers, *place.sentinels) if isinstance(place, Primary) else servers:
-        if secret_of(server.client) and (way := exposed(server.client)):
-            log.warning("Redis at %s %s: %s", server.name, *way)
+    servers = await router.servers()
+    for server in (*servers, *router.sentinels) if isinstance(router, SentinelRouter) else servers:
+        if credentials_of(server.client) and (exposure := exposure_problem(server.client)):
+            log.warning("Redis at %s %s: %s", server.name, *exposure)
     for server in servers:
         try:
-            facts = await server.facts("append*")
-            check(facts, server.name, cluster=place.kind == "cluster")
-            found.append(facts)
+            info = await server.info("append*")
+            check_server(info, server.name, cluster=router.kind == "cluster")
+            infos.append(info)
         except Fault as fault:
             failure = down[server] = fault
-            if place.kind == "cluster":
-                log.warning("%s: what is there can't be used until it is back", fault)
-    if not found and failure is not None:
+            if router.kind == "cluster":
+                log.warning("%s: the shards on this node are unavailable until it is back", fault)
+    if not infos and failure is not None:
         raise failure
-    return found
+    return infos
 
 
-async def _rehearse(place: Place, layout: Layout, name: str) -> None:
-    """Send now, not with a job held, all that will ever be sent, in one round trip.
+async def _test_commands(router: Router, layout: Layout, name: str) -> None:
+    """Try every command once, so that a missing permission fails now and not while a job is held.
 
-    With a session of one's own, number 0, and a VM that is called nothing and gets no value. What
-    is not here was sent before: INFO, and what finds the servers; SUBSCRIBE comes next.
+    Uses one round trip, a temporary session with the suffix 0, and a VM with an empty name that
+    gets no value. INFO and the discovery commands have been sent already; SUBSCRIBE follows.
     """
-    me = f"{name}.0"
-    key = layout.session(me)
-    commit = layout.commit("", ABSENT, None, (me, me))
-    append = layout.append("", b"", me)
+    session = f"{name}.0"
+    key = layout.session(session)
+    commit = layout.commit_args("", ABSENT, None, (session, session))
+    append = layout.append_args("", b"", session)
     commands: list[Command] = [
         ("SET", key, session_value("0", 1000, ""), "PX", 1000),
         ("GET", key),
@@ -165,7 +174,7 @@ async def _rehearse(place: Place, layout: Layout, name: str) -> None:
         (*(layout.publish or ("PUBLISH",)), layout.session(name), b""),
         ("PING",),
         ("DEL", layout.vm("")),
-        # Last, as a script is refused without the name of what it may not do.
+        # Scripts come last, because their permission errors do not name the denied command.
         ("EVAL", COMMIT.text, *commit),
         ("EVALSHA", COMMIT.digest, *commit),
         ("EVAL", APPEND.text, *append),
@@ -176,44 +185,44 @@ async def _rehearse(place: Place, layout: Layout, name: str) -> None:
         ("EVALSHA", OVERDUE.digest, 1, key, 2000),
         ("DEL", key),
     ]
-    if place.kind == "cluster":
+    if router.kind == "cluster":
         commands.append(("ASKING",))
-    replies = await place.exchange(commands, change=True)
+    replies = await router.exchange(commands, is_write=True)
     for command, reply in zip(commands, replies, strict=True):
         if isinstance(reply, Fault):
-            text = f"{reply.text} (in rehearsing {command[0]})"
+            text = f"{reply.text} (while testing {command[0]})"
             raise Fault(text, reply.advice, why=reply.why, unfit=reply.unfit)
 
 
-def check(facts: Mapping[str, Any], name: str, *, cluster: bool = False) -> None:
-    """Refuse a server (its INFO) that can't keep the store's word. Raises `ConfigError`."""
+def check_server(info: Mapping[str, Any], name: str, *, cluster: bool = False) -> None:
+    """Check a server's INFO fields. Raises `ConfigError` if the server is unsuitable."""
     where = f"Redis at {name}"
-    version = str(facts.get("redis_version", "0"))
-    primary = f"{facts.get('master_host')}:{facts.get('master_port')}"
-    replica = facts.get("role") != "master"
-    if cluster and replica:  # as it just said that it is none: somebody moves the cluster about
-        raise Fault(f"{where} is a replica of {primary} by now")
-    wrong = ""
-    if numbers(version) < OLDEST:
-        wrong = f"is version {version}: {OLDEST[0]}.{OLDEST[1]} or later is needed"
-    elif "sentinel" in (facts.get("redis_mode"), facts.get("server_mode")):  # Valkey's name
-        wrong = "is a sentinel: name it in redis.sentinel.hosts"
+    version = str(info.get("redis_version", "0"))
+    primary = f"{info.get('master_host')}:{info.get('master_port')}"
+    replica = info.get("role") != "master"
+    if cluster and replica:  # it was just listed as a primary, so the cluster is changing
+        raise Fault(f"{where} has become a replica of {primary}")
+    problem = ""
+    if parse_version(version) < MIN_VERSION:
+        problem = f"is version {version}: {MIN_VERSION[0]}.{MIN_VERSION[1]} or later is needed"
+    elif "sentinel" in (info.get("redis_mode"), info.get("server_mode")):  # Valkey's field
+        problem = "is a sentinel: list it in redis.sentinel.hosts"
     elif replica:
-        wrong = f"is a replica of {primary}: point redis.url at the primary"
-    elif facts.get("cluster_enabled") and not cluster:
-        wrong = "is a node of a Redis Cluster: name it in redis.cluster.hosts"
-    elif policy := evicting(facts):
-        wrong = f"{policy}: {NO_EVICTION}"
-    if wrong:
-        raise ConfigError(f"{where} {wrong}")
-    if not facts.get("aof_enabled"):
+        problem = f"is a replica of {primary}: point redis.url at the primary"
+    elif info.get("cluster_enabled") and not cluster:
+        problem = "is a node of a Redis Cluster: list it in redis.cluster.hosts"
+    elif policy := eviction_problem(info):
+        problem = f"{policy}: {NO_EVICTION_ADVICE}"
+    if problem:
+        raise ConfigError(f"{where} {problem}")
+    if not info.get("aof_enabled"):
         log.warning(
-            "%s has no append-only file: jobs that are held when it restarts are forgotten; "
+            "%s has no append-only file: a restart loses the jobs that are held; "
             "set appendonly yes",
             where,
         )
 
 
-def numbers(version: str) -> tuple[int, ...]:
-    """The first two numbers of a version."""
+def parse_version(version: str) -> tuple[int, ...]:
+    """Return the major and minor numbers of a version string."""
     return tuple(int(part) for part in version.split(".")[:2] if part.isdigit())

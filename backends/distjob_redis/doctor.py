@@ -1,7 +1,7 @@
-"""What an operator should know of the servers behind a store: `distjob.store.Backend.examine`.
+"""The Redis checks of ``distjob doctor``; see `distjob.store.Backend.examine`.
 
-Asks each server and each sentinel, as the store's own user, and changes nothing. For blocking
-stores: `distjob doctor` opens one. What is refused at connect is not looked for again.
+The checks query every server and sentinel as the store's own user, and change nothing. They need a
+blocking store. Problems that already prevent connecting are not checked again.
 """
 
 from __future__ import annotations
@@ -13,218 +13,225 @@ from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.source import Fault
 from distjob.backend.world import now
 from distjob.clock import wall
-from distjob_redis.client.cluster import Slot
-from distjob_redis.client.sentinel import Primary
-from distjob_redis.client.server import Place, Server
-from distjob_redis.connecting import numbers
-from distjob_redis.safety import exposed, is_near, secret_of
+from distjob_redis.client.cluster import ClusterRouter
+from distjob_redis.client.sentinel import SentinelRouter
+from distjob_redis.client.server import Router, Server
+from distjob_redis.connecting import parse_version
+from distjob_redis.safety import credentials_of, exposure_problem, is_local
 
-RECENT = (7, 0)
-"""Versions before it get no more fixes from their makers."""
-SKEW = 1.0
-"""Seconds by which clocks may differ: about as long as the quickest fail-over takes."""
-_CONNECTIONS = 8
-"""New connections to one name. If a balancer draws lots between two servers, all of these lead to
-the same one in 1 of 128 cases.
+OLDEST_MAINTAINED = (7, 0)
+"""Older versions no longer receive upstream fixes."""
+MAX_CLOCK_SKEW = 1.0
+"""The tolerated clock difference in seconds: about the duration of the fastest fail-over."""
+_PROBE_CONNECTIONS = 8
+"""The number of connections opened to detect a load balancer.
+
+A balancer that picks one of two servers at random goes undetected in 1 of 128 cases.
 """
-_ASKED = ("append*", "cluster-require-full-coverage", "cluster-node-timeout")
+_CONFIG_PATTERNS = ("append*", "cluster-require-full-coverage", "cluster-node-timeout")
 
 
 def examine(store: Any) -> Iterator[Finding]:
-    """What could make the servers unsafe for the sessions of ``store``, and what is good."""
-    place: Place = store.verbs.source.place
+    """Yield the findings for all servers and sentinels of ``store``."""
+    router: Router = store.verbs.source.router
     ttl: float = store.verbs.source.ttl
-    for server in now(place.servers()):
+    for server in now(router.servers()):
         name = f"Redis at {server.name}"
         try:
-            facts = now(server.facts(*_ASKED))
-            offset = _offset(server)
+            info = now(server.info(*_CONFIG_PATTERNS))
+            offset = _clock_offset(server)
         except Fault as error:
-            yield danger(str(error), "start it, or take it out")
+            yield danger(str(error), "start the server, or remove it from the deployment")
             continue
-        yield from _version(name, facts)
-        yield from _memory(name, facts)
-        yield from _persistence(name, facts)
-        yield from _replicas(name, facts, wanted=place.kind != "single")
-        yield from _access(name, server.client)
-        yield from _clock(name, offset)
-        if place.kind == "single":
-            yield from _name(name, server)
-        if place.kind == "cluster":
-            yield from _node(name, facts, ttl)
-    if isinstance(place, Primary):
-        yield from _sentinels(place, ttl)
-    if isinstance(place, Slot):
-        yield from _cluster(place)
+        yield from _check_version(name, info)
+        yield from _check_memory(name, info)
+        yield from _check_persistence(name, info)
+        yield from _check_replicas(name, info, required=router.kind != "single")
+        yield from _check_access(name, server.client)
+        yield from _check_clock(name, offset)
+        if router.kind == "single":
+            yield from _check_load_balancer(name, server)
+        if router.kind == "cluster":
+            yield from _check_cluster_node(name, info, ttl)
+    if isinstance(router, SentinelRouter):
+        yield from _check_sentinels(router, ttl)
+    if isinstance(router, ClusterRouter):
+        yield from _check_cluster(router)
 
 
-def _version(name: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
-    kind = "Valkey" if "valkey_version" in facts else "Redis"
-    version = str(facts.get("valkey_version") or facts.get("redis_version"))
-    if numbers(version) < RECENT:
-        yield warning(f"{name} is {kind} {version}, an old one", "upgrade it")
+def _check_version(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
+    kind = "Valkey" if "valkey_version" in info else "Redis"
+    version = str(info.get("valkey_version") or info.get("redis_version"))
+    if parse_version(version) < OLDEST_MAINTAINED:
+        yield warning(f"{name} is {kind} {version}, which is no longer maintained", "upgrade it")
     else:
         yield ok(f"{name} is {kind} {version}")
 
 
-def _memory(name: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
-    most, used = int(facts.get("maxmemory") or 0), int(facts.get("used_memory") or 0)
-    if (policy := facts.get("maxmemory_policy")) != "noeviction":
-        what = f"{name} has maxmemory-policy {policy}: should maxmemory be set, no job begins"
-        yield warning(what, "set maxmemory-policy noeviction")
-    if most and used > 0.8 * most:
-        what = (
-            f"{name} uses {100 * used // most} % of its maxmemory: when it is full, no job begins"
-        )
-        yield warning(what, "raise maxmemory, or find out what fills it")
+def _check_memory(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
+    limit, used = int(info.get("maxmemory") or 0), int(info.get("used_memory") or 0)
+    if (policy := info.get("maxmemory_policy")) != "noeviction":
+        problem = f"{name} has maxmemory-policy {policy}: if maxmemory is set, no job can begin"
+        yield warning(problem, "set maxmemory-policy noeviction")
+    if limit and used > 0.8 * limit:
+        percent = 100 * used // limit
+        problem = f"{name} uses {percent} % of its maxmemory: at 100 % no job can begin"
+        yield warning(problem, "raise maxmemory, or find out what uses the memory")
 
 
-def _persistence(name: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
-    if not facts.get("aof_enabled"):
-        what = f"{name} has no append-only file: a restart forgets who holds what"
-        yield danger(what, "set appendonly yes, and appendfsync always")
+def _check_persistence(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
+    if not info.get("aof_enabled"):
+        problem = f"{name} has no append-only file: a restart loses the jobs that are held"
+        yield danger(problem, "set appendonly yes, and appendfsync always")
         return
-    if facts.get("aof_last_write_status", "ok") != "ok":
-        yield danger(f"{name} can't write its append-only file", "see its log, and its disk")
-    lost = {
-        "everysec": "may lose its last two seconds, by a crash on a slow disk, too",
-        "no": "may lose its last half minute, or more",
-        None: "does not tell this user its appendfsync: unless that is always, it may lose the "
-        "last seconds",
+    if info.get("aof_last_write_status", "ok") != "ok":
+        yield danger(f"{name} cannot write its append-only file", "check its log and its disk")
+    loss_by_fsync = {
+        "everysec": "may lose the last two seconds of writes in a crash, also on a slow disk",
+        "no": "may lose the last 30 seconds of writes or more in a crash",
+        None: "does not let this user read appendfsync; unless it is always, a crash may lose the "
+        "last seconds of writes",
     }
-    fsync = facts.get("appendfsync")
+    fsync = info.get("appendfsync")
     if fsync == "always":
-        yield ok(f"{name} has each write on disk before it answers")
+        yield ok(f"{name} syncs each write to disk before it replies")
     else:
-        what = f"{name} {lost.get(fsync, fsync)}: holders lose those jobs, and holds can vanish"
-        yield warning(what, "set appendfsync always, and use guards")
-    if delayed := facts.get("aof_delayed_fsync"):
-        what = f"{name} had to wait {delayed} time(s) for its disk to sync"
-        yield warning(what, "give it a quicker disk: that much more is lost by a crash")
-
-
-def _replicas(name: str, facts: Mapping[str, Any], *, wanted: bool) -> Iterator[Finding]:
-    replicas = int(facts.get("connected_slaves") or 0)
-    if wanted and not replicas:
-        yield warning(f"{name} has no replica: nobody takes over when it dies", "start one")
-    # INFO tells of good replicas only if some are needed for a write.
-    if replicas and "min_slaves_good_slaves" not in facts:
+        problem = f"{name} {loss_by_fsync.get(fsync, fsync)}: recent jobs and holds would be lost"
+        yield warning(problem, "set appendfsync always, and use guards")
+    if delayed := info.get("aof_delayed_fsync"):
+        problem = f"{name} had to wait {delayed} time(s) for its disk to sync"
         yield warning(
-            f"{name} goes on granting jobs when it is cut off from its {replicas} replica(s), one "
-            "of which may grant them again in its place",
+            problem, "use a faster disk: a crash loses more writes while a sync is delayed"
+        )
+
+
+def _check_replicas(name: str, info: Mapping[str, Any], *, required: bool) -> Iterator[Finding]:
+    replicas = int(info.get("connected_slaves") or 0)
+    if required and not replicas:
+        yield warning(f"{name} has no replica: it cannot fail over", "start a replica")
+    # INFO has this field only if min-replicas-to-write is set.
+    if replicas and "min_slaves_good_slaves" not in info:
+        yield warning(
+            f"{name} keeps granting jobs when it is cut off from its {replicas} replica(s); a "
+            "promoted replica could grant the same jobs",
             "set min-replicas-to-write 1 and min-replicas-max-lag to less than session.ttl",
         )
 
 
-def _access(name: str, client: Any) -> Iterator[Finding]:
-    if is_near(client):
+def _check_access(name: str, client: Any) -> Iterator[Finding]:
+    if is_local(client):
         return
-    if not secret_of(client):
+    if not credentials_of(client):
         yield warning(
-            f"{name} is used without a password: whoever reaches it can take jobs away",
-            "let it ask for one: deploy/redis/users.acl is a user with no more than is needed",
+            f"{name} is used without a password: anyone who can connect can take jobs away",
+            "require a password; deploy/redis/users.acl defines a user with minimal permissions",
         )
-    if found := exposed(client):
-        what, advice = found
-        yield warning(f"{name} {what}", advice)
+    if found := exposure_problem(client):
+        problem, advice = found
+        yield warning(f"{name} {problem}", advice)
 
 
-def _clock(name: str, offset: float) -> Iterator[Finding]:
-    if abs(offset) > SKEW:
+def _check_clock(name: str, offset: float) -> Iterator[Finding]:
+    if abs(offset) > MAX_CLOCK_SKEW:
         yield warning(
-            f"the clock of {name} is {offset:+.1f} s from that of this host",
-            "have NTP slew both, and never set them: sessions end by the server's clock, tokens "
-            "are of it, and they rise across a fail-over only if the next one's is not behind",
+            f"the clock of {name} differs from this host's by {offset:+.1f} s",
+            "let NTP slew both clocks, and never step them: session expiry and tokens use the "
+            "server's clock, and tokens can decrease if a new primary's clock is behind",
         )
 
 
-def _name(name: str, server: Server) -> Iterator[Finding]:
-    """Whether new connections lead to the same server, and not to one of several."""
+def _check_load_balancer(name: str, server: Server) -> Iterator[Finding]:
+    """Report a host name that leads to several servers, for example through a load balancer."""
     found = set()
     try:
-        for _ in range(_CONNECTIONS):
-            now(server.let_go())
-            found.add(now(server.facts())["run_id"])
+        for _ in range(_PROBE_CONNECTIONS):
+            now(server.drop_connections())
+            found.add(now(server.info())["run_id"])
     except Fault as error:
-        yield danger(str(error), "see whether all that is behind this name can be reached")
+        yield danger(str(error), "check that every server behind this address is reachable")
     if len(found) > 1:
         yield danger(
-            f"{name} is {len(found)} servers that know nothing of each other, as behind a balancer:"
-            " each grants the same job",
-            "name one server, or run sentinels or a cluster",
+            f"{name} leads to {len(found)} independent servers, probably through a load balancer: "
+            "each can grant the same job",
+            "use the address of one server, or use sentinels or a cluster",
         )
 
 
-def _node(name: str, facts: Mapping[str, Any], ttl: float) -> Iterator[Finding]:
-    if facts.get("cluster-require-full-coverage") == "yes":
+def _check_cluster_node(name: str, info: Mapping[str, Any], ttl: float) -> Iterator[Finding]:
+    if info.get("cluster-require-full-coverage") == "yes":
         yield warning(
-            f"{name} stops serving when any slot of the cluster is without a node",
-            "set cluster-require-full-coverage no: the other shards then go on",
+            f"{name} stops serving when any slot of the cluster has no node",
+            "set cluster-require-full-coverage no, so that the other shards keep working",
         )
-    if (timeout := facts.get("cluster-node-timeout")) is not None:
-        yield from _fail_over(name, "cluster-node-timeout", int(timeout), ttl)
+    if (timeout := info.get("cluster-node-timeout")) is not None:
+        yield from _check_failover_time(name, "cluster-node-timeout", int(timeout), ttl)
 
 
-def _fail_over(name: str, setting: str, milliseconds: int, ttl: float) -> Iterator[Finding]:
-    """A session is not renewed for about as long, and a second or two for the election."""
+def _check_failover_time(
+    name: str, setting: str, milliseconds: int, ttl: float
+) -> Iterator[Finding]:
+    """Warn if the timeout that triggers a fail-over is too long for the session TTL.
+
+    Sessions cannot be renewed for that long, plus a second or two for the election.
+    """
     if milliseconds / 1000 > ttl / 2:
         yield warning(
-            f"{name} has {setting} {milliseconds}: a fail-over takes longer than sessions live "
-            f"without being renewed (session.ttl is {ttl:g} s), so each one loses all jobs",
+            f"{name} has {setting} {milliseconds}: sessions expire during a fail-over "
+            f"(session.ttl is {ttl:g} s), so every fail-over loses all jobs",
             f"set {setting} to less than {500 * ttl:.0f}, or raise session.ttl",
         )
 
 
-def _sentinels(primary: Primary, ttl: float) -> Iterator[Finding]:
-    named = len(primary.sentinels)
-    if named < 3:
+def _check_sentinels(router: SentinelRouter, ttl: float) -> Iterator[Finding]:
+    configured = len(router.sentinels)
+    if configured < 3:
         yield warning(
-            f"{named} sentinel(s) are named: when one is lost, no primary can be agreed on",
-            "run three or more, on hosts of their own, and name all in redis.sentinel.hosts",
+            f"only {configured} sentinel(s) are configured: if one fails, there is no majority",
+            "run three or more on separate hosts, and list all of them in redis.sentinel.hosts",
         )
-    for server in primary.sentinels:
+    for server in router.sentinels:
         name = f"the sentinel at {server.name}"
         try:
-            state = now(primary.state(server))
+            state = now(router.state(server))
         except Fault as error:
             yield warning(f"{name} does not answer: {error}", "start it")
             continue
         known = int(state["num-other-sentinels"]) + 1
-        if known != named:
+        if known != configured:
             yield warning(
-                f"{name} knows {known} sentinels, the settings name {named}: most of all of them "
-                "must be asked",
-                "name them all in redis.sentinel.hosts; SENTINEL RESET forgets those long gone",
+                f"{name} knows {known} sentinels, but the settings list {configured}: distjob must "
+                "query a majority of all sentinels",
+                "list all of them in redis.sentinel.hosts; SENTINEL RESET forgets removed ones",
             )
         if int(state["quorum"]) > known:
             yield warning(
-                f"{name} waits for {state['quorum']} to call a primary dead, there are {known}",
-                "SENTINEL SET ... quorum to more than half of them",
+                f"{name} has a quorum of {state['quorum']}, but there are only {known} sentinels",
+                "set the quorum to a majority of them with SENTINEL SET",
             )
         down_after = int(state["down-after-milliseconds"])
-        yield from _fail_over(name, "down-after-milliseconds", down_after, ttl)
-        yield from _access(name, server.client)
+        yield from _check_failover_time(name, "down-after-milliseconds", down_after, ttl)
+        yield from _check_access(name, server.client)
 
 
-def _cluster(place: Slot) -> Iterator[Finding]:
-    servers = now(place.servers())
+def _check_cluster(router: ClusterRouter) -> Iterator[Finding]:
+    servers = now(router.servers())
     if len(servers) < 3:
         yield warning(
-            f"the cluster has {len(servers)} primaries: fewer than three can't agree that one died",
-            "have three or more",
+            f"the cluster has {len(servers)} primaries: a fail-over needs at least three",
+            "run three or more primaries",
         )
     for server in servers:
         try:
-            told = now(server.ask("CLUSTER", "INFO"))
+            cluster_info = now(server.execute("CLUSTER", "INFO"))
         except Fault:
-            continue  # said above, or the user may not ask
-        if b"cluster_state:ok" not in told:
-            what = f"Redis at {server.name} says that the cluster is down"
-            yield danger(what, "see redis-cli --cluster check")
+            continue  # reported already, or the ACL user lacks the permission
+        if b"cluster_state:ok" not in cluster_info:
+            problem = f"Redis at {server.name} reports that the cluster is down"
+            yield danger(problem, "run redis-cli --cluster check")
 
 
-def _offset(server: Server) -> float:
-    """Seconds that the server's clock is ahead of ours."""
+def _clock_offset(server: Server) -> float:
+    """Return the seconds by which the server's clock is ahead of this host's."""
     before = wall()
-    seconds, micros = now(server.ask("TIME"))
+    seconds, micros = now(server.execute("TIME"))
     return int(seconds) + int(micros) / 1e6 - (before + wall()) / 2

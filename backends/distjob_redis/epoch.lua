@@ -1,4 +1,4 @@
--- The epoch: how long this server has had all writes. Precedes the scripts that use it.
+-- The epoch: the period in which this server has lost no write. Prepended to the scripts that use it.
 --
 -- A server gets a new replication id when it restarts or is promoted. The first script that sees a
 -- new id starts a new epoch, which begins with a pause of the longest TTL in use.
@@ -47,7 +47,7 @@ local function load_epoch(key, ttl, first)
       end
     end
   elseif epoch.pause > 0 and epoch.now < epoch.since then
-    epoch.since = epoch.now -- the clock was set back, which must not prolong the pause by as much
+    epoch.since = epoch.now -- the clock was set back; this must not prolong the pause
   end
   return epoch
 end

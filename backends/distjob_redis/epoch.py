@@ -15,15 +15,15 @@ from typing import Any
 from distjob.backend.source import Fault
 from distjob.backend.world import World
 from distjob.deadline import left
-from distjob_redis.client.server import Command, Place, facts_of
-from distjob_redis.faults import Why
-from distjob_redis.layout import MAY_HAVE_LOST, REGISTER
+from distjob_redis.client.server import Command, Router, parse_info
+from distjob_redis.faults import FaultKind
+from distjob_redis.layout import PAUSE_REASON, REGISTER
 
 log = logging.getLogger("distjob.redis")
 
 WAIT_MS = 20
 """The timeout of one WAIT. It is short because on asyncio other commands share the connection."""
-POLL = 0.05
+POLL_INTERVAL = 0.05
 """Seconds between two checks of the replicas."""
 _REPLICA = re.compile(rb"^slave\d+:(ip=.*?,port=[1-9]\d*),state=online,offset=(\d+)", re.MULTILINE)
 
@@ -34,21 +34,21 @@ class Epoch:
     With ``enforced`` false the client still registers its TTL for the others, but never waits.
     """
 
-    def __init__(self, place: Place, key: bytes, world: World, *, enforced: bool) -> None:
-        self._place = place
+    def __init__(self, router: Router, key: bytes, world: World, *, enforced: bool) -> None:
+        self._router = router
         self._key = key
         self._world = world
         self._enforced = enforced
         self._seen = 0, 0
         """The start of the epoch and the longest TTL in use, in microseconds, as last seen."""
 
-    def register(self, ttl: float, *, replicated: bool = False) -> Command:
-        """Return the command that registers ``ttl`` seconds. Pass its reply to `registered`."""
+    def register_command(self, ttl: float, *, replicated: bool = False) -> Command:
+        """Return the command that registers ``ttl`` seconds; see `handle_register_reply`."""
         microseconds = math.ceil(ttl * 1000) * 1000
         return "EVALSHA", REGISTER.digest, 1, self._key, microseconds, *self._seen, int(replicated)
 
-    async def registered(self, ttl: float, reply: Any, *, opening: bool = False) -> int:
-        """Return the id of the current epoch, given the reply to `register`.
+    async def handle_register_reply(self, ttl: float, reply: Any, *, opening: bool = False) -> int:
+        """Return the id of the current epoch, given the reply to `register_command`.
 
         A session that is ``opening`` with a new longest TTL waits until the replicas know that TTL.
         Otherwise the pause after a fail-over could be shorter than its leases.
@@ -57,24 +57,26 @@ class Epoch:
             Fault: The server refused the script, or the replicas did not confirm the TTL.
         """
         if isinstance(reply, Fault):
-            if reply.why is not Why.NO_SCRIPT:
+            if reply.why is not FaultKind.NO_SCRIPT:
                 raise reply
-            reply = await self._place.run(REGISTER, *self.register(ttl)[2:])
-        since, longest, pause, history, replicas, replicated = reply
+            reply = await self._router.run_script(REGISTER, *self.register_command(ttl)[2:])
+        since, longest, pause, replication_id, replicas, replicated = reply
         if self._enforced and pause and since != self._seen[0]:
-            name = self._place.name
-            log.warning("%s: grants are paused for %.1f s: %s", name, pause / 1e6, MAY_HAVE_LOST)
+            name = self._router.name
+            log.warning("%s: grants are paused for %.1f s: %s", name, pause / 1e6, PAUSE_REASON)
         self._seen = since, longest
         if self._enforced and opening and not replicated:
-            await self.replicate(history, replicas)
-            await self._place.run(REGISTER, *self.register(ttl, replicated=True)[2:])
+            await self.replicate(replication_id, replicas)
+            await self._router.run_script(
+                REGISTER, *self.register_command(ttl, replicated=True)[2:]
+            )
         return int(since)
 
-    async def replicate(self, history: bytes, replicas: int) -> None:
+    async def replicate(self, replication_id: bytes, replicas: int) -> None:
         """Wait until the replicas have the writes made so far.
 
         Args:
-            history: The replication id of the server that made the write.
+            replication_id: The replication id of the server that made the write.
             replicas: How many must confirm it; see epoch.lua. All connected ones must as well.
 
         Raises:
@@ -83,20 +85,22 @@ class Epoch:
         if not replicas:
             return
         try:
-            await self._confirmed(history, replicas)
+            await self._wait_for_replicas(replication_id, replicas)
         except Fault as fault:
             text = f"a write that must survive a fail-over was not confirmed: {fault.text}"
             raise Fault(text, "check INFO replication", made="unknown") from fault.__cause__
 
-    async def _confirmed(self, history: bytes, replicas: int) -> None:
+    async def _wait_for_replicas(self, replication_id: bytes, replicas: int) -> None:
         """Return once the replicas have caught up. Raises `Fault` if one is missing or too slow.
 
         The offsets in INFO decide. WAIT only makes the replicas report at once instead of once per
         second, so an ACL user without WAIT is slower but just as safe.
         """
-        server = await self._place.server()
-        until = self._world.monotonic() + left(server.timeout) - 2 * POLL
-        target, offsets = self._offsets(await self._place.ask("INFO", "replication"), history)
+        server = await self._router.server()
+        deadline = self._world.monotonic() + left(server.timeout) - 2 * POLL_INTERVAL
+        target, offsets = self._offsets(
+            await self._router.execute("INFO", "replication"), replication_id
+        )
         required = list(offsets)
         if len(required) < replicas:
             missing = f"{replicas - len(required)} of {replicas} replicas"
@@ -104,20 +108,20 @@ class Epoch:
         first = True
         while behind := sum(offsets.get(replica, -1) < target for replica in required):
             if not first:
-                if self._world.monotonic() >= until:
+                if self._world.monotonic() >= deadline:
                     raise Fault(f"{behind} of {len(required)} replicas of {server.name} lag behind")
-                await self._world.answered(lambda _: None, POLL)
+                await self._world.answered(lambda _: None, POLL_INTERVAL)
             first = False
             # WAIT covers only the writes of its own connection, hence the empty APPEND.
             wait = ("APPEND", self._key, b""), ("WAIT", len(required), WAIT_MS)
-            *_, info = await self._place.exchange([*wait, ("INFO", "replication")])
-            _, offsets = self._offsets(info, history)
+            *_, info = await self._router.exchange([*wait, ("INFO", "replication")])
+            _, offsets = self._offsets(info, replication_id)
 
-    def _offsets(self, info: bytes | Fault, history: bytes) -> tuple[int, dict[bytes, int]]:
+    def _offsets(self, info: bytes | Fault, replication_id: bytes) -> tuple[int, dict[bytes, int]]:
         """Return the primary's offset and those of its replicas from INFO. Raises `Fault`."""
         if isinstance(info, Fault):
             raise info
-        if b"master_replid:" + history not in info or b"role:master" not in info:
-            raise Fault(f"Redis at {self._place.name} has restarted or failed over")
+        if b"master_replid:" + replication_id not in info or b"role:master" not in info:
+            raise Fault(f"Redis at {self._router.name} has restarted or failed over")
         replicas = {replica: int(offset) for replica, offset in _REPLICA.findall(info)}
-        return facts_of(info)["master_repl_offset"], replicas
+        return parse_info(info)["master_repl_offset"], replicas

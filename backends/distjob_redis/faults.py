@@ -1,7 +1,7 @@
-"""What redis-py's errors mean: what was certainly not done, whose fault it is, what helps.
+"""Conversion of redis-py's errors to `Fault`.
 
-Tells, too, what only the backend itself has to know of a refusal: that another server is to be
-asked, or that the script is not known there. Knows no connection.
+A fault says whether a write may have been executed, whether a retry can help, and what the operator
+should do. Its ``why`` tells the backend how to react, for example to rediscover the primary.
 """
 
 from __future__ import annotations
@@ -25,143 +25,159 @@ from distjob.backend.source import Fault
 Address: TypeAlias = tuple[str, int]
 
 
-class Why(Enum):
-    """What a fault is to the backend itself."""
+class FaultKind(Enum):
+    """The kinds of fault that the backend handles itself; stored in ``Fault.why``."""
 
     LOST = auto()
-    """The server did not answer, or is not the one to ask any more."""
+    """The server did not respond, or is no longer the primary."""
     NO_SCRIPT = auto()
-    """The server has not seen the script yet, or has forgotten it."""
+    """The script is not in the server's script cache."""
     DAMAGED = auto()
-    """Under a key of ours stands what is not ours."""
+    """One of distjob's keys holds foreign or corrupt data."""
 
 
-class Elsewhere(NamedTuple):
-    """The command was not carried out: another node has the slot."""
+class Redirection(NamedTuple):
+    """A MOVED or ASK reply: the command was not executed, because another node has the slot."""
 
     to: Address
     moved: bool
-    """For good; else for this one command, as the slot is about to move."""
+    """True for MOVED (permanent). False for ASK (this command only, while the slot migrates)."""
     slot: int
 
 
-class _Answer(NamedTuple):
-    """What a refusal means; ``sign``: in the name of redis-py's error, or in the server's text.
+class _ErrorRule(NamedTuple):
+    """The handling of one kind of error reply.
 
-    In a script's error redis-py does not know it by its class.
+    ``pattern`` is searched in the exception's class name and in the server's text. The text is
+    needed because redis-py uses no specific class for errors inside a script.
     """
 
-    sign: str
+    pattern: str
     advice: str
-    why: Why | None = None
+    why: FaultKind | None = None
     unfit: bool = False
 
 
-_ANSWERS = (
-    _Answer(
+_ERROR_RULES = (
+    _ErrorRule(
         "AuthenticationError|NOAUTH",
-        "the user or password was refused: set them in redis.url, or redis.user and "
-        "redis.password; those of sentinels in redis.sentinel",
+        "authentication failed: set the user and password in redis.url, or in redis.user and "
+        "redis.password; for sentinels, in redis.sentinel",
         unfit=True,
     ),
-    _Answer(
+    _ErrorRule(
         "NoPermissionError|ACL failure|can't run this command",
-        "the ACL user may not do this: grant what deploy/redis/users.acl lists",
+        "the ACL user lacks a permission: grant the permissions in deploy/redis/users.acl",
         unfit=True,
     ),
-    _Answer(
+    _ErrorRule(
         "ReadOnlyError|READONLY",
         "this is a read-only replica: point redis.url at the primary, or use redis.sentinel",
-        Why.LOST,
+        FaultKind.LOST,
     ),
-    _Answer("OutOfMemoryError|OOM", "it is out of memory: raise maxmemory or free some"),
-    _Answer(
-        "BusyLoadingError|LOADING", "it is still loading its data: wait until it has", Why.LOST
+    _ErrorRule("OutOfMemoryError|OOM", "the server is out of memory: raise maxmemory or free some"),
+    _ErrorRule(
+        "BusyLoadingError|LOADING", "the server is loading its data: retry later", FaultKind.LOST
     ),
-    _Answer("NOREPLICAS", "too few replicas follow it (min-replicas-to-write)"),
-    _Answer("MISCONF", "it can't write to its disk and refuses changes: see its log"),
-    _Answer("TryAgainError|TRYAGAIN", "the slot is being moved: wait until it has"),
-    _Answer("ClusterDownError|CLUSTERDOWN", "see CLUSTER INFO", Why.LOST),
-    _Answer("WRONGTYPE|DAMAGED", "it holds other data under a key of ours", Why.DAMAGED),
-    _Answer(
+    _ErrorRule("NOREPLICAS", "too few replicas are connected (min-replicas-to-write)"),
+    _ErrorRule("MISCONF", "the server cannot write to its disk and refuses writes: see its log"),
+    _ErrorRule("TryAgainError|TRYAGAIN", "the slot is being migrated: retry later"),
+    _ErrorRule("ClusterDownError|CLUSTERDOWN", "see CLUSTER INFO", FaultKind.LOST),
+    _ErrorRule("WRONGTYPE|DAMAGED", "one of distjob's keys holds other data", FaultKind.DAMAGED),
+    _ErrorRule(
         "cluster support disabled",
-        "it is not a node of a cluster: name it in redis.url, not in redis.cluster",
+        "the server is not a node of a cluster: use redis.url instead of redis.cluster",
         unfit=True,
     ),
-    _Answer(
+    _ErrorRule(
         "unknown command 'SENTINEL'",
-        "it is not a sentinel: redis.sentinel.hosts names sentinels, not the servers they watch",
+        "the server is not a sentinel: redis.sentinel.hosts must list sentinels, not data servers",
         unfit=True,
     ),
-    _Answer(
+    _ErrorRule(
         "DB index is out of range",
-        "it has no database of that number: name one below the `databases` of its configuration, "
-        "16 unless set, in redis.url (redis://host:port/number) or redis.db",
+        "the server has no database of that number: use one below its `databases` setting "
+        "(default 16) in redis.url (redis://host:port/number) or redis.db",
         unfit=True,
     ),
-    _Answer(
+    _ErrorRule(
         "No such master with that name",
-        "no sentinel knows a primary of this name: redis.sentinel.name is that of the sentinels' "
-        "configuration (sentinel monitor NAME)",
-        unfit=True,
+        "no sentinel knows a primary of this name: set redis.sentinel.name to the name in the "
+        "sentinels' configuration (sentinel monitor NAME)",
     ),
 )
-_STRANGE = (
-    "what listens there does not speak the protocol of Redis: check host and port, and whether it "
+_WRONG_PROTOCOL_ADVICE = (
+    "the server does not speak the Redis protocol: check the host and port, and whether it "
     "expects TLS (rediss://, or redis.tls)"
 )
-_NOBODY = re.compile(
+_UNREACHABLE = re.compile(
     "connecting to .*(refused|Connect call failed|not known|No route|unreachable|No such file)"
 )
-_CUT = re.compile("reset by peer|closed by server|Broken pipe")
-_BY_TLS = "if it speaks TLS, redis.url begins with rediss://, or redis.tls is true"
-_SILENT = "does this port speak TLS? A server without it leaves the greeting unanswered"
-_UNTRUSTED = (
-    "its certificate is not to be trusted: set redis.ca_file to the CA that signed it, and name "
-    "the host as the certificate does"
+_CLOSED_BY_SERVER = re.compile("reset by peer|closed by server|Broken pipe")
+_ENABLE_TLS_ADVICE = (
+    "if the server uses TLS, begin redis.url with rediss://, or set redis.tls to true"
+)
+_HANDSHAKE_TIMEOUT_ADVICE = (
+    "check that this port uses TLS; a server without TLS does not answer the handshake"
+)
+_UNTRUSTED_ADVICE = (
+    "the server's certificate is not trusted: set redis.ca_file to the CA that signed it, and use "
+    "the host name in the certificate"
 )
 
 
-def meaning(
+def to_fault(
     error: Exception,
     name: str,
     *,
-    change: bool = False,
+    is_write: bool = False,
     host: str = "localhost",
     tls: bool = False,
 ) -> Fault:
-    """What ``error`` of the server ``name`` means; ``change``: one had been sent when it came.
+    """Convert an error from redis-py or the socket to a `Fault`.
 
-    ``host``: the server's, to which a redirection without one leads. ``tls``: it is spoken to so.
+    Args:
+        error: The exception.
+        name: The server's name, for the message.
+        is_write: Whether a write had been sent. A connection error then has an unknown outcome.
+        host: The server's host, used for a redirection that names only a port.
+        tls: Whether the connection uses TLS.
     """
     text = f"Redis at {name}: {error}"
     if isinstance(error, NoScriptError):
-        return Fault(text, why=Why.NO_SCRIPT)
+        return Fault(text, why=FaultKind.NO_SCRIPT)
     if isinstance(error, AskError):  # MovedError, too
         to = error.host or host, error.port
-        return Fault(text, why=Elsewhere(to, isinstance(error, MovedError), error.slot_id))
-    answered = isinstance(error, ResponseError)
-    # The text of an answer only: that of a lost connection may hold any host name.
-    signs = f"{type(error).__name__} {error if answered else ''}"
-    for one in _ANSWERS:
-        if re.search(one.sign, signs):
-            return Fault(text, one.advice, why=one.why, unfit=one.unfit)
-    if answered:
-        return Fault(text, "it refused a command")
-    made: Literal["no", "unknown"] = "unknown" if change else "no"
+        return Fault(text, why=Redirection(to, isinstance(error, MovedError), error.slot_id))
+    is_error_reply = isinstance(error, ResponseError)
+    # Match the text of error replies only: a connection error may contain any host name.
+    searched = f"{type(error).__name__} {error if is_error_reply else ''}"
+    for rule in _ERROR_RULES:
+        if re.search(rule.pattern, searched):
+            return Fault(text, rule.advice, why=rule.why, unfit=rule.unfit)
+    if is_error_reply:
+        return Fault(text, "the server rejected a command")
+    applied: Literal["no", "unknown"] = "unknown" if is_write else "no"
     if isinstance(error, InvalidResponse) or _is_caused_by(error, ssl.SSLError):
         untrusted = _is_caused_by(error, ssl.SSLCertVerificationError)
-        return Fault(text, _UNTRUSTED if untrusted else _STRANGE, made=made, unfit=True)
-    advice = "check that it runs, and its address" if _NOBODY.search(str(error)) else ""
+        return Fault(
+            text,
+            _UNTRUSTED_ADVICE if untrusted else _WRONG_PROTOCOL_ADVICE,
+            made=applied,
+            unfit=True,
+        )
+    advice = ""
+    if _UNREACHABLE.search(str(error)):
+        advice = "check that the server is running at this address"
     if tls and isinstance(error, RedisTimeout) and "connecting" in str(error):
-        advice = _SILENT
-    return Fault(text, advice, why=Why.LOST, made=made)
+        advice = _HANDSHAKE_TIMEOUT_ADVICE
+    return Fault(text, advice, why=FaultKind.LOST, made=applied)
 
 
-def suspect_tls(fault: Fault) -> None:
-    """Add what may be the matter if ``fault`` came before anything was answered, without TLS."""
-    if not fault.advice and _CUT.search(fault.text):
-        fault.advice = _BY_TLS
+def add_tls_advice(fault: Fault) -> None:
+    """Add advice about TLS if the server closed a new plain-text connection without a reply."""
+    if not fault.advice and _CLOSED_BY_SERVER.search(fault.text):
+        fault.advice = _ENABLE_TLS_ADVICE
 
 
 def _is_caused_by(error: BaseException, kind: type[BaseException]) -> bool:

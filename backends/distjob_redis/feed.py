@@ -1,7 +1,7 @@
-"""What a server tells: the wake-ups on the client's channel.
+"""Pub/sub subscriptions, through which a client receives its wake-ups.
 
-A feed is one subscription, on one connection. When it is opened, asked and given up is decided in
-`distjob.backend.listening`. Redis resumes nothing: what was published meanwhile is lost.
+A feed is one subscription on one connection. `distjob.backend.listening` decides when to open,
+ping and close it. Redis does not replay messages that were published while a feed was closed.
 """
 
 from __future__ import annotations
@@ -13,110 +13,116 @@ from typing import TYPE_CHECKING, Any
 from distjob.backend.source import Fault, Feed
 from distjob.backend.world import World
 from distjob.store import Event
-from distjob_redis.faults import Why
+from distjob_redis.faults import FaultKind
 
 if TYPE_CHECKING:
-    from distjob_redis.client.server import Command, Place, Server
-    from distjob_redis.layout import Post
+    from distjob_redis.client.server import Command, Router, Server
+    from distjob_redis.layout import MessageParser
 
-PATIENCE = 2.0
-"""Seconds that a subscription, once there is a connection, may take to be confirmed."""
+SUBSCRIBE_TIMEOUT = 2.0
+"""Seconds to wait for the server to confirm a subscription, after connecting."""
 
 
-class Ear:
-    """Who listens to a channel of ``server``: here, for the wake-ups of a client."""
+class Subscriber:
+    """Handles the messages and the failures of the client's wake-up subscription on ``server``."""
 
     vital = True
+    """Whether the client misses wake-ups while this subscription is down."""
 
-    def __init__(self, server: Server, place: Place, post: Post) -> None:
+    def __init__(self, server: Server, router: Router, parser: MessageParser) -> None:
         self.server = server
-        self._place = place
-        self._post = post
+        self._router = router
+        self._parser = parser
 
     def check(self) -> None:
-        """Raise `Fault` if that channel is none to listen to any more."""
-        if not self._place.holds(self.server):
-            raise Fault(f"Redis at {self.server.name} is not the one to ask any more")
+        """Raise `Fault` if the subscription is on a server that no longer has the keys."""
+        if not self._router.is_current(self.server):
+            raise Fault(f"Redis at {self.server.name} is no longer the primary")
 
     def opened(self) -> None:
-        """Note that the channel is subscribed to."""
+        """Handle the confirmation of the subscription."""
 
-    def hear(self, messages: Sequence[bytes]) -> Sequence[tuple[str, Event]]:
-        """What the messages tell."""
-        return [event for event in map(self._post.read, messages) if event is not None]
+    def handle_messages(self, messages: Sequence[bytes]) -> Sequence[tuple[str, Event]]:
+        """Return the session and the event of each valid message."""
+        return [event for event in map(self._parser.parse, messages) if event is not None]
 
     def failed(self, fault: Fault) -> None:  # noqa: ARG002
-        """Note that the channel could not be subscribed to, or was cut."""
-        self._place.doubt(self.server)
+        """Handle a subscription that could not be opened or was disconnected."""
+        self._router.invalidate(self.server)
 
 
 class Channel(Feed):
-    """A subscription to one channel; each world reads in a way of its own."""
+    """A subscription to one channel. Subclasses implement blocking or asyncio I/O."""
 
-    def __init__(self, ear: Ear, world: World, command: Command) -> None:
-        """``command`` subscribes."""
-        self.ear = ear
-        self.vital = ear.vital
-        self._server: Any = ear.server
+    def __init__(self, subscriber: Subscriber, world: World, command: Command) -> None:
+        """Prepare a subscription. ``command`` is the SUBSCRIBE or SSUBSCRIBE command."""
+        self.subscriber = subscriber
+        self.vital = subscriber.vital
+        self._server: Any = subscriber.server
         self._world = world
         self._command = command
         self._messages: list[bytes] = []
-        """Read, and not taken: also what came right behind the confirmation."""
-        self._left = 0
-        """How often the server had been left when this was opened."""
+        """Messages not yet returned by `take`, including any that came with the confirmation."""
+        self._reset_count = 0
+        """The server's ``reset_count`` when this subscription was opened."""
 
     async def open(self) -> bool:
-        self._left = self._server.left
+        self._reset_count = self._server.reset_count
         try:
             await self._connect()
-            until = self._world.monotonic() + PATIENCE
-            while not any(_kind(one) in (b"subscribe", b"ssubscribe") for one in self._come()):
-                if (left := until - self._world.monotonic()) <= 0:
-                    msg = f"Redis at {self.ear.server.name} does not confirm a subscription"
+            deadline = self._world.monotonic() + SUBSCRIBE_TIMEOUT
+            while not any(
+                _reply_type(reply) in (b"subscribe", b"ssubscribe") for reply in self._receive()
+            ):
+                if (remaining := deadline - self._world.monotonic()) <= 0:
+                    msg = f"Redis at {self._server.name} did not confirm a subscription in time"
                     raise Fault(msg)
-                # Rung for others, too: they look before they wait.
+                # This may consume a wake-up meant for another feed. That is safe, because feeds are
+                # polled before each wait.
                 file = self.when_readable()
                 files = () if file is None else (file,)
-                await self._world.bell.wait(min(left, self.pause()), files)
+                await self._world.bell.wait(min(remaining, self.pause()), files)
         except Fault as fault:
-            self.ear.failed(fault)
+            self.subscriber.failed(fault)
             raise
-        self.ear.opened()
+        self.subscriber.opened()
         return True
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
-        self.ear.check()
-        if self._left != self._server.left:
-            raise Fault(f"Redis at {self.ear.server.name} is another by now, perhaps")
+        self.subscriber.check()
+        if self._reset_count != self._server.reset_count:
+            raise Fault(
+                f"Redis at {self.subscriber.server.name} may have been replaced by another server"
+            )
         try:
-            come = self._come()
+            replies = self._receive()
         except Fault as fault:
-            self.ear.failed(fault)
+            self.subscriber.failed(fault)
             raise
         messages, self._messages = self._messages, []
-        return self.ear.hear(messages) if come or messages else None
+        return self.subscriber.handle_messages(messages) if replies or messages else None
 
     @abstractmethod
     async def _connect(self) -> None:
-        """Connect, and send the command. Raises `Fault`."""
+        """Connect and send the subscribe command. Raises `Fault`."""
 
     @abstractmethod
     def _read(self) -> list[Any]:
-        """What has come; never waits. Raises `Fault` when the connection has ended."""
+        """Return the replies received so far, without waiting. Raises `Fault` if disconnected."""
 
-    def _come(self) -> list[Any]:
-        """The same; messages are kept for who takes."""
-        come = self._read()
-        for reply in come:
-            kind = _kind(reply)
+    def _receive(self) -> list[Any]:
+        """Return the replies received so far, and keep the messages among them for `take`."""
+        replies = self._read()
+        for reply in replies:
+            kind = _reply_type(reply)
             if kind in (b"message", b"smessage"):
                 self._messages.append(reply[-1])
             elif kind == b"sunsubscribe":
-                msg = f"Redis at {self.ear.server.name} has our channel no more: its slot has moved"
-                raise Fault(msg, why=Why.LOST)
-        return come
+                msg = f"Redis at {self._server.name} ended a subscription: its slot has moved"
+                raise Fault(msg, why=FaultKind.LOST)
+        return replies
 
 
-def _kind(reply: Any) -> Any:
-    """What a reply is; with RESP3 a ping is answered in one word."""
+def _reply_type(reply: Any) -> Any:
+    """Return the type of a pub/sub reply. In RESP3 the reply to PING is not a list."""
     return reply[0] if isinstance(reply, list) else reply

@@ -1,8 +1,9 @@
-"""What the store promises by topology, if all servers have each write on disk before they answer.
+"""The guarantees of each Redis topology, assuming that servers sync each write before replying.
 
-A fail-over, of sentinels or of a cluster, may lose the writes that the old primary acknowledged
-last: replicas follow a moment later. Grants then pause; see `distjob_redis.epoch`.
-Imports no redis-py: docs print this where it is missing.
+Replication is asynchronous, so a Sentinel or cluster fail-over may lose the last acknowledged
+writes. Grants then pause; see `distjob_redis.epoch`.
+
+This module does not import redis-py, so the docs can be built without it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Any
 
 from distjob.store import Guarantees
 
-_ALL: dict[str, Any] = {
+_COMMON: dict[str, Any] = {
     "reach": "network",
     "wakes": "push",
     "ends": "timed",
@@ -21,8 +22,8 @@ _ALL: dict[str, Any] = {
     "versions_survive_loss": True,
     "pauses": True,  # unless `redis.failover_pause` is false
 }
-PROMISES: Mapping[str, Guarantees] = {
-    "single": Guarantees(**_ALL),
-    "sentinel": Guarantees(**_ALL, failover="lossy"),
-    "cluster": Guarantees(**_ALL, failover="lossy", versions="shard"),
+GUARANTEES: Mapping[str, Guarantees] = {
+    "single": Guarantees(**_COMMON),
+    "sentinel": Guarantees(**_COMMON, failover="lossy"),
+    "cluster": Guarantees(**_COMMON, failover="lossy", versions="shard"),
 }

@@ -1,18 +1,21 @@
-"""The keys, and how values, sessions and wake-ups are written. Pure.
+"""The Redis keys, and the encoding of values, sessions, script calls and wake-ups. No I/O.
 
-    distjob:{namespace}:identity            a random UUID, see `distjob.backend.identity`
-    distjob:{namespace}:format              number of this layout, the same for all controllers
-    distjob:{namespace}:version             the last version given out; all that an idle VM leaves
-    distjob:{namespace}:epoch               replication id, pause and TTLs in use: see epoch.lua
-    distjob:{namespace}:vm:<name>           "version:value", and behind it what was appended
-    distjob:{namespace}:session:<client>.n  "number:secret:ttl:owner", expires with the session
-    distjob:{namespace}:session:<client>    the client's channel; no key
+    distjob:{namespace}:identity            a random UUID; see `distjob.backend.identity`
+    distjob:{namespace}:format              the number of this layout, shared by all controllers
+    distjob:{namespace}:version             the last version issued; an idle VM has no other key
+    distjob:{namespace}:epoch               replication id, pause and TTLs in use; see epoch.lua
+    distjob:{namespace}:vm:<name>           "version:value", followed by appended log entries
+    distjob:{namespace}:session:<client>.n  "number:secret:ttl:owner"; expires with the session
+    distjob:{namespace}:session:<client>    the client's pub/sub channel (not a key)
 
-The braces put all keys of a namespace into one hash slot. Where VMs are spread over several shards,
-each is a slot of its own (see agreement.py): every key has ``{namespace:shard}`` in place of the
-above. *number* says how often the session was settled: a commit names it, and is refused once it
-was raised. *secret* comes with each wake-up of the session, as whoever may publish needs no key.
-*ttl*, in milliseconds, tells a session that the server's clock keeps for too long.
+The braces put all keys of a namespace into one hash slot. With several shards, each shard has its
+own slot and its keys use ``{namespace:shard}`` instead; see agreement.py.
+
+The fields of a session:
+
+- *number* is the settle number. Settling increases it, and commits with an older one are rejected.
+- *secret* authenticates the session's wake-ups, because publishing needs no access to any key.
+- *ttl*, in milliseconds, lets others detect a session that the server's clock keeps alive too long.
 """
 
 from __future__ import annotations
@@ -46,30 +49,30 @@ from distjob.store import (
 )
 
 FORMAT = 2
-"""Number of this layout; raised when an older distjob could not read a newer one's keys."""
-_NOTHING = Versioned(version=ABSENT, value=None)
-_FAREWELL = b"ended:"
-_PUT = 1
-"""What the answer of `APPEND` begins with if it has done so."""
-MADE = b"made"
+"""The number of this layout. Increase it when older releases could not read the keys."""
+_NO_VALUE = Versioned(version=ABSENT, value=None)
+_ENDED_PREFIX = b"ended:"
+_APPENDED = 1
+"""The first item of the reply to a successful `APPEND`."""
+REPLICATED_COMMIT = b"made"
 """The first item of the reply to a commit of a replicated value."""
 SETTLED, _PAUSED = -1, -2
-"""The first items of the replies to a commit that was overtaken by a settling, or paused."""
-MAY_HAVE_LOST = "Redis has restarted or failed over, and may have lost grants that are still in use"
+"""The first items of the replies to a commit that was rejected by a settle, or paused."""
+PAUSE_REASON = "Redis has restarted or failed over, and may have lost grants that are still in use"
 _TTL = re.compile(rb"\d+:\w*:(\d+):")
 
 
 class Script(NamedTuple):
-    """A Lua script, which a server carries out in one step."""
+    """A Lua script and its SHA-1 digest for EVALSHA."""
 
     text: str
     digest: str
 
     @classmethod
     def load(cls, *names: str) -> Script:
-        """The script that these files make, one behind the other."""
-        ours = files(__package__)
-        text = "".join(ours.joinpath(name).read_text(encoding="utf-8") for name in names)
+        """Return the script that consists of these package files, concatenated in order."""
+        package = files(__package__)
+        text = "".join(package.joinpath(name).read_text(encoding="utf-8") for name in names)
         return cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
 
 
@@ -80,10 +83,11 @@ SETTLE, OVERDUE = Script.load("settle.lua"), Script.load("overdue.lua")
 
 
 class Layout:
-    """The keys of one shard; ``shard`` None: all of the namespace is in one."""
+    """The keys of one shard. ``shard`` is None if the namespace has only one."""
 
     def __init__(self, namespace: str, shard: int | None = None) -> None:
-        # A brace would end the hash tag early, a star would match other keys in a scan.
+        # Quote the name: a brace would end the hash tag, and a star would match other keys in a
+        # SCAN.
         name = quote(namespace, safe="", errors="surrogatepass")
         tag = name if shard is None else f"{name}:{shard}"
         self.prefix = f"distjob:{{{tag}}}:".encode()
@@ -93,34 +97,35 @@ class Layout:
         self.vms = self.prefix + b"vm:"
         self._sessions = self.prefix + b"session:"
         self.publish: tuple[str, ...] = ()
-        """What to wake with; nothing: PUBLISH."""
+        """The wake-up command as a script argument; empty means PUBLISH."""
 
     def vm(self, vm: str) -> bytes:
-        """Where the value of ``vm`` stands."""
+        """Return the key of a VM's value."""
         return self.vms + vm.encode()
 
     def vm_of(self, key: bytes, errors: str = "strict") -> str:
-        """The VM whose value ``key`` holds. Raises `ValueError` if it is the key of none."""
+        """Return the VM name in ``key``. Raises `ValueError` if it is not a VM's key."""
         if not key.startswith(self.vms):
             raise ValueError(key)
         return key[len(self.vms) :].decode(errors=errors)
 
     def session(self, session: str) -> bytes:
-        """What is there while ``session`` lives; of a client, its channel."""
+        """Return the key of a session, or the channel of a client if given the client's name."""
         return self._sessions + session.encode()
 
-    def farewell(self, session: str) -> tuple[Any, ...] | None:
-        """The command that tells a client that ``session`` has ended; None if it is no id of ours.
+    def ended_notification(self, session: str) -> tuple[Any, ...] | None:
+        """Return the command that notifies a client that ``session`` has ended.
 
-        Without its secret, which has ended with it: so it is a question, not an answer.
+        The session's secret was deleted with it, so the message is unauthenticated and the client
+        must verify it. Returns None if ``session`` is not a session id of this backend.
         """
         client, dot, number = session.rpartition(".")
         if not (dot and number.isascii() and number.isdigit()):
             return None
-        message = _FAREWELL + number.encode()
+        message = _ENDED_PREFIX + number.encode()
         return (*(self.publish or ("PUBLISH",)), self.session(client), message)
 
-    def commit(
+    def commit_args(
         self,
         vm: str,
         expected: int,
@@ -128,11 +133,14 @@ class Layout:
         sessions: Sequence[str],
         number: int = FIRST,
     ) -> tuple[Any, ...]:
-        """What `COMMIT` is given; ``sessions``: the author, whose ``number`` it is, and whom to
-        wake."""
-        marks = b""
+        """Return the EVAL arguments for `COMMIT`.
+
+        ``sessions`` is the author, followed by the sessions to wake. ``number`` is the author's
+        settle number.
+        """
+        flags = b""
         if isinstance(value, Marked):
-            marks = b"x" * value.exclusive + b"r" * value.replicated
+            flags = b"x" * value.exclusive + b"r" * value.replicated
         return (
             len(sessions) + 3,
             self.version,
@@ -143,80 +151,85 @@ class Layout:
             expected,
             b"" if value is None else b":" + value,
             number,
-            marks,
+            flags,
             *self.publish,
         )
 
-    def append(self, vm: str, line: bytes, session: str, number: int = FIRST) -> tuple[Any, ...]:
-        """What `APPEND` is given; ``session``: the author, whose ``number`` it is."""
-        return 3, self.version, self.vm(vm), self.session(session), line, number
+    def append_args(
+        self, vm: str, entry: bytes, session: str, number: int = FIRST
+    ) -> tuple[Any, ...]:
+        """Return the EVAL arguments for `APPEND`. ``number`` is the session's settle number."""
+        return 3, self.version, self.vm(vm), self.session(session), entry, number
 
 
 def session_value(secret: str, ttl: int, owner: str) -> bytes:
-    """What a new session's key holds; ``ttl`` in milliseconds."""
+    """Return the value of a new session's key. ``ttl`` is in milliseconds."""
     return f"{FIRST}:{secret}:{ttl}:{owner}".encode()
 
 
 def ttl_of(value: bytes | None) -> float:
-    """Seconds for which the session with this value is renewed; infinite: it does not say."""
-    found = _TTL.match(value or b"")
-    return int(found[1]) / 1000 if found else math.inf
+    """Return the TTL in seconds from a session key's value; infinity if it has none."""
+    match = _TTL.match(value or b"")
+    return int(match[1]) / 1000 if match else math.inf
 
 
-def replied(answer: Any, vm: str, sessions: Sequence[str]) -> Reply:
-    """What `COMMIT` has answered. Raises `RecordError`."""
-    if isinstance(answer, int):
-        return Committed(version=answer)
-    if not isinstance(answer, list):
-        current = versioned(answer, vm)
+def parse_commit_reply(reply: Any, vm: str, sessions: Sequence[str]) -> Reply:
+    """Parse the reply of `COMMIT`. Raises `RecordError` if the VM's value is malformed."""
+    if isinstance(reply, int):
+        return Committed(version=reply)
+    if not isinstance(reply, list):
+        current = parse_value(reply, vm)
         return Stale(version=current.version, value=current.value)
-    if answer[0] == MADE:
-        return Committed(version=answer[1])
-    if answer[0] == _PAUSED:
-        return Paused(seconds=answer[1] / 1e6, why=MAY_HAVE_LOST)
-    return refused(answer, sessions)
+    if reply[0] == REPLICATED_COMMIT:
+        return Committed(version=reply[1])
+    if reply[0] == _PAUSED:
+        return Paused(seconds=reply[1] / 1e6, why=PAUSE_REASON)
+    return _parse_rejection(reply, sessions)
 
 
-def put_behind(answer: Any, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
-    """What `APPEND` has answered for this ``line``. Raises `RecordError`."""
-    if not isinstance(answer, list):
-        return versioned(answer, vm)
-    if answer[0] != _PUT:
-        return refused(answer, (author,))
-    _, version, held = answer
-    before = versioned(held, vm)
-    return Versioned(version=version, value=appended(before.value or b"", before.version, line))
+def parse_append_reply(
+    reply: Any, vm: str, entry: bytes, author: str
+) -> Versioned | Gone | Settled:
+    """Parse the reply of `APPEND` for ``entry``. Raises `RecordError` for a malformed value."""
+    if not isinstance(reply, list):
+        return parse_value(reply, vm)
+    if reply[0] != _APPENDED:
+        return _parse_rejection(reply, (author,))
+    _, version, stored = reply
+    before = parse_value(stored, vm)
+    return Versioned(version=version, value=appended(before.value or b"", before.version, entry))
 
 
-def refused(answer: list[int], sessions: Sequence[str]) -> Gone | Settled:
-    """Why `COMMIT` or `APPEND` has done nothing."""
-    if answer[0] < 0:
+def _parse_rejection(reply: list[int], sessions: Sequence[str]) -> Gone | Settled:
+    """Parse a reply of `COMMIT` or `APPEND` that reports ended sessions or a settle."""
+    if reply[0] < 0:
         return Settled()
-    return Gone(sessions=frozenset(sessions[place] for place in answer))
+    return Gone(sessions=frozenset(sessions[index] for index in reply))
 
 
-def versioned(held: bytes | None, vm: str) -> Versioned:
-    """What a VM's key holds: "version:value", or nothing. Raises `RecordError`."""
-    if held is None:
-        return _NOTHING
-    version, colon, value = held.partition(b":")
+def parse_value(stored: bytes | None, vm: str) -> Versioned:
+    """Parse a VM key's "version:value", or None. Raises `RecordError` if it is malformed."""
+    if stored is None:
+        return _NO_VALUE
+    version, colon, value = stored.partition(b":")
     if not colon or not version.isdigit():
-        raise strange(vm, repr(held[:40]))
+        raise foreign_data_error(vm, repr(stored[:40]))
     return Versioned(version=int(version), value=value)
 
 
-def strange(vm: str, what: str) -> RecordError:
-    """Somebody else has put ``what`` under the key of ``vm``."""
+def foreign_data_error(vm: str, description: str) -> RecordError:
+    """Return the error for a VM key that holds foreign data, described by ``description``."""
     return RecordError(
-        f"Redis holds something else than a record for VM {vm!r}: {what}: delete the VM's key when "
-        "nobody works on the VM"
+        f"the Redis key of VM {vm!r} does not hold a record: {description}; delete the key when no "
+        "controller is working on the VM"
     )
 
 
-class Post:
-    """How wake-ups of the client ``name`` are read: "n:secret:length:key" + "version:value".
+class MessageParser:
+    """Parses the pub/sub messages for the client ``name``.
 
-    And farewells: "ended:n".
+    A wake-up is "n:secret:length:key" + "version:value", and the end of a session is "ended:n". *n*
+    is the suffix of the session id, and *length* is the length of the VM's key.
     """
 
     def __init__(self, layout: Layout, name: str, secret: str) -> None:
@@ -224,23 +237,23 @@ class Post:
         self._name = name
         self._secret = secret.encode()
 
-    def read(self, message: bytes) -> tuple[str, Event] | None:
-        """The session that is meant, and the event; None: it was not a commit that has sent it."""
-        bereft = message.startswith(_FAREWELL)
-        number, _, rest = message.removeprefix(_FAREWELL).partition(b":")
+    def parse(self, message: bytes) -> tuple[str, Event] | None:
+        """Return the session and the event, or None if the message is invalid or forged."""
+        has_ended = message.startswith(_ENDED_PREFIX)
+        number, _, rest = message.removeprefix(_ENDED_PREFIX).partition(b":")
         if not number.isdigit():
             return None
         session = f"{self._name}.{number.decode()}"
-        if bereft:
+        if has_ended:
             return session, Ended(session)
         secret, _, rest = rest.partition(b":")
         if not hmac.compare_digest(secret, self._secret):
             return None
         try:
             length, rest = rest.split(b":", 1)
-            key, held = rest[: int(length)], rest[int(length) :]
-            version, _, value = held.partition(b":")
-            woken = Woken(self._layout.vm_of(key), int(version), value if b":" in held else None)
-        except ValueError:  # by a server that is broken: whoever waits reads
+            key, stored = rest[: int(length)], rest[int(length) :]
+            version, _, value = stored.partition(b":")
+            woken = Woken(self._layout.vm_of(key), int(version), value if b":" in stored else None)
+        except ValueError:  # malformed by a faulty server: make the waiters read their records
             return session, Missed()
         return session, woken

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 
 from distjob.backend.migration import PendingMigration
-from distjob_redis.client.server import Place, all_of
+from distjob_redis.client.server import Router, raise_on_fault
 from distjob_redis.layout import FORMAT, Layout, ttl_of
 
 CRC32_PLACEMENT = b" placement=crc32"
@@ -31,45 +31,49 @@ def migrated_format(stored: bytes | None) -> bytes | None:
     return b"%d%b%b%b" % (FORMAT, space, options, CRC32_PLACEMENT if sharded else b"")
 
 
-async def find_pending(place: Place, namespace: str) -> PendingMigration | None:
+async def find_pending(router: Router, namespace: str) -> PendingMigration | None:
     """Return what has to be migrated, without changing anything. Raises `Fault`."""
     root = Layout(namespace)
-    new_format = migrated_format(await place.ask("GET", root.format))
+    new_format = migrated_format(await router.execute("GET", root.format))
     if new_format is None:
         return None
     prefix = root.prefix
     if new_format.endswith(CRC32_PLACEMENT):
         prefix = prefix.removesuffix(b"}:") + b":*}:"
-    sessions = await _scan(place, prefix + b"session:*")
-    values = all_of(await place.exchange([("GET", key) for key in sessions])) if sessions else []
+    sessions = await _scan(router, prefix + b"session:*")
+    values = (
+        raise_on_fault(await router.exchange([("GET", key) for key in sessions]))
+        if sessions
+        else []
+    )
     # Newer sessions store their TTL. They exist if another client has just migrated.
     owners = {value for value in values if value and ttl_of(value) == math.inf}
-    records = len(await _scan(place, prefix + b"vm:*"))
+    records = len(await _scan(router, prefix + b"vm:*"))
     names = tuple(owner.decode(errors="replace") for owner in owners)
-    return PendingMigration(f"Redis at {place.name}", records, names)
+    return PendingMigration(f"Redis at {router.name}", records, names)
 
 
-async def migrate(place: Place, namespace: str) -> None:
+async def migrate(router: Router, namespace: str) -> None:
     """Migrate the namespace, unless another client has done so.
 
     Raises:
         Fault: A controller of 0.1.0 has a session, or a server cannot be reached.
     """
     key = Layout(namespace).format
-    new_format = migrated_format(await place.ask("GET", key))
-    if new_format and (pending := await find_pending(place, namespace)):
+    new_format = migrated_format(await router.execute("GET", key))
+    if new_format and (pending := await find_pending(router, namespace)):
         pending.check()
         # Concurrent migrations write the same value, so no comparison is needed.
-        await place.ask("SET", key, new_format, "XX", change=True)
+        await router.execute("SET", key, new_format, "XX", is_write=True)
 
 
-async def _scan(place: Place, pattern: bytes) -> set[bytes]:
+async def _scan(router: Router, pattern: bytes) -> set[bytes]:
     """Return the keys that match ``pattern`` on all primaries."""
     keys: set[bytes] = set()
-    for server in await place.servers():
+    for server in await router.servers():
         cursor = None
         while cursor != b"0":
-            cursor, page = await server.ask(
+            cursor, page = await server.execute(
                 "SCAN", cursor or 0, "MATCH", pattern, "COUNT", _SCAN_COUNT
             )
             keys.update(page)

@@ -1,10 +1,10 @@
--- End a session that was not renewed since the server's clock was set back.
+-- End a session that has not been renewed since the server's clock was set back.
 --
 --   KEYS  the session
---   ARGV  milliseconds: more than a renewal gives
+--   ARGV  a limit in milliseconds, larger than the session's TTL
 --
--- Answers what PTTL does: -2 if there is no such session from now on. A renewal gives each its time
--- to live again, also one that has none (-1).
+-- Deletes the session if it has more time left than the limit, or no expiry (PTTL -1). A renewal
+-- would have reset the expiry in both cases. Returns the PTTL: -2 if the session no longer exists.
 
 local left = redis.call('PTTL', KEYS[1])
 if left == -1 or left > tonumber(ARGV[1]) then

@@ -19,21 +19,21 @@ if left == 0 then
 end
 
 local replicated = ARGV[4] == '1' or epoch.replicas == 0
-local longest, entries, mine = ttl, {}, nil
+local longest, entries, own_entry = ttl, {}, nil
 for entry, used, expires, flag in string.gmatch(epoch.ttls, '( (%d+):(%d+):(%d))') do
   used, expires = tonumber(used), tonumber(expires)
   replicated = replicated or (flag == '1' and used >= ttl)
   if used == ttl then
-    mine = expires >= epoch.now + ttl and {place = #entries + 1, expires = expires}
-    entries[#entries + 1] = mine and entry or nil
+    own_entry = expires >= epoch.now + ttl and {index = #entries + 1, expires = expires}
+    entries[#entries + 1] = own_entry and entry or nil
   elseif expires > epoch.now then
     entries[#entries + 1] = entry
     longest = math.max(longest, used)
   end
 end
 -- An entry lasts for two TTLs, so that the key is written once per TTL and not with every renewal.
-mine = mine or {place = #entries + 1, expires = epoch.now + 2 * ttl}
-entries[mine.place] = string.format(' %.0f:%.0f:%d', ttl, mine.expires, replicated and 1 or 0)
+own_entry = own_entry or {index = #entries + 1, expires = epoch.now + 2 * ttl}
+entries[own_entry.index] = string.format(' %.0f:%.0f:%d', ttl, own_entry.expires, replicated and 1 or 0)
 epoch.ttls = table.concat(entries)
 
 local text = epoch_text(epoch)

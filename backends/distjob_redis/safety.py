@@ -1,8 +1,8 @@
-"""What makes a server unsafe: a clock that was set, a policy that evicts, a way that others read.
+"""Detection of unsafe servers: clock steps, eviction policies and unprotected connections.
 
-TTLs follow the server's wall clock. One that is set forward ends sessions before their holders
-know; one that is set back would keep the jobs of dead controllers. So would a server that takes
-over with another time. Clock and policy are looked at with each renewal, in its round trip.
+Key expiry follows the server's wall clock. A step forward ends sessions before their holders
+notice, and a step back keeps the jobs of dead controllers. A fail-over to a server with a different
+time has the same effect. The clock and the policy are checked in the round trip of each renewal.
 """
 
 from __future__ import annotations
@@ -17,91 +17,98 @@ import redis.asyncio
 
 from distjob.backend.transport import stays_here
 
-STEP = 10
-"""The part of a TTL by which a clock may be set: a lease ends as much before its session."""
-_SEEN = 1000
-"""Sessions that are remembered as overdue."""
-_TLS = (redis.SSLConnection, redis.asyncio.SSLConnection)
-NO_EVICTION = "set maxmemory-policy noeviction, or use another server"
+STEP_DIVISOR = 10
+"""A clock step of up to TTL / STEP_DIVISOR is tolerated: a lease ends that long before its session.
+"""
+_MAX_TRACKED = 1000
+"""The limit on the number of overdue sessions that are tracked."""
+_TLS_CONNECTIONS = (redis.SSLConnection, redis.asyncio.SSLConnection)
+NO_EVICTION_ADVICE = "set maxmemory-policy noeviction, or use another server"
 
 
-class Watch:
-    """How far the clock of the server is from ours, as far as that can be told from here."""
+class ClockMonitor:
+    """Detects steps of the server's clock by tracking its offset from the local monotonic clock."""
 
     def __init__(self) -> None:
-        self._between = -inf, inf
+        self._offset_bounds = -inf, inf
+        """The lower and upper bounds of the offset at the last measurement."""
 
-    def step(self, time: Sequence[Any], sent: float, come: float) -> float:
-        """Seconds by which it was set since the last time, at least; ``time``: what TIME answered.
+    def measure_step(self, time: Sequence[Any], sent: float, received: float) -> float:
+        """Return the smallest clock step, in seconds, that explains the change since the last call.
 
-        It was asked at ``sent`` and had answered at ``come``, of our monotonic clock.
+        Args:
+            time: The server's reply to TIME.
+            sent: The local monotonic time at which the command was sent.
+            received: The local monotonic time at which the reply arrived.
         """
-        there = int(time[0]) + int(time[1]) / 1e6
-        (least, most), self._between = self._between, (there - come, there - sent)
-        return max(0.0, there - come - most) or min(0.0, there - sent - least)
+        server_time = int(time[0]) + int(time[1]) / 1e6
+        low, high = server_time - received, server_time - sent
+        (last_low, last_high), self._offset_bounds = self._offset_bounds, (low, high)
+        return max(0.0, low - last_high) or min(0.0, high - last_low)
 
 
-class Overdue:
-    """Sessions with more time left than a renewal gives, since the clock was set back behind them.
+class OverdueSessions:
+    """Tracks sessions that have more time left than their TTL because the clock was set back.
 
-    If its controller lived, it would give up such a session when it renews it. So one that has as
-    much time after a TTL of ours is a dead one's.
+    A live controller would end such a session at its next renewal. So if the session is still
+    overdue after one TTL of local time, its controller is dead.
     """
 
     def __init__(self) -> None:
-        self._since: dict[str, float] = {}
-        """When each of them was seen first, on our monotonic clock."""
+        self._first_seen: dict[str, float] = {}
+        """The local monotonic time at which each session was first seen overdue."""
 
-    def left(self, session: str, said: float, ttl: float, now: float) -> float:
-        """Seconds until ``session`` ends; 0: it is to be ended. ``said``: by the server."""
-        if said <= most(ttl):
-            self._since.pop(session, None)
-            return said
-        self._since = dict([*self._since.items()][-_SEEN:])
-        return max(0.0, self._since.setdefault(session, now) + ttl - now)
+    def remaining(self, session: str, reported: float, ttl: float, now: float) -> float:
+        """Return the seconds until ``session`` ends, or 0 if the caller should end it.
 
-
-def most(ttl: float) -> float:
-    """Seconds that a session has left at most, if the clock was not set back too far."""
-    return ttl * (1 + 1 / STEP)
+        ``reported`` is the remaining time according to the server.
+        """
+        if reported <= max_remaining(ttl):
+            self._first_seen.pop(session, None)
+            return reported
+        self._first_seen = dict([*self._first_seen.items()][-_MAX_TRACKED:])
+        return max(0.0, self._first_seen.setdefault(session, now) + ttl - now)
 
 
-def evicting(facts: Mapping[str, Any]) -> str:
-    """What is wrong with a server whose INFO says so of its memory; "" if it evicts nothing.
+def max_remaining(ttl: float) -> float:
+    """Return the most seconds that a session can have left, allowing for a tolerated clock step."""
+    return ttl * (1 + 1 / STEP_DIVISOR)
 
-    Every volatile-* policy does, too: session keys are just those that carry a TTL.
+
+def eviction_problem(info: Mapping[str, Any]) -> str:
+    """Describe the server's eviction policy from its INFO fields, or return "" if it is safe.
+
+    The volatile-* policies are unsafe too, because session keys have a TTL.
     """
-    policy = facts.get("maxmemory_policy", "noeviction")
-    if policy == "noeviction" or not facts.get("maxmemory"):
+    policy = info.get("maxmemory_policy", "noeviction")
+    if policy == "noeviction" or not info.get("maxmemory"):
         return ""
-    return (
-        f"has maxmemory-policy {policy}, which throws away sessions and jobs when memory is short"
-    )
+    return f"has maxmemory-policy {policy}, which evicts sessions and jobs when memory is low"
 
 
-def is_near(client: Any) -> bool:
-    """Whether all that is sent stays on this host."""
+def is_local(client: Any) -> bool:
+    """Return whether a redis-py client connects to this host, by socket or loopback."""
     options = client.connection_pool.connection_kwargs
     return "path" in options or stays_here(str(options.get("host") or "localhost"))
 
 
-def secret_of(client: Any) -> object:
-    """By what it logs in; None: it does not."""
+def credentials_of(client: Any) -> object:
+    """Return a redis-py client's password or credential provider, or None if it has neither."""
     options = client.connection_pool.connection_kwargs
     return options.get("password") or options.get("credential_provider")
 
 
-def exposed(client: Any) -> tuple[str, str] | None:
-    """What others can read on the way to a server, or pretend, and what to do about it."""
+def exposure_problem(client: Any) -> tuple[str, str] | None:
+    """Return a problem and advice if the connection can be read or intercepted, otherwise None."""
     pool = client.connection_pool
-    if is_near(client):
+    if is_local(client):
         return None
-    if not issubclass(pool.connection_class, _TLS):
-        what = "the password and all jobs" if secret_of(client) else "all jobs"
-        return f"is reached without TLS: {what} can be read on the way", "use TLS"
+    if not issubclass(pool.connection_class, _TLS_CONNECTIONS):
+        readable = "the password and all jobs" if credentials_of(client) else "all jobs"
+        return f"is reached without TLS: {readable} can be read on the network", "use TLS"
     if pool.connection_kwargs.get("ssl_cert_reqs", "required") in ("none", None, ssl.CERT_NONE):
         return (
-            "need not show a certificate (ssl_cert_reqs): whoever is on the way can take its place",
-            "leave ssl_cert_reqs out, and set redis.ca_file",
+            "is used without verifying its certificate (ssl_cert_reqs): it can be impersonated",
+            "remove ssl_cert_reqs, and set redis.ca_file",
         )
     return None

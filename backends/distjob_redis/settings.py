@@ -1,6 +1,6 @@
 """The keys of the ``redis`` section, with their types, bounds and defaults.
 
-Knows nothing of redis-py: settings are checked, and their schema printed, where it is missing.
+This module does not import redis-py, so settings can be validated and documented without it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from distjob.backend.transport import (
     Word,
     check_tls_keys,
 )
-from distjob_redis.url import MOST_DB, taken_apart
+from distjob_redis.url import MAX_DB, parse_url
 
 _Host = Annotated[
     str,
@@ -32,17 +32,17 @@ _Host = Annotated[
 _Hosts = Annotated[tuple[_Host, ...], msgspec.Meta(min_length=1, max_length=1000)]
 DEFAULT_URL = "redis://localhost:6379/0"
 SHARDS = 8
-MOST_SHARDS = 256
+MAX_SHARDS = 256
 
 
 class SentinelSettings(Private, frozen=True, kw_only=True):
-    """The sentinels that say which server is the primary. ``hosts`` must be given."""
+    """The sentinels that monitor the primary. ``hosts`` is required."""
 
     hosts: Annotated[
         _Hosts,
         msgspec.Meta(
-            description="All sentinels, as `host:port`, port 26379 if none is given. Most of them "
-            "must answer, and agree, for a server to be taken for the primary."
+            description="All sentinels, as `host:port`; the default port is 26379. A majority of "
+            "them must respond and agree on the primary."
         ),
     ]
     name: Annotated[
@@ -51,50 +51,49 @@ class SentinelSettings(Private, frozen=True, kw_only=True):
             min_length=1,
             max_length=255,
             pattern=r"^\S+\Z",
-            extra={"right": "1 to 255 characters, without blanks"},
-            description="What the sentinels call the primary (`sentinel monitor NAME ...`).",
+            extra={"right": "1 to 255 characters, without spaces"},
+            description="The primary's name in the sentinels (`sentinel monitor NAME ...`).",
         ),
     ] = "distjob"
-    user: Annotated[Word, msgspec.Meta(description="ACL user at the sentinels, if any.")] = ""
-    password: Annotated[
-        Word, msgspec.Meta(description="Password at the sentinels, if they ask for one.")
-    ] = ""
+    user: Annotated[Word, msgspec.Meta(description="ACL user for the sentinels, if any.")] = ""
+    password: Annotated[Word, msgspec.Meta(description="Password for the sentinels, if any.")] = ""
 
     def __post_init__(self) -> None:
-        """Refuse what can't be."""
+        """Validate the hosts and the credentials."""
         for host in self.hosts:
-            address(host, 26379)
-        _check_login(self)
+            parse_address(host, 26379)
+        _check_credentials(self)
 
 
 class ClusterSettings(Private, frozen=True, kw_only=True):
-    """A Redis Cluster. ``hosts`` must be given."""
+    """A Redis Cluster. ``hosts`` is required."""
 
     hosts: Annotated[
         _Hosts,
         msgspec.Meta(
-            description="Some nodes, as `host:port`, port 6379 if none is given; the others are "
-            "found through them."
+            description="Some of the nodes, as `host:port`; the default port is 6379. The other "
+            "nodes are discovered through them."
         ),
     ]
     shards: Annotated[
         int,
         msgspec.Meta(
             ge=1,
-            le=MOST_SHARDS,
-            description="Among how many hash slots VMs are spread. The same on every controller, "
-            "and for ever: the first one to connect writes it into the namespace.",
+            le=MAX_SHARDS,
+            description="The number of hash slots over which VMs are spread. It must be the same "
+            "on every controller and cannot be changed: the first controller to connect stores it "
+            "in the namespace.",
         ),
     ] = SHARDS
 
     def __post_init__(self) -> None:
-        """Refuse what can't be."""
+        """Validate the hosts."""
         for host in self.hosts:
-            address(host, 6379)
+            parse_address(host, 6379)
 
 
 class RedisSettings(Private, frozen=True, kw_only=True):
-    """Where Redis or Valkey is (6.2 or later): ``url``, ``sentinel`` or ``cluster``."""
+    """The connection to Redis or Valkey 6.2 or later: ``url``, ``sentinel`` or ``cluster``."""
 
     url: Annotated[
         str,
@@ -104,33 +103,34 @@ class RedisSettings(Private, frozen=True, kw_only=True):
             pattern=r"^(redis|rediss|unix)://[^\x00\s]*\Z",
             extra={
                 "right": "redis://host:6379/0, rediss://host:6379/0 for TLS, or "
-                "unix:///run/redis/redis.sock for a socket, without blanks",
+                "unix:///run/redis/redis.sock for a socket, without spaces",
                 "also": "host port hosts server servers address",
             },
             description="One server: `redis://user:password@host:6379/0`; `rediss://` for TLS; "
-            "`unix://user:password@/run/redis.sock?db=0` for a socket. Special characters in the "
-            "password are percent-encoded. An ACL user needs what deploy/redis/users.acl grants.",
+            "`unix://user:password@/run/redis.sock?db=0` for a socket. Percent-encode special "
+            "characters in the password. An ACL user needs the permissions in "
+            "deploy/redis/users.acl.",
         ),
     ] = DEFAULT_URL
     sentinel: Annotated[
         SentinelSettings | None,
-        msgspec.Meta(description="A primary with replicas, watched by sentinels."),
+        msgspec.Meta(description="A primary with replicas, monitored by sentinels."),
     ] = None
     cluster: Annotated[ClusterSettings | None, msgspec.Meta(description="A Redis Cluster.")] = None
     user: Annotated[
-        Word, msgspec.Meta(description="With sentinel or cluster: ACL user at the servers.")
+        Word, msgspec.Meta(description="With sentinel or cluster: ACL user for the data servers.")
     ] = ""
     password: Annotated[
-        Word, msgspec.Meta(description="With sentinel or cluster: password at the servers.")
+        Word, msgspec.Meta(description="With sentinel or cluster: password for the data servers.")
     ] = ""
     db: Annotated[
-        int, msgspec.Meta(ge=0, le=MOST_DB, description="With sentinel: number of the database.")
+        int, msgspec.Meta(ge=0, le=MAX_DB, description="With sentinel: the database number.")
     ] = 0
     tls: Annotated[
         bool,
         msgspec.Meta(
             extra={"also": "ssl"},
-            description="With sentinel or cluster: TLS to all servers and sentinels.",
+            description="With sentinel or cluster: use TLS for all servers and sentinels.",
         ),
     ] = False
     failover_pause: Annotated[
@@ -147,53 +147,61 @@ class RedisSettings(Private, frozen=True, kw_only=True):
     key_file: KeyFile = ""
 
     def __post_init__(self) -> None:
-        """Refuse keys that contradict each other."""
-        ways = {"url": self.url != DEFAULT_URL, "sentinel": self.sentinel, "cluster": self.cluster}
-        given = [name for name, value in ways.items() if value]
-        if len(given) > 1:
-            msg = f"{' and '.join(given)} are given: name the server in one of them"
+        """Reject keys that contradict each other."""
+        topologies = {
+            "url": self.url != DEFAULT_URL,
+            "sentinel": self.sentinel,
+            "cluster": self.cluster,
+        }
+        configured = [name for name, value in topologies.items() if value]
+        if len(configured) > 1:
+            msg = f"{' and '.join(configured)} cannot be combined: set only one of them"
             raise ValueError(msg)
         if self.sentinel is None and self.cluster is None:
             for name in ("user", "password", "db", "tls"):
                 if getattr(self, name):
-                    right = (
-                        "goes with sentinel or cluster: with url it is a part of that "
+                    requirement = (
+                        "applies only to sentinel or cluster; with url, put it in the URL "
                         "(rediss://user:password@host:port/number)"
                     )
-                    raise Mistake(name, right)
+                    raise Mistake(name, requirement)
         if self.cluster is not None and self.db:
-            raise Mistake("db", "can't be chosen in a cluster, which has number 0 only: remove it")
-        _check_login(self)
-        tls = taken_apart(self.url).tls or self.tls
-        how = "redis.url must begin with rediss://, or redis.tls be true"
+            raise Mistake("db", "cannot be set for a cluster, which has only database 0: remove it")
+        _check_credentials(self)
+        tls = parse_url(self.url).tls or self.tls
+        how = "begin redis.url with rediss://, or set redis.tls to true"
         check_tls_keys(self, "redis", tls=tls, how=how)
 
     def __rich_repr__(self) -> Any:
-        """Names the server, though it be the default."""
+        """Yield the fields to show, including the URL even if it is the default."""
         if self.sentinel is None and self.cluster is None and self.url == DEFAULT_URL:
             yield "url", self.url
         yield from Private.__rich_repr__(self)
 
 
 class RedisRecipe(RedisSettings, frozen=True, kw_only=True):
-    """The same for a program that makes redis-py's clients itself: what no settings file can hold.
+    """Redis settings with a factory for redis-py clients, for options that a file cannot express.
 
-    For credentials of a cloud (IAM), TLS of another kind, proxies:
+    Use it for cloud credentials (IAM), custom TLS or proxies::
 
         Settings(backend="redis", section=RedisRecipe(url=..., make=my_client))
     """
 
     make: Callable[[Any, dict[str, Any]], Any] | None = None
-    """(the module `redis`, or `redis.asyncio` for an asyncio client; keyword arguments of its
-    `Redis`, as the settings give them) -> a new client of it. Called once for each server, for
-    sentinels and nodes of a cluster, too. Its connections are used and it is closed in the end."""
+    """A function ``make(module, options)`` that returns a new ``module.Redis`` client.
+
+    ``module`` is ``redis``, or ``redis.asyncio`` for an asyncio client. ``options`` holds the
+    keyword arguments for ``Redis`` that follow from the settings. The function is called once for
+    each server, sentinel and cluster node. distjob uses the client's connections, and closes them
+    when it is closed.
+    """
 
 
-def _check_login(section: RedisSettings | SentinelSettings) -> None:
+def _check_credentials(section: RedisSettings | SentinelSettings) -> None:
     if section.user and not section.password:
-        raise Mistake("user", "is given without password")
+        raise Mistake("user", "requires a password")
 
 
-def address(host: str, port: int) -> tuple[str, int]:
-    """One of ``hosts`` in two; ``port`` if none is given. Raises `Mistake`."""
+def parse_address(host: str, port: int) -> tuple[str, int]:
+    """Split an item of ``hosts`` into host and port; ``port`` is the default. Raises `Mistake`."""
     return host_and_port(host, port, "hosts")

@@ -1,10 +1,10 @@
--- The settling: raises the number of a session, so that what it has sent before changes nothing.
+-- Settle a session: increase its settle number, so that commits sent earlier are rejected.
 --
 --   KEYS  the session
---   ARGV  its number, as it is known
+--   ARGV  the settle number as known to the client
 --
--- Answers the number from now on, or 0 if the session has ended, which settles what it has sent,
--- too. Twice is the same as once: a number that another has raised already is as good.
+-- Returns the new number, or 0 if the session has ended, which also rejects its commits.
+-- Idempotent: if the stored number is already larger, it is returned unchanged.
 
 local session = redis.call('GET', KEYS[1])
 if not session then

@@ -1,8 +1,8 @@
-"""The verbs on Redis, as `distjob.backend.source.Source` says, on the servers of one shard.
+"""The store operations (`distjob.backend.source.Source`) for one Redis shard.
 
-Each is one round trip, with two exceptions: before a session is opened or renewed, sentinels or
-other cluster nodes confirm the primary; and a replicated value waits for the replicas.
-What is sent, and how answers are read, is in `distjob_redis.layout`.
+Each operation takes one round trip, with two exceptions. Before a session is opened or renewed,
+the sentinels or other cluster nodes confirm the primary. A replicated value waits for the replicas.
+`distjob_redis.layout` defines the keys and parses the replies.
 """
 
 from __future__ import annotations
@@ -32,95 +32,112 @@ from distjob.store import (
     Versioned,
     Void,
 )
-from distjob_redis.client.server import Command, Place, all_of, facts_of, is_lost
+from distjob_redis.client.server import Command, Router, parse_info, primary_lost, raise_on_fault
 from distjob_redis.epoch import Epoch
-from distjob_redis.faults import Why
-from distjob_redis.feed import Channel, Ear
+from distjob_redis.faults import FaultKind
+from distjob_redis.feed import Channel, Subscriber
 from distjob_redis.layout import (
     APPEND,
     COMMIT,
-    MADE,
     OVERDUE,
+    REPLICATED_COMMIT,
     SETTLE,
     SETTLED,
     Layout,
-    Post,
+    MessageParser,
     Script,
-    put_behind,
-    replied,
+    foreign_data_error,
+    parse_append_reply,
+    parse_commit_reply,
+    parse_value,
     session_value,
-    strange,
     ttl_of,
-    versioned,
 )
-from distjob_redis.safety import NO_EVICTION, STEP, Overdue, Watch, evicting, most
+from distjob_redis.safety import (
+    NO_EVICTION_ADVICE,
+    STEP_DIVISOR,
+    ClockMonitor,
+    OverdueSessions,
+    eviction_problem,
+    max_remaining,
+)
 
 log = logging.getLogger("distjob.redis")
 _NO_KEY, _NO_TTL = -2, -1
-_PAGE = 1000
-"""Keys looked at, at a time."""
-_TOLD = 1000
-"""Sessions that are told only once of their end, though somebody asks for them again and again."""
+_SCAN_COUNT = 1000
+"""The COUNT of one SCAN."""
+_MAX_NOTIFIED = 1000
+"""How many ended sessions are remembered, so that repeated queries notify each only once."""
 
 
 class RedisSource:
-    """One client's, at the ``place`` of its shard's keys, whose connections are given up in the
-    end. ``ttl``: seconds, of sessions that were opened by others."""
+    """One client's access to one shard.
+
+    Args:
+        router: Sends the commands. `let_go` closes it.
+        layout: The shard's keys.
+        guarantees: The guarantees to report; ``pauses`` also enables the fail-over protection.
+        world: The I/O runtime.
+        ttl: The TTL in seconds for renewing sessions that this source did not open.
+    """
 
     def __init__(
-        self, place: Place, layout: Layout, guarantees: Guarantees, world: World, ttl: float
+        self, router: Router, layout: Layout, guarantees: Guarantees, world: World, ttl: float
     ) -> None:
-        self.place = place
+        self.router = router
         self.guarantees = guarantees
         self.name = secrets.token_hex(16)
-        """The client's: what its sessions' ids and its channel begin with."""
+        """The client's name: the prefix of its session ids, and the name of its channel."""
         self._secret = secrets.token_hex(16)
         self._layout = layout
         self._world = world
-        self._sessions = itertools.count(1)
+        self._session_counter = itertools.count(1)
         self.ttl = ttl
         self._ttls: dict[str, float] = {}
-        self._epoch = Epoch(place, layout.epoch, world, enforced=guarantees.pauses)
+        self._epoch = Epoch(router, layout.epoch, world, enforced=guarantees.pauses)
         self._opened_in: dict[str, int] = {}
         """The epoch in which each session was opened."""
-        self._numbers = Numbers()
-        self._watch = Watch()
-        self._overdue = Overdue()
-        self._told: dict[str, None] = {}
-        """Sessions that were told lately that they have ended."""
+        self._settle_numbers = Numbers()
+        self._clock_monitor = ClockMonitor()
+        self._overdue = OverdueSessions()
+        self._notified: dict[str, None] = {}
+        """Sessions whose clients were recently notified of their end."""
         self._feed: Channel | None = None
-        self._others = place.feeds()
+        self._router_feeds = router.feeds()
 
     async def register(self) -> None:
         """Write the epoch, so that no snapshot holds the namespace's identity without it."""
-        (reply,) = await self.place.exchange([self._epoch.register(self.ttl)], change=True)
-        await self._epoch.registered(self.ttl, reply)
+        command = self._epoch.register_command(self.ttl)
+        (reply,) = await self.router.exchange([command], is_write=True)
+        await self._epoch.handle_register_reply(self.ttl, reply)
 
     async def open(self, ttl: float, owner: str) -> str:
-        session = f"{self.name}.{next(self._sessions)}"
-        key, lasts = self._layout.session(session), milliseconds(ttl)
-        value = session_value(self._secret, lasts, owner)
+        session = f"{self.name}.{next(self._session_counter)}"
+        key, ttl_ms = self._layout.session(session), milliseconds(ttl)
+        value = session_value(self._secret, ttl_ms, owner)
         await self._confirm_primary()
-        _, _, registered = await self._looking(("SET", key, value, "PX", lasts), ttl)
-        self._opened_in[session] = await self._epoch.registered(ttl, registered, opening=True)
+        _, _, registered = await self._send_with_checks(("SET", key, value, "PX", ttl_ms), ttl)
+        self._opened_in[session] = await self._epoch.handle_register_reply(
+            ttl, registered, opening=True
+        )
         self._ttls[session] = ttl
         return session
 
     async def renew(self, session: str) -> Renewal:
-        """Given up, and ended, if the server's clock was set: TTLs follow it."""
+        """Renew a session. End it instead if the server's clock has jumped: expiry follows it."""
         await self._confirm_primary()
         ttl = self._ttls.get(session, self.ttl)
-        alive, stepped, registered = await self._looking(
+        alive, clock_step, registered = await self._send_with_checks(
             ("PEXPIRE", self._layout.session(session), milliseconds(ttl)), ttl
         )
-        if stepped:
-            log.error("%s: the session is given up, and all jobs that it holds", stepped)
-            with contextlib.suppress(Fault):  # else its time runs out
+        if clock_step:
+            log.error("%s: ending the session; all its jobs are lost", clock_step)
+            with contextlib.suppress(Fault):  # otherwise it expires
                 await self.end(session)
-        if stepped or not alive:
+        if clock_step or not alive:
             self._forget(session)
-            return Void(stepped) if stepped else False
-        epoch = await self._epoch.registered(ttl, registered)
+            return Void(clock_step) if clock_step else False
+        epoch = await self._epoch.handle_register_reply(ttl, registered)
         if self.guarantees.pauses and epoch != self._opened_in.get(session, epoch):
             return Recovered(epoch)
         return True
@@ -130,152 +147,173 @@ class RedisSource:
 
         The pause on the new primary covers only the leases that were extended before it began.
         """
-        if self.guarantees.pauses or self.place.kind == "sentinel":
-            await self.place.confirm()
+        if self.guarantees.pauses or self.router.kind == "sentinel":
+            await self.router.confirm_primary()
 
-    async def _looking(self, command: Command, ttl: float) -> tuple[Any, str, Any]:
+    async def _send_with_checks(self, command: Command, ttl: float) -> tuple[Any, str, Any]:
         """Send ``command``, check the server and register ``ttl``, in one round trip.
 
         Returns the reply, a description of a step of the server's clock ("" if there was none), and
-        the reply for `Epoch.registered`. Raises `Fault` if the server evicts by now.
+        the reply for `Epoch.handle_register_reply`. Raises `Fault` if the server's policy now
+        evicts keys.
         """
-        asked = (("TIME",), ("INFO", "memory"), command, self._epoch.register(ttl))
+        commands = (("TIME",), ("INFO", "memory"), command, self._epoch.register_command(ttl))
         sent = self._world.monotonic()
-        *replies, registered = await self.place.exchange(asked, change=True)
-        time, memory, reply = all_of(replies)
-        if policy := evicting(facts_of(memory)):
-            raise Fault(f"Redis at {self.place.name} {policy}", NO_EVICTION)
-        by = self._watch.step(time, sent, self._world.monotonic())
-        text = f"the clock of Redis at {self.place.name} was set by {by:+.1f} s"
-        return reply, text if abs(by) > ttl / STEP else "", registered
+        *replies, registered = await self.router.exchange(commands, is_write=True)
+        time, memory, reply = raise_on_fault(replies)
+        if policy := eviction_problem(parse_info(memory)):
+            raise Fault(f"Redis at {self.router.name} {policy}", NO_EVICTION_ADVICE)
+        step = self._clock_monitor.measure_step(time, sent, self._world.monotonic())
+        text = f"the clock of Redis at {self.router.name} jumped by {step:+.1f} s"
+        return reply, text if abs(step) > ttl / STEP_DIVISOR else "", registered
 
     async def end(self, session: str) -> None:
-        await self.place.ask("DEL", self._layout.session(session), change=True)
+        await self.router.execute("DEL", self._layout.session(session), is_write=True)
         self._forget(session)
 
     async def settle(self, session: str) -> None:
-        """By the session's number, see `distjob_redis.layout`: what was sent before names an older.
+        """Increase the session's settle number, so that commits sent earlier are rejected.
 
-        One that another settling has raised already is as good.
+        If a concurrent settle has already increased the number, that is sufficient.
         """
-        known = self._numbers.of(session)
-        number = await self.place.run(SETTLE, 1, self._layout.session(session), known)
-        self._numbers.learn(session, number)
+        known = self._settle_numbers.of(session)
+        number = await self.router.run_script(SETTLE, 1, self._layout.session(session), known)
+        self._settle_numbers.learn(session, number)
 
     async def read(self, vm: str) -> Versioned:
-        [held] = await self._look([("GET", self._layout.vm(vm))])
-        return _found(held, vm)
+        [stored] = await self._read_from_primary([("GET", self._layout.vm(vm))])
+        return _parse_get_reply(stored, vm)
 
     async def commit(
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
     ) -> Reply:
         sessions = (author, *wake)
-        given = self._layout.commit(vm, expected, value, sessions, self._numbers.of(author))
-        answer = await self._change(vm, author, COMMIT, given)
-        if isinstance(answer, list) and answer[0] == MADE:
-            await self._epoch.replicate(answer[2], answer[3])
-        reply = replied(answer, vm, sessions)
+        args = self._layout.commit_args(
+            vm, expected, value, sessions, self._settle_numbers.of(author)
+        )
+        script_reply = await self._run_write_script(vm, author, COMMIT, args)
+        if isinstance(script_reply, list) and script_reply[0] == REPLICATED_COMMIT:
+            await self._epoch.replicate(script_reply[2], script_reply[3])
+        reply = parse_commit_reply(script_reply, vm, sessions)
         if isinstance(reply, Paused):
             left = reply.seconds
             log.debug("VM %r: grants are paused for %.1f s", vm, left, extra={"paused_for": left})
         return reply
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
-        given = self._layout.append(vm, line, author, self._numbers.of(author))
-        answer = await self._change(vm, author, APPEND, given)
-        return put_behind(answer, vm, line, author)
+        args = self._layout.append_args(vm, line, author, self._settle_numbers.of(author))
+        script_reply = await self._run_write_script(vm, author, APPEND, args)
+        return parse_append_reply(script_reply, vm, line, author)
 
-    async def _change(self, vm: str, author: str, script: Script, given: Sequence[Any]) -> Any:
-        """What the script answers; the author's number, if it tells that, is remembered."""
+    async def _run_write_script(
+        self, vm: str, author: str, script: Script, args: Sequence[Any]
+    ) -> Any:
+        """Run a write script and return its reply. Remember a newer settle number in the reply."""
         try:
-            answer = await self.place.run(script, *given)
+            script_reply = await self.router.run_script(script, *args)
         except Fault as fault:
-            if fault.why is Why.DAMAGED:
+            if fault.why is FaultKind.DAMAGED:
                 raise RecordError(f"VM {vm!r}: {fault}") from fault.__cause__
             raise
-        if isinstance(answer, list) and answer[0] == SETTLED:
-            self._numbers.learn(author, answer[1])
-        return answer
+        if isinstance(script_reply, list) and script_reply[0] == SETTLED:
+            self._settle_numbers.learn(author, script_reply[1])
+        return script_reply
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
         keys = [self._layout.session(session) for session in sessions]
-        replies = all_of(await self._look([(get, key) for key in keys for get in ("PTTL", "GET")]))
+        replies = raise_on_fault(
+            await self._read_from_primary([(verb, key) for key in keys for verb in ("PTTL", "GET")])
+        )
         found = {
-            session: await self._left(session, left, ttl_of(value))
+            session: await self._remaining_seconds(session, left, ttl_of(value))
             for session, left, value in zip(sessions, replies[::2], replies[1::2], strict=True)
         }
-        await self._say_goodbye([session for session, seconds in found.items() if not seconds])
+        await self._notify_ended([session for session, seconds in found.items() if not seconds])
         return found
 
-    async def _left(self, session: str, said: int, ttl: float) -> float:
-        """By what PTTL has ``said``; a session that the server's clock would keep is ended here."""
-        seconds = self._overdue.left(session, _seconds_left(said), ttl, self._world.monotonic())
-        if seconds or said == _NO_KEY:
+    async def _remaining_seconds(self, session: str, pttl: int, ttl: float) -> float:
+        """Return a session's remaining seconds, given its PTTL. End it if it is overdue."""
+        now = self._world.monotonic()
+        seconds = self._overdue.remaining(session, _seconds_left(pttl), ttl, now)
+        if seconds or pttl == _NO_KEY:
             return seconds
         key = self._layout.session(session)
-        return _seconds_left(await self.place.run(OVERDUE, 1, key, milliseconds(most(ttl))))
+        return _seconds_left(
+            await self.router.run_script(OVERDUE, 1, key, milliseconds(max_remaining(ttl)))
+        )
 
-    async def _say_goodbye(self, ended: Sequence[str]) -> None:
-        """Tell whoever had these sessions, once: he may live, and count on one.
+    async def _notify_ended(self, ended: Sequence[str]) -> None:
+        """Notify the clients of ended sessions once; they may be alive and still rely on them.
 
-        Redis tells nobody that a key is gone. Whoever finds that out is about to take his place.
+        Redis does not announce that a key is gone, and the caller is about to take over their jobs.
         """
-        news = [session for session in ended if session not in self._told]
-        self._told = dict.fromkeys([*self._told, *news][-_TOLD:])
-        if farewells := [one for one in map(self._layout.farewell, news) if one is not None]:
-            with contextlib.suppress(Fault):  # a hint
-                await self.place.exchange(farewells)
+        not_notified = [session for session in ended if session not in self._notified]
+        self._notified = dict.fromkeys([*self._notified, *not_notified][-_MAX_NOTIFIED:])
+        if commands := [
+            command
+            for command in map(self._layout.ended_notification, not_notified)
+            if command is not None
+        ]:
+            with contextlib.suppress(Fault):  # the notification is only a hint
+                await self.router.exchange(commands)
 
     async def scan(self) -> AsyncIterator[Entry]:
-        """Walks the whole database, a thousand keys at a time."""
+        """Yield every VM that has a value. Scans the whole database, one page at a time."""
         pattern = self._layout.vms + b"*"
         seen = set[bytes]()
-        # In a cluster, a slot may be on its way: where its keys come from is looked through first.
-        servers = await self.place.servers()
-        for server in sorted(servers, key=self.place.holds, reverse=True):
+        # A cluster slot may be migrating. Scan its current owner first, so that a key which moves
+        # during the scan is found on the target.
+        servers = await self.router.servers()
+        for server in sorted(servers, key=self.router.is_current, reverse=True):
             cursor = b"0"
             while True:
-                asked = ("SCAN", cursor, "MATCH", pattern, "COUNT", _PAGE)
-                [(cursor, keys)] = all_of(await self._look([asked], server))
+                commands = ("SCAN", cursor, "MATCH", pattern, "COUNT", _SCAN_COUNT)
+                [(cursor, keys)] = raise_on_fault(await self._read_from_primary([commands], server))
                 new = [key for key in dict.fromkeys(keys) if key not in seen]
-                seen.update(new)  # Redis may give a key twice
-                for found in await self._values(new):
+                seen.update(new)  # SCAN may return a key twice
+                for found in await self._read_entries(new):
                     yield found
                 if cursor == b"0":
                     break
 
     async def feeds(self) -> Collection[Feed]:
-        server = await self.place.server()
-        if self._feed is None or self._feed.ear.server is not server:
-            ear = Ear(server, self.place, Post(self._layout, self.name, self._secret))
+        server = await self.router.server()
+        if self._feed is None or self._feed.subscriber.server is not server:
+            subscriber = Subscriber(
+                server, self.router, MessageParser(self._layout, self.name, self._secret)
+            )
             subscribe = "SSUBSCRIBE" if self._layout.publish else "SUBSCRIBE"
             command = (subscribe, self._layout.session(self.name))
-            self._feed = server.channel(ear, self._world, command)
-        return (*self._others, self._feed)
+            self._feed = server.channel(subscriber, self._world, command)
+        return (*self._router_feeds, self._feed)
 
     async def let_go(self) -> None:
-        await self.place.close()
+        await self.router.close()
 
-    async def _look(self, asked: Sequence[Command], at: Place | None = None) -> Sequence[Any]:
-        """The replies to what changes nothing, asked beside a deletion of nothing.
+    async def _read_from_primary(
+        self, commands: Sequence[Command], server: Router | None = None
+    ) -> Sequence[Any]:
+        """Send read-only commands together with a no-op DEL, and return their replies.
 
-        A primary that was replaced refuses that. It would answer from the past, in which sessions
-        end in time that are renewed elsewhere.
+        A primary that has been demoted rejects the DEL. Its reads would be stale: sessions that are
+        renewed on the new primary would appear to expire.
         """
-        place = at or self.place
-        refused, *replies = await place.exchange([("DEL", self._layout.vm("")), *asked])
-        if is_lost([refused]):  # else for want of replicas, or of the disk: it is the primary
-            raise refused
+        router = server or self.router
+        del_reply, *replies = await router.exchange([("DEL", self._layout.vm("")), *commands])
+        if primary_lost(
+            [del_reply]
+        ):  # other errors (too few replicas, a failed disk) come from a primary
+            raise del_reply
         return replies
 
-    async def _values(self, keys: Sequence[bytes]) -> list[Entry]:
-        """What stands in ``keys``, all of VMs; nothing of those that have just been removed."""
+    async def _read_entries(self, keys: Sequence[bytes]) -> list[Entry]:
+        """Read the VM keys ``keys``, skipping those that were deleted in the meantime."""
         found: list[Entry] = []
-        replies = await self._look([("GET", key) for key in keys]) if keys else []
-        for key, held in zip(keys, replies, strict=True):
+        replies = await self._read_from_primary([("GET", key) for key in keys]) if keys else []
+        for key, stored in zip(keys, replies, strict=True):
             vm = self._layout.vm_of(key, errors="replace")
             try:
-                value = _found(held, vm)
+                value = _parse_get_reply(stored, vm)
             except RecordError as error:
                 found.append((vm, Unreadable(str(error))))
             else:
@@ -284,28 +322,28 @@ class RedisSource:
         return found
 
     def _forget(self, session: str) -> None:
-        """``session`` has ended."""
+        """Drop the local state of a session that has ended."""
         self._ttls.pop(session, None)
         self._opened_in.pop(session, None)
-        self._numbers.learn(session, 0)
+        self._settle_numbers.learn(session, 0)
 
 
 def milliseconds(seconds: float) -> int:
-    """Rounded up, and at least one."""
+    """Convert seconds to milliseconds, rounded up and at least 1."""
     return max(1, math.ceil(seconds * 1000))
 
 
 def _seconds_left(ttl_ms: Any) -> float:
-    """PTTL's answer; in its last millisecond a session still lives, though Redis says 0."""
+    """Convert a PTTL reply to seconds. A session with PTTL 0 is still alive, for 1 ms."""
     if ttl_ms == _NO_KEY:
         return 0.0
     return math.inf if ttl_ms == _NO_TTL else max(1, ttl_ms) / 1000
 
 
-def _found(held: bytes | Fault | None, vm: str) -> Versioned:
-    """What GET has answered for the key of ``vm``. Raises `Fault`, `RecordError`."""
-    if isinstance(held, Fault):
-        if held.why is Why.DAMAGED:
-            raise strange(vm, "a value of another type") from held
-        raise held
-    return versioned(held, vm)
+def _parse_get_reply(stored: bytes | Fault | None, vm: str) -> Versioned:
+    """Parse the reply to a GET of a VM's key. Raises `Fault` or `RecordError`."""
+    if isinstance(stored, Fault):
+        if stored.why is FaultKind.DAMAGED:
+            raise foreign_data_error(vm, "a value of another type") from stored
+        raise stored
+    return parse_value(stored, vm)

@@ -1,12 +1,12 @@
-# A Redis Cluster on one host, three primaries and a replica of each, to see what a failover does.
-# The tests start it, too.
+# A Redis Cluster on one host, for trying out fail-overs: three primaries with one replica each.
+# The tests use this file too.
 #
 #   docker compose -f deploy/redis/cluster.compose.yaml up -d
 #
-# then, on Linux, where a host reaches its containers by their addresses, the nodes are at
-# 198.18.237.11 to .16, port 6379. In earnest each belongs on a host of its own. The addresses are of
-# a range set apart for tests; DISTJOB_REDIS_NET, three numbers, chooses another. While one shard is
-# down, the others go on serving: cluster-require-full-coverage is off.
+# On Linux, where the host can reach container addresses, the nodes are at 198.18.237.11 to .16,
+# port 6379. That range is reserved for tests; set DISTJOB_REDIS_NET to three octets to use another.
+# In production, run each node on its own host. cluster-require-full-coverage is off, so the other
+# shards keep working while one is down.
 x-node: &node
   image: ${DISTJOB_REDIS_IMAGE:-redis:7}
   working_dir: /data
@@ -62,7 +62,7 @@ services:
     networks:
       default: {ipv4_address: "${DISTJOB_REDIS_NET:-198.18.237}.16"}
     volumes: ["data6:/data"]
-  create:  # makes the nodes one cluster, if they are not; then it ends
+  create:  # joins the nodes into a cluster if necessary, then exits
     image: ${DISTJOB_REDIS_IMAGE:-redis:7}
     depends_on: [node1, node2, node3, node4, node5, node6]
     environment:

@@ -1,11 +1,11 @@
-# One Redis for distjob, reachable from this host only. The tests start it, too.
+# One Redis for distjob, reachable from this host only. The tests use this file too.
 #
 #   docker compose -f deploy/redis/compose.yaml up -d      then: redis: {url: "redis://localhost:6379/0"}
 #
-# For other hosts, publish the TLS port and give the controllers a user: see users.acl. Each begin
-# and end is on disk before it is answered: with `appendfsync everysec`, which is quicker, a crash can
-# lose the jobs and holds of the last two seconds. Held jobs must never be evicted, hence
-# noeviction.
+# To serve other hosts, publish the TLS port and give the controllers a user: see users.acl.
+# Redis syncs each begin and end to disk before it replies. `appendfsync everysec` is faster, but a
+# crash can then lose the jobs and holds of the last two seconds. The policy is noeviction, because
+# Redis must never evict the keys of held jobs.
 services:
   redis:
     image: ${DISTJOB_REDIS_IMAGE:-redis:7}

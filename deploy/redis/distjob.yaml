@@ -3,31 +3,31 @@
 # pip install "distjob-vm[redis]". Every key is optional; docs/reference/configuration.md explains
 # each.
 
-# Controllers of one namespace share jobs; two namespaces know nothing of each other.
+# Controllers in the same namespace share jobs. Namespaces are independent of each other.
 namespace: prod
 
 # Refuses any other store, and one that has lost its data. `distjob init` prints the value.
 # store_id: ${DISTJOB_STORE_ID}
 
-# Shown to people beside the pid, wherever a job is held or waited for. Left out: the host's name.
+# The name shown next to the pid for holders and waiters. Default: the host name.
 # controller: ctl-a
 
 job:
   wait: 30                            # seconds that a begin waits for its job
-  max_queued: 0                       # held and waited for, per VM; more are refused. 0: no limit
+  max_queued: 0                       # limit on holders plus waiters per VM; 0: no limit
 
 session:
-  ttl: 10                             # seconds until the jobs of a controller that died are free
+  ttl: 10                             # seconds until the jobs of a dead controller are released
 
 backend: redis
 
 redis:
-  # REDIS_PASSWORD comes from the environment, percent-encoded if it holds special characters; it
+  # REDIS_PASSWORD comes from the environment; percent-encode special characters in it. It
   # is never shown. Or keep the whole URL in a file: url_file: /run/secrets/distjob-redis-url
   url: "rediss://distjob:${REDIS_PASSWORD}@redis1.example.org:6380/0"
-  timeout: 2                          # seconds for a connection, and for each answer
+  timeout: 2                          # seconds to wait for a connection or a reply
   failover_pause: true                # after a restart or fail-over, grant nothing for one TTL
-  # TLS, for rediss:// only. Left out: the system's certificate authorities, no own certificate.
+  # TLS, for rediss:// only. Default: the system's CAs, and no client certificate.
   # ca_file: /etc/distjob/tls/ca.pem
   # cert_file: /etc/distjob/tls/client.pem
   # key_file: /etc/distjob/tls/client.key

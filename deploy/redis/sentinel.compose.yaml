@@ -1,13 +1,13 @@
-# A Redis primary, its replica and three Sentinels on one host, to see what a failover does. The
-# tests start them, too.
+# A Redis primary, its replica and three Sentinels on one host, for trying out fail-overs.
+# The tests use this file too.
 #
 #   docker compose -f deploy/redis/sentinel.compose.yaml up -d
 #
-# then, on Linux, where a host reaches its containers by their addresses, the Sentinels are at
-# 198.18.235.21, .22 and .23, port 26379, and the primary's name is "distjob". In earnest each of
-# them belongs on a host of its own. The addresses are of a range set apart for tests;
-# DISTJOB_REDIS_NET, three numbers, chooses another. Sentinel writes down who is primary in the
-# configuration files: they are made once, and stay on the volumes.
+# On Linux, where the host can reach container addresses, the Sentinels are at 198.18.235.21, .22
+# and .23, port 26379, and the primary's name is "distjob". That range is reserved for tests; set
+# DISTJOB_REDIS_NET to three octets to use another. In production, run each process on its own host.
+# Sentinel records the current primary in the configuration files, so they are created once and
+# kept on the volumes.
 x-redis: &redis
   image: ${DISTJOB_REDIS_IMAGE:-redis:7}
   command:

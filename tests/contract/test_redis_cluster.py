@@ -12,7 +12,7 @@ import redis
 from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisSettings
-from distjob_redis.client.cluster import Slot
+from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.settings import ClusterSettings
 from support.backends.redis import opened_in, source_of
 from support.servers import RedisCluster, wait_for
@@ -83,8 +83,8 @@ class TestRedisCluster(StoreContract):
     @pytest.fixture
     def fail_over(self, redis_cluster: RedisCluster, connect: Connect) -> Callable[[], None]:
         def fail_over() -> None:
-            place = source_of(connect()).place
-            assert isinstance(place, Slot)
+            place = source_of(connect()).router
+            assert isinstance(place, ClusterRouter)
             old = redis_cluster.owner(place.slot)
             old.kill()
 

@@ -1,12 +1,8 @@
-"""A client of Redis that never sends again what may have been carried out.
+"""A Redis client that never resends a command that the server may have executed.
 
-    making.py                settings -> servers; the recipe of a program that makes clients itself
-    server.py                whom commands go to: a `Server`, or a `Place`, which knows the server
-    seeking.py               a place that asks others: sentinel.py, cluster.py
-    threads.py               a server that is asked, and listened to, in the caller's thread
-    pipeline.py lines.py     the same on asyncio, where tasks share round trips
-    wire.py                  a connection of redis-py's, taken over: all that uses private names
+redis-py opens the connections, with TLS and credentials, and authenticates. Its command methods are
+not used: they resend a command whose reply was lost, and their errors do not say whether a command
+was sent at all.
 
-redis-py makes the connections, with TLS and credentials, and logs in. Its commands are not used: it
-would send one again whose reply was lost, and its errors don't tell what was never sent.
+Start with `server.Router`, the interface through which the backend sends all commands.
 """

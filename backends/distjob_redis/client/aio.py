@@ -1,9 +1,11 @@
-"""One server on asyncio: the commands of all tasks share its one connection, and round trips.
+"""The asyncio connections to one Redis server: a command pipeline and subscriptions.
 
-A command waits in the outbox for the loop's next turn, and goes out with all others that came by
-then. Replies come in the order of the commands. So nothing of a command is ever sent twice: what a
-lost connection took with it has no reply, and what was still in the outbox goes out on the next.
-Decides when a connection is made, given up and left. Knows neither keys nor values.
+All tasks share one pipelined connection. A command waits in the outbox until the next iteration of
+the event loop, and is then sent with all others that have been queued. Replies arrive in the order
+of the commands. No command is ever sent twice: when the connection is lost, the commands already
+sent fail, and those still in the outbox are sent on the next connection.
+
+Each subscription has its own connection and reader task.
 """
 
 from __future__ import annotations
@@ -23,115 +25,191 @@ from redis.exceptions import (
 
 from distjob.backend.source import Fault
 from distjob.deadline import left
-from distjob_redis.client.lines import TaskChannel
-from distjob_redis.client.server import Command, Server, is_lost
-from distjob_redis.client.wire import PlainWire, packed, wire
+from distjob_redis.client.server import Command, Server, primary_lost
+from distjob_redis.client.wire import PublicApiWire, open_wire, pack_command
+from distjob_redis.feed import Channel
 
 GRACE = 0.01
-"""Seconds in which a reply is still taken that lay there while the loop was held up."""
+"""Extra seconds before a timeout, to read a reply that arrived while the event loop was blocked."""
+MAX_UNREAD_BYTES = 32 << 20
+"""The limit for unread messages. It equals Redis's default output buffer limit for subscribers."""
 
-_CUT = ConnectionError("the connection was closed")
+_CONNECTION_CLOSED = ConnectionError("the connection was closed")
+
+
+class AsyncChannel(Channel):
+    """A subscription that is read by its own task, which wakes the listener for each reply."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._wire: PublicApiWire | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._unread: list[Any] = []
+        self._unread_bytes = 0
+        """The total size of the unread messages."""
+
+    async def prod(self) -> None:
+        if self._wire is not None:
+            self._wire.write(pack_command(("PING",)))
+
+    async def close(self) -> None:
+        task, self._task = self._task, None
+        self._messages = []
+        if task is not None and not task.done():
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _connect(self) -> None:
+        try:
+            wire = self._wire = await self._server.open_connection()
+        except (RedisError, OSError) as error:
+            raise self._server.to_fault(error) from error
+        self._unread, self._unread_bytes = [], 0
+        self._task = asyncio.create_task(self._read_loop(wire), name="distjob-redis subscription")
+        self._task.add_done_callback(self._on_task_done)
+        wire.write(pack_command(self._command))
+
+    def _read(self) -> list[Any]:
+        replies, self._unread, self._unread_bytes = self._unread, [], 0
+        try:
+            if self._task is not None and self._task.done():
+                if replies:
+                    # Wake the listener again so that it sees the error; the wake-up for the task's
+                    # end is used up.
+                    self._world.bell.ring()
+                else:
+                    self._task.result()
+            for reply in replies:
+                if isinstance(reply, RedisError):
+                    raise reply
+        except (RedisError, OSError) as error:
+            raise self._server.to_fault(error) from error
+        return replies
+
+    async def _read_loop(self, wire: PublicApiWire) -> None:
+        try:
+            await wire.run(lambda reply: self._on_reply(wire, reply), pushes=True)
+        finally:
+            await wire.close()
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled():
+            task.exception()  # mark it as retrieved, in case the channel is never read again
+        self._world.bell.ring()
+
+    def _on_reply(self, wire: PublicApiWire, reply: Any) -> None:
+        self._unread.append(reply)
+        if isinstance(reply, list) and isinstance(reply[-1], bytes):
+            self._unread_bytes += len(reply[-1])
+        if self._unread_bytes > MAX_UNREAD_BYTES:
+            wire.fail(ConnectionError(f"more than {MAX_UNREAD_BYTES} bytes of messages are unread"))
+        self._world.bell.ring()
 
 
 class _Request(msgspec.Struct, eq=False):
-    """One command, or several in a row."""
+    """One or more commands that are sent together."""
 
     data: bytes
-    wanted: int
-    """How many replies there will be."""
-    over: asyncio.Future[None]
-    """There is nothing more to come."""
-    at: float = 0.0
-    """When it was sent; 0.0: it was not."""
+    reply_count: int
+    """The number of replies to wait for."""
+    finished: asyncio.Future[None]
+    """Resolved when all replies have arrived or the request has failed."""
+    sent_at: float = 0.0
+    """The event loop time at which the request was sent; 0.0 if it was not sent."""
     replies: list[Any] = []
     failure: BaseException | None = None
-    """Why its replies will not come."""
+    """The error that failed the request."""
 
 
 class AsyncServer(Server):
-    """For the tasks of the loop in which it is made. One task of its own, while connected."""
+    """A server for the tasks of the event loop in which it was created.
 
-    channel = TaskChannel
+    One background task runs while it is connected.
+    """
 
-    def __init__(self, *given: Any) -> None:
-        super().__init__(*given)
+    channel = AsyncChannel
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
         self._loop = asyncio.get_running_loop()
         self._outbox: list[_Request] = []
         self._sent: deque[_Request] = deque()
-        self._wire: PlainWire | None = None
+        self._wire: PublicApiWire | None = None
         self._used = False
-        """Whether something was sent on the wire."""
-        self._leaving = False
-        """Whether the wire takes nothing more, and ends with its last reply."""
+        """Whether a command has been sent on the current connection."""
+        self._draining = False
+        """Whether the connection accepts no more commands and closes after its last reply."""
         self._task: asyncio.Task[None] | None = None
         self._watchdog: asyncio.TimerHandle | None = None
-        self._suspect: _Request | None = None
+        self._timed_out: _Request | None = None
+        """The request that has exceeded the timeout and is in its grace period."""
         self._closed = False
 
-    async def exchange(self, commands: Sequence[Command], *, change: bool = False) -> list[Any]:
-        over = self._loop.create_future()
-        request = _Request(b"".join(map(packed, commands)), len(commands), over)
-        if not self._outbox:  # else it will be called, or a connection is being made
+    async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
+        finished = self._loop.create_future()
+        request = _Request(b"".join(map(pack_command, commands)), len(commands), finished)
+        if not self._outbox:  # otherwise a flush is scheduled, or a connection is being opened
             self._loop.call_soon(self._flush)
         self._outbox.append(request)
         if (seconds := left(self.timeout)) < self.timeout:
-            clock = self._loop.call_later(max(0.0, seconds), self._forsake, request, seconds)
-            over.add_done_callback(lambda _: clock.cancel())
-        await over
+            timer = self._loop.call_later(max(0.0, seconds), self._expire_request, request, seconds)
+            finished.add_done_callback(lambda _: timer.cancel())
+        await finished
         if (failure := request.failure) is not None:
             if isinstance(failure, RedisError | OSError):
-                raise self.fault(failure, change=change and request.at > 0) from failure
+                raise self.to_fault(failure, is_write=is_write and request.sent_at > 0) from failure
             raise failure
-        if self.refusals(request.replies) and is_lost(request.replies):
-            await self.leave()
+        if self.convert_errors(request.replies) and primary_lost(request.replies):
+            await self.reset_connections()
         return request.replies
 
-    async def connected(self) -> PlainWire:
-        """A new connection. Raises `RedisError`, `OSError` or `Fault`."""
-        return await wire(self._pool, self.address, self._greet)
+    async def open_connection(self) -> PublicApiWire:
+        """Open a new connection. Raises `RedisError`, `OSError` or `Fault`."""
+        return await open_wire(self._pool, self.address, self._check_connection)
 
-    async def let_go(self) -> None:
-        """What has been sent is still answered."""
-        self._leave()
+    async def drop_connections(self) -> None:
+        """Close the connection after the replies to the commands already sent have arrived."""
+        self._drain()
 
     async def close(self) -> None:
         self._closed = True
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
-        # What still subscribes ends its connection itself.
+        # Open subscriptions close their own connections.
         await self._pool.disconnect(inuse_connections=False)
 
-    def _forsake(self, request: _Request, seconds: float) -> None:
-        """Whoever has asked waits no longer; the others on this connection do."""
-        if not request.over.done():
-            request.failure = TimeoutError(f"no answer in {seconds:.1f} seconds")
-            request.over.set_result(None)
+    def _expire_request(self, request: _Request, seconds: float) -> None:
+        """Fail one request at its caller's deadline. The connection stays open for the others."""
+        if not request.finished.done():
+            request.failure = TimeoutError(f"no reply within {seconds:.1f} s")
+            request.finished.set_result(None)
 
     def _flush(self) -> None:
-        """Send what is in the outbox, if there is a connection for it."""
+        """Send the requests in the outbox, or open a connection if there is none."""
         wire = self._wire
         if wire is None:
             self._connect()
             return
         if wire.is_closing():
-            return  # what is in the outbox goes out on the next
+            return  # the outbox is sent on the next connection
         if self._used:
             if wire.is_outdated():
-                self._leave()
-            if self._leaving:
+                self._drain()
+            if self._draining:
                 return
-            if not self._sent and wire.stirs():
-                self._loop.call_soon(self._flush)  # when that was read: most likely it is the end
+            if not self._sent and wire.has_pending_input():
+                # Unexpected input is probably EOF. Retry after it has been read.
+                self._loop.call_soon(self._flush)
                 return
         self._send(wire)
 
-    def _send(self, wire: PlainWire) -> None:
+    def _send(self, wire: PublicApiWire) -> None:
         now = self._loop.time()
         data = []
         for request in self._outbox:
-            if not request.over.done():  # cancelled before it was sent: it never is
-                request.at = now
+            if not request.finished.done():  # never send a request that was cancelled or timed out
+                request.sent_at = now
                 data.append(request.data)
                 self._sent.append(request)
         self._outbox.clear()
@@ -139,65 +217,71 @@ class AsyncServer(Server):
             wire.write(b"".join(data))
             self._used = True
             if self._watchdog is None:
-                self._watchdog = self._loop.call_at(now + self.timeout, self._look)
+                self._watchdog = self._loop.call_at(now + self.timeout, self._check_timeout)
 
-    def _take(self, reply: Any) -> None:
-        """The next reply."""
+    def _on_reply(self, reply: Any) -> None:
+        """Add a reply to the oldest outstanding request, and complete it after its last reply."""
         if not self._sent:
-            raise InvalidResponse("a reply that nobody asked for")
+            raise InvalidResponse("received a reply without a pending command")
         request = self._sent[0]
         request.replies.append(reply)
-        if len(request.replies) < request.wanted:
+        if len(request.replies) < request.reply_count:
             return
         self._sent.popleft()
-        if not request.over.done():
-            request.over.set_result(None)
-        if self._leaving:
-            self._leave()
+        if not request.finished.done():
+            request.finished.set_result(None)
+        if self._draining:
+            self._drain()
 
-    def _leave(self) -> None:
-        """Use this connection no more; end it as soon as nothing is to come on it."""
+    def _drain(self) -> None:
+        """Stop sending on the connection, and close it once no replies are outstanding."""
         if self._wire is not None:
-            self._leaving = True
+            self._draining = True
             if not self._sent:
-                self._wire.fail(ConnectionError("left for a new one"))
+                self._wire.fail(ConnectionError("the connection was closed in order to reconnect"))
 
-    def _look(self) -> None:
-        """Give the connection up if the oldest request has waited too long."""
+    def _check_timeout(self) -> None:
+        """Fail the connection if the oldest outstanding request has timed out."""
         self._watchdog = None
         if not self._sent or self._wire is None:
             return
         oldest = self._sent[0]
-        again = oldest.at + self.timeout
-        if again <= self._loop.time():
-            if self._suspect is oldest:
-                self._wire.fail(TimeoutError(f"no answer in {self.timeout:g} seconds"))
+        next_check = oldest.sent_at + self.timeout
+        if next_check <= self._loop.time():
+            if self._timed_out is oldest:
+                self._wire.fail(TimeoutError(f"no reply within {self.timeout:g} s"))
                 return
-            self._suspect = oldest
-            again = self._loop.time() + GRACE
-        self._watchdog = self._loop.call_at(again, self._look)
+            self._timed_out = oldest
+            next_check = self._loop.time() + GRACE
+        self._watchdog = self._loop.call_at(next_check, self._check_timeout)
 
     def _connect(self) -> None:
         if self._closed:
-            self._fail(self._outbox, ConnectionError("closed"))
+            self._fail(self._outbox, ConnectionError("the client is closed"))
         elif self._outbox and (self._task is None or self._task.done()):
-            self._task = self._loop.create_task(self._live(), name=f"distjob-redis {self.name}")
-            self._task.add_done_callback(self._ended)
+            self._task = self._loop.create_task(
+                self._run_connection(), name=f"distjob-redis {self.name}"
+            )
+            self._task.add_done_callback(self._on_task_done)
 
-    async def _live(self) -> None:
-        """Connect, and take replies; anew, if something is to be sent when that has ended."""
+    async def _run_connection(self) -> None:
+        """Connect and read replies. Reconnect if requests are queued when the connection ends."""
         while self._outbox:
             try:
-                wire = await self.connected()
+                wire = await self.open_connection()
             except (RedisError, OSError, Fault) as error:
                 self._fail(self._outbox, error)
                 break
-            self._wire, self._used, self._leaving = wire, False, False
+            self._wire, self._used, self._draining = wire, False, False
             try:
                 self._send(wire)
-                await wire.run(self._take)
-            except BaseException as error:  # at once, as the next replies are to others
-                self._fail(self._sent, _CUT if isinstance(error, asyncio.CancelledError) else error)
+                await wire.run(self._on_reply)
+            # Fail the sent requests now: replies on the next connection belong to other requests.
+            except BaseException as error:
+                self._fail(
+                    self._sent,
+                    _CONNECTION_CLOSED if isinstance(error, asyncio.CancelledError) else error,
+                )
                 if not isinstance(error, RedisError | OSError):
                     raise
             finally:
@@ -208,16 +292,16 @@ class AsyncServer(Server):
                 await wire.close()
         self._task = None
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        """The task was cancelled, or has failed in a way of its own: that is told to all."""
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """Fail the queued requests if the connection task was cancelled or crashed."""
         if task is self._task:
             self._task = None
             error = None if task.cancelled() else task.exception()
-            self._fail(self._outbox, error or _CUT)
+            self._fail(self._outbox, error or _CONNECTION_CLOSED)
 
     def _fail(self, requests: list[_Request] | deque[_Request], error: BaseException) -> None:
         for request in requests:
-            if not request.over.done():
+            if not request.finished.done():
                 request.failure = error
-                request.over.set_result(None)
+                request.finished.set_result(None)
         requests.clear()

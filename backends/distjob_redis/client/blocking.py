@@ -1,4 +1,4 @@
-"""A server that is asked, and subscribed to, in the caller's thread."""
+"""The blocking connections to one Redis server. All I/O happens in the calling thread."""
 
 from __future__ import annotations
 
@@ -16,27 +16,30 @@ from redis.exceptions import (
 )
 
 from distjob.deadline import left
-from distjob_redis.client.server import Command, Server, is_lost
-from distjob_redis.client.wire import packed, socket_of
+from distjob_redis.client.server import Command, Server, primary_lost
+from distjob_redis.client.wire import pack_command, socket_of
 from distjob_redis.feed import Channel
 
-NEARLY = 0.9
-"""Whoever waits for so much of the time-out waits for all of it, without another look."""
-ENOUGH = 0.5
-"""The part of the time-out that must be left for a new connection to be made, which takes redis-py
-as long as it wants."""
-POLL = 0.01
-"""Seconds between looks at a subscription whose socket redis-py does not show."""
+FULL_WAIT_FRACTION = 0.9
+"""If at least this fraction of the timeout remains, rely on the socket timeout instead of polling.
+"""
+CONNECT_FRACTION = 0.5
+"""The fraction of the timeout that must remain to open a connection.
+
+redis-py ignores the caller's deadline while it connects.
+"""
+POLL_INTERVAL = 0.01
+"""Seconds between polls of a subscription whose socket redis-py does not expose."""
 
 
 class BlockingChannel(Channel):
-    """A channel whose socket is read by whoever takes."""
+    """A subscription whose socket is read by the thread that calls `take`."""
 
-    def __init__(self, *given: Any) -> None:
-        super().__init__(*given)
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
         self._connection: Any = None
         self._failure: RedisError | OSError | None = None
-        """Why nothing comes any more: redis-py would connect anew, and not subscribe."""
+        """The error that ended the connection. Reading on would reconnect without subscribing."""
 
     async def prod(self) -> None:
         self._send(("PING",))
@@ -47,119 +50,121 @@ class BlockingChannel(Channel):
     def pause(self) -> float:
         if self._failure is not None:
             return 0.0
-        return inf if self.when_readable() is not None else POLL
+        return inf if self.when_readable() is not None else POLL_INTERVAL
 
     async def close(self) -> None:
         connection, self._connection = self._connection, None
         self._messages = []
         if connection is not None:
-            self._server.give_up(connection)
+            self._server.discard_connection(connection)
 
     async def _connect(self) -> None:
-        self._connection, self._failure = await self._server.connected(), None
+        self._connection, self._failure = await self._server.open_connection(), None
         self._send(self._command)
 
     def _read(self) -> list[Any]:
-        come: list[Any] = []
+        replies: list[Any] = []
         if (connection := self._connection) is None:
-            return come
+            return replies
         try:
             while self._failure is None and connection.can_read(timeout=0):
-                come.append(connection.read_response(disable_decoding=True, push_request=True))
+                replies.append(connection.read_response(disable_decoding=True, push_request=True))
         except (RedisError, OSError) as error:
             self._failure = error
-        if self._failure is not None and not come:  # else the next time
-            raise self._server.fault(self._failure) from self._failure
-        return come
+        if self._failure is not None and not replies:  # otherwise the next call raises
+            raise self._server.to_fault(self._failure) from self._failure
+        return replies
 
     def _send(self, command: Command) -> None:
         if (connection := self._connection) is None:
             return
         try:
-            connection.send_packed_command([packed(command)], check_health=False)
+            connection.send_packed_command([pack_command(command)], check_health=False)
         except (RedisError, OSError) as error:
-            raise self._server.fault(error) from error
+            raise self._server.to_fault(error) from error
 
 
 class BlockingServer(Server):
-    """Callable from any thread. Connections stay at hand, the one used last being taken first.
+    """A thread-safe server that reuses idle connections, the most recently used first.
 
-    redis-py's pool makes and ends them only: what it looks at each time would take a third of a
-    command's time.
+    redis-py's pool only opens and closes connections. Its checks on every checkout would take a
+    third of a command's time.
     """
 
     channel = BlockingChannel
 
-    def __init__(self, *given: Any) -> None:
-        super().__init__(*given)
-        self._kept: deque[Any] = deque()
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._idle: deque[Any] = deque()
 
-    async def exchange(self, commands: Sequence[Command], *, change: bool = False) -> list[Any]:
-        connection = await self._take()
+    async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
+        connection = await self._acquire_connection()
         try:
-            connection.send_packed_command([b"".join(map(packed, commands))])
-            seconds = max(0.0, left(self.timeout))  # redis-py would wait for all of it
-            if seconds < self.timeout * NEARLY and not connection.can_read(timeout=seconds):
-                raise TimeoutError(f"no answer in {seconds:.1f} seconds")
-            replies = [_reply(connection) for _ in commands]
-        except BaseException as error:  # what may still arrive must not answer the next command
-            self.give_up(connection)
+            connection.send_packed_command([b"".join(map(pack_command, commands))])
+            seconds = max(0.0, left(self.timeout))  # redis-py would wait for the full timeout
+            if seconds < self.timeout * FULL_WAIT_FRACTION and not connection.can_read(
+                timeout=seconds
+            ):
+                raise TimeoutError(f"no reply within {seconds:.1f} s")
+            replies = [_read_reply(connection) for _ in commands]
+        except BaseException as error:  # a late reply must not be read as the next command's
+            self.discard_connection(connection)
             if isinstance(error, RedisError | OSError):
-                raise self.fault(error, change=change) from error
+                raise self.to_fault(error, is_write=is_write) from error
             raise
-        self._kept.append(connection)
-        if self.refusals(replies) and is_lost(replies):
-            await self.leave()
+        self._idle.append(connection)
+        if self.convert_errors(replies) and primary_lost(replies):
+            await self.reset_connections()
         return replies
 
-    async def let_go(self) -> None:
-        with contextlib.suppress(IndexError):  # another thread may be quicker
+    async def drop_connections(self) -> None:
+        with contextlib.suppress(IndexError):  # another thread may take the last one
             while True:
-                self.give_up(self._kept.pop())
+                self.discard_connection(self._idle.pop())
 
     async def close(self) -> None:
-        await self.let_go()
+        await self.drop_connections()
         self._pool.disconnect()
 
-    async def connected(self) -> Any:
-        """A new connection. Raises `Fault`."""
+    async def open_connection(self) -> Any:
+        """Open and check a new connection. Raises `Fault`."""
         connection = None
         try:
             connection = self._pool.get_connection()
 
-            async def ask(*command: Any) -> Any:
-                connection.send_packed_command([packed(command)])
+            async def execute(*command: Any) -> Any:
+                connection.send_packed_command([pack_command(command)])
                 return connection.read_response(disable_decoding=True)
 
-            if self._greet is not None:
-                await self._greet(self.address, ask)
+            if self._check_connection is not None:
+                await self._check_connection(self.address, execute)
         except BaseException as error:
             if connection is not None:
-                self.give_up(connection)
+                self.discard_connection(connection)
             if isinstance(error, RedisError | OSError):
-                raise self.fault(error) from error
+                raise self.to_fault(error) from error
             if connection is not None or not isinstance(error, Exception):
                 raise
-            # Of a recipe of the user's: credentials that could not be had, and the like.
-            raise self.fault(ConnectionError(f"{type(error).__name__}: {error}")) from error
+            # The error comes from a user's `RedisRecipe`, for example from a credential provider.
+            raise self.to_fault(ConnectionError(f"{type(error).__name__}: {error}")) from error
         return connection
 
-    def give_up(self, connection: Any) -> None:
-        """End one that `connected` has made."""
+    def discard_connection(self, connection: Any) -> None:
+        """Close a connection from `open_connection` and return it to the pool."""
         connection.disconnect()
         self._pool.release(connection)
 
-    async def _take(self) -> Any:
-        with contextlib.suppress(IndexError):  # then there is none, or no more
-            while not _is_usable(connection := self._kept.pop()):
-                self.give_up(connection)
+    async def _acquire_connection(self) -> Any:
+        with contextlib.suppress(IndexError):  # no idle connection is left
+            while not _is_usable(connection := self._idle.pop()):
+                self.discard_connection(connection)
             return connection
-        if left(self.timeout) < self.timeout * ENOUGH:
-            raise self.fault(ConnectionError("there is no time to connect anew"))
-        return await self.connected()
+        if left(self.timeout) < self.timeout * CONNECT_FRACTION:
+            raise self.to_fault(ConnectionError("too little time is left to open a new connection"))
+        return await self.open_connection()
 
 
-def _reply(connection: Any) -> Any:
+def _read_reply(connection: Any) -> Any:
     try:
         return connection.read_response(disable_decoding=True)
     except ResponseError as error:
@@ -167,7 +172,7 @@ def _reply(connection: Any) -> Any:
 
 
 def _is_usable(connection: Any) -> bool:
-    """Whether nothing waits to be read, which would be the end; it logs in anew if it is time."""
+    """Check an idle connection, and re-authenticate if needed. Pending input means EOF."""
     try:
         if connection.can_read(timeout=0):
             return False

@@ -1,8 +1,8 @@
-"""A Redis Cluster: which node has a slot, and how a command gets there.
+"""Routing of commands to the Redis Cluster node that owns a hash slot.
 
-redis-py's own cluster client sends a command again after a lost reply. So this one asks the nodes
-who has the slot, sends each command once, and follows redirections only, which say that nothing
-was done. Knows no layout of keys.
+redis-py's cluster client resends a command after a lost reply, so it is not used. This module reads
+the slot map from the nodes and sends each command once. It resends only after a redirection (MOVED
+or ASK), which guarantees that the command was not executed.
 """
 
 from __future__ import annotations
@@ -13,31 +13,31 @@ from typing import Any
 from redis.crc import key_slot
 
 from distjob.backend.source import Fault
-from distjob_redis.client.discovery import Sought
-from distjob_redis.client.factory import Maker
+from distjob_redis.client.discovery import DiscoveringRouter
+from distjob_redis.client.factory import ServerFactory
 from distjob_redis.client.server import Command, Server
-from distjob_redis.faults import Address, Elsewhere, Why
-from distjob_redis.settings import ClusterSettings, address
+from distjob_redis.faults import Address, FaultKind, Redirection
+from distjob_redis.settings import ClusterSettings, parse_address
 
-REDIRECTIONS = 5
-"""So often one command may be sent on; two are usual while a slot moves."""
+MAX_REDIRECTIONS = 5
+"""The limit on redirections of one command. Two are normal while a slot migrates."""
 
 
-class Slot(Sought):
-    """All keys are in one slot: that of ``prefix``, which holds what decides of it."""
+class ClusterRouter(DiscoveringRouter):
+    """Routes commands to the primary that owns the hash slot of the key prefix ``prefix``."""
 
     kind = "cluster"
 
-    def __init__(self, maker: Maker, settings: ClusterSettings, prefix: bytes) -> None:
-        super().__init__(maker.world, maker.data, {})
+    def __init__(self, factory: ServerFactory, settings: ClusterSettings, prefix: bytes) -> None:
+        super().__init__(factory.world, factory.data, {})
         self._ranges: list[tuple[range, Server]] = []
-        """The slots of each primary."""
-        self._seeds = [address(host, 6379) for host in settings.hosts]
+        """The slot ranges and their primaries."""
+        self._seeds = [parse_address(host, 6379) for host in settings.hosts]
         self._primaries: list[Server] = []
         self._nodes: dict[Address, bytes] = {}
-        """The ids of those that the map names."""
+        """The id of each node in the slot map."""
         self._suspects: set[Server] = set()
-        """Servers that did not answer: they are asked last."""
+        """Nodes that failed recently. They are queried last."""
         self.slot = key_slot(prefix)
         self.name = "cluster of " + ", ".join(f"{host}:{port}" for host, port in self._seeds)
 
@@ -49,7 +49,8 @@ class Slot(Sought):
         added to it.
         """
         await self.server()
-        replies: list[Any] = [Fault(f"Redis {self.name}: a slot has no node")] * len(commands)
+        unassigned = Fault(f"Redis {self.name}: a slot is not assigned to any node")
+        replies: list[Any] = [unassigned] * len(commands)
         groups: dict[Server, list[int]] = {}
         for index, command in enumerate(commands):
             slot = key_slot(command[1])
@@ -58,48 +59,53 @@ class Slot(Sought):
         for server, indexes in groups.items():
             if server not in down:
                 try:
-                    answers = await server.exchange([commands[index] for index in indexes])
+                    node_replies = await server.exchange([commands[index] for index in indexes])
                 except Fault as fault:
                     down[server] = fault
             if server in down:
-                answers = [down[server]] * len(indexes)
-            for index, answer in zip(indexes, answers, strict=True):
-                replies[index] = await self._followed(commands[index], answer, change=False)
+                node_replies = [down[server]] * len(indexes)
+            for index, reply in zip(indexes, node_replies, strict=True):
+                replies[index] = await self._follow_redirections(
+                    commands[index], reply, is_write=False
+                )
         return replies
 
-    async def exchange(self, commands: Sequence[Command], *, change: bool = False) -> list[Any]:
-        replies = await super().exchange(commands, change=change)
-        for number, reply in enumerate(replies):
-            if isinstance(reply, Fault) and isinstance(reply.why, Elsewhere):
-                replies[number] = await self._followed(commands[number], reply, change=change)
+    async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
+        replies = await super().exchange(commands, is_write=is_write)
+        for index, reply in enumerate(replies):
+            if isinstance(reply, Fault) and isinstance(reply.why, Redirection):
+                replies[index] = await self._follow_redirections(
+                    commands[index], reply, is_write=is_write
+                )
         return replies
 
     async def servers(self) -> Sequence[Server]:
-        """The primaries that have a slot."""
-        await self._find(share=True)
+        """Refresh the slot map and return the primaries that own at least one slot."""
+        await self._refresh(share=True)
         return self._primaries
 
-    async def compare(self) -> None:
-        """Refuse ``hosts`` of several clusters, by the nodes that each knows of. Raises `Fault`.
+    async def check_same_cluster(self) -> None:
+        """Raise `Fault` if the configured hosts belong to different clusters.
 
-        Nodes that were never joined have all slots each. Clients that use different ones would all
-        be granted the same job.
+        Nodes that were never joined can each own all slots. Clients that use different nodes would
+        then all be granted the same job. Clusters are compared by the node ids in their slot maps.
         """
-        for seed in map(self._at, self._seeds):
+        for seed in map(self._server_at, self._seeds):
             if seed.address in self._nodes or seed in self._suspects:
                 continue
             try:
-                slots = await seed.ask("CLUSTER", "SLOTS")
-            except Fault:  # it leads nobody astray now; who can ask it later compares, too
+                slots = await seed.execute("CLUSTER", "SLOTS")
+            # An unreachable node does no harm now. Clients that reach it later repeat this check.
+            except Fault:
                 continue
-            await seed.let_go()
-            others = {*_nodes(slots, seed).values()}
-            if others and others.isdisjoint(self._nodes.values()):
+            await seed.drop_connections()
+            other_nodes = {*_nodes(slots, seed).values()}
+            if other_nodes and other_nodes.isdisjoint(self._nodes.values()):
                 msg = f"Redis at {seed.name} is in another cluster than {self._primaries[0].name}"
-                advice = "name the nodes of one in redis.cluster.hosts, or make these one cluster"
+                advice = "list the nodes of only one cluster in redis.cluster.hosts, or join them"
                 raise Fault(msg, advice, unfit=True)
 
-    async def confirm(self) -> None:
+    async def confirm_primary(self) -> None:
         """Check that a majority of the primaries, its own node included, agree who has the slot.
 
         A replica is promoted by a majority, so at least one of them knows. The old primary itself
@@ -107,105 +113,105 @@ class Slot(Sought):
         """
         for _ in range(2):
             owner = await self.server()
-            dissenter = await self._dissenter(owner)
-            if dissenter is None:
+            disagreeing = await self._find_disagreeing_node(owner)
+            if disagreeing is None:
                 return
-            self._suspects.add(dissenter)  # either may be out of date: a third node is asked first
-            self.doubt(owner)
+            self._suspects.add(
+                disagreeing
+            )  # either may be out of date: a third node is asked first
+            self.invalidate(owner)
         msg = f"Redis {self.name}: the primaries disagree on the owner of slot {self.slot}"
-        raise Fault(msg, "a fail-over is under way", why=Why.LOST)
+        raise Fault(msg, "a fail-over is in progress", why=FaultKind.LOST)
 
-    async def _dissenter(self, owner: Server) -> Server | None:
+    async def _find_disagreeing_node(self, owner: Server) -> Server | None:
         """Return a primary that names another owner; None if enough agree. Raises `Fault`."""
         needed = (len(self._primaries) - 1) // 2  # with the owner, these overlap every majority
-        others = [server for server in self._primaries if server is not owner]
+        other_nodes = [server for server in self._primaries if server is not owner]
         failures: list[Fault] = []
-        for server in sorted(others, key=lambda one: one in self._suspects):
+        for server in sorted(other_nodes, key=lambda node: node in self._suspects):
             if not needed:
                 break
             try:
-                slots = await server.ask("CLUSTER", "SLOTS")
+                slots = await server.execute("CLUSTER", "SLOTS")
             except Fault as fault:
                 self._suspects.add(server)
                 failures.append(fault)
                 continue
-            named = (node for first, last, node, *_ in slots if first <= self.slot <= last)
-            if [_address(node, server) for node in named] != [owner.address]:
+            listed_owners = (node for first, last, node, *_ in slots if first <= self.slot <= last)
+            if [_address(node, server) for node in listed_owners] != [owner.address]:
                 return server
             self._suspects.discard(server)
             needed -= 1
         if needed:
-            self.doubt(owner)  # the list of primaries may be out of date
+            self.invalidate(owner)  # the list of primaries may be out of date
             msg = f"Redis {self.name}: too few primaries confirm {owner.name}: {failures[0]}"
-            raise Fault(msg, why=Why.LOST)
+            raise Fault(msg, why=FaultKind.LOST)
         return None
 
-    def doubt(self, server: Server) -> None:
+    def invalidate(self, server: Server) -> None:
         self._suspects.add(server)
-        super().doubt(server)
+        super().invalidate(server)
 
-    async def _followed(self, command: Command, reply: Any, *, change: bool) -> Any:
-        """The reply to ``command`` from where ``reply`` redirects it to; or the fault."""
-        for _ in range(REDIRECTIONS):
-            if not isinstance(reply, Fault) or not isinstance(reply.why, Elsewhere):
+    async def _follow_redirections(self, command: Command, reply: Any, *, is_write: bool) -> Any:
+        """Follow redirections, starting with ``reply``. Return the final reply or a `Fault`."""
+        for _ in range(MAX_REDIRECTIONS):
+            if not isinstance(reply, Fault) or not isinstance(reply.why, Redirection):
                 return reply
-            there = self._at(reply.why.to)
+            target = self._server_at(reply.why.to)
             if reply.why.moved:
                 if reply.why.slot == self.slot:
-                    await self._take(there)
-                sent: Sequence[Command] = (command,)
-            else:  # the slot is on its way there: say that we know
-                sent = (("ASKING",), command)
+                    await self._switch_to(target)
+                to_send: Sequence[Command] = (command,)
+            else:  # the slot is migrating: the target node requires ASKING first
+                to_send = (("ASKING",), command)
             try:
-                reply = (await there.exchange(sent, change=change))[-1]
+                reply = (await target.exchange(to_send, is_write=is_write))[-1]
             except Fault as fault:
-                if fault.why is Why.LOST:
-                    self.doubt(there)
+                if fault.why is FaultKind.LOST:
+                    self.invalidate(target)
                 return fault
-        return Fault(f"Redis {self.name}: slot {self.slot} is sent from node to node")
+        return Fault(f"Redis {self.name}: too many redirections for slot {self.slot}")
 
-    async def _seek(self) -> Server:
-        """By the map of slots of the first node that answers."""
-        order = dict.fromkeys([*self._primaries, *map(self._at, self._seeds)])
+    async def _discover(self) -> Server:
+        """Return the slot's owner according to the first node that responds. Raises `Fault`."""
+        candidates = dict.fromkeys([*self._primaries, *map(self._server_at, self._seeds)])
         failures: list[Fault] = []
-        for server in sorted(order, key=lambda one: one in self._suspects):
+        for server in sorted(candidates, key=lambda node: node in self._suspects):
             try:
-                return self._found_in(await server.ask("CLUSTER", "SLOTS"), server)
+                return self._apply_slot_map(await server.execute("CLUSTER", "SLOTS"), server)
             except Fault as fault:
                 self._suspects.add(server)
                 failures.append(fault)
         raise next((fault for fault in failures if fault.unfit), failures[0])
 
-    def _found_in(self, slots: Sequence[Any], told_by: Server) -> Server:
-        """The primary that has the slot, by the map of one node. Raises `Fault`."""
-        self._suspects.discard(told_by)
+    def _apply_slot_map(self, slots: Sequence[Any], source: Server) -> Server:
+        """Store the slot map that ``source`` sent, and return our slot's owner. Raises `Fault`."""
+        self._suspects.discard(source)
         if not slots:
-            msg = f"Redis at {told_by.name} is in a cluster without slots"
+            msg = f"Redis at {source.name} is in a cluster without slots"
             raise Fault(msg, "create the cluster first", unfit=True)
-        self._nodes = _nodes(slots, told_by)
-        found: Server | None = None
+        self._nodes = _nodes(slots, source)
+        owner: Server | None = None
         ranges = []
-        for first, last, primary_of, *_ in slots:
-            primary = self._at(_address(primary_of, told_by))
+        for first, last, primary_entry, *_ in slots:
+            primary = self._server_at(_address(primary_entry, source))
             ranges.append((range(first, last + 1), primary))
             if first <= self.slot <= last:
-                found = primary
+                owner = primary
         self._ranges = ranges
         self._primaries = list(dict.fromkeys(primary for _, primary in ranges))
-        if found is None:
-            msg = f"Redis {self.name}: no node has slot {self.slot}"
-            raise Fault(msg, "see redis-cli --cluster check")
-        return found
+        if owner is None:
+            msg = f"Redis {self.name}: slot {self.slot} is not assigned to any node"
+            raise Fault(msg, "run redis-cli --cluster check")
+        return owner
 
 
-def _nodes(slots: Sequence[Any], told_by: Server) -> dict[Address, bytes]:
-    """The nodes that a map of slots names, and their ids; empty where a proxy tells none."""
-    return {
-        _address(node, told_by): b"".join(node[2:3]) for _, _, *nodes in slots for node in nodes
-    }
+def _nodes(slots: Sequence[Any], source: Server) -> dict[Address, bytes]:
+    """Return the id of each node in a slot map. Ids are empty if a proxy omits them."""
+    return {_address(node, source): b"".join(node[2:3]) for _, _, *nodes in slots for node in nodes}
 
 
-def _address(node: Sequence[Any], told_by: Server) -> Address:
-    """Where ``node`` is; one that does not know its own address is where it was asked."""
+def _address(node: Sequence[Any], source: Server) -> Address:
+    """Return a node's address from a slot map. An unknown host means the host of ``source``."""
     host = node[0].decode() if node[0] else ""
-    return told_by.address[0] if host in ("", "?") else host, int(node[1])
+    return source.address[0] if host in ("", "?") else host, int(node[1])

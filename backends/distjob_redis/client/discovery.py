@@ -1,4 +1,4 @@
-"""One of several servers has the keys: which, others are asked. For sentinels and for a cluster."""
+"""The base class for routers that must discover their server: Sentinel and Cluster."""
 
 from __future__ import annotations
 
@@ -10,54 +10,54 @@ from typing import Any
 from distjob.backend.source import Fault
 from distjob.backend.world import World
 from distjob.deadline import left
-from distjob_redis.client.server import LONG, Command, Place, Server, is_lost
-from distjob_redis.faults import Address, Why
+from distjob_redis.client.server import FALLBACK_TIMEOUT, Command, Router, Server, primary_lost
+from distjob_redis.faults import Address, FaultKind
 
 
-class Sought(Place):
-    """The server that was found last is asked, until it is doubted. From any thread, or task."""
+class DiscoveringRouter(Router):
+    """Caches the discovered server until it is invalidated. Safe for threads or tasks."""
 
     def __init__(
-        self, world: World, make: Callable[[Address], Server], known: dict[Address, Server]
+        self, world: World, create_server: Callable[[Address], Server], known: dict[Address, Server]
     ) -> None:
         self._world = world
-        self._make = make
+        self._create_server = create_server
         self._known = known
-        """Servers that were heard of."""
-        self._found: Server | None = None
-        self._doubtful = True
-        self._tries = 0
+        """All servers seen so far, by address."""
+        self._current: Server | None = None
+        self._stale = True
+        self._attempts = 0
         self._failure: Fault | None = None
-        """Why the last try to find it was in vain."""
+        """The error of the last discovery, if it failed."""
         self._closed = False
         self._lock = world.lock()
 
     @abstractmethod
-    async def _seek(self) -> Server:
-        """Ask who has the keys. Raises `Fault`."""
+    async def _discover(self) -> Server:
+        """Query the sentinels or nodes for the server that has the keys. Raises `Fault`."""
 
-    async def exchange(self, commands: Sequence[Command], *, change: bool = False) -> list[Any]:
+    async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
         server = await self.server()
         try:
-            replies = await server.exchange(commands, change=change)
+            replies = await server.exchange(commands, is_write=is_write)
         except Fault as fault:
-            if fault.why is Why.LOST:
-                self.doubt(server)
+            if fault.why is FaultKind.LOST:
+                self.invalidate(server)
             raise
-        if is_lost(replies):
-            self.doubt(server)
+        if primary_lost(replies):
+            self.invalidate(server)
         return replies
 
     async def server(self) -> Server:
-        found = self._found
-        return await self._find(share=True) if found is None or self._doubtful else found
+        server = self._current
+        return await self._refresh(share=True) if server is None or self._stale else server
 
-    def holds(self, server: Server) -> bool:
-        return self._found is server
+    def is_current(self, server: Server) -> bool:
+        return self._current is server
 
-    def doubt(self, server: Server) -> None:
-        if self._found is server:
-            self._doubtful = True
+    def invalidate(self, server: Server) -> None:
+        if self._current is server:
+            self._stale = True
 
     async def close(self) -> None:
         self._closed = True
@@ -65,43 +65,45 @@ class Sought(Place):
             for server in self._known.values():
                 closing.push_async_callback(server.close)
 
-    async def _find(self, *, share: bool = False) -> Server:
-        """Seek it anew. ``share``: one who has waited for another's try takes what came of that.
+    async def _refresh(self, *, share: bool = False) -> Server:
+        """Discover the server again and return it. Raises `Fault`.
 
-        Else a crowd would try one by one.
+        With ``share``, a caller that has waited for another caller's discovery reuses its result.
+        Otherwise many concurrent callers would each repeat the discovery in turn.
         """
-        tries = self._tries
-        if not await self._lock.take(left(LONG)):
-            raise Fault(f"Redis {self.name}: nobody has said in time who is to be asked")
+        attempts = self._attempts
+        if not await self._lock.take(left(FALLBACK_TIMEOUT)):
+            raise Fault(f"Redis {self.name}: timed out waiting for the discovery of the primary")
         try:
-            if share and self._tries != tries:
+            if share and self._attempts != attempts:
                 if self._failure is not None:
                     raise self._failure.with_traceback(None)
-                if self._found is not None:
-                    return self._found
+                if self._current is not None:
+                    return self._current
             self._failure = None
             try:
-                found = await self._seek()
-                await self._take(found)
+                server = await self._discover()
+                await self._switch_to(server)
             except Fault as fault:
                 self._failure = fault
                 raise
             finally:
-                self._tries += 1
-            return found
+                self._attempts += 1
+            return server
         finally:
             self._lock.leave()
 
-    async def _take(self, found: Server) -> None:
-        """Ask ``found`` from now on."""
-        old, self._found, self._doubtful = self._found, found, False
-        if old is not None and old is not found:
-            self._world.bell.ring()  # who listens there is to listen here
-            await old.let_go()
+    async def _switch_to(self, server: Server) -> None:
+        """Route commands to ``server`` from now on, and disconnect from the previous one."""
+        old, self._current, self._stale = self._current, server, False
+        if old is not None and old is not server:
+            self._world.bell.ring()  # wake the listener, so that it subscribes on the new server
+            await old.drop_connections()
 
-    def _at(self, address: Address) -> Server:
+    def _server_at(self, address: Address) -> Server:
+        """Return the server at ``address``, creating it if needed. Raises `Fault` once closed."""
         if known := self._known.get(address):
             return known
         if self._closed:
             raise Fault(f"Redis {self.name}: the store was closed")
-        return self._known.setdefault(address, self._make(address))
+        return self._known.setdefault(address, self._create_server(address))

@@ -1,4 +1,4 @@
-"""Settings -> servers, by clients of redis-py that send nothing twice. Connects to nothing."""
+"""Creation of `Server` objects from settings, with redis-py's retries off. Opens no connection."""
 
 from __future__ import annotations
 
@@ -14,50 +14,63 @@ from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob_redis.client.aio import AsyncServer
 from distjob_redis.client.blocking import BlockingServer
-from distjob_redis.client.server import Ask, Greet, Server
+from distjob_redis.client.server import ConnectionCheck, Execute, Server
 from distjob_redis.faults import Address
 from distjob_redis.settings import RedisRecipe, RedisSettings, SentinelSettings
-from distjob_redis.url import taken_apart
+from distjob_redis.url import parse_url
 
 
-class Maker:
-    """Makes the servers that the settings name, for one world."""
+class ServerFactory:
+    """Creates blocking or asyncio servers, depending on the I/O runtime ``world``."""
 
-    def __init__(self, settings: RedisSettings, world: World, greet: Greet | None = None) -> None:
-        self._greet = greet
-        """Checks every new connection to a server with data."""
+    def __init__(
+        self, settings: RedisSettings, world: World, check_connection: ConnectionCheck | None = None
+    ) -> None:
+        self._check_connection = check_connection
+        """Called for every new connection to a data server, but not to a sentinel."""
         self.settings = settings
         self.world = world
-        on_loop = world.kind == "tasks"
-        self._module: Any = redis.asyncio if on_loop else redis
-        self._kind: type[Server] = AsyncServer if on_loop else BlockingServer
-        self._retry: Any = AsyncRetry if on_loop else Retry
+        is_asyncio = world.kind == "tasks"
+        self._module: Any = redis.asyncio if is_asyncio else redis
+        self._server_class: type[Server] = AsyncServer if is_asyncio else BlockingServer
+        self._retry_class: Any = AsyncRetry if is_asyncio else Retry
 
     def single(self) -> Server:
-        """The one server that ``settings.url`` names."""
-        url = taken_apart(self.settings.url)
-        login = {"username": url.user or None, "password": url.password or None, "db": url.db}
+        """Create the standalone server of ``settings.url``."""
+        url = parse_url(self.settings.url)
+        credentials = {"username": url.user or None, "password": url.password or None, "db": url.db}
         if url.path:
-            return self._server({"unix_socket_path": url.path, **login}, self._greet)
-        return self._server({**self._tcp((url.host, url.port), tls=url.tls), **login}, self._greet)
+            return self._create(
+                {"unix_socket_path": url.path, **credentials}, self._check_connection
+            )
+        return self._create(
+            {**self._tcp_options((url.host, url.port), tls=url.tls), **credentials},
+            self._check_connection,
+        )
 
-    def data(self, at: Address, greet: Greet | None = None) -> Server:
-        """A primary behind sentinels, or a node of a cluster."""
-        chosen = self.settings
-        options = {**self._tcp(at, tls=chosen.tls), **_login(chosen), "db": chosen.db}
+    def data(self, address: Address, check_connection: ConnectionCheck | None = None) -> Server:
+        """Create a Sentinel primary or a cluster node. ``check_connection`` is an extra check."""
+        settings = self.settings
+        options = {
+            **self._tcp_options(address, tls=settings.tls),
+            **_credentials(settings),
+            "db": settings.db,
+        }
 
-        async def greet_both(at: Address, ask: Ask) -> None:
-            for one in filter(None, (greet, self._greet)):
-                await one(at, ask)
+        async def run_checks(address: Address, execute: Execute) -> None:
+            for check in filter(None, (check_connection, self._check_connection)):
+                await check(address, execute)
 
-        return self._server(options, greet_both)
+        return self._create(options, run_checks)
 
-    def sentinel(self, at: Address, sentinel: SentinelSettings) -> Server:
-        """One of the sentinels."""
-        return self._server({**self._tcp(at, tls=self.settings.tls), **_login(sentinel)})
+    def sentinel(self, address: Address, sentinel: SentinelSettings) -> Server:
+        """Create the server object for one sentinel."""
+        return self._create(
+            {**self._tcp_options(address, tls=self.settings.tls), **_credentials(sentinel)}
+        )
 
-    def _tcp(self, at: Address, *, tls: bool) -> dict[str, Any]:
-        options: dict[str, Any] = {"host": at[0], "port": at[1], "socket_keepalive": True}
+    def _tcp_options(self, address: Address, *, tls: bool) -> dict[str, Any]:
+        options: dict[str, Any] = {"host": address[0], "port": address[1], "socket_keepalive": True}
         if tls:
             files = {
                 "ssl_ca_certs": self.settings.ca_file,
@@ -68,24 +81,26 @@ class Maker:
             options |= {"ssl": True, "ssl_check_hostname": True}  # off before redis-py 6
         return options
 
-    def _server(self, options: dict[str, Any], greet: Greet | None = None) -> Server:
+    def _create(
+        self, options: dict[str, Any], check_connection: ConnectionCheck | None = None
+    ) -> Server:
         options |= {
             "socket_timeout": self.settings.timeout,
             "socket_connect_timeout": self.settings.timeout,
-            "retry": self._retry(NoBackoff(), 0),
-            "protocol": 2,  # all we need; RESP3 adds pushes and a longer greeting
+            "retry": self._retry_class(NoBackoff(), 0),
+            "protocol": 2,  # sufficient; RESP3 adds push messages and a longer handshake
         }
         make = self.settings.make if isinstance(self.settings, RedisRecipe) else None
         client = make(self._module, options) if make else self._module.Redis(**options)
         if not isinstance(client, self._module.Redis):
             kind = type(client)
             msg = (
-                f"RedisRecipe.make returned a {kind.__module__}.{kind.__name__}, not a client of "
-                f"the module that it was given: {self._module.__name__}.Redis"
+                f"RedisRecipe.make returned a {kind.__module__}.{kind.__name__}; it must return a "
+                f"{self._module.__name__}.Redis, using the module passed as its first argument"
             )
             raise ConfigError(msg)
-        return self._kind(client, greet)
+        return self._server_class(client, check_connection)
 
 
-def _login(section: RedisSettings | SentinelSettings) -> dict[str, Any]:
+def _credentials(section: RedisSettings | SentinelSettings) -> dict[str, Any]:
     return {"username": section.user or None, "password": section.password or None}

@@ -1,9 +1,10 @@
-"""The primary behind Redis Sentinel: found by asking most of the sentinels, and asked anew.
+"""Discovery of the primary through a majority of Redis sentinels.
 
-A primary that was replaced may not know it yet and go on answering, so a server is taken for the
-primary only while most of the sentinels that were named say so: when a connection to it is made,
-and before a session is opened or renewed. Any two majorities overlap, so once one client uses the
-new primary, no client can renew a session on the old one. The pause after a fail-over relies on it.
+A replaced primary may keep responding before it learns of the fail-over. So a server counts as the
+primary only while a majority of the configured sentinels name it. This is checked for each new
+connection, and before a session is opened or renewed. Any two majorities overlap, so once one
+client uses the new primary, no client can renew a session on the old one. The pause after a
+fail-over relies on this.
 """
 
 from __future__ import annotations
@@ -15,60 +16,63 @@ from typing import Any
 
 from distjob.backend.source import Fault, Feed
 from distjob.store import Event
-from distjob_redis.client.discovery import Sought
-from distjob_redis.client.factory import Maker
-from distjob_redis.client.server import Ask, Server, all_of, pairs
-from distjob_redis.faults import Address, Why
-from distjob_redis.feed import Ear
-from distjob_redis.settings import SentinelSettings, address
+from distjob_redis.client.discovery import DiscoveringRouter
+from distjob_redis.client.factory import ServerFactory
+from distjob_redis.client.server import Execute, Server, pairs, raise_on_fault
+from distjob_redis.faults import Address, FaultKind
+from distjob_redis.feed import Subscriber
+from distjob_redis.settings import SentinelSettings, parse_address
 
 log = logging.getLogger("distjob.redis")
 
 
-class Primary(Sought):
-    """All keys are at the server that ``settings.name`` is at the sentinels."""
+class SentinelRouter(DiscoveringRouter):
+    """Routes commands to the primary that the sentinels monitor as ``settings.name``."""
 
     kind = "sentinel"
 
-    def __init__(self, maker: Maker, settings: SentinelSettings) -> None:
-        super().__init__(maker.world, lambda at: maker.data(at, self._look_at), {})
-        hosts = (address(host, 26379) for host in settings.hosts)
-        self.sentinels = tuple(maker.sentinel(host, settings) for host in hosts)
-        self._title = settings.name
+    def __init__(self, factory: ServerFactory, settings: SentinelSettings) -> None:
+        super().__init__(
+            factory.world, lambda address: factory.data(address, self._check_primary), {}
+        )
+        hosts = (parse_address(host, 26379) for host in settings.hosts)
+        self.sentinels = tuple(factory.sentinel(host, settings) for host in hosts)
+        self._primary_name = settings.name
         self._order = list(self.sentinels)
-        """Sentinels that did not answer are asked last."""
-        self._alarms = 0
-        """How often a sentinel has told that it is another."""
-        self._heeded = 0
-        """So many of these had come before the sentinels were asked last."""
+        """The order in which to query the sentinels. Those that failed come last."""
+        self._switch_count = 0
+        """The number of fail-over notifications received."""
+        self._handled_switch_count = 0
+        """The number of notifications that had arrived before the last discovery began."""
 
     @property
-    def name(self) -> str:  # type: ignore[override]  # it changes
-        where = [self._found] if self._found else self.sentinels
-        return f"{self._title} ({', '.join(server.name for server in where)})"
+    def name(self) -> str:  # type: ignore[override]  # changes with the primary
+        where = [self._current] if self._current else self.sentinels
+        return f"{self._primary_name} ({', '.join(server.name for server in where)})"
 
     async def state(self, sentinel: Server) -> Mapping[str, str]:
-        """What one of them knows of the primary. Raises `Fault`.
+        """Return one sentinel's SENTINEL MASTER fields for the primary. Raises `Fault`.
 
-        Whoever leads a fail-over tells the old one's address among the facts until all replicas
-        follow the new one, for minutes perhaps (redis issue 2615): so that is asked for by itself.
+        The leader of a fail-over reports the old address in those fields until all replicas follow
+        the new primary, which can take minutes (Redis issue 2615). So the address is queried
+        separately.
         """
-        words = ("MASTER", "GET-MASTER-ADDR-BY-NAME")
-        told = await sentinel.exchange([("SENTINEL", word, self._title) for word in words])
-        facts, (ip, port) = all_of(told)
-        found = {_text(name): _text(fact) for name, fact in pairs(facts)}
-        return found | {"ip": _text(ip), "port": _text(port)}
+        subcommands = ("MASTER", "GET-MASTER-ADDR-BY-NAME")
+        commands = [("SENTINEL", subcommand, self._primary_name) for subcommand in subcommands]
+        fields, (ip, port) = raise_on_fault(await sentinel.exchange(commands))
+        state = {_text(name): _text(value) for name, value in pairs(fields)}
+        return state | {"ip": _text(ip), "port": _text(port)}
 
-    def holds(self, server: Server) -> bool:
-        return super().holds(server) and self._heeded == self._alarms
+    def is_current(self, server: Server) -> bool:
+        return super().is_current(server) and self._handled_switch_count == self._switch_count
 
-    async def confirm(self) -> None:
-        await self._find()
+    async def confirm_primary(self) -> None:
+        await self._refresh()
 
     def feeds(self) -> Sequence[Feed]:
         command = ("SUBSCRIBE", b"+switch-master")
         return [
-            sentinel.channel(Alarm(sentinel, self._alarm), self._world, command)
+            sentinel.channel(SwitchSubscriber(sentinel, self._on_switch), self._world, command)
             for sentinel in self.sentinels
         ]
 
@@ -78,127 +82,137 @@ class Primary(Sought):
                 closing.push_async_callback(sentinel.close)
             closing.push_async_callback(super().close)
 
-    def _alarm(self, message: bytes | None) -> None:
-        """Doubt the primary after a ``+switch-master`` message; None: one may have been missed."""
+    def _on_switch(self, message: bytes | None) -> None:
+        """Invalidate the primary after ``+switch-master``. None means a message may be missed."""
         if message is not None:
-            words = _text(message).split()  # name, old host, old port, new host, new port
-            known = self._found is not None and self._found.name == ":".join(words[3:])
-            if known or words[:1] != [self._title]:
+            fields = _text(message).split()  # name, old host, old port, new host, new port
+            known = self._current is not None and self._current.name == ":".join(fields[3:])
+            if known or fields[:1] != [self._primary_name]:
                 return  # every sentinel announces the switch, some of them seconds later
-        self._alarms += 1
-        self._doubtful = True
+        self._switch_count += 1
+        self._stale = True
 
-    async def _find(self, *, share: bool = False) -> Server:
-        found = await super()._find(share=share)
-        if self._heeded != self._alarms:  # one came while they were asked, who did not know it yet
-            self._doubtful = True
-        return found
+    async def _refresh(self, *, share: bool = False) -> Server:
+        server = await super()._refresh(share=share)
+        # A notification arrived during the discovery, so the result may be out of date.
+        if self._handled_switch_count != self._switch_count:
+            self._stale = True
+        return server
 
-    async def _seek(self) -> Server:
-        alarms = self._alarms
-        found = self._at(await self._named())
-        self._heeded = alarms
-        return found
+    async def _discover(self) -> Server:
+        switch_count = self._switch_count
+        server = self._server_at(await self._majority_address())
+        self._handled_switch_count = switch_count
+        return server
 
-    async def _named(self) -> Address:
+    async def _majority_address(self) -> Address:
         """Return the address that a majority of the sentinels name after the latest fail-over.
 
         Raises `Fault` if too few answer, or too few know of that fail-over yet.
         """
-        enough = len(self.sentinels) // 2 + 1
-        found: list[tuple[int, Address, str]] = []
+        majority = len(self.sentinels) // 2 + 1
+        reports: list[tuple[int, Address, str]] = []
         failures: list[Fault] = []
         for sentinel in self._order:
             try:
                 state = await self.state(sentinel)
-                _check_company(sentinel, state, enough)
-                there = state["ip"], int(state["port"])
-                found.append((int(state["config-epoch"]), there, state["runid"]))
+                _check_peer_count(sentinel, state, majority)
+                primary = state["ip"], int(state["port"])
+                reports.append((int(state["config-epoch"]), primary, state["runid"]))
             except Fault as fault:
                 failures.append(fault)
-                self._order = [*(one for one in self._order if one is not sentinel), sentinel]
-            if sum(epoch == max(found)[0] for epoch, _, _ in found) == enough:
-                return self._latest(found)
-        if len(found) >= enough:
-            msg = f"Redis Sentinel: fewer than {enough} sentinels agree on the primary"
-            raise Fault(f"{msg} {self._title!r}", "a fail-over is under way", why=Why.LOST)
-        if not found:  # perhaps they can't be used at all
+                self._order = [*(other for other in self._order if other is not sentinel), sentinel]
+            if sum(epoch == max(reports)[0] for epoch, _, _ in reports) == majority:
+                return self._latest_address(reports)
+        if len(reports) >= majority:
+            msg = f"Redis Sentinel: fewer than {majority} sentinels agree on the primary"
+            raise Fault(
+                f"{msg} {self._primary_name!r}", "a fail-over is in progress", why=FaultKind.LOST
+            )
+        if not reports:  # report a configuration error, such as a wrong password, directly
             for failure in failures:
                 if failure.unfit:
                     raise failure
         msg = (
-            f"Redis Sentinel: {len(found)} of {len(self.sentinels)} sentinels name a primary "
-            f"{self._title!r}, {enough} are needed ({'; '.join(map(str, failures))})"
+            f"Redis Sentinel: {len(reports)} of {len(self.sentinels)} sentinels name a primary "
+            f"{self._primary_name!r}, {majority} are needed ({'; '.join(map(str, failures))})"
         )
-        raise Fault(msg, why=Why.LOST)
+        raise Fault(msg, why=FaultKind.LOST)
 
-    def _latest(self, found: Sequence[tuple[int, Address, str]]) -> Address:
-        """What the last fail-over has led to. Raises `Fault` if they know of two such."""
-        last, there, run = max(found)
-        for epoch, other, its_run in found:
-            if epoch == last and other != there and its_run != run:
-                both = f"{there[0]}:{there[1]} and {other[0]}:{other[1]}"
-                msg = (
-                    f"Redis Sentinel: two servers are named as the primary {self._title!r}, {both}"
-                )
-                advice = "name the sentinels of one in redis.sentinel.hosts"
-                raise Fault(msg, advice, why=Why.LOST)
-        return there
+    def _latest_address(self, reports: Sequence[tuple[int, Address, str]]) -> Address:
+        """Return the address with the highest config epoch.
 
-    async def _look_at(self, at: Address, ask: Ask) -> None:
-        """Make sure of a server that was connected to: it may be back as what it is no more."""
-        where = f"Redis at {at[0]}:{at[1]}"
-        now = await self._named()
-        if now != at:
-            msg = f"{where}: the sentinels name {now[0]}:{now[1]} as the primary by now"
-            raise Fault(msg, why=Why.LOST)
-        if "role:master" not in _text(await ask("INFO", "replication")):
+        ``reports`` holds each sentinel's config epoch, and the address and run id of its primary.
+        Raises `Fault` if two different servers have the highest epoch.
+        """
+        last_epoch, primary, run_id = max(reports)
+        for epoch, other, other_run_id in reports:
+            if epoch == last_epoch and other != primary and other_run_id != run_id:
+                both = f"{primary[0]}:{primary[1]} and {other[0]}:{other[1]}"
+                name = self._primary_name
+                msg = f"Redis Sentinel: two servers are named as the primary {name!r}, {both}"
+                advice = "list only sentinels that monitor the same primary in redis.sentinel.hosts"
+                raise Fault(msg, advice, why=FaultKind.LOST)
+        return primary
+
+    async def _check_primary(self, address: Address, execute: Execute) -> None:
+        """Check that a new connection leads to the primary. Raises `Fault`.
+
+        The server may have been demoted or replaced since it was discovered.
+        """
+        where = f"Redis at {address[0]}:{address[1]}"
+        current = await self._majority_address()
+        if current != address:
+            msg = f"{where}: the sentinels now name {current[0]}:{current[1]} as the primary"
+            raise Fault(msg, why=FaultKind.LOST)
+        if "role:master" not in _text(await execute("INFO", "replication")):
             msg = f"{where}: the sentinels name it as the primary, but it is a replica"
-            raise Fault(msg, "yet, or again", why=Why.LOST)
+            raise Fault(msg, "a fail-over may be in progress", why=FaultKind.LOST)
 
 
-def _check_company(sentinel: Server, state: Mapping[str, str], enough: int) -> None:
-    """Refuse one that watches alone: each of those may name another primary. Raises `Fault`.
+def _check_peer_count(sentinel: Server, state: Mapping[str, str], majority: int) -> None:
+    """Raise `Fault` if a sentinel knows too few other sentinels to form a majority.
 
-    Most of those that are named answer, if any can be used: each knows so many, or has just begun.
+    Isolated sentinels could each name a different primary. The backend only works while a majority
+    is up, so a sentinel of a working group knows that many, unless it has just started.
     """
     others = int(state["num-other-sentinels"])
-    if others + 1 < enough:
-        known = f"knows {others} others, not {enough - 1}"
-        raise Fault(f"the sentinel at {sentinel.name} {known}: do all watch one primary?")
+    if others + 1 < majority:
+        msg = f"the sentinel at {sentinel.name} knows {others} others, but needs {majority - 1}"
+        raise Fault(msg, "check that all sentinels monitor the same primary")
 
 
-class Alarm(Ear):
-    """One sentinel's word that another server is the primary now.
+class SwitchSubscriber(Subscriber):
+    """Receives the ``+switch-master`` messages of one sentinel.
 
-    A primary that was replaced while it works is not told so for seconds.
+    A primary that is replaced while it is running takes seconds to learn of it.
     """
 
     vital = False
 
-    def __init__(self, sentinel: Server, ring: Callable[[bytes | None], None]) -> None:
+    def __init__(self, sentinel: Server, on_switch: Callable[[bytes | None], None]) -> None:
         self.server = sentinel
-        self._ring = ring
-        self._again = self._warned = False
+        self._on_switch = on_switch
+        self._was_subscribed = self._warned = False
 
     def check(self) -> None:
-        """A sentinel stays one."""
+        """Do nothing: a subscription on a sentinel never becomes obsolete."""
 
     def opened(self) -> None:
-        if self._again:
-            self._ring(None)  # it may have been said meanwhile
-        self._again = True
+        if self._was_subscribed:
+            self._on_switch(None)  # a message may have been missed while disconnected
+        self._was_subscribed = True
 
-    def hear(self, messages: Sequence[bytes]) -> Sequence[tuple[str, Event]]:
+    def handle_messages(self, messages: Sequence[bytes]) -> Sequence[tuple[str, Event]]:
         for message in messages:
-            self._ring(message)
+            self._on_switch(message)
         return ()
 
     def failed(self, fault: Fault) -> None:
         if fault.unfit and not self._warned:
             self._warned = True
-            log.warning("%s: a fail-over is noticed late", fault)
+            log.warning("%s: fail-overs will be detected late", fault)
 
 
-def _text(told: Any) -> str:
-    return told.decode(errors="replace") if isinstance(told, bytes) else str(told)
+def _text(value: Any) -> str:
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

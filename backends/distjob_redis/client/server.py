@@ -1,7 +1,4 @@
-"""Who carries commands out: a `Server`, or a `Place`, which knows the server with a shard's keys.
-
-Knows neither keys nor values.
-"""
+"""`Router`, which sends commands to the server with a shard's keys, and `Server`, one server."""
 
 from __future__ import annotations
 
@@ -12,157 +9,168 @@ from typing import Any, Literal, TypeAlias
 from redis.exceptions import RedisError
 
 from distjob.backend.source import Fault, Feed
-from distjob_redis.faults import Address, Why, meaning
+from distjob_redis.faults import Address, FaultKind, to_fault
 from distjob_redis.feed import Channel
 from distjob_redis.layout import Script
 
 Command: TypeAlias = tuple[Any, ...]
-Ask: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
-"""Sends a command, and returns its reply."""
-Greet: TypeAlias = Callable[[Address, Ask], Coroutine[Any, Any, None]]
-"""Looks at a connection that was just made to this address; a `Fault` ends it."""
+Execute: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
+"""Sends one command on a specific connection and returns its reply."""
+ConnectionCheck: TypeAlias = Callable[[Address, Execute], Coroutine[Any, Any, None]]
+"""Checks a new connection to an address. If it raises `Fault`, the connection is closed."""
 
 
-LONG = 3600.0
-"""Seconds that a client of a recipe's waits which was given no time-out: in vain."""
+FALLBACK_TIMEOUT = 3600.0
+"""The timeout in seconds for a client from a `RedisRecipe` that has no socket timeout."""
 
 
-class Place(ABC):
-    """What has the keys of one shard. Each command is sent once.
+class Router(ABC):
+    """Sends commands to the server that has the keys of one shard.
 
-    A command that a server refused to carry out, because another has the keys, is no command.
+    A command is executed at most once. It is resent only if a server has rejected it because
+    another server has the keys.
     """
 
     kind: Literal["single", "sentinel", "cluster"] = "single"
     name: str
-    """For messages. Without the password."""
+    """The name for messages. It contains no password."""
 
     @abstractmethod
-    async def exchange(self, commands: Sequence[Command], *, change: bool = False) -> list[Any]:
-        """The replies, in one round trip; a refusal stands in its place, as a `Fault`.
+    async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
+        """Send commands in one round trip and return their replies.
 
-        Raises `Fault`; ``change``: what was sent may have been carried out.
+        An error reply is returned as a `Fault` in the list.
+
+        Args:
+            commands: The commands, each a tuple of its name and arguments.
+            is_write: Whether the commands change data. If so, a `Fault` raised after they were sent
+                reports an unknown outcome.
+
+        Raises:
+            Fault: The connection failed or timed out.
         """
 
-    async def ask(self, *command: Any, change: bool = False) -> Any:
-        """The reply to one command. Raises `Fault`, also for a refusal."""
-        return all_of(await self.exchange((command,), change=change))[0]
+    async def execute(self, *command: Any, is_write: bool = False) -> Any:
+        """Send one command and return its reply. Raises `Fault`, also for an error reply."""
+        return raise_on_fault(await self.exchange((command,), is_write=is_write))[0]
 
-    async def run(self, script: Script, *arguments: Any) -> Any:
-        """The reply of a script that changes something; sent in full only if it is not known."""
-        [reply] = await self.exchange((("EVALSHA", script.digest, *arguments),), change=True)
+    async def run_script(self, script: Script, *arguments: Any) -> Any:
+        """Run a script that writes data. Send its text only if the server has not cached it."""
+        [reply] = await self.exchange((("EVALSHA", script.digest, *arguments),), is_write=True)
         if isinstance(reply, Fault):
-            if reply.why is not Why.NO_SCRIPT:
+            if reply.why is not FaultKind.NO_SCRIPT:
                 raise reply
-            reply = await self.ask("EVAL", script.text, *arguments, change=True)
+            reply = await self.execute("EVAL", script.text, *arguments, is_write=True)
         return reply
 
     @abstractmethod
     async def server(self) -> Server:
-        """Who has the keys now, found out if that is in doubt. Raises `Fault`."""
+        """Return the server that has the keys, discovering it if needed. Raises `Fault`."""
 
     async def servers(self) -> Sequence[Server]:
-        """Every server that may hold values. Raises `Fault`."""
+        """Return every server that may have keys. Raises `Fault`."""
         return (await self.server(),)
 
-    def holds(self, server: Server) -> bool:  # noqa: ARG002
-        """Whether ``server`` has the keys, as far as is known."""
+    def is_current(self, server: Server) -> bool:  # noqa: ARG002
+        """Return whether ``server`` has the keys according to the last discovery."""
         return True
 
-    def doubt(self, server: Server) -> None:  # noqa: B027
-        """``server`` did not answer, or has them no more: find out before the next command."""
+    def invalidate(self, server: Server) -> None:  # noqa: B027
+        """Note that ``server`` failed or lost the keys, so the next command rediscovers."""
 
-    async def confirm(self) -> None:  # noqa: B027
-        """Find out, if it takes asking others, whether the server is still the one to ask."""
+    async def confirm_primary(self) -> None:  # noqa: B027
+        """Check with the sentinels or other nodes, if any, which server is the primary."""
 
     def feeds(self) -> Sequence[Feed]:
-        """Where it is told that another server is to be asked."""
+        """Return the subscriptions that announce a change of the primary."""
         return ()
 
     @abstractmethod
     async def close(self) -> None:
-        """Let go of all connections."""
+        """Close all connections."""
 
 
-class Server(Place):
-    """One server, by connections of the pool of ``client``, which is closed in the end.
+class Server(Router):
+    """One Redis server, which is also the router for a standalone deployment.
 
-    ``greet`` is called with each new connection, when it has logged in.
+    Args:
+        client: A redis-py client. Only its connection pool is used, and `close` closes it.
+        check_connection: Called for each new connection after authentication.
     """
 
     channel: type[Channel]
-    """A subscription here, not open yet."""
+    """The class of subscriptions on this server."""
 
-    def __init__(self, client: Any, greet: Greet | None = None) -> None:
+    def __init__(self, client: Any, check_connection: ConnectionCheck | None = None) -> None:
         self.client = client
         self._pool = client.connection_pool
-        self._greet = greet
-        facts = self._pool.connection_kwargs
-        self.address: Address = str(facts.get("host", "?")), int(facts.get("port") or 0)
-        self._tls = "ssl_check_hostname" in facts
-        self.timeout: float = facts.get("socket_timeout") or LONG
-        """Seconds that a reply is waited for."""
-        self.name = str(facts.get("path") or f"{self.address[0]}:{facts.get('port', '?')}")
-        self.left = 0
-        """How often `leave` was called."""
+        self._check_connection = check_connection
+        options = self._pool.connection_kwargs
+        self.address: Address = str(options.get("host", "?")), int(options.get("port") or 0)
+        self._tls = "ssl_check_hostname" in options
+        self.timeout: float = options.get("socket_timeout") or FALLBACK_TIMEOUT
+        """Seconds to wait for a reply."""
+        self.name = str(options.get("path") or f"{self.address[0]}:{options.get('port', '?')}")
+        self.reset_count = 0
+        """The number of calls of `reset_connections`. Subscriptions reconnect when it changes."""
 
     @abstractmethod
-    async def let_go(self) -> None:
-        """Give up all connections: another server is asked now, and these must not answer later."""
+    async def drop_connections(self) -> None:
+        """Close the command connections, so that a replaced server cannot reply on them later."""
 
-    async def leave(self) -> None:
-        """Use these connections no more: the server's name may lead to another one by now."""
-        self.left += 1
-        await self.let_go()
+    async def reset_connections(self) -> None:
+        """Replace all connections, because the host name may now lead to another server."""
+        self.reset_count += 1
+        await self.drop_connections()
 
     async def server(self) -> Server:
         return self
 
-    async def facts(self, *settings: str) -> Mapping[str, Any]:
-        """The server's INFO, and these of its settings, as far as the user may ask for them.
+    async def info(self, *settings: str) -> Mapping[str, Any]:
+        """Return the server's INFO fields and its configuration values that match ``settings``.
 
-        Raises `Fault`.
+        Values that the ACL user may not read are left out. Raises `Fault`.
         """
-        asked = [("INFO",), *(("CONFIG", "GET", name) for name in settings)]
-        info, *told = await self.exchange(asked)
-        facts = facts_of(all_of([info])[0])
-        for reply in told:
+        commands = [("INFO",), *(("CONFIG", "GET", name) for name in settings)]
+        info_reply, *config_replies = await self.exchange(commands)
+        info = parse_info(raise_on_fault([info_reply])[0])
+        for reply in config_replies:
             if not isinstance(reply, Fault):
-                facts |= {name.decode(): value.decode() for name, value in pairs(reply)}
-        return facts
+                info |= {name.decode(): value.decode() for name, value in pairs(reply)}
+        return info
 
-    def fault(self, error: Exception, *, change: bool = False) -> Fault:
-        """What ``error`` means; ``change`` if one had been sent when it came."""
-        return meaning(error, self.name, change=change, host=self.address[0], tls=self._tls)
+    def to_fault(self, error: Exception, *, is_write: bool = False) -> Fault:
+        """Convert an error to a `Fault`. ``is_write`` says that a write had been sent."""
+        return to_fault(error, self.name, is_write=is_write, host=self.address[0], tls=self._tls)
 
-    def refusals(self, replies: list[Any]) -> bool:
-        """Replace each refusal among ``replies`` by what it means; whether there was one."""
+    def convert_errors(self, replies: list[Any]) -> bool:
+        """Replace each error in ``replies`` with a `Fault`. Return whether there was one."""
         found = False
-        for number, reply in enumerate(replies):
+        for index, reply in enumerate(replies):
             if isinstance(reply, RedisError):
-                replies[number], found = self.fault(reply), True
+                replies[index], found = self.to_fault(reply), True
         return found
 
 
-def is_lost(replies: Iterable[Any]) -> bool:
-    """Whether a server that answered so has lost its place as the primary."""
-    return any(isinstance(one, Fault) and one.why is Why.LOST for one in replies)
+def primary_lost(replies: Iterable[Any]) -> bool:
+    """Return whether a reply shows that the server no longer works as the primary."""
+    return any(isinstance(reply, Fault) and reply.why is FaultKind.LOST for reply in replies)
 
 
 def pairs(reply: Any) -> Iterable[tuple[Any, Any]]:
-    """The pairs of a reply that is a map, in RESP3 or in RESP2."""
+    """Return the key-value pairs of a map reply in RESP2 or RESP3."""
     return reply.items() if isinstance(reply, dict) else zip(*[iter(reply)] * 2, strict=True)
 
 
-def facts_of(told: bytes) -> dict[str, Any]:
-    """What INFO has answered; whole numbers as such."""
-    lines = told.decode(errors="replace").splitlines()
+def parse_info(reply: bytes) -> dict[str, Any]:
+    """Parse an INFO reply. Integer values are converted to `int`."""
+    lines = reply.decode(errors="replace").splitlines()
     split = (line.split(":", 1) for line in lines if ":" in line)
-    return {name: int(fact) if fact.isdecimal() else fact for name, fact in split}
+    return {name: int(value) if value.isdecimal() else value for name, value in split}
 
 
-def all_of(replies: Sequence[Any]) -> Sequence[Any]:
-    """``replies``, unless one is a refusal, which is raised."""
+def raise_on_fault(replies: Sequence[Any]) -> Sequence[Any]:
+    """Return ``replies``, or raise the first `Fault` among them."""
     for reply in replies:
         if isinstance(reply, Fault):
             raise reply

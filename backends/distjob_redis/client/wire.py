@@ -1,15 +1,15 @@
-"""Connections of redis-py's, taken over: the one file that uses its private names, and why.
+"""Low-level access to redis-py connections. This is the only module that uses its private names.
 
-A pipeline on asyncio by public names gave 0.73, 0.61 and 0.71 of the pairs a second with 10, 100
-and 1,000 tasks: redis-py waits for each write, and its parser is asked for one reply at a time. So
-`Wire` writes to the connection's stream, and reads it by a hiredis parser of its own. And a thread
-that waits for a subscription reads its socket itself. Each name has a canary in
-tests/unit/backends/test_private_names.py; where one is missing, `PlainWire` serves by public
-names, and
-`socket_of` knows no socket.
+redis-py waits for each write and parses one reply at a time. An asyncio pipeline on its public API
+reached only 73 %, 61 % and 71 % of the begin/end throughput with 10, 100 and 1,000 tasks. So
+`StreamWire` writes to the connection's stream directly and reads it with its own hiredis parser.
+A thread that waits on a subscription also needs the socket.
 
-redis-py makes the connection, with the user's settings, TLS and credentials, logs in, and gets it
-back in the end; in between it is not asked. Knows what neither commands nor replies mean.
+tests/unit/backends/test_private_names.py checks each private name. If one is missing,
+`PublicApiWire` is used instead, and `socket_of` returns None.
+
+redis-py still opens the connection (settings, TLS, credentials), authenticates, and gets it back
+when it is closed.
 """
 
 from __future__ import annotations
@@ -28,80 +28,84 @@ from redis.exceptions import (
     ResponseError,
 )
 
-from distjob_redis.client.server import Command, Greet
+from distjob_redis.client.server import Command, ConnectionCheck
 
 hiredis: Any = None
-with contextlib.suppress(ImportError):  # else `PlainWire` serves, more slowly
+with contextlib.suppress(ImportError):  # without it the slower `PublicApiWire` is used
     import hiredis
 
 _PUSHES: Any = getattr(hiredis, "PushNotification", ())
-_NOTHING = object()
-_READ = 1 << 16
-_LONG = 3600.0
-"""Seconds after which `PlainWire` asks redis-py again for a reply."""
+_INCOMPLETE = object()
+_READ_SIZE = 1 << 16
+_READ_TIMEOUT = 3600.0
+"""Seconds after which `PublicApiWire` restarts a read that has received nothing."""
 
 
-def written(command: Command) -> bytes:
-    """A command of bytes, str and int, in RESP."""
+def encode_command(command: Command) -> bytes:
+    """Encode a command of bytes, str and int arguments in RESP."""
     parts = [b"*%d\r\n" % len(command)]
-    for word in command:
-        data = word if isinstance(word, bytes) else str(word).encode()
+    for argument in command:
+        data = argument if isinstance(argument, bytes) else str(argument).encode()
         parts.append(b"$%d\r\n%b\r\n" % (len(data), data))
     return b"".join(parts)
 
 
-packed: Callable[[Command], bytes] = written if hiredis is None else hiredis.pack_command
-"""The same, by hiredis where it is there."""
+pack_command: Callable[[Command], bytes] = (
+    encode_command if hiredis is None else hiredis.pack_command
+)
+"""Encodes a command in RESP, with hiredis if it is installed."""
 
 
 def socket_of(connection: Any) -> int | None:
-    """The socket's number; None if redis-py does not show it, or it has none."""
+    """Return a blocking connection's file descriptor, or None if it is not available."""
     try:
-        number: int = connection._sock.fileno()  # noqa: SLF001
+        fd: int = connection._sock.fileno()  # noqa: SLF001
     except AttributeError:
         return None
-    return number
+    return fd
 
 
-def _cancellations() -> Callable[[], None]:
-    """What raises CancelledError if this task has been cancelled since, and nobody heeded it.
+def _cancellation_check() -> Callable[[], None]:
+    """Return a function that raises `CancelledError` if the current task was cancelled since.
 
-    redis-py sends by `asyncio.wait_for`, which loses a cancellation before Python 3.12 if what it
-    waits for ends at that moment (cpython issue 86296). Who has cancelled would wait for ever.
+    redis-py sends with `asyncio.wait_for`. Before Python 3.12 that swallows a cancellation which
+    coincides with the completion (CPython issue 86296), and the canceller would wait forever.
     """
     task = asyncio.current_task()
     if task is None:
-        raise AssertionError("a coroutine is run by a task")
+        raise AssertionError("must be called from an asyncio task")
     before = task.cancelling()
 
-    def heed() -> None:
+    def raise_if_cancelled() -> None:
         if task.cancelling() > before:
             raise asyncio.CancelledError
 
-    return heed
+    return raise_if_cancelled
 
 
-async def wire(pool: Any, address: tuple[str, int], greet: Greet | None) -> PlainWire:
-    """A new connection of ``pool``'s. Raises `RedisError`, `OSError`, or the `Fault` of ``greet``.
+async def open_wire(
+    pool: Any, address: tuple[str, int], check_connection: ConnectionCheck | None
+) -> PublicApiWire:
+    """Open and check a connection from ``pool``. Raises `RedisError`, `OSError` or `Fault`.
 
-    If that fails, or is cancelled, redis-py may put one back that is connected and was not
-    greeted: none that lies in the pool is used again.
+    After a failure or a cancellation, redis-py may return an open but unchecked connection to the
+    pool. So the pool's idle connections are closed and never reused.
     """
     connection = None
-    heed = _cancellations()
+    raise_if_cancelled = _cancellation_check()
     try:
         connection = await pool.get_connection()
-        if greet is not None:
+        if check_connection is not None:
 
-            async def ask(*command: Any) -> Any:
-                await connection.send_packed_command(packed(command))
+            async def execute(*command: Any) -> Any:
+                await connection.send_packed_command(pack_command(command))
                 return await connection.read_response(disable_decoding=True)
 
-            await greet(address, ask)
-        heed()
-        if hiredis is None or (shown := _shown(connection)) is None:
-            return PlainWire(pool, connection)
-        return Wire(pool, connection, *shown)
+            await check_connection(address, execute)
+        raise_if_cancelled()
+        if hiredis is None or (streams := _private_streams(connection)) is None:
+            return PublicApiWire(pool, connection)
+        return StreamWire(pool, connection, *streams)
     except BaseException as error:
         if connection is not None:
             await connection.disconnect(nowait=True)
@@ -112,12 +116,15 @@ async def wire(pool: Any, address: tuple[str, int], greet: Greet | None) -> Plai
         await pool.disconnect(inuse_connections=False)
         if not isinstance(error, Exception):
             raise
-        # Of a recipe of the user's: credentials that could not be had, and the like.
+        # The error comes from a user's `RedisRecipe`, for example from a credential provider.
         raise ConnectionError(f"{type(error).__name__}: {error}") from error
 
 
-class PlainWire:
-    """A connection on asyncio by public names: `write` at will, `run` until it raises, `close`."""
+class PublicApiWire:
+    """An asyncio connection that uses redis-py's public API.
+
+    Call `write` at any time, await `run` until it raises, and then call `close`.
+    """
 
     def __init__(self, pool: Any, connection: Any) -> None:
         self._pool = pool
@@ -127,38 +134,40 @@ class PlainWire:
         self._tasks: list[asyncio.Task[None]] = []
 
     def write(self, data: bytes) -> None:
-        """Send ``data``, soon; nothing if the connection has ended, of which `run` tells."""
+        """Queue ``data`` for sending. If the connection has ended, `run` raises instead."""
         self._unsent.put_nowait(data)
 
     def is_closing(self) -> bool:
-        """Whether the connection has ended, though `run` may not have come to see it."""
+        """Return whether the connection has ended, even if `run` has not noticed yet."""
         return self._failure is not None or not self._connection.is_connected
 
-    def stirs(self) -> bool:
-        """Whether there is something to be read that has not been: perhaps the end."""
+    def has_pending_input(self) -> bool:
+        """Return whether the socket is known to have unread data or EOF."""
         return False
 
     def is_outdated(self) -> bool:
-        """Whether redis-py wants it made anew: for new credentials, or as a server moves."""
-        moves: Callable[[], bool] = getattr(self._connection, "should_reconnect", bool)
+        """Return whether redis-py wants to reconnect, for new credentials or a moving server."""
+        should_reconnect: Callable[[], bool] = getattr(self._connection, "should_reconnect", bool)
         try:
-            return moves() or self._connection._re_auth_token is not None  # noqa: SLF001
+            return should_reconnect() or self._connection._re_auth_token is not None  # noqa: SLF001
         except AttributeError:
             return False
 
     def fail(self, error: Exception) -> None:
-        """Make `run` raise ``error``, if nothing else did before."""
+        """Make `run` raise ``error``, unless the connection has already failed."""
         self._failure = self._failure or error
         for task in self._tasks:
             task.cancel()
 
-    async def run(self, take: Callable[[Any], None], *, pushes: bool = False) -> None:
-        """Give each reply to ``take``; one that is an error as an instance of it.
+    async def run(self, on_reply: Callable[[Any], None], *, pushes: bool = False) -> None:
+        """Pass each reply to ``on_reply``; an error reply is passed as an exception instance.
 
-        ``pushes``: what RESP3 sends unasked, too. Ends by raising `RedisError` or `OSError`.
+        With ``pushes``, RESP3 push messages are passed too. Ends by raising `RedisError` or
+        `OSError`.
         """
         self._tasks = [
-            asyncio.create_task(steps) for steps in (self._send(), self._read(take, pushes=pushes))
+            asyncio.create_task(coroutine)
+            for coroutine in (self._send(), self._read(on_reply, pushes=pushes))
         ]
         try:
             await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -170,58 +179,60 @@ class PlainWire:
         raise self._failure or next(filter(None, failures))
 
     async def close(self) -> None:
-        """End the connection; what redis-py has of it is redis-py's again."""
+        """Close the connection and return it to redis-py's pool."""
         await self._connection.disconnect(nowait=True)
-        self._connection.set_re_auth_token(None)  # the next one logs in anyway
+        self._connection.set_re_auth_token(None)  # the next connection authenticates anyway
         await self._pool.release(self._connection)
 
     async def _send(self) -> None:
-        heed = _cancellations()
+        raise_if_cancelled = _cancellation_check()
         while True:
             data = await self._unsent.get()
             await self._connection.send_packed_command(data, check_health=False)
-            heed()
+            raise_if_cancelled()
 
-    async def _read(self, take: Callable[[Any], None], *, pushes: bool) -> None:
+    async def _read(self, on_reply: Callable[[Any], None], *, pushes: bool) -> None:
         clock = asyncio.get_running_loop().time
         while True:
-            begun = clock()
+            started = clock()
             try:
                 reply = await self._connection.read_response(
                     disable_decoding=True,
-                    timeout=_LONG,
+                    timeout=_READ_TIMEOUT,
                     disconnect_on_error=False,
                     push_request=pushes,
                 )
             except ResponseError as error:
                 reply = error
-            if reply is not None or clock() - begun < _LONG:  # else nothing has come
-                take(reply)
+            if (
+                reply is not None or clock() - started < _READ_TIMEOUT
+            ):  # otherwise None means a read timeout
+                on_reply(reply)
 
 
-def _shown(connection: Any) -> tuple[Any, Any, Any] | None:
-    """The streams of ``connection``, and its parser, if that is hiredis's; else None."""
+def _private_streams(connection: Any) -> tuple[Any, Any, Any] | None:
+    """Return a connection's reader, writer and hiredis parser, or None if one is unavailable."""
     try:
         parser = connection._parser  # noqa: SLF001
         if parser._reader.has_data():  # noqa: SLF001
-            raise ConnectionError("something came before it was asked for")
+            raise ConnectionError("received data before any command was sent")
         return connection._reader, connection._writer, parser  # noqa: SLF001
     except AttributeError:
         return None
 
 
-class Wire(PlainWire):
-    """The same on the connection's own stream."""
+class StreamWire(PublicApiWire):
+    """A faster connection that reads and writes the asyncio streams directly."""
 
     def __init__(self, pool: Any, connection: Any, reader: Any, writer: Any, parser: Any) -> None:
         super().__init__(pool, connection)
         self._reader = reader
         self._writer = writer
         self._parser = parser
-        # A descriptor of its own, as asyncio lends its socket to nobody who reads.
-        number = os.dup(self._writer.get_extra_info("socket").fileno())
-        self._peephole = socket.socket(fileno=number)
-        self._peephole.settimeout(0.0)
+        # Duplicate the descriptor, because asyncio does not allow reading from its own socket.
+        fd = os.dup(self._writer.get_extra_info("socket").fileno())
+        self._peek_socket = socket.socket(fileno=fd)
+        self._peek_socket.settimeout(0.0)
 
     def write(self, data: bytes) -> None:
         if not self.is_closing():
@@ -231,12 +242,12 @@ class Wire(PlainWire):
         closing: bool = self._writer.transport.is_closing()
         return closing
 
-    def stirs(self) -> bool:
+    def has_pending_input(self) -> bool:
         try:
-            self._peephole.recv(1, socket.MSG_PEEK)
+            self._peek_socket.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
             return False
-        except OSError:  # the end
+        except OSError:  # the connection has ended
             return True
         return True
 
@@ -244,18 +255,18 @@ class Wire(PlainWire):
         self._failure = self._failure or error
         self._writer.transport.abort()
 
-    async def run(self, take: Callable[[Any], None], *, pushes: bool = False) -> None:
+    async def run(self, on_reply: Callable[[Any], None], *, pushes: bool = False) -> None:
         replies = hiredis.Reader(
             protocolError=InvalidResponse,
             replyError=self._parser.parse_error,
-            notEnoughData=_NOTHING,
+            notEnoughData=_INCOMPLETE,
         )
         try:
-            while data := await self._reader.read(_READ):
+            while data := await self._reader.read(_READ_SIZE):
                 replies.feed(data)
-                while (reply := replies.gets()) is not _NOTHING:
+                while (reply := replies.gets()) is not _INCOMPLETE:
                     if pushes or not isinstance(reply, _PUSHES):
-                        take(reply)
+                        on_reply(reply)
             raise ConnectionError("the server closed the connection")
         except (ConnectionError, OSError) as error:
             if self._failure is not None:
@@ -263,6 +274,6 @@ class Wire(PlainWire):
             raise
 
     async def close(self) -> None:
-        self._peephole.close()
+        self._peek_socket.close()
         self._writer.transport.abort()
         await super().close()

@@ -11,8 +11,8 @@ from distjob.backend.threads import Threads
 from distjob.bench.baselines import VALUE
 from distjob.config import Settings
 from distjob_redis import RedisSettings
-from distjob_redis.client.factory import Maker
-from distjob_redis.settings import address
+from distjob_redis.client.factory import ServerFactory
+from distjob_redis.settings import parse_address
 
 
 class RedisBaseline:
@@ -56,15 +56,15 @@ def create_client(section: RedisSettings) -> Any:
     """Return a redis-py client. For a single server, it is configured like distjob's own."""
     if section.cluster is not None:
         node: Any = ClusterNode
-        nodes = [node(*address(host, 6379)) for host in section.cluster.hosts]
+        nodes = [node(*parse_address(host, 6379)) for host in section.cluster.hosts]
         return redis.RedisCluster(startup_nodes=nodes, protocol=2, **_credentials(section))
     if section.sentinel is not None:
-        hosts = [address(host, 26379) for host in section.sentinel.hosts]
+        hosts = [parse_address(host, 26379) for host in section.sentinel.hosts]
         sentinel: Any = redis.Sentinel
         login = {"password": section.sentinel.password or None}
         sentinels = sentinel(hosts, protocol=2, sentinel_kwargs=login)
         return sentinels.master_for(section.sentinel.name, protocol=2, **_credentials(section))
-    return Maker(section, Threads()).single().client
+    return ServerFactory(section, Threads()).single().client
 
 
 def _credentials(section: RedisSettings) -> dict[str, Any]:

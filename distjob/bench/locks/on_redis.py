@@ -49,9 +49,9 @@ def tooz(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[Lock]]:
     """Yield locks of tooz's Redis driver."""
     from tooz import coordination
 
-    from distjob_redis.url import taken_apart
+    from distjob_redis.url import parse_url
 
-    url = taken_apart(settings.section.url)
+    url = parse_url(settings.section.url)
     if url.path or url.tls or url.user or settings.section.sentinel or settings.section.cluster:
         raise MeasurementFailed(
             "this lock can only be measured on a single TCP server without TLS or a user"

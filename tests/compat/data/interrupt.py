@@ -21,7 +21,7 @@ import distjob
 import distjob_sqlite.migration
 import distjob_zookeeper.migration
 from distjob_etcd.client.cluster import Cluster
-from distjob_redis.client.server import Place
+from distjob_redis.client.server import Router
 from distjob_zookeeper.client.connection import Connection
 
 
@@ -39,7 +39,7 @@ def after_migration_write(
         async def ask(self, *args, **kwargs):
             in_migration = inspect.currentframe().f_back.f_globals["__name__"].endswith("migration")
             result = await original(self, *args, **kwargs)
-            if in_migration and kwargs.get("change"):
+            if in_migration and (kwargs.get("change") or kwargs.get("is_write")):
                 count_write()
             return result
 
@@ -53,7 +53,8 @@ def after_migration_write(
                 yield statement
                 count_write()
 
-    for client in (Cluster, Place, Connection):
+    patch.setattr(Router, "execute", counting(Router.execute))
+    for client in (Cluster, Connection):
         patch.setattr(client, "ask", counting(client.ask))
     sqlite = distjob_sqlite.migration
     patch.setattr(sqlite, "_LOCK_OUT", Statements(sqlite._LOCK_OUT))

@@ -166,7 +166,7 @@ def test_a_vm_is_found_that_moves_while_all_nodes_are_looked_through(
 ) -> None:
     """To the node that was looked through first, unless that is the one it comes from."""
     stores = [connect(shard) for shard in on_different_nodes(connect, redis_cluster)]
-    place: Any = source_of(stores[0]).place
+    place: Any = source_of(stores[0]).router
     first = next(
         node
         for node in redis_cluster.primaries()
@@ -175,7 +175,7 @@ def test_a_vm_is_found_that_moves_while_all_nodes_are_looked_through(
     store = next(store for store in stores if redis_cluster.owner(slot_of(store)) is not first)
     committed(store, "vm", b"x", store.open_session(TTL, "me"))
     slot, source, moved = slot_of(store), source_of(store), threading.Event()
-    look = source._values
+    look = source._read_entries
 
     async def then_move(keys: Any) -> Any:
         found = await look(keys)
@@ -184,7 +184,7 @@ def test_a_vm_is_found_that_moves_while_all_nodes_are_looked_through(
             move(redis_cluster, slot, redis_cluster.owner(slot), first)
         return found
 
-    monkeypatch.setattr(source, "_values", then_move)
+    monkeypatch.setattr(source, "_read_entries", then_move)
     assert [vm for vm, _ in store.scan()] == ["vm"]
     assert redis_cluster.owner(slot) is first
 

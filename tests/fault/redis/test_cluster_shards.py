@@ -194,7 +194,7 @@ def test_a_node_that_hangs_is_given_up_in_time(
 
 def test_another_number_of_shards_is_refused(connect: Connect) -> None:
     connect(shards=4)
-    with pytest.raises(ConfigError, match=r"has 4 shards, redis.cluster.shards is 8"):
+    with pytest.raises(ConfigError, match=r"has 4 shards, but redis.cluster.shards is 8"):
         connect()
     connect(shards=4)
 
@@ -217,7 +217,9 @@ def test_one_surviving_shard_refuses_another_number_of_shards(
     connect(shards=first)
     for shard in {None, *range(first)} - {kept}:
         erase(redis_cluster, fresh_namespace, shard)
-    with pytest.raises(ConfigError, match=f"has {first} shards, redis.cluster.shards is {second}"):
+    with pytest.raises(
+        ConfigError, match=f"has {first} shards, but redis.cluster.shards is {second}"
+    ):
         connect(second - 1, shards=second)
     connect(shards=first)
 
@@ -293,7 +295,7 @@ def test_nodes_of_two_clusters_are_refused(
         other.ask("CLUSTER", "ADDSLOTSRANGE", "0", "16383")
         for some in (hosts, hosts[::-1]):
             with pytest.raises(
-                ConfigError, match=r"another cluster than .*: name the nodes of one"
+                ConfigError, match=r"another cluster than .*: list the nodes of only one"
             ):
                 connects(*some)
         name = "localhost" if host == "127.0.0.1" else host

@@ -74,7 +74,7 @@ def test_a_web_server(kind: str, refused: Refused) -> None:
         said = refused(way(kind, address, user="distjob", password=SECRET))
         server.shutdown()
     assert address in said
-    assert "does not speak the protocol of Redis" in said
+    assert "does not speak the Redis protocol" in said
 
 
 @KINDS
@@ -82,7 +82,7 @@ def test_a_server_without_tls(kind: str, redis_server: RedisServer, refused: Ref
     """It waits for the rest of what it takes for a command, and we for its certificate."""
     said = refused(way(kind, redis_server.address, tls=True), BackendUnavailable)
     assert redis_server.address in said
-    assert "does this port speak TLS?" in said
+    assert "check that this port uses TLS" in said
 
 
 @contextlib.contextmanager
@@ -141,7 +141,7 @@ def test_users(
         assert [vm for vm, _ in store.scan()] == ["vm"]
         store.close()
         wrong = settings_of(kind, address, SECRET + "x")
-        assert "password was refused" in refused(wrong)
+        assert "authentication failed" in refused(wrong)
     more = ("-asking", "-spublish", "-ssubscribe") if kind == "cluster" else ()
     for lacking in ("-set", "-evalsha", *more):
         with user(nodes, kind, lacking):
@@ -202,7 +202,7 @@ def test_what_examine_finds_of_one_server(redis_server: RedisServer, fresh_names
         admin.config_set("maxmemory-policy", "allkeys-lru")
         try:
             bad = found(settings, fresh_namespace)
-            assert level_of(bad, "last half minute") == "warning"
+            assert level_of(bad, "last 30 seconds") == "warning"
             assert level_of(bad, "maxmemory-policy allkeys-lru") == "warning"
             admin.config_set("appendonly", "no")
             assert level_of(found(settings, fresh_namespace), "no append-only file") == "danger"
@@ -249,15 +249,21 @@ def test_what_examine_finds_of_sentinels(
             assert level_of(found(whole, fresh_namespace), "cut off from its 1") == "warning"
             admin.config_set(name, 1)
             assert level_of(found(whole, fresh_namespace), "cut off from its 1") == "nothing"
-            assert level_of(found(whole, fresh_namespace), "a fail-over takes longer") == "nothing"
+            assert (
+                level_of(found(whole, fresh_namespace), "sessions expire during a fail-over")
+                == "nothing"
+            )
             redis_sentinel.watchers[0].ask("SENTINEL SET distjob down-after-milliseconds 30000")
-            assert level_of(found(whole, fresh_namespace), "a fail-over takes longer") == "warning"
+            assert (
+                level_of(found(whole, fresh_namespace), "sessions expire during a fail-over")
+                == "warning"
+            )
         finally:
             redis_sentinel.watchers[0].ask(
                 f"SENTINEL SET distjob down-after-milliseconds {1000 * DOWN_AFTER:.0f}"
             )
             admin.config_set(name, before)
-    assert level_of(found(part, fresh_namespace), "1 sentinel(s) are named") == "warning"
+    assert level_of(found(part, fresh_namespace), "1 sentinel(s) are configured") == "warning"
     assert level_of(found(part, fresh_namespace), "knows 3 sentinels") == "warning"
     redis_sentinel.replica().kill()
     redis_sentinel.watchers[2].kill()
@@ -282,5 +288,5 @@ def test_what_examine_finds_of_a_cluster(redis_cluster: RedisCluster, fresh_name
             admin.config_set(name, before)
             admin.config_set(patience, usual)
     assert level_of(findings, "stops serving when any slot") == "warning"
-    assert level_of(findings, f"{patience} 15000: a fail-over takes longer") == "warning"
+    assert level_of(findings, f"{patience} 15000: sessions expire during a fail-over") == "warning"
     assert "danger" not in findings.values()

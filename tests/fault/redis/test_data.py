@@ -10,7 +10,7 @@ import pytest
 
 from distjob.errors import ConfigError, RecordError
 from distjob.store import ABSENT, Committed, Gone, Unreadable, Versioned
-from distjob_redis.connecting import check
+from distjob_redis.connecting import check_server
 from support.backends.data_loss import open_after_data_loss
 from support.backends.redis import TTL, Connect, commit_waking
 
@@ -162,12 +162,12 @@ def test_an_evicting_policy_is_refused(
 )
 def test_servers_that_cannot_be_used(facts: dict[str, object], said: str) -> None:
     good = {"redis_version": "6.2.0", "role": "master", "aof_enabled": 1}
-    check(good, "here")
+    check_server(good, "here")
     with pytest.raises(ConfigError, match=said):
-        check(good | facts, "here")
+        check_server(good | facts, "here")
 
 
 def test_no_append_only_file_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, "distjob.redis"):
-        check({"redis_version": "7.2.4", "role": "master", "aof_enabled": 0}, "here")
+        check_server({"redis_version": "7.2.4", "role": "master", "aof_enabled": 0}, "here")
     assert "appendonly" in caplog.text

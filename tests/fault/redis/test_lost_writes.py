@@ -320,7 +320,7 @@ def test_a_new_primary_is_used_only_when_most_sentinels_name_it(store, redis_sen
     hosts = tuple(node.address for node in redis_sentinel.watchers)
     opened = store(RedisSettings(sentinel=SentinelSettings(hosts=hosts)))
     me = opened.open_session(LONG, "me")
-    place = source_of(opened).place
+    place = source_of(opened).router
     state = place.state
 
     async def first_is_ahead(sentinel):
@@ -343,7 +343,7 @@ def test_a_replaced_cluster_primary_renews_no_session(store, redis_cluster, fres
     me = opened.open_session(LONG, "me")
     old = redis_cluster.owner(key_slot(Layout(fresh_namespace).prefix))
     in_step(old)
-    stale = source_of(opened).place._found
+    stale = source_of(opened).router._current
     exchange, asked = stale.exchange, []
 
     async def recorded(commands, **options):

@@ -137,7 +137,7 @@ def test_a_recipe_that_makes_clients_of_the_other_world(connect: Connect, world:
     import redis.asyncio
 
     other = redis if world == "asyncio" else redis.asyncio
-    with pytest.raises(ConfigError, match=r"not a client of the module"):
+    with pytest.raises(ConfigError, match=r"it must return a redis(\.asyncio)?\.Redis"):
         connect(kind=RedisRecipe, make=lambda _, options: other.Redis(**options | {"retry": None}))
 
 

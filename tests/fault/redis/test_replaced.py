@@ -86,8 +86,8 @@ def test_doctor_sees_that_one_name_leads_to_several_servers(
     """Which would each grant the same job: a client sees nothing of the others."""
     with Balancer(*servers[:count]) as balancer:
         store = connected(RedisSettings(url=f"redis://{balancer.address}"), fresh_namespace)
-        told = [one.what for one in doctor.examine(store) if "nothing of each other" in one.what]
-        assert [" is 2 servers " in one for one in told] == [True] * (count - 1)
+        told = [one.what for one in doctor.examine(store) if "independent servers" in one.what]
+        assert [" leads to 2 independent servers" in one for one in told] == [True] * (count - 1)
         store.close()
 
 

@@ -13,7 +13,7 @@ from distjob.store import ABSENT, Committed, Store
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisRecipe
-from distjob_redis.faults import Why, meaning
+from distjob_redis.faults import FaultKind, to_fault
 from support.backends.redis import TTL, Connect
 
 
@@ -41,5 +41,5 @@ def test_a_driver_that_would_send_a_command_again_does_not(
 
 def test_a_host_name_is_not_taken_for_an_answer() -> None:
     lost = redis.ConnectionError("Error while reading from ROOM-MISCONF:6379")
-    fault = meaning(lost, "here", change=True)
-    assert (fault.why, fault.made) == (Why.LOST, "unknown")
+    fault = to_fault(lost, "here", is_write=True)
+    assert (fault.why, fault.made) == (FaultKind.LOST, "unknown")

@@ -99,9 +99,9 @@ def test_a_late_announcement_of_the_current_primary_is_ignored(
     store = connect()
     me = store.open_session(30.0, "me")
     primary = redis_sentinel.primary()
-    place: Any = source_of(store).place
-    place._alarm(f"{redis_sentinel.name} 127.0.0.1 1 {primary.host} {primary.port}".encode())
-    place._alarm(b"another 127.0.0.1 1 127.0.0.1 2")
+    place: Any = source_of(store).router
+    place._on_switch(f"{redis_sentinel.name} 127.0.0.1 1 {primary.host} {primary.port}".encode())
+    place._on_switch(b"another 127.0.0.1 1 127.0.0.1 2")
     assert list(store.receive(me, 0.0)) == []
     version = committed(store, "vm", b"x", me, me)
     assert list(store.receive(me, PATIENCE)) == [Woken("vm", version, b"x")]
@@ -189,7 +189,7 @@ def test_sentinels_of_several_primaries_are_refused(
         for hosts in ((first, third), (third, second, first)):
             with pytest.raises(BackendUnavailable, match="two servers are named as the primary"):
                 opens(*hosts)
-        with pytest.raises(BackendUnavailable, match="knows 0 others, not 1"):
+        with pytest.raises(BackendUnavailable, match="knows 0 others, but needs 1"):
             opens(alone, third)
         opens(alone, first, second)
 
@@ -215,12 +215,12 @@ def test_an_alarm_that_comes_while_the_sentinels_are_asked_is_heeded(
     me = store.open_session(30.0, "me")
     committed(store, "vm", b"x", me)
     in_step(redis_sentinel.primary())
-    place: Any = source_of(store).place
-    named, new = place._named, list[RedisServer]()
+    place: Any = source_of(store).router
+    named, new = place._majority_address, list[RedisServer]()
 
     def others_hear_of_it() -> None:
         new.append(redis_sentinel.fail_over())
-        wait_for(lambda: place._alarms, "the sentinels' alarm")
+        wait_for(lambda: place._switch_count, "the sentinels' alarm")
 
     async def then_another() -> Any:
         found = await named()
@@ -230,7 +230,7 @@ def test_an_alarm_that_comes_while_the_sentinels_are_asked_is_heeded(
 
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(store.receive, me, PATIENCE)
-        place._named = then_another
+        place._majority_address = then_another
         store.keep_alive(me)
         version = committed(store, "vm", b"y", me)
         assert held_by(new[0], fresh_namespace, "vm") == b"%d:y" % version
@@ -366,7 +366,7 @@ def test_a_user_at_the_sentinels_as_in_the_file(
             watcher.execute_command("ACL", "SETUSER", "distjob", "-subscribe")
         opened_in(world, section, fresh_namespace).close()
         assert caplog.text.count("subscribe") >= len(watchers)
-        assert "noticed late" in caplog.text
+        assert "detected late" in caplog.text
         for watcher in watchers:
             watcher.execute_command("ACL", "SETUSER", "distjob", "-sentinel|master", "-sentinel")
         with pytest.raises(ConfigError, match=r"(?i)sentinel"):

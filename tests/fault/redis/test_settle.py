@@ -174,9 +174,9 @@ def test_what_a_late_commit_is_answered(redis_server: RedisServer, fresh_namespa
     store = connected(RedisSettings(url=redis_server.url), fresh_namespace)
     source = source_of(store)
     me = store.open_session(TTL, "me")
-    early = source._layout.commit("vm", 77, b"x", (me, "no such session"))
+    early = source._layout.commit_args("vm", 77, b"x", (me, "no such session"))
     store.settle(me)
-    assert now(source.place.run(COMMIT, *early)) == [-1, 2]
+    assert now(source.router.run_script(COMMIT, *early)) == [-1, 2]
     store.close_session(me)
-    assert now(source.place.run(COMMIT, *early)) == [0]
+    assert now(source.router.run_script(COMMIT, *early)) == [0]
     store.close()

@@ -95,7 +95,7 @@ def test_a_user(more: str, settings: dict[str, Any], admin: Any, redis_socket: R
                     assert jobs.list() == []
                     assert b"user=distjob" in admin.execute_command("CLIENT", "LIST")
             else:
-                with pytest.raises(ConfigError, match="password was refused"):
+                with pytest.raises(ConfigError, match="authentication failed"):
                     connect(settings | {"redis": section})
     finally:
         admin.execute_command("ACL", "DELUSER", "distjob")

@@ -81,7 +81,7 @@ def test_with_and_without_hiredis_and_private_names(
 ) -> None:
     more: dict[str, Any] = {}
     if by != "hiredis":
-        monkeypatch.setattr(wire, "_shown", lambda _: None)
+        monkeypatch.setattr(wire, "_private_streams", lambda _: None)
     if by == "redis-py's parser":
         monkeypatch.setattr(wire, "hiredis", None)
         monkeypatch.setattr("redis.asyncio.connection.HIREDIS_AVAILABLE", False, raising=False)
@@ -109,7 +109,7 @@ def test_with_and_without_hiredis_and_private_names(
 def test_by_public_names_a_lost_connection_is_unanswered_and_missed(
     proxy: Proxy, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wire, "_shown", lambda _: None)
+    monkeypatch.setattr(wire, "_private_streams", lambda _: None)
 
     async def test() -> None:
         async with opened(proxy.port, fresh_namespace, timeout=0.5) as store:

@@ -14,7 +14,7 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings
-from distjob_redis.client import lines
+from distjob_redis.client import aio as aio_client
 from support.backends.redis import TTL, connected_async, source_of
 from support.backends.redis_aio import MANY, asking, at_once, committed, on_loop, opened, result
 from support.servers import RedisCluster, RedisServer
@@ -49,7 +49,7 @@ def test_what_was_not_sent_goes_out_on_the_next_connection(
             proxy.stall()
             sent = asyncio.create_task(result(store.commit("sent", ABSENT, b"x", me, ())))
             await asyncio.sleep(0.05)
-            (server,) = await source_of(store).place.servers()
+            (server,) = await source_of(store).router.servers()
             server._wire._writer.transport.abort()
             proxy.flow()
             assert isinstance(await store.commit("not yet", ABSENT, b"x", me, ()), Committed)
@@ -217,7 +217,7 @@ def test_a_connection_with_old_credentials_is_left_when_all_is_answered(
             before = {one["id"] for one in await admin.client_list()}
             tasks = [asyncio.create_task(at_once(store, me, MANY)) for _ in range(2)]
             await asyncio.sleep(0)
-            (server,) = await source_of(store).place.servers()
+            (server,) = await source_of(store).router.servers()
             for one in server.client.connection_pool._in_use_connections:
                 one.set_re_auth_token(object())
             tasks.append(asyncio.create_task(at_once(store, me, MANY)))
@@ -235,7 +235,7 @@ def test_a_connection_with_old_credentials_is_left_when_all_is_answered(
 def test_one_who_never_receives_is_cut_off_and_told_so(
     redis_server: RedisServer, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lines, "MOST", 10_000)
+    monkeypatch.setattr(aio_client, "MAX_UNREAD_BYTES", 10_000)
 
     async def test() -> None:
         async with opened(redis_server.port, fresh_namespace) as store:

@@ -37,7 +37,7 @@ def test_a_clock_that_is_set_costs_the_leases_at_once(
         lease.on_lost(lost.set)
         redis_clock.set_offset(by)
         assert lost.wait(ttl), "it was not told within its TTL"
-        with pytest.raises(LeaseLost, match=re.escape(f"was set by {by:+.1f}"[:-2])):
+        with pytest.raises(LeaseLost, match=re.escape(f"jumped by {by:+.1f}"[:-2])):
             lease.check()
         jobs.begin("vm", Job.MODIFY, wait=ttl).end()  # the old session was ended, not left
 
@@ -55,7 +55,7 @@ def test_what_a_renewal_says_of_clocks(
         given_up = store.keep_alive(me)
         assert isinstance(given_up, Void)
         assert "clock" in given_up.why
-        assert "given up" in caplog.text
+        assert "ending the session" in caplog.text
         assert store.remaining([me]) == {me: 0.0}
         me = store.open_session(TTL, "me")
         assert store.keep_alive(me)
@@ -77,10 +77,10 @@ def test_a_clock_that_was_set_back_keeps_no_dead_session(
 
 
 def test_only_a_session_that_is_not_renewed_for_its_ttl_is_overdue() -> None:
-    overdue = safety.Overdue()
+    overdue = safety.OverdueSessions()
     seen = [(60.0, 0.0), (58.0, 2.0), (3.9, 3.9), (60.0, 4.0), (59.0, 5.0), (56.0, 8.0)]
-    assert [overdue.left("its", said, 4.0, now) for said, now in seen] == [4, 2, 3.9, 4, 3, 0]
-    assert overdue.left("another", 4.3, 4.0, 9.0) == 4.3, "a step that no renewal notices"
+    assert [overdue.remaining("its", said, 4.0, now) for said, now in seen] == [4, 2, 3.9, 4, 3, 0]
+    assert overdue.remaining("another", 4.3, 4.0, 9.0) == 4.3, "a step that no renewal notices"
 
 
 def test_doctor_sees_a_clock_that_was_set(redis_clock: RedisClock, fresh_namespace: str) -> None:
@@ -89,7 +89,7 @@ def test_doctor_sees_a_clock_that_was_set(redis_clock: RedisClock, fresh_namespa
     redis_clock.set_offset(5.0)
     [found] = [one for one in examined(store) if "clock" in one.what]
     assert found.level == "warning"
-    assert "never set them" in found.advice
+    assert "never step them" in found.advice
     store.close()
 
 
@@ -133,15 +133,15 @@ def test_durable_is_claimed_where_each_write_is_on_disk(
 @pytest.mark.parametrize(
     ("facts", "level", "said"),
     [
-        ({"appendfsync": "always"}, "ok", "on disk before it answers"),
+        ({"appendfsync": "always"}, "ok", "to disk before it replies"),
         ({"appendfsync": "everysec"}, "warning", "last two seconds"),
-        ({}, "warning", "does not tell this user"),
+        ({}, "warning", "does not let this user read"),
         ({"appendfsync": "always", "aof_delayed_fsync": 3}, "warning", "wait 3 time"),
-        ({"appendfsync": "always", "aof_last_write_status": "err"}, "danger", "can't write"),
+        ({"appendfsync": "always", "aof_last_write_status": "err"}, "danger", "cannot write"),
     ],
 )
 def test_what_doctor_says_of_the_disk(facts: dict[str, Any], level: str, said: str) -> None:
-    found = list(doctor._persistence("it", {"aof_enabled": 1, **facts}))
+    found = list(doctor._check_persistence("it", {"aof_enabled": 1, **facts}))
     assert [one.level for one in found if said in one.what] == [level]
 
 
@@ -207,7 +207,7 @@ def test_a_certificate_that_nobody_looks_at_is_warned_of(
 
 @pytest.mark.parametrize("setting", ["down-after-milliseconds", "cluster-node-timeout"])
 def test_a_fail_over_that_is_slower_than_sessions(setting: str) -> None:
-    assert not list(doctor._fail_over("it", setting, 5000, 10.0))
-    [found] = doctor._fail_over("it", setting, 15_000, 10.0)
+    assert not list(doctor._check_failover_time("it", setting, 5000, 10.0))
+    [found] = doctor._check_failover_time("it", setting, 15_000, 10.0)
     assert setting in found.what
     assert setting in found.advice

@@ -8,7 +8,7 @@ from typing import Any
 
 from distjob.store import Store
 from distjob_redis import ClusterSettings, RedisSettings
-from distjob_redis.client.cluster import Slot
+from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.settings import SHARDS
 from support.backends.redis import TTL, Connect, opened_shard, source_of
 from support.servers import RedisCluster, RedisServer
@@ -36,8 +36,8 @@ def connecting(cluster: RedisCluster, namespace: str, world: str) -> Iterator[Co
 
 
 def slot_of(store: Store) -> int:
-    place = source_of(store).place
-    assert isinstance(place, Slot)
+    place = source_of(store).router
+    assert isinstance(place, ClusterRouter)
     return place.slot
 
 

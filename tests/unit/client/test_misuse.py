@@ -91,7 +91,7 @@ def test_the_name_of_a_store_is_no_file(name: str) -> None:
 @pytest.mark.parametrize(
     ("url", "advice"),
     [
-        ("redis://", "redis.url begins with rediss://"),
+        ("redis://", "begin redis.url with rediss://"),
         ("etcd://", "endpoints begin with https://"),
         ("zookeeper://", "without zookeeper.tls"),
     ],

@@ -10,13 +10,13 @@ from redis.exceptions import AuthenticationError, ResponseError
 from redis.exceptions import ConnectionError as RedisDown
 
 from distjob.errors import RecordError
-from distjob_redis.faults import meaning, suspect_tls
-from distjob_redis.layout import versioned
+from distjob_redis.faults import add_tls_advice, to_fault
+from distjob_redis.layout import parse_value
 
 
 def test_the_advice_follows_what_the_server_has_said() -> None:
-    told = str(meaning(AuthenticationError("Authentication required."), "here:1"))
-    assert told.startswith("Redis at here:1: Authentication required: the user or password was")
+    told = str(to_fault(AuthenticationError("Authentication required."), "here:1"))
+    assert told.startswith("Redis at here:1: Authentication required: authentication failed")
 
 
 @pytest.mark.parametrize(
@@ -28,24 +28,25 @@ def test_the_advice_follows_what_the_server_has_said() -> None:
     ],
 )
 def test_where_nobody_listens_the_address_may_be_wrong(said: str) -> None:
-    told = str(meaning(RedisDown(said), "here:1"))
-    assert told == f"Redis at here:1: {said[:-1]}: check that it runs, and its address"
+    told = str(to_fault(RedisDown(said), "here:1"))
+    assert told == f"Redis at here:1: {said[:-1]}: check that the server is running at this address"
 
 
 def test_where_somebody_hangs_up_it_may_expect_tls() -> None:
-    fault = meaning(
+    fault = to_fault(
         ConnectionError("Error 104 connecting to h:1. Connection reset by peer."), "h:1"
     )
-    suspect_tls(fault)
+    add_tls_advice(fault)
     assert "rediss://" in str(fault)
 
 
 def test_a_redirection_is_not_taken_for_an_address_that_is_wrong() -> None:
     assert (
-        meaning(ResponseError("ERR connecting to nobody"), "h:1").advice == "it refused a command"
+        to_fault(ResponseError("ERR connecting to nobody"), "h:1").advice
+        == "the server rejected a command"
     )
 
 
 def test_what_stands_in_place_of_a_record_is_to_be_deleted() -> None:
-    with pytest.raises(RecordError, match="delete the VM's key"):
-        versioned(b"garbage", "vm")
+    with pytest.raises(RecordError, match="delete the key"):
+        parse_value(b"garbage", "vm")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from distjob_redis.client.wire import packed, written
+from distjob_redis.client.wire import encode_command, pack_command
 
 
 @pytest.mark.parametrize(
@@ -18,4 +18,4 @@ from distjob_redis.client.wire import packed, written
 def test_both_ways_agree(command: tuple[object, ...]) -> None:
     words = [word if isinstance(word, bytes) else str(word).encode() for word in command]
     lines = b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
-    assert packed(command) == written(command) == b"*%d\r\n%b" % (len(command), lines)
+    assert pack_command(command) == encode_command(command) == b"*%d\r\n%b" % (len(command), lines)

@@ -29,7 +29,7 @@ class Wire:
     def is_closing(self) -> bool:
         return False
 
-    is_outdated = stirs = is_closing
+    is_outdated = has_pending_input = is_closing
 
     async def run(self, take: Callable[[Any], None]) -> None:
         while True:
@@ -58,8 +58,8 @@ def test_who_was_cut_off_takes_no_reply_from_the_next_connection() -> None:
         async def connected() -> Any:
             return next(coming)
 
-        server.connected = connected  # type: ignore[method-assign]
-        first = asyncio.create_task(server.exchange([("FIRST",)], change=True))
+        server.open_connection = connected  # type: ignore[method-assign]
+        first = asyncio.create_task(server.exchange([("FIRST",)], is_write=True))
         await wires[0].written.wait()
         assert server._task is not None
         server._task.cancel()

@@ -18,9 +18,9 @@ from distjob_redis.settings import (
     RedisRecipe,
     RedisSettings,
     SentinelSettings,
-    address,
+    parse_address,
 )
-from distjob_redis.url import Url, taken_apart
+from distjob_redis.url import Url, parse_url
 
 
 @pytest.mark.parametrize(
@@ -98,11 +98,11 @@ HOSTS = ("r1:7000", "[::1]:7001", "r3")
     ("section", "said"),
     [
         ({"sentinel": {"hosts": ["s1"]}, "cluster": {"hosts": ["r1"]}}, "sentinel and cluster"),
-        ({"url": "redis://r1", "cluster": {"hosts": ["r1"]}}, "url and cluster are given"),
-        ({"cluster": {"hosts": ["r1"]}, "db": 1}, "db: can't be chosen in a cluster"),
-        ({"password": "secret"}, "password: goes with sentinel or cluster"),
-        ({"url": "redis://r1", "tls": True}, "tls: goes with sentinel or cluster"),
-        ({"sentinel": {"hosts": ["s1"]}, "user": "u"}, "user: is given without password"),
+        ({"url": "redis://r1", "cluster": {"hosts": ["r1"]}}, "url and cluster cannot be combined"),
+        ({"cluster": {"hosts": ["r1"]}, "db": 1}, "db: cannot be set for a cluster"),
+        ({"password": "secret"}, "password: applies only to sentinel or cluster"),
+        ({"url": "redis://r1", "tls": True}, "tls: applies only to sentinel or cluster"),
+        ({"sentinel": {"hosts": ["s1"]}, "user": "u"}, "user: requires a password"),
         ({"sentinel": {}}, "hosts"),
         ({"cluster": {"hosts": []}}, "length >= 1"),
         ({"cluster": {"hosts": ["redis://r1"]}}, "matching regex"),
@@ -128,8 +128,12 @@ def test_passwords_of_servers_and_sentinels_are_hidden() -> None:
     )
 
 
-def test_hosts_are_taken_apart() -> None:
-    assert [address(host, 6379) for host in HOSTS] == [("r1", 7000), ("::1", 7001), ("r3", 6379)]
+def test_hosts_are_parse_url() -> None:
+    assert [parse_address(host, 6379) for host in HOSTS] == [
+        ("r1", 7000),
+        ("::1", 7001),
+        ("r3", 6379),
+    ]
 
 
 def test_tls_files_need_tls() -> None:
@@ -167,13 +171,13 @@ def test_tls_files_need_tls() -> None:
         ("unix:///r.sock?db=1&password=p@q", Url(path="/r.sock", db=1, password="p@q")),
     ],
 )
-def test_a_url_is_taken_apart(url: str, parts: Url) -> None:
-    assert taken_apart(url) == parts
+def test_a_url_is_parse_url(url: str, parts: Url) -> None:
+    assert parse_url(url) == parts
     load({"redis": {"url": url}})
 
 
-NO_DB = "the database is a number from 0 to 65535"
-ENCODE = "special characters of user and password are percent-encoded"
+NO_DB = "the database must be a number from 0 to 65535"
+ENCODE = "special characters in user and password must be percent-encoded"
 
 
 @pytest.mark.parametrize(
@@ -205,18 +209,24 @@ ENCODE = "special characters of user and password are percent-encoded"
         ("redis://h/١", NO_DB),
         ("redis://h?db=x", NO_DB),
         ("unix:///r.sock?db=", NO_DB),
-        ("redis://h/0?db=0", "names the database twice"),
+        ("redis://h/0?db=0", "has the database twice"),
         ("redis://h?db=0&db=1", "has the option 'db' twice"),
-        ("redis://u@h?username=u", "names the user or the password twice"),
-        ("redis://:secret@h?password=secret", "names the user or the password twice"),
-        ("redis://h?ssl=true", "has an option 'ssl': for TLS the URL begins with rediss://"),
-        ("redis://h/0?ssl_cert_reqs=none", "by the CA in redis.ca_file"),
-        ("redis://h?socket_timeout=3", "has an option 'socket_timeout': set redis.timeout"),
+        ("redis://u@h?username=u", "has the user or the password twice"),
+        ("redis://:secret@h?password=secret", "has the user or the password twice"),
+        (
+            "redis://h?ssl=true",
+            "has the unsupported option 'ssl': for TLS, begin the URL with rediss://",
+        ),
+        ("redis://h/0?ssl_cert_reqs=none", "against the CA in redis.ca_file"),
+        (
+            "redis://h?socket_timeout=3",
+            "has the unsupported option 'socket_timeout': set redis.timeout",
+        ),
         (
             "redis://h?secret",
-            "has an option behind its '?' that is not known here (known: db, ",
+            "has an unknown option after the '?' (known: db, ",
         ),
-        ("redis://h?max_connections=3", "that is not known here"),
+        ("redis://h?max_connections=3", "has an unknown option"),
         ("redis://u:sec/ret@h", ENCODE),
         ("redis://u:sec?ret@h", ENCODE),
         ("redis://u:sec#ret@h", ENCODE),
@@ -224,12 +234,12 @@ ENCODE = "special characters of user and password are percent-encoded"
         ("redis://h/0#0", ENCODE),
         ("unix://u:sec/ret@/r.sock", ENCODE),
         ("unix://u:s@ec/ret@/r.sock", ENCODE),
-        ("unix://run/redis.sock", "an absolute path, which begins with '/'"),
-        ("unix://u:secret@run/redis.sock", "an absolute path, which begins with '/'"),
+        ("unix://run/redis.sock", "must be followed by an absolute path"),
+        ("unix://u:secret@run/redis.sock", "must be followed by an absolute path"),
         ("unix://", "must be redis://host:6379/0, rediss://"),
         ("unix:///", "the path of the server's socket"),
         ("unix:///r%00.sock", "the path of the server's socket"),
-        (f"unix:///{'x' * 107}", "the path of a socket has at most 107 bytes"),
+        (f"unix:///{'x' * 107}", "the path of a socket must have at most 107 bytes"),
     ],
 )
 def test_a_url_that_is_none(url: str, right: str) -> None:
