@@ -71,7 +71,7 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
         )
     )
     [state] = waiters_of(waiter)
-    state.read_at = math.inf  # the waiter must not find out by polling
+    state.poll_at = math.inf  # the waiter must not find out by polling
     probed = set()
 
     def recording_probe(client_state, sessions):
