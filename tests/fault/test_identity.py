@@ -257,6 +257,6 @@ def test_client_stays_with_its_server_while_renewals_succeed(site):
         proxy._target = second.host, second.port
         for _ in range(2):  # without the renewal, the second connection would be accepted
             with pytest.raises(WrongStore):
-                now(source_of(store).place.connected())
+                now(source_of(store).router.open_connection())
             assert store.keep_alive(session)
         store.close()
