@@ -26,10 +26,8 @@ from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
+from distjob.rules.messages import HOLD_API_PREFIX
 from distjob.validation import check_label
-
-_API_PREFIX = "held by "
-"""A hold's ``api`` is this prefix followed by the user's name."""
 
 
 class _FutureTime(ParamType):
@@ -98,13 +96,13 @@ def hold(vm: str, reason: str, until: datetime | None, wait: float | None, sourc
     with exit_on_signals(), open_client(load(source)) as client:
         running = client.status(vm).long
         if running is not None and is_hold(running):
-            user = running.api.removeprefix(_API_PREFIX)
+            user = running.api.removeprefix(HOLD_API_PREFIX)
             fail(f'VM {vm!r} is already on hold by {user}: "{running.phase}"', 1)
         lease = client.begin_async(
             vm,
             AsyncJob.MAINTENANCE,
             on_owner_loss=OnOwnerLoss.ORPHAN,
-            api=f"{_API_PREFIX}{_user_name()}",
+            api=f"{HOLD_API_PREFIX}{_user_name()}",
             wait=wait,
         )
         with _end_on_error(lease):

@@ -16,10 +16,10 @@ from distjob.protocol.state import ClientState
 from distjob.protocol.status import JobStatus, job_status, waiter_status
 from distjob.protocol.update import NO_SESSIONS, UpdateResult, update_with_any_session
 from distjob.protocol.wait import probe
-from distjob.rules.async_job import named, request_abort, same_job
-from distjob.rules.eviction import expel
+from distjob.rules.async_job import find_async_job, request_abort, same_job
+from distjob.rules.eviction import evict_tickets
 from distjob.rules.jobs import Job, Slot
-from distjob.rules.messages import absent_text, holder_facts, masked_text, shown
+from distjob.rules.messages import absent_text, describe_holder, masked_text, shown
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Verdict
 
@@ -38,7 +38,7 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
             first request stands.
     """
     read = yield from update_with_any_session(
-        state, vm, lambda record: (record, named(record, ticket))
+        state, vm, lambda record: (record, find_async_job(record, ticket))
     )
     wall = state.clock.wall()
     if (target := read.result) is None:
@@ -83,7 +83,7 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
     """
 
     def edit(record: JobRecord) -> tuple[JobRecord, AsyncHolder | None]:
-        running = named(record, ticket)
+        running = find_async_job(record, ticket)
         if running is None or not running.owner_gone:
             return record, record.async_
         return record.remove([running.ticket.id], wall=state.clock.wall()), running
@@ -97,13 +97,13 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
             state.outbox.emit_evicted(vm, removed.ticket, removed.since, removed.token, "force")
         if removed := removed or expired_job:
             return job_status(removed, Slot.ASYNC, wall, alive=False)
-        if running is None or named(update.snapshot.record, ticket) is None:
+        if running is None or find_async_job(update.snapshot.record, ticket) is None:
             raise WrongJob(absent_text(vm, running, ticket, "discard", wall))
         ended, _ = yield from probe(state, frozenset((running.ticket.session,)))
         if not ended:
-            holder = holder_facts(Slot.ASYNC, running, wall)
+            holder = describe_holder(Slot.ASYNC, running, wall)
             raise NotOwner(
-                f"VM {vm!r}: cannot discard the async job while its owner lives: {holder}."
+                f"VM {vm!r}: cannot discard the async job while its owner is alive: {holder}."
                 " Abort or evict it instead"
             )
         if not running.outlives:
@@ -139,7 +139,7 @@ def evict(
 
     def edit(record: JobRecord) -> tuple[JobRecord, dict[str, tuple[Holder, JobStatus]]]:
         wall = state.clock.wall()
-        new = expel(record, tickets, state.owner, reason, wall=wall)
+        new = evict_tickets(record, tickets, state.owner, reason, wall=wall)
         remaining = {holder.ticket.id for _, holder in new.holders()}
         remaining.update(ticket.id for ticket in new.queue)
         removed = {

@@ -23,7 +23,7 @@ from distjob.protocol.update import (
     read_record,
     update_record,
 )
-from distjob.rules.messages import held_out_text, job_name, taken_text
+from distjob.rules.messages import hold_expired_text, job_name, job_removed_text
 from distjob.rules.record import JobRecord
 
 
@@ -76,9 +76,11 @@ def not_held_error(held: HeldJob) -> NotOwner | LeaseLost | ClientClosed:
 def _lease_lost_error(held: HeldJob) -> LeaseLost:
     session, job, cause = held.session, job_name(held.ticket), held.loss_cause
     if held.evicted:
-        text = taken_text(held.vm, job, held.token)
+        text = job_removed_text(held.vm, job, held.token)
     elif cause == "hold" or (cause is None and held.hold_until <= session.deadline):
-        text = held_out_text(held.vm, held.ticket, held.token, held.hold_until - held.granted_at)
+        text = hold_expired_text(
+            held.vm, held.ticket, held.token, held.hold_until - held.granted_at
+        )
     else:
         reason = session.loss_reason or session.timeout_reason
         text = (

@@ -20,7 +20,7 @@ from distjob.protocol.keepalive import create_session
 from distjob.protocol.lease import expire_hold_limits
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.update import GRACE, Edit, SessionEnded, no_edit, removal_edit, update_record
-from distjob.rules.async_job import at_once
+from distjob.rules.async_job import release_atomically
 from distjob.rules.record import JobRecord
 
 MAX_SERIAL_RECORDS = 16
@@ -95,7 +95,7 @@ def _closing_edit(state: ClientState, session: Session, unfinished: dict[str, bo
 
     def edit(record: JobRecord) -> tuple[JobRecord, None]:
         waiting = [ticket.id for ticket in record.queue if ticket.session == session.id]
-        return at_once(record, free_slots, waiting, wall=state.clock.wall()), None
+        return release_atomically(record, free_slots, waiting, wall=state.clock.wall()), None
 
     return edit
 

@@ -46,7 +46,7 @@ from distjob.rules.async_job import clear, detach, same_job
 from distjob.rules.codec import decode, encode, sessions_to_notify
 from distjob.rules.pause import due, grants, needs_replicas, pause, resume
 from distjob.rules.record import JobRecord
-from distjob.rules.tail import line_of
+from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import AsyncHolder, Ticket
 from distjob.rules.wakeups import woken
 from distjob.store import Committed, Marked, Paused, Reply, Settled, Stale, Versioned
@@ -334,7 +334,7 @@ class RetryState(Generic[R]):
         if not ids.issubset(ticket.id for ticket in old.queue):
             msg = f"VM {self.vm!r}: its record has no room for another waiter; try again later"
             raise RecordError(msg, too_large=True)
-        return new.part(ids)
+        return new.dequeue(ids)
 
     def build_request(
         self, snapshot: Snapshot, new: JobRecord, ended: frozenset[str]
@@ -346,7 +346,7 @@ class RetryState(Generic[R]):
         if (
             not delayed
             and self._may_append(snapshot, new)
-            and (log_entry := line_of(snapshot.record, new, author))
+            and (log_entry := log_entry_for(snapshot.record, new, author))
         ):
             self.appended = True
             return Append(self.vm, log_entry, author)

@@ -28,8 +28,8 @@ from distjob.protocol.update import (
     update_record,
 )
 from distjob.protocol.wait import find_expired
-from distjob.rules.async_job import at_once
-from distjob.rules.eviction import heard
+from distjob.rules.async_job import release_atomically
+from distjob.rules.eviction import acknowledge_eviction
 from distjob.rules.record import JobRecord
 
 
@@ -79,10 +79,10 @@ def _withdraw(
                     current, _ = remove(current)
             return current
 
-        new = at_once(record, free_slots, leaving, wall=state.clock.wall())
+        new = release_atomically(record, free_slots, leaving, wall=state.clock.wall())
         for notice in record.evicted:
             if notice.ticket in abandoned:
-                new = heard(new, notice.ticket)
+                new = acknowledge_eviction(new, notice.ticket)
         return new, Withdrawal(record, frozenset(abandoned))
 
     update = yield from update_record(state, session, vm, edit, deadline=deadline, ended=ended)

@@ -1,11 +1,14 @@
-"""The rules of an async job's life: what its owner may change, and how it passes to another.
+"""The rules for an async job: what its owner may change, and how it gets a new owner.
 
-Pure functions on a record, as record.py's; those that need the owner take its ticket's id, and
-return None if that ticket does not own the async job (any more): it ended, was left or was removed.
+These are pure functions on a `JobRecord`. Those that only the owner may call take the owner's
+ticket
+id. They return None if that ticket no longer owns the job, because the job has ended, has lost its
+owner or was removed. A function that changes nothing returns the record that it was given.
 
 Source: libvirt 9.0.0 ``virDomainObjSetAsyncJobMask``, ``qemuDomainObjSetJobPhase``,
-``qemuDomainObjReleaseAsyncJob``, ``qemuDomainObjStartJobPhase``; orphans are what its daemon
-recovers from the status file after a restart.
+``qemuDomainObjReleaseAsyncJob``, ``qemuDomainObjStartJobPhase``. Orphans correspond to the jobs
+that
+libvirt's daemon recovers from its status file after a restart.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from distjob.rules.eviction import eviction_of, heard
+from distjob.rules.eviction import acknowledge_eviction, eviction_of
 from distjob.rules.jobs import Job, Mask
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Left, Progress, Ticket, Verdict
@@ -30,50 +33,46 @@ def amend(
     phase: str | None = None,
     progress: Progress | None = None,
 ) -> JobRecord | None:
-    """The owner sets what is given; waiters that a new mask lets in start at once.
-
-    The same record if nothing changes.
-    """
+    """Set the mask, phase or progress (those not None), and grant waiters that the mask allows."""
     running = record.owned(ticket_id)
     if running is None:
         return None
-    given = {"mask": mask, "phase": phase, "progress": progress}
-    new = {name: value for name, value in given.items() if value is not None}
+    values = {"mask": mask, "phase": phase, "progress": progress}
+    new = {name: value for name, value in values.items() if value is not None}
     if all(getattr(running, name) == value for name, value in new.items()):
         return record
-    return _with(record, running, **new).promote(wall)
+    return _replace_async(record, running, **new).promote(wall)
 
 
 def confirm(record: JobRecord, ticket_id: str) -> JobRecord:
-    """The owner knows that it has the job: from now on it outlives its owner, if begun so.
+    """Make the job outlive its owner, if it was requested with ``on_owner_loss="orphan"``.
 
-    Whoever lets a waiter in does not know whether that lives, and would leave an orphan of a job
-    that never began. The same record if there is nothing to confirm.
+    The owner calls this once it knows of the grant. The client that grants a waiter cannot do it:
+    the
+    waiter may be dead, and would leave an orphan of a job that never began.
     """
     running = record.owned(ticket_id)
     if running is None or running.outlives or not running.ticket.stays:
         return record
-    return _with(record, running, outlives=True)
+    return _replace_async(record, running, outlives=True)
 
 
-def named(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
-    """The async job that somebody means by its ticket: its owner's, or the last owner's.
-
-    An empty one stands for whichever runs.
-    """
+def find_async_job(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
+    """Return the async job if its current or last owner has this ticket id; "" matches any job."""
     running = record.async_
     return running if running and ticket_id in ("", running.ticket.id) else None
 
 
 def same_job(running: AsyncHolder | None, other: AsyncHolder) -> bool:
-    """Whether it is the one that ``other`` was, though it may have passed to another owner."""
+    """Return whether ``running`` is the same job as ``other``, even if its owner has changed."""
     return running is not None and running.since == other.since
 
 
 def request_abort(record: JobRecord, abort: AbortRequest) -> tuple[Verdict, JobRecord]:
-    """Ask the owner to stop, or the next one if it has none. It takes no slot: the mask decides.
+    """Record a request that the current or next owner stop the async job.
 
-    The first request stands. BUSY: the mask lets no abort in; WRONG_JOB: no async job runs.
+    The request takes no slot, but the mask must allow abort jobs. An earlier request is kept. The
+    verdict is GRANTED, BUSY if the mask forbids it, or WRONG_JOB if no async job runs.
     """
     running = record.async_
     if running is None:
@@ -82,36 +81,39 @@ def request_abort(record: JobRecord, abort: AbortRequest) -> tuple[Verdict, JobR
         return Verdict.GRANTED, record
     if Job.ABORT not in running.mask:
         return Verdict.BUSY, record
-    return Verdict.GRANTED, _with(record, running, abort=abort)
+    return Verdict.GRANTED, _replace_async(record, running, abort=abort)
 
 
 def detach(record: JobRecord, ticket_id: str, *, wall: float) -> JobRecord | None:
-    """The owner gives the job up without ending it; its steps that still wait are dropped.
+    """Give up ownership of the job without ending it. Repeating the call changes nothing.
 
-    So is one that this same commit let in. A step that is under way keeps the sync slot until its
-    own end, as at the job's end. The same record if this owner has done it already.
+    Steps that wait, or that the pending commit grants, are removed. A step that is already running
+    keeps the sync slot until it ends.
     """
     running = record.async_
     if running is None or running.ticket.id != ticket_id or running.owner_gone is Left.ORPHANED:
         return None
     if running.owner_gone:
         return record
-    detached = _with(record, running, owner_gone=Left.DETACHED)
+    detached = _replace_async(record, running, owner_gone=Left.DETACHED)
     return detached.without(
-        lambda ticket: record.just_let_in(ticket, ticket_id),
+        lambda ticket: record.is_newly_granted_step(ticket, ticket_id),
         lambda ticket: ticket.parent == ticket_id,
     ).promote(wall)
 
 
 def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, JobRecord]:
-    """Become the owner of a job that was left; phase, progress, mask and what was asked of it stay.
+    """Make ``ticket`` the owner of an async job that has none.
 
-    ``last``: the ticket by which it is meant, see `named`. A refusal returns this same record; so
-    does a ticket that owns it already.
+    The job keeps its phase, progress, mask and abort request. If ``last`` is not empty, it must be
+    the
+    ticket id of the last owner. The record is unchanged after a refusal, and if ``ticket`` already
+    owns
+    the job.
     """
     if record.owned(ticket.id):
         return Verdict.GRANTED, record
-    running = named(record, last)
+    running = find_async_job(record, last)
     if running is None or running.ticket.kind is not ticket.kind:
         return Verdict.WRONG_JOB, record
     if not running.owner_gone:
@@ -119,47 +121,45 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     if record.paused:
         return Verdict.BUSY, record
     policy = running.ticket.on_owner_loss
-    heir = msgspec.structs.replace(ticket, on_owner_loss=policy)
-    adopted = _with(record, running, ticket=heir, token=0, owner_gone=None)
-    return Verdict.GRANTED, confirm(adopted, heir.id)
+    new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy)
+    adopted = _replace_async(record, running, ticket=new_owner, token=0, owner_gone=None)
+    return Verdict.GRANTED, confirm(adopted, new_owner.id)
 
 
 def clear(record: JobRecord, ticket_id: str, *, wall: float) -> JobRecord:
-    """Take out what this ticket holds or waits for, or is told, also the orphan that it has left.
-
-    The same record if there is nothing of it.
-    """
+    """Remove whatever remains of this ticket: its job, queue entry, eviction notice or orphan."""
     if eviction_of(record, ticket_id):
-        return heard(record, ticket_id)
-    new, left = record.drop(ticket_id, wall=wall), record.async_
-    if new is record and left and left.owner_gone and left.ticket.id == ticket_id:
+        return acknowledge_eviction(record, ticket_id)
+    new, async_job = record.drop(ticket_id, wall=wall), record.async_
+    if new is record and async_job and async_job.owner_gone and async_job.ticket.id == ticket_id:
         return record.remove((ticket_id,), wall=wall)
     return new
 
 
-def at_once(
+def release_atomically(
     record: JobRecord,
     free: Callable[[JobRecord], JobRecord],
     leave: Collection[str],
     *,
     wall: float,
 ) -> JobRecord:
-    """Free slots by several changes, and take these tickets out of the line, at one moment.
+    """Apply ``free`` to the slots and remove the waiters ``leave``, as one atomic change.
 
-    One by one, the end of a step would let in whom its async job does, though that ends, too, and
-    somebody older waits for it. The same record if nothing changes.
+    Waiters are granted only at the end. Otherwise, ending a step just before its async job would
+    grant
+    a waiter that the mask allows, ahead of an older one that the mask blocks.
     """
-    alone = msgspec.structs.replace(record, queue=())
-    held = free(alone)
+    without_queue = msgspec.structs.replace(record, queue=())
+    held = free(without_queue)
     queue = tuple(
         ticket
         for ticket in record.queue
         if ticket.id not in leave and (not ticket.nested or held.owned(ticket.parent))
     )
-    if held is alone and len(queue) == len(record.queue):
+    if held is without_queue and len(queue) == len(record.queue):
         return record
     return msgspec.structs.replace(held, queue=queue).promote(wall)
 
 
-def _with(record: JobRecord, running: AsyncHolder, **changes: Any) -> JobRecord:
+def _replace_async(record: JobRecord, running: AsyncHolder, **changes: Any) -> JobRecord:
     return msgspec.structs.replace(record, async_=msgspec.structs.replace(running, **changes))

@@ -1,14 +1,14 @@
-"""A record as bytes: ``distjob/<format> <crc32> <JSON>``, readable by people.
+"""The stored format of a record: ``distjob/<format> <crc32> <JSON>``.
 
-The format number stands before everything that may change with it, and the checksum is of the
-JSON. Behind it stand the lines of the record's tail, if it has one: see tail.py. Bytes that are not
-exactly what some distjob wrote are refused: never a grant on a guess.
+The format number comes first, so that any version can read it. The checksum covers the JSON. Log
+entries may follow on further lines; see tail.py. Bytes that fail any check are refused, because a
+job must never be granted on a guess.
 
-**Two neighbouring versions work on one record.** What a version adds, and an older one may ignore,
-stands in a ``more``: older ones carry it along, and write it again as it was. Everything else must
-be understood: a field, or a word, that a version does not know makes it refuse the record. So a
-new field outside of ``more`` needs a default that leaves it out, and is written for those only who
-use it. The format number rises if an older version would misread what it knows.
+**Two consecutive releases can share a record.** Data that an older release may ignore goes into a
+``more`` field, which the older release preserves. Any other unknown field or enum value makes a
+release refuse the record. A new field outside ``more`` therefore needs a default that is omitted,
+so that it is written only for VMs that use the new feature. The format number rises if an older
+release would misread a field that it knows.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ import msgspec
 from distjob.errors import RecordError
 from distjob.rules import format1
 from distjob.rules.jobs import PLAIN_JOBS, Job
-from distjob.rules.packed import PackedLine, pack, unpack
-from distjob.rules.record import LONGEST_LINE, JobRecord
+from distjob.rules.packed import PackedQueue, pack, unpack
+from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
 from distjob.rules.tail import committed_at, fold, has_leaves, unnotified
-from distjob.rules.ticket import UNSAID, AsyncHolder, Eviction, Holder
+from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Eviction, Holder
 
 FORMAT = 2
 _MAGIC = b"distjob/"
@@ -31,7 +31,7 @@ _HEAD = b"distjob/%d" % FORMAT
 _PLAIN = frozenset(PLAIN_JOBS)
 
 
-class _Written(
+class _StoredRecord(
     msgspec.Struct,
     frozen=True,
     gc=False,
@@ -39,17 +39,17 @@ class _Written(
     rename={"async_": "async"},
     forbid_unknown_fields=True,
 ):
-    """A `JobRecord` as it is written. One without a line is written alike by itself."""
+    """The stored form of a `JobRecord`. Without a queue, both encode to the same JSON."""
 
     sync: Holder | None = None
     agent: Holder | None = None
     async_: AsyncHolder | None = None
-    queue: PackedLine | None = None
+    queue: PackedQueue | None = None
     evicted: tuple[Eviction, ...] = ()
-    more: msgspec.Raw = UNSAID
+    more: msgspec.Raw = NO_EXTENSION
 
-    def read(self, version: int) -> JobRecord:
-        """As the value of ``version``, every token filled in."""
+    def to_record(self, version: int) -> JobRecord:
+        """Return the record as committed at ``version``, with all tokens filled in."""
         return JobRecord(
             self.sync and self.sync.minted(version),
             self.agent and self.agent.minted(version),
@@ -61,57 +61,59 @@ class _Written(
 
 
 _encoder = msgspec.json.Encoder()
-_decoder = msgspec.json.Decoder(_Written)
+_decoder = msgspec.json.Decoder(_StoredRecord)
 
 
 def encode(record: JobRecord) -> bytes | None:
-    """The value to store; None for an idle VM, which has none."""
+    """Return the bytes to store, or None for an idle VM, whose value is deleted."""
     if record.idle:
         return None
-    written: JobRecord | _Written = record
+    stored: JobRecord | _StoredRecord = record
     if record.queue:
-        line = pack(record.queue)
-        written = _Written(
-            record.sync, record.agent, record.async_, line, record.evicted, record.more
+        queue = pack(record.queue)
+        stored = _StoredRecord(
+            record.sync, record.agent, record.async_, queue, record.evicted, record.more
         )
-    body = _encoder.encode(written)
+    body = _encoder.encode(stored)
     return b"%b %08x %b" % (_HEAD, zlib.crc32(body), body)
 
 
 def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
-    """The record that is the value of ``version``, every token filled in, its tail folded in.
+    """Decode the value stored at ``version``: fill in the tokens and apply the log entries.
 
-    Raises RecordError, naming ``vm``, for bytes of another format, or of none, and for what only a
-    newer version understands.
+    Raises:
+        RecordError: The value is corrupt, or was written by a newer release. The message names
+            ``vm``.
     """
     if value is None:
         return JobRecord()
     value, _, tail = value.partition(b"\n")
     head, _, rest = value.partition(b" ")
     if head not in (_HEAD, format1.HEADER):
-        raise _foreign(vm, head)
+        raise _unknown_format(vm, head)
     crc, _, body = rest.partition(b" ")
     if crc != b"%08x" % zlib.crc32(body):
         raise _broken(vm, "its checksum is wrong")
     try:
         committed = committed_at(tail) if tail else version
         if head == _HEAD:
-            record = _decoder.decode(body).read(committed)
+            record = _decoder.decode(body).to_record(committed)
         else:
             record, tail = format1.decode_body(body, committed), format1.strip_version_line(tail)
         if tail:
             record = fold(record, tail)
-    except msgspec.ValidationError as error:  # it is JSON, and its checksum is right
+    except msgspec.ValidationError as error:  # the checksum and the JSON syntax are correct
         raise RecordError(
-            f"VM {vm!r}: its record, of format {FORMAT}, says what this distjob does not know"
-            f" ({error}): a newer version is at work there. Upgrade this controller: until"
-            " then it begins and ends no job of this VM"
+            f"VM {vm!r}: its record (format {FORMAT}) has data from a newer version of distjob"
+            f" ({error}). Upgrade this controller; until then it cannot begin or end jobs of"
+            " this VM"
         ) from error
     except (msgspec.DecodeError, ValueError, IndexError, RecursionError) as error:
-        # Of Python's own: bytes that are no UTF-8, an integer of too many digits, deep nesting.
+        # Python raises the last three for invalid UTF-8, a huge integer, a bad index or deep
+        # nesting.
         raise _broken(vm, str(error)) from error
-    if flaw := _flaw(record, committed):
-        raise _broken(vm, flaw)
+    if problem := _find_inconsistency(record, committed):
+        raise _broken(vm, problem)
     return record
 
 
@@ -127,8 +129,8 @@ def sessions_to_notify(vm: str, value: bytes | None) -> frozenset[str]:
     return unnotified(record, format1.strip_version_line(tail))
 
 
-def _flaw(record: JobRecord, version: int) -> str:
-    """What no sequence of rules could have made."""
+def _find_inconsistency(record: JobRecord, version: int) -> str:
+    """Describe a state that the rules cannot produce, or return "" if the record is valid."""
     if record.sync and record.sync.ticket.job in (None, Job.ASYNC):
         return "the sync slot holds no sync job"
     if record.agent and record.agent.ticket.agent is None:
@@ -138,33 +140,33 @@ def _flaw(record: JobRecord, version: int) -> str:
     ):
         return "the async slot holds no async job"
     if record.async_ and not _PLAIN.issuperset(record.async_.mask):
-        return "a mask lets in what is never masked in"
-    asked = (*(holder.ticket for _, holder in record.holders()), *record.queue)
-    if not all(_PLAIN.issuperset(ticket.mask) for ticket in asked if ticket.mask):
-        return "a ticket's mask lets in what is never masked in"
+        return "the async job's mask contains 'async' or 'async nested'"
+    tickets = (*(holder.ticket for _, holder in record.holders()), *record.queue)
+    if not all(_PLAIN.issuperset(ticket.mask) for ticket in tickets if ticket.mask):
+        return "a ticket's mask contains 'async' or 'async nested'"
     if any(not 0 <= holder.token <= version for _, holder in record.holders()):
         return "a token is larger than the record's version"
-    if len(record.queue) > LONGEST_LINE:
-        return f"more than {LONGEST_LINE} wait"
+    if len(record.queue) > MAX_QUEUE_LENGTH:
+        return f"the queue has more than {MAX_QUEUE_LENGTH} waiters"
     waiting = {ticket.id for ticket in record.queue}
     if len(waiting) < len(record.queue) or any(h.ticket.id in waiting for h in record.owners()):
-        return "a ticket stands in it twice"
+        return "a ticket occurs twice"
     return ""
 
 
-def _foreign(vm: str, head: bytes) -> RecordError:
-    """What does not begin as a record of this format."""
+def _unknown_format(vm: str, head: bytes) -> RecordError:
+    """Return the error for a value whose header is not that of a supported format."""
     number = head.removeprefix(_MAGIC)
     if not head.startswith(_MAGIC) or not number.isdigit():
         return _broken(vm, "it does not begin with 'distjob/'")
     return RecordError(
-        f"VM {vm!r}: its record has format {int(number[:9])}, this distjob reads format {FORMAT}:"
-        " run one version on all controllers"
+        f"VM {vm!r}: its record has format {int(number[:9])}, but this distjob reads formats up to"
+        f" {FORMAT}. Upgrade this controller"
     )
 
 
-def _broken(vm: str, why: str) -> RecordError:
+def _broken(vm: str, reason: str) -> RecordError:
     return RecordError(
-        f"VM {vm!r}: the store holds a broken record ({why}). Nothing is granted on it: find out"
-        " who else writes to this namespace; once the VM has no job under way, delete its record"
+        f"VM {vm!r}: the store holds a broken record ({reason}), so no job is granted. Check what"
+        " else writes to this namespace, and delete the record once no job of the VM is running"
     )

@@ -1,8 +1,7 @@
-"""Who waited and was taken out by force: what it is told, and how long that stands in the record.
+"""Eviction by an operator, and the notices that tell evicted waiters who removed them and why.
 
-It stands there until the client of that ticket has heard it and takes it out, or that client's
-session ends, like the ticket itself before. So it is never lost, and stays no longer than a waiter
-that has died would.
+A notice stays in the record until the waiter's client has read and removed it, or that client's
+session ends. It is therefore never lost, and stays no longer than a dead client's ticket would.
 """
 
 from __future__ import annotations
@@ -15,35 +14,37 @@ from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Eviction, Owner
 
 
-def expel(
+def evict_tickets(
     record: JobRecord, ticket_ids: Collection[str], by: Owner, reason: str, *, wall: float
 ) -> JobRecord:
-    """`JobRecord.remove`, and each that has waited will find by whom it was, and why."""
+    """Remove these tickets like `JobRecord.remove`, and leave a notice for each removed waiter."""
     new = record.remove(ticket_ids, wall=wall)
-    # Who is let in by this very commit has a token of 0, and knows nothing of it.
-    let_in = {holder.ticket.id: holder.ticket for _, holder in record.holders() if not holder.token}
-    if new is record or not (record.queue or let_in):
+    # A job that the pending commit grants has token 0. Its client still believes that it waits.
+    just_granted = {
+        holder.ticket.id: holder.ticket for _, holder in record.holders() if not holder.token
+    }
+    if new is record or not (record.queue or just_granted):
         return new
-    still = {ticket.id for ticket in new.queue}.union(h.ticket.id for _, h in new.holders())
-    gone = tuple(
+    remaining = {ticket.id for ticket in new.queue}.union(h.ticket.id for _, h in new.holders())
+    notices = tuple(
         Eviction(ticket.id, ticket.session, by, reason)
-        for ticket in (*let_in.values(), *record.queue)
-        if ticket.id not in still
+        for ticket in (*just_granted.values(), *record.queue)
+        if ticket.id not in remaining
     )
-    return msgspec.structs.replace(new, evicted=new.evicted + gone)
+    return msgspec.structs.replace(new, evicted=new.evicted + notices)
 
 
 def eviction_of(record: JobRecord, *ticket_ids: str) -> Eviction | None:
-    """What one who waited by one of these tickets is told; None: it was not evicted."""
-    for one in record.evicted:
-        if one.ticket in ticket_ids:
-            return one
+    """Return the eviction notice for one of these tickets, or None if there is none."""
+    for notice in record.evicted:
+        if notice.ticket in ticket_ids:
+            return notice
     return None
 
 
-def heard(record: JobRecord, ticket_id: str) -> JobRecord:
-    """Its client knows it now. The same record if nothing is told to this ticket."""
-    rest = tuple(one for one in record.evicted if one.ticket != ticket_id)
+def acknowledge_eviction(record: JobRecord, ticket_id: str) -> JobRecord:
+    """Remove the eviction notice for this ticket. Return ``record`` itself if there is none."""
+    rest = tuple(notice for notice in record.evicted if notice.ticket != ticket_id)
     if len(rest) == len(record.evicted):
         return record
     return msgspec.structs.replace(record, evicted=rest)

@@ -1,14 +1,15 @@
-"""What a grant made void, for the side of the resource: pure, and all of it in the record.
+"""Fences: the data with which a resource can reject jobs that have lost their lease.
 
-At the moment of a grant each slot is either somebody's, and whoever had it before has lost it; or
-it is nobody's, and all who ever had it have. So for each slot there is a *floor*, the smallest
-token that is not void: that of its owner, else that of the grant itself. A resource that has taken
-a change under this fence refuses every older holder that had lost its job by then, of whatever
-slot, and never one whose job goes on: an owner's calls beside its own step, a query that a mask
-lets in, a guest agent's job, or the two grants of one commit, whose tokens are equal.
+A fence has one number for each slot, the *floor*: the smallest token of that slot that was still
+valid at the time of the grant. For an occupied slot it is the holder's token. For a free slot, or
+an async job without an owner, it is the token of the grant itself, since all earlier holders of
+that slot have lost it.
 
-A fence that is made of a later record, in which the job is held still, is as true: what was freed
-since is void, and what was granted since is newer. An async job that was left is nobody's.
+A resource that has accepted a fence rejects every job, in any slot, that was lost before that
+grant. It never rejects a job that is still held: an async job during its own step, a query that a
+mask allows, an agent job, or two jobs with equal tokens from one commit.
+
+A fence is equally valid if it is computed from a later record in which the job is still held.
 """
 
 from __future__ import annotations
@@ -24,18 +25,25 @@ from distjob.rules.jobs import Slot
 from distjob.rules.record import JobRecord
 
 MAX_TOKEN = 2**63 - 1
-_WORD = re.compile(r"([a-z+]{1,20}):sync=(\d{1,19}),agent=(\d{1,19}),async=(\d{1,19})", re.ASCII)
+_FENCE_PATTERN = re.compile(
+    r"([a-z+]{1,20}):sync=(\d{1,19}),agent=(\d{1,19}),async=(\d{1,19})", re.ASCII
+)
 
 
 class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
-    """The floors that go with a grant, and the slots in which it was made.
+    """Proof of a grant, for a `distjob.fencing.Guard` to check before a resource is changed.
 
-    Made by distjob (``lease.fence``, ``DISTJOB_FENCE``); as a text it is one printable word, which
-    `parse` reads. Raises BadRequest for what no grant can have made.
+    ``sync``, ``agent`` and ``async_`` are the floors: for each slot, the smallest token that was
+    still
+    valid at the grant. Get a fence from ``lease.fence`` or ``DISTJOB_FENCE``. ``str(fence)`` is a
+    single printable word, which `parse` reads.
+
+    Raises:
+        BadRequest: The values cannot come from a grant.
     """
 
     own: tuple[Slot, ...]
-    """The slots that the job holds, in the order of `Slot`; its own token is the floor of each."""
+    """The slots that the job holds, in the order of `Slot`. Their floor is the job's own token."""
     sync: int
     agent: int
     async_: int
@@ -44,16 +52,18 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
         for token in (self.sync, self.agent, self.async_):
             _check_token(token)
         if len(self.own) == 1 and type(self.own[0]) is Slot:
-            return  # as nearly every job's
+            return  # the common case
         known = [slot for slot in Slot if any(slot is own for own in self.own)]
         if not self.own or list(self.own) != known:
-            raise BadRequest(f"a fence is of one Slot or more, in their order, not {self.own!r}")
+            raise BadRequest(
+                f"a fence needs one or more Slot members in their defined order, got {self.own!r}"
+            )
         if len({self.floors[slot] for slot in self.own}) > 1:
-            raise BadRequest(f"{self}: the slots of one job have one token")
+            raise BadRequest(f"invalid fence {self}: the slots of one job must have the same token")
 
     @property
     def floors(self) -> dict[Slot, int]:
-        """For each slot the smallest token that is not void."""
+        """The smallest valid token of each slot."""
         return {Slot.SYNC: self.sync, Slot.AGENT: self.agent, Slot.ASYNC: self.async_}
 
     @property
@@ -62,23 +72,37 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
         return self.floors[self.own[0]]
 
     def passed(self, marks: Mapping[Slot, int]) -> Slot | None:
-        """The slot in which a resource with these marks knows the job to be void; None: admit it.
+        """Check this fence against a resource's marks.
 
-        A mark is the highest floor that was admitted.
+        Args:
+            marks: For each slot, the highest floor that the resource has accepted.
+
+        Returns:
+            A slot of this job in which a newer token has been seen, or None if the fence is valid.
         """
         return next((slot for slot in self.own if self.floors[slot] < marks.get(slot, 0)), None)
 
     @classmethod
     def parse(cls, word: str) -> Fence:
-        """The fence whose text ``word`` is. Raises BadRequest, which says what it should be."""
-        found = _WORD.fullmatch(str(word))
-        names = found[1].split("+") if found else []
-        if not found or not {*names} <= {slot.value for slot in Slot}:
+        """Parse the result of ``str(fence)``.
+
+        Args:
+            word: A string such as ``sync:sync=12,agent=12,async=10``.
+
+        Returns:
+            The fence.
+
+        Raises:
+            BadRequest: ``word`` is not a valid fence.
+        """
+        match = _FENCE_PATTERN.fullmatch(str(word))
+        names = match[1].split("+") if match else []
+        if not match or not {*names} <= {slot.value for slot in Slot}:
             raise BadRequest(
-                f"{_shown(word)} is no fence: one looks like 'sync:sync=12,agent=12,async=10', and"
-                " is found in DISTJOB_FENCE under `distjob run`, or is the text of a lease's fence"
+                f"{_short_repr(word)} is not a fence; expected 'sync:sync=12,agent=12,async=10' or"
+                " similar. Use $DISTJOB_FENCE under `distjob run`, or str(lease.fence)"
             )
-        return cls(tuple(map(Slot, names)), *map(int, found.groups()[1:]))
+        return cls(tuple(map(Slot, names)), *map(int, match.groups()[1:]))
 
     def __str__(self) -> str:
         floors = ",".join(f"{slot.value}={floor}" for slot, floor in self.floors.items())
@@ -86,32 +110,33 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
 
 
 def fence_of(record: JobRecord, ticket_id: str) -> Fence:
-    """What the grant to this ticket, which must hold a job in ``record``, has made void."""
+    """Return the fence of this ticket, which must hold a job in ``record``."""
     own = {slot: holder.token for slot, holder in record.holders() if holder.ticket.id == ticket_id}
     token, *_ = own.values()
-    sync, agent, long = record.sync, record.agent, record.async_
+    sync, agent, async_job = record.sync, record.agent, record.async_
     return Fence(
-        _shared(*own),
+        _interned(*own),
         sync.token if sync else token,
         agent.token if agent else token,
-        long.token if long and not long.owner_gone else token,
+        async_job.token if async_job and not async_job.owner_gone else token,
     )
 
 
 @cache
-def _shared(*slots: Slot) -> tuple[Slot, ...]:
-    """One tuple for all jobs of these slots: a client may hold a hundred thousand."""
+def _interned(*slots: Slot) -> tuple[Slot, ...]:
+    """Return one cached tuple per combination of slots: a client may hold 100,000 leases."""
     return slots
 
 
 def _check_token(token: object) -> None:
     if type(token) is not int or not 1 <= token <= MAX_TOKEN:
         shown = type(token).__name__
-        if type(token) is int:  # one of thousands of digits can't even be printed
-            shown = str(token) if token.bit_length() <= 80 else f"one of {token.bit_length()} bits"
-        raise BadRequest(f"a token is an int from 1 to 2**63-1, not {shown}")
+        if type(token) is int:  # str() refuses an int with thousands of digits
+            bits = token.bit_length()
+            shown = str(token) if bits <= 80 else f"an int of {bits} bits"
+        raise BadRequest(f"a token must be an int from 1 to 2**63-1, got {shown}")
 
 
-def _shown(word: object) -> str:
+def _short_repr(word: object) -> str:
     text = repr(word)
     return text if len(text) <= 80 else f"{text[:80]}..."

@@ -1,4 +1,4 @@
-"""The types of jobs, with libvirt's names, and which sync jobs an async job lets in.
+"""The job types, under libvirt's names, and the masks that allow sync jobs during an async job.
 
 Source: libvirt ``src/conf/virdomainjob.h`` (virDomainJob, virDomainAgentJob, virDomainAsyncJob)
 and ``VIR_JOB_DEFAULT_MASK``.
@@ -12,7 +12,7 @@ from typing import Literal, TypeAlias
 
 
 class Slot(StrEnum):
-    """A VM has three slots, each holding one job at a time."""
+    """One of the three slots of a VM. Each slot holds one job at a time."""
 
     SYNC = "sync"
     AGENT = "agent"
@@ -20,7 +20,10 @@ class Slot(StrEnum):
 
 
 class Job(StrEnum):
-    """Sync jobs. The client makes the last two itself, in begin_async() and nested()."""
+    """The types of sync jobs.
+
+    ``ASYNC`` and ``ASYNC_NESTED`` are used internally, by ``begin_async()`` and ``nested()``.
+    """
 
     QUERY = "query"
     DESTROY = "destroy"
@@ -34,14 +37,17 @@ class Job(StrEnum):
 
 
 class AgentJob(StrEnum):
-    """Jobs of the guest agent."""
+    """The types of guest agent jobs."""
 
     QUERY = "query"
     MODIFY = "modify"
 
 
 class AsyncJob(StrEnum):
-    """Long jobs, made of nested steps. All but the last are libvirt's."""
+    """The types of async jobs: long operations that work in nested steps.
+
+    All except ``MAINTENANCE`` are libvirt's.
+    """
 
     MIGRATION_OUT = "migration out"
     MIGRATION_IN = "migration in"
@@ -51,16 +57,16 @@ class AsyncJob(StrEnum):
     START = "start"
     BACKUP = "backup"
     MAINTENANCE = "maintenance"
-    """A person's: jobs are kept off the VM until somebody discards it (``distjob hold``)."""
+    """A manual hold (``distjob hold``), which blocks other jobs until it is discarded."""
 
 
 class OnOwnerLoss(StrEnum):
-    """What becomes of an async job whose owner's session ends."""
+    """What happens to an async job when its owner's session ends."""
 
     RELEASE = "release"
-    """It ends, as every other job does."""
+    """The job ends, like any other job."""
     ORPHAN = "orphan"
-    """It stays, mask in force, until it is adopted or discarded."""
+    """The job stays, with its mask in force, until it is adopted or discarded."""
 
 
 JobLike: TypeAlias = (
@@ -68,7 +74,7 @@ JobLike: TypeAlias = (
     | Literal["query", "destroy", "suspend", "modify", "abort"]
     | Literal["migration operation", "modify migration safe"]
 )
-"""What names a sync job that can be asked for: a `Job`, or its text. What follows, likewise."""
+"""A sync job that a caller may request, as a `Job` or as its string value."""
 AgentJobLike: TypeAlias = AgentJob | Literal["query", "modify"]
 AsyncJobLike: TypeAlias = (
     AsyncJob
@@ -76,7 +82,7 @@ AsyncJobLike: TypeAlias = (
     | Literal["maintenance"]
 )
 AnyJobLike: TypeAlias = JobLike | AgentJob | AsyncJobLike | tuple[JobLike, AgentJobLike]
-"""A job of any kind; of the texts, those that two kinds have in common are sync jobs'."""
+"""A job of any kind. The strings "query" and "modify" mean sync jobs, not agent jobs."""
 OnOwnerLossLike: TypeAlias = OnOwnerLoss | Literal["release", "orphan"]
 
 Mask = tuple[Job, ...]
@@ -87,11 +93,12 @@ DEFAULT_MASK: Mask = (Job.QUERY, Job.DESTROY, Job.ABORT)
 
 
 def mask_of(jobs: Iterable[Job]) -> Mask:
-    """The mask that lets in ``jobs``; `Job.DESTROY` is always in it, the request-only types never.
+    """Return the mask that allows ``jobs`` and, always, `Job.DESTROY`.
 
-    Raises ValueError for `Job.ASYNC` and `Job.ASYNC_NESTED`.
+    Raises:
+        ValueError: ``jobs`` contains `Job.ASYNC` or `Job.ASYNC_NESTED`.
     """
     wanted = {Job(job) for job in jobs} | {Job.DESTROY}
     if not wanted.issubset(PLAIN_JOBS):
-        raise ValueError("a mask can't hold 'async' or 'async nested': they are never masked in")
+        raise ValueError("a mask cannot contain 'async' or 'async nested'; list only sync jobs")
     return tuple(job for job in PLAIN_JOBS if job in wanted)

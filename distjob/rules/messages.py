@@ -1,20 +1,23 @@
-"""What a caller is told about who is in the way: libvirt's sentence, then distjob's facts.
+"""The error messages that describe the jobs of a VM.
 
-The sentence is libvirt's own, so that an operator recognises it; everything else follows on the
-same line. Pure: facts come from the record, times from the caller.
+A timeout starts with libvirt's own sentence, so that operators recognize it. The details follow on
+the same line. These functions are pure: the caller passes the wall-clock time as ``wall``.
 """
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Protocol, TypeGuard
 
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Slot
-from distjob.rules.record import LONGEST_LINE, JobRecord
+from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
 from distjob.rules.ticket import AsyncHolder, Eviction, Holder, Left, Owner, Ticket
 
+HOLD_API_PREFIX = "held by "
+"""The ``api`` of a manual hold is this prefix followed by the user's name."""
 
-class Asked(Protocol):
-    """What names a job: a ticket, or what is wished for before there is one."""
+
+class NamesJob(Protocol):
+    """The fields that name a job, which a ticket and the arguments of a begin both have."""
 
     @property
     def job(self) -> Job | None: ...
@@ -26,8 +29,8 @@ class Asked(Protocol):
     def kind(self) -> AsyncJob | None: ...
 
 
-def job_name(ticket: Asked) -> str:
-    """``modify``, ``agent query``, ``async migration out``, ``nested step of backup``, ..."""
+def job_name(ticket: NamesJob) -> str:
+    """Return a name such as ``modify``, ``agent query`` or ``nested step of backup``."""
     if ticket.job is Job.ASYNC:
         names = [f"async {ticket.kind}"]
     elif ticket.job is Job.ASYNC_NESTED:
@@ -40,9 +43,10 @@ def job_name(ticket: Asked) -> str:
 
 
 def libvirt_text(record: JobRecord, ticket: Ticket, *, full: bool = False) -> str:
-    """libvirt's sentence (``virDomainObjBeginJobInternal``, label ``error``)."""
+    """Return libvirt's own sentence (``virDomainObjBeginJobInternal``, label ``error``)."""
     held = [
-        f"{'agent' if slot is Slot.AGENT else 'monitor'}={shown(holder.ticket.api)}"
+        f"{'agent' if slot is Slot.AGENT else 'monitor'}="
+        + ("manual hold" if _is_manual_hold(holder) else shown(holder.ticket.api))
         for slot, holder in record.blockers(ticket)
     ]
     text = "cannot acquire state change lock"
@@ -51,139 +55,150 @@ def libvirt_text(record: JobRecord, ticket: Ticket, *, full: bool = False) -> st
     return text + (" due to max_queued limit" if full else "")
 
 
-def holder_facts(slot: Slot, holder: Holder, wall: float) -> str:
-    """One who is in the way: ``modify of ctl-a (host1, pid 7), held 3.1 s, token 17``."""
+def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
+    """Describe a held job: ``sync job 'modify', held for 3.1 s by ctl-a (host1, pid 7), ...``."""
     ticket = holder.ticket
     seconds = max(0.0, wall - holder.since)
-    facts = (
-        f"the {slot} slot holds {job_name(ticket)} of {owner_name(ticket.owner)}, api"
-        f" {shown(ticket.api)}, held {seconds:.1f} s, token {holder.token}"
+    if _is_manual_hold(holder):
+        user = shown(ticket.api.removeprefix(HOLD_API_PREFIX))
+        reason = f': "{shown(holder.phase)}"' if holder.phase else ""
+        return f"a manual hold by {user}{reason}. Release it with 'distjob discard'"
+    job = {Slot.SYNC: ticket.job, Slot.AGENT: ticket.agent, Slot.ASYNC: ticket.kind}[slot]
+    name = job_name(ticket) if slot is Slot.SYNC and ticket.nested else job
+    text = (
+        f"{slot} job '{name}', held for {seconds:.1f} s by {owner_name(ticket.owner)},"
+        f" api {shown(ticket.api)}, token {holder.token}"
     )
     if isinstance(holder, AsyncHolder):
         if holder.phase:
-            facts += f", phase {shown(holder.phase)}"
+            text += f", phase {shown(holder.phase)}"
         if holder.abort:
-            facts += f", asked to abort by {owner_name(holder.abort.by)}"
-        if _by_a_person(holder):
-            facts += ", by a person: it ends by 'distjob discard'"
-        elif holder.owner_gone:
-            facts += f", {holder.owner_gone}: nobody owns it until it is adopted or discarded"
-    return facts
+            text += f", asked to abort by {owner_name(holder.abort.by)}"
+        if holder.owner_gone:
+            text += f", {holder.owner_gone}: adopt or discard it"
+    return text
 
 
-def _by_a_person(holder: AsyncHolder) -> bool:
-    """Whether ``holder`` is a job that `distjob hold` has left."""
-    return holder.ticket.kind is AsyncJob.MAINTENANCE and holder.owner_gone is Left.DETACHED
+def _is_manual_hold(holder: Holder) -> TypeGuard[AsyncHolder]:
+    """Return whether ``holder`` was created by `distjob hold`."""
+    return (
+        isinstance(holder, AsyncHolder)
+        and holder.ticket.kind is AsyncJob.MAINTENANCE
+        and holder.owner_gone is Left.DETACHED
+    )
 
 
 def owner_name(owner: Owner) -> str:
-    """``ctl-a (host1, pid 7)``."""
+    """Format an owner as ``ctl-a (host1, pid 7)``."""
     return f"{shown(owner.controller)} ({shown(owner.host)}, pid {owner.pid})"
 
 
-def evicted_text(vm: str, ticket: Ticket, told: Eviction, wall: float) -> str:
-    """The message of `JobEvicted`."""
+def evicted_text(vm: str, ticket: Ticket, notice: Eviction, wall: float) -> str:
+    """Return the message of `JobEvicted`."""
     waited = max(0.0, wall - ticket.asked)
-    why = f": {shown(told.reason)}" if told.reason else ", who gave no reason"
+    reason = f": {shown(notice.reason)}" if notice.reason else ", who gave no reason"
     return (
-        f"VM {vm!r}: {job_name(ticket)} has waited for {waited:.1f} s and was evicted by"
-        f" {owner_name(told.by)}{why}. It does not wait any more"
+        f"VM {vm!r}: the request for {job_name(ticket)} waited {waited:.1f} s and was evicted by"
+        f" {owner_name(notice.by)}{reason}. It is no longer queued"
     )
 
 
-def taken_text(vm: str, job: str, token: int) -> str:
-    """Why a lease is lost whose session lives."""
+def job_removed_text(vm: str, job: str, token: int) -> str:
+    """Return the message of `LeaseLost` for a job that vanished while its session is alive."""
     return (
-        f"VM {vm!r}: the lease of {job} (token {token}) is lost: the job was taken away by force"
-        " (evicted by an operator, or discarded with its async job), or the store has lost it."
-        " Another may hold it by now"
+        f"VM {vm!r}: the lease of {job} (token {token}) is lost: the job was removed by force"
+        " (evicted by an operator, or discarded with its async job), or the store lost it."
+        " Another client may hold it now"
     )
 
 
-def held_out_text(vm: str, ticket: Asked, token: int, seconds: float) -> str:
-    """Why a lease is lost that was to be held for so long only."""
-    whose = (
-        "its begin, or that of its async job," if ticket.job is Job.ASYNC_NESTED else "its begin"
-    )
+def hold_expired_text(vm: str, ticket: NamesJob, token: int, seconds: float) -> str:
+    """Return the message of `LeaseLost` for a job that reached its ``hold`` time limit."""
+    limit = "its own or its async job's" if ticket.job is Job.ASYNC_NESTED else "its"
     return (
-        f"VM {vm!r}: the lease of {job_name(ticket)} (token {token}) is lost: it was held for the"
-        f" {seconds:g} s that {whose} allowed (hold). This client ends the job: another may hold it"
-        " by now"
+        f"VM {vm!r}: the lease of {job_name(ticket)} (token {token}) is lost: it reached {limit}"
+        f" time limit (hold={seconds:g}). The job is being ended; another client may hold it now"
     )
 
 
 def timeout_text(
     vm: str, record: JobRecord, ticket: Ticket, waited: float, wall: float, *, pause: str = ""
 ) -> str:
-    """The message of `JobTimeout`; ``pause`` describes a pause of grants during the wait."""
-    facts = [
-        holder_facts(slot, holder, wall) + _if_own(slot, holder, ticket)
+    """Return the message of `JobTimeout`. ``pause`` describes a pause of grants during the wait."""
+    details = [
+        f"blocked by {describe_holder(slot, holder, wall)}{_own_job_advice(slot, holder, ticket)}"
         for slot, holder in record.blockers(ticket)
     ]
     if pause:
-        facts.append(pause)
+        details.append(pause)
     return (
         f"{libvirt_text(record, ticket)}: VM {vm!r}: {job_name(ticket)} waited {waited:.1f} s; "
-        + ("; ".join(facts) or "others came first")
+        + ("; ".join(details) or "older requests were granted first")
     )
 
 
-def _if_own(slot: Slot, holder: Holder, ticket: Ticket) -> str:
-    """What to do if it is the asker itself that is in its way."""
+def _own_job_advice(slot: Slot, holder: Holder, ticket: Ticket) -> str:
+    """Return advice if the blocking job belongs to the requester's own session, else ""."""
     if holder.ticket.session != ticket.session:
         return ""
     if slot is Slot.ASYNC:
-        advice = "begin its steps by nested(), or let other jobs in by allow()"
+        advice = "use nested() for its steps, or allow() to permit other jobs"
     else:
-        advice = "another thread or task of it works on the VM, or has not ended its lease"
-    return f" (this same client's: {advice})"
+        advice = "another thread or task is using the VM, or a lease was not ended"
+    return f" (held by this same client: {advice})"
 
 
 def full_text(vm: str, record: JobRecord, ticket: Ticket, limit: int, wall: float) -> str:
-    """The message of `QueueFull`."""
-    facts = [holder_facts(slot, holder, wall) for slot, holder in record.blockers(ticket)]
+    """Return the message of `QueueFull`."""
+    details = [
+        f"blocked by {describe_holder(slot, holder, wall)}"
+        for slot, holder in record.blockers(ticket)
+    ]
     if 0 < limit <= record.count() and not ticket.exempt:
-        bound = f"max_queued is {limit}"
-    elif len(record.queue) >= LONGEST_LINE:
-        bound = f"more than {LONGEST_LINE} can't wait for a VM"
+        cause = f"max_queued is {limit}"
+    elif len(record.queue) >= MAX_QUEUE_LENGTH:
+        cause = f"the limit is {MAX_QUEUE_LENGTH} waiters per VM"
     else:
-        bound = "the store accepts no larger record"
-    count = f"{record.count()} jobs are held or waited for, {bound}"
+        cause = "the store accepts no larger record"
+    count = f"{record.count()} jobs are held or queued, {cause}"
     return (
         f"{libvirt_text(record, ticket, full=True)}: VM {vm!r}: {job_name(ticket)} refused:"
-        f" {'; '.join([count, *facts])}"
+        f" {'; '.join([count, *details])}"
     )
 
 
-def absent_text(vm: str, running: AsyncHolder | None, ticket: str, what: str, wall: float) -> str:
-    """Why there is nothing to adopt, discard or abort: none runs, or not that of ``ticket``."""
-    named = f": that with the ticket {shown(ticket)} has ended, or was passed on" if ticket else ""
+def absent_text(vm: str, running: AsyncHolder | None, ticket: str, action: str, wall: float) -> str:
+    """Explain that the async job to ``action`` (adopt, discard or abort) does not exist.
+
+    ``ticket`` is the ticket id by which the caller named the job, or "".
+    """
+    detail = f" with ticket {shown(ticket)} (it has ended or has a new owner)" if ticket else ""
+    text = f"VM {vm!r}: there is no async job to {action}{detail}"
     if running is None:
-        return f"VM {vm!r}: no async job runs: there is nothing to {what}{named}"
-    facts = f"{holder_facts(Slot.ASYNC, running, wall)}, ticket {running.ticket.id}"
-    return f"VM {vm!r}: there is nothing to {what}{named}; {facts}"
+        return text
+    return f"{text}; found ticket {running.ticket.id}: {describe_holder(Slot.ASYNC, running, wall)}"
 
 
 def masked_text(vm: str, running: AsyncHolder, wall: float) -> str:
-    """Why an async job can't be asked to abort now; libvirt's sentence stands before it."""
-    later = "" if _by_a_person(running) else ". Who begins a job of type abort waits until it does"
+    """Explain that the mask forbids an abort request. The caller prepends libvirt's sentence."""
+    advice = "" if _is_manual_hold(running) else ". To wait until it does, begin an abort job"
     return (
-        f"VM {vm!r}: the async job lets no abort in now, but {', '.join(running.mask)}:"
-        f" {holder_facts(Slot.ASYNC, running, wall)}{later}"
+        f"VM {vm!r}: the async job's mask ({', '.join(running.mask)}) does not allow an abort:"
+        f" {describe_holder(Slot.ASYNC, running, wall)}{advice}"
     )
 
 
 def unadoptable_text(vm: str, record: JobRecord, ticket: Ticket, last: str, wall: float) -> str:
-    """Why there is nothing to adopt; ``last``: the ticket by which the job was meant."""
+    """Explain why ``ticket`` cannot adopt the job whose last owner had the ticket id ``last``."""
     running = record.async_
     if running is None or last not in ("", running.ticket.id):
         return absent_text(vm, running, last, "adopt", wall)
-    facts = holder_facts(Slot.ASYNC, running, wall)
+    details = describe_holder(Slot.ASYNC, running, wall)
     if running.ticket.kind is not ticket.kind:
-        return f"VM {vm!r}: there is no {job_name(ticket)} to adopt: {facts}"
-    return f"VM {vm!r}: {job_name(ticket)} can't be adopted, its owner lives: {facts}"
+        return f"VM {vm!r}: there is no {job_name(ticket)} to adopt; found {details}"
+    return f"VM {vm!r}: cannot adopt {job_name(ticket)}, because its owner is alive: {details}"
 
 
 def shown(text: str) -> str:
-    """As it is, if it can't move a terminal's cursor: others may have written it."""
+    """Escape control characters in text from another client, so that it is safe to print."""
     return text if text.isprintable() else ascii(text)[1:-1]

@@ -1,7 +1,8 @@
-"""The line as it is written: what several tickets have in common stands once.
+"""The compact stored form of the queue.
 
-Thousands may be in it, of a few hosts, who ask for nearly the same. So a ticket is a row that says
-in which rows of the other tables the rest of it stands.
+A queue may have thousands of tickets that come from a few hosts and request nearly the same job.
+Controllers, sessions and requests are therefore stored once, in tables, and each ticket refers to
+them by index.
 """
 
 from __future__ import annotations
@@ -13,68 +14,85 @@ from msgspec.structs import astuple, replace
 
 from distjob.rules.ticket import Owner, Request, Ticket
 
-_Row: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
-"""The number of a row in another table; the first is 0."""
-_ASKED = len(Request.__struct_fields__)
-"""So many fields of a ticket, the first ones, are its request's."""
-_NOBODY = Owner("", "", 0)
+_Index: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
+"""The index of a row in another table."""
+_REQUEST_FIELDS = len(Request.__struct_fields__)
+"""The number of leading fields that `Ticket` inherits from `Request`."""
+_PLACEHOLDER_OWNER = Owner("", "", 0)
 
 
-class PackedLine(msgspec.Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The tables."""
+class PackedQueue(msgspec.Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """A queue as four tables."""
 
     controllers: tuple[tuple[str, str], ...]
-    """Name, host."""
-    sessions: tuple[tuple[str, _Row, int], ...]
-    """Id, controller, process id."""
+    """Rows of (name, host)."""
+    sessions: tuple[tuple[str, _Index, int], ...]
+    """Rows of (session id, controller index, process id)."""
     requests: tuple[Request, ...]
-    tickets: tuple[tuple[_Row, str, _Row, float], ...]
-    """Session, id, request, when it was asked; oldest first. An id that begins with a dot follows
-    upon its session's.
+    tickets: tuple[tuple[_Index, str, _Index, float], ...]
+    """Rows of (session index, ticket id, request index, time of the request), oldest first.
+
+    A ticket id that starts with a dot is stored without its prefix, the session id.
     """
 
 
-def pack(line: tuple[Ticket, ...]) -> PackedLine:
-    """A session has one owner."""
+def pack(queue: tuple[Ticket, ...]) -> PackedQueue:
+    """Convert a queue to tables. All tickets of one session must have the same owner."""
     controllers: dict[tuple[str, str], int] = {}
-    places: dict[str, int] = {}
+    session_indexes: dict[str, int] = {}
     sessions: list[tuple[str, int, int]] = []
     requests: list[Request] = []
     tickets = []
-    kinds: dict[tuple[object, ...], int] = {}
-    for ticket in line:
+    by_request: dict[tuple[object, ...], int] = {}
+    for ticket in queue:
         session = ticket.session
-        if (place := places.get(session)) is None:
-            place = places[session] = len(sessions)
+        if (session_index := session_indexes.get(session)) is None:
+            session_index = session_indexes[session] = len(sessions)
             owner = ticket.owner
             row = controllers.setdefault((owner.controller, owner.host), len(controllers))
             sessions.append((session, row, owner.pid))
-        alike: tuple[object, ...] = (
-            ticket.api, ticket.job, ticket.agent, ticket.kind, ticket.parent, ticket.mask,
+        request_key: tuple[object, ...] = (
+            ticket.api,
+            ticket.job,
+            ticket.agent,
+            ticket.kind,
+            ticket.parent,
+            ticket.mask,
             ticket.on_owner_loss,
-        )  # fmt: skip
+        )
         if ticket.more:
-            alike += (bytes(ticket.more),)  # Raw can't be hashed
-        if (kind := kinds.get(alike)) is None:
-            kind = kinds[alike] = len(requests)
-            requests.append(Request(*astuple(ticket)[:_ASKED]))
-        own = ticket.id.removeprefix(session)
-        tickets.append((place, own if own[:1] == "." else ticket.id, kind, ticket.asked))
-    return PackedLine(tuple(controllers), tuple(sessions), tuple(requests), tuple(tickets))
+            request_key += (bytes(ticket.more),)  # msgspec.Raw is not hashable
+        if (request_index := by_request.get(request_key)) is None:
+            request_index = by_request[request_key] = len(requests)
+            requests.append(Request(*astuple(ticket)[:_REQUEST_FIELDS]))
+        short_id = ticket.id.removeprefix(session)
+        tickets.append(
+            (
+                session_index,
+                short_id if short_id[:1] == "." else ticket.id,
+                request_index,
+                ticket.asked,
+            )
+        )
+    return PackedQueue(tuple(controllers), tuple(sessions), tuple(requests), tuple(tickets))
 
 
-def unpack(packed: PackedLine) -> tuple[Ticket, ...]:
-    """The line. Raises `IndexError` for the number of a row that is not there."""
+def unpack(packed: PackedQueue) -> tuple[Ticket, ...]:
+    """Convert tables back to a queue. Raise `IndexError` if a row index is out of range."""
     sessions = [
         (session, Owner(*packed.controllers[row], pid)) for session, row, pid in packed.sessions
     ]
-    kinds = [
-        Ticket(*astuple(request), id="", session="", owner=_NOBODY, asked=0.0)
+    by_request = [
+        Ticket(*astuple(request), id="", session="", owner=_PLACEHOLDER_OWNER, asked=0.0)
         for request in packed.requests
     ]
-    line = []
-    for place, own, kind, asked in packed.tickets:
-        session, owner = sessions[place]
-        name = session + own if own[:1] == "." else own
-        line.append(replace(kinds[kind], id=name, session=session, owner=owner, asked=asked))
-    return tuple(line)
+    queue = []
+    for session_index, short_id, request_index, asked in packed.tickets:
+        session, owner = sessions[session_index]
+        ticket_id = session + short_id if short_id[:1] == "." else short_id
+        queue.append(
+            replace(
+                by_request[request_index], id=ticket_id, session=session, owner=owner, asked=asked
+            )
+        )
+    return tuple(queue)

@@ -1,13 +1,13 @@
-"""The rules: a VM's jobs as one immutable record, every change a pure function on it.
+"""The state of one VM as an immutable record, and the pure functions that change it.
 
-A VM has three slots (sync, agent, async), each empty or holding one job, and a queue of the tickets
-that wait, oldest first. Every function here takes a record and returns the next one; none knows
-of stores, time, threads or other VMs. Whatever frees something also lets in, in the same step,
-the oldest tickets that may start: a record that is at rest has no waiter that could.
+A VM has three slots (sync, agent, async), each empty or holding one job, and a queue of waiting
+tickets, oldest first. Each function takes a record and returns the next one. A function that frees
+a slot also grants the oldest waiters that can then start. A stored record therefore has no waiter
+that could run, except during a pause (pause.py) or before its log entries are committed (tail.py).
 
-An async job has an owner, or was left by it: detached, or orphaned by the end of its owner's
-session. A job that was left is nobody's: it keeps the slot and its mask until somebody adopts or
-discards it. What only its owner may change is in async_job.py.
+An async job can lose its owner: it is detached, or orphaned when the owner's session ends. It then
+keeps its slot and its mask until it is adopted or discarded. The changes that only an owner may
+make are in async_job.py.
 
 Source: libvirt 9.0.0 ``virDomainObjBeginJobInternal``, ``virDomainNestedJobAllowed``,
 ``virDomainObjCanSetJob``, ``virDomainObjEndJob``; differences are in docs/reference/semantics.md.
@@ -21,12 +21,12 @@ from itertools import filterfalse
 import msgspec
 
 from distjob.rules.jobs import Job, Slot
-from distjob.rules.ticket import UNSAID, AsyncHolder, Eviction, Holder, Left, Ticket, Verdict
+from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Eviction, Holder, Left, Ticket, Verdict
 
-LONGEST_LINE = 10_000
-"""So many wait for a VM at most, exempt or not: each begin and end reads the whole record."""
+MAX_QUEUE_LENGTH = 10_000
+"""The hard limit of waiters per VM, because each begin and end reads the whole record."""
 
-_Test = Callable[[Ticket], bool]
+_TicketFilter = Callable[[Ticket], bool]
 
 
 class JobRecord(
@@ -37,18 +37,21 @@ class JobRecord(
     rename={"async_": "async"},
     forbid_unknown_fields=True,
 ):
-    """All of one VM's jobs. The empty record is an idle VM, and is not kept in the store."""
+    """The holders and waiters of one VM. An idle VM has an empty record, which is not stored.
+
+    The methods that take ``wall`` (the wall-clock time) use it as ``since`` of the jobs they grant.
+    """
 
     sync: Holder | None = None
     agent: Holder | None = None
     async_: AsyncHolder | None = None
     queue: tuple[Ticket, ...] = ()
     evicted: tuple[Eviction, ...] = ()
-    """What some who waited are to be told: see eviction.py."""
-    more: msgspec.Raw = UNSAID
-    """As `Request.more`, of the VM, while it has a record."""
+    """Notices for evicted waiters; see eviction.py."""
+    more: msgspec.Raw = NO_EXTENSION
+    """Extension data of newer versions, as JSON. It is preserved while the VM has a record."""
 
-    # -- looking -------------------------------------------------------------------------------
+    # -- queries -------------------------------------------------------------------------------
 
     @property
     def idle(self) -> bool:
@@ -60,7 +63,7 @@ class JobRecord(
         return False
 
     def holders(self) -> Iterator[tuple[Slot, Holder]]:
-        """The slots that are taken. A request for a sync and an agent job holds two."""
+        """Yield each occupied slot with its holder. A sync job with an agent job occupies two."""
         if self.sync:
             yield Slot.SYNC, self.sync
         if self.agent:
@@ -69,7 +72,7 @@ class JobRecord(
             yield Slot.ASYNC, self.async_
 
     def owners(self) -> Iterator[Holder]:
-        """The slots that somebody holds: all that are taken, but for an async job that was left."""
+        """Yield the holder of each occupied slot, except for an async job without an owner."""
         if self.sync:
             yield self.sync
         if self.agent:
@@ -78,93 +81,96 @@ class JobRecord(
             yield self.async_
 
     def holder_of(self, ticket_id: str) -> Holder | None:
-        """The slot that this ticket holds (the sync one, if it holds two)."""
+        """Return the holder with this ticket (of the sync slot, if it holds two), or None."""
         for holder in (self.sync, self.agent):
             if holder is not None and holder.ticket.id == ticket_id:
                 return holder
         return self.owned(ticket_id)
 
     def owned(self, ticket_id: str) -> AsyncHolder | None:
-        """The async job, if this ticket owns it."""
+        """Return the async job if this ticket owns it, else None."""
         running = self.async_
         if running is None or running.owner_gone or running.ticket.id != ticket_id:
             return None
         return running
 
     def waits(self, ticket_id: str) -> bool:
+        """Return whether this ticket is in the queue."""
         return bool(self.queue) and ticket_id in [ticket.id for ticket in self.queue]
 
     def sessions(self) -> frozenset[str]:
-        """All sessions that hold or wait, or are to be told something."""
+        """Return the sessions that hold a job, wait, or have an eviction notice."""
         held = {holder.ticket.session for holder in self.owners()}
-        told = (one.session for one in self.evicted)
-        return frozenset(held.union(told, (ticket.session for ticket in self.queue)))
+        notices = (notice.session for notice in self.evicted)
+        return frozenset(held.union(notices, (ticket.session for ticket in self.queue)))
 
-    def names(self, session: str) -> bool:
-        """Whether this session holds or waits, or is to be told something."""
+    def has_session(self, session: str) -> bool:
+        """Return whether this session holds a job, waits, or has an eviction notice."""
         for holder in self.owners():
             if holder.ticket.session == session:
                 return True
         if self.queue and session in [ticket.session for ticket in self.queue]:
             return True
-        return bool(self.evicted) and any(one.session == session for one in self.evicted)
+        return bool(self.evicted) and any(notice.session == session for notice in self.evicted)
 
-    def of(self, session: str) -> list[Ticket]:
-        """The tickets by which this session holds or waits; one that holds two slots is one."""
+    def tickets_of(self, session: str) -> list[Ticket]:
+        """Return the tickets with which this session holds or waits, each once."""
         held = {h.ticket.id: h.ticket for h in self.owners() if h.ticket.session == session}
         return [*held.values(), *[ticket for ticket in self.queue if ticket.session == session]]
 
-    def just_let_in(self, ticket: Ticket, parent: str) -> bool:
-        """Whether it is a step of that async job which has its slot by the commit being made."""
+    def is_newly_granted_step(self, ticket: Ticket, parent: str) -> bool:
+        """Return whether ``ticket`` is a step of ``parent`` that the pending commit grants."""
         if ticket.parent != parent or self.sync is None:
             return False
         return self.sync.ticket is ticket and not self.sync.token
 
     def masked(self, ticket: Ticket) -> bool:
-        """Rule 2: an async job runs and keeps this one out."""
+        """Return whether the mask of the running async job blocks this ticket."""
         if self.async_ is None or ticket.job is None or ticket.nested:
             return False
         return ticket.job not in self.async_.mask
 
     def admits(self, ticket: Ticket) -> bool:
-        """Rules 2 and 3: may it start now? The async slot needs the sync slot free, too."""
+        """Return whether this ticket can start now. An async job also needs a free sync slot."""
         if ticket.job is not None and (self.sync is not None or self.masked(ticket)):
             return False
         return ticket.agent is None or self.agent is None
 
     def blockers(self, ticket: Ticket) -> tuple[tuple[Slot, Holder], ...]:
-        """Who is named as being in its way: for the monitor at most one, and for the agent.
+        """Return the holders to report as blocking this ticket: at most two.
 
-        The async job if its mask is what blocks, else the sync job (libvirt: ``blocker``).
+        The first is the async job if its mask blocks the ticket, else the sync job (libvirt:
+        ``blocker``). The second is the agent job.
         """
-        found: list[tuple[Slot, Holder]] = []
+        blockers: list[tuple[Slot, Holder]] = []
         if ticket.job is not None:
             if self.async_ is not None and self.masked(ticket):
-                found.append((Slot.ASYNC, self.async_))
+                blockers.append((Slot.ASYNC, self.async_))
             elif self.sync is not None:
-                found.append((Slot.SYNC, self.sync))
+                blockers.append((Slot.SYNC, self.sync))
         if ticket.agent is not None and self.agent is not None:
-            found.append((Slot.AGENT, self.agent))
-        return tuple(found)
+            blockers.append((Slot.AGENT, self.agent))
+        return tuple(blockers)
 
     def count(self) -> int:
-        """Holders and waiters; a ticket in two slots counts once."""
+        """Return the number of holders and waiters. A ticket that holds two slots counts once."""
         return len({holder.ticket.id for _, holder in self.holders()}) + len(self.queue)
 
-    # -- changing ------------------------------------------------------------------------------
+    # -- changes -------------------------------------------------------------------------------
 
     def request(
         self, ticket: Ticket, *, wall: float, max_queued: int = 0, wait: bool = True
     ) -> tuple[Verdict, JobRecord]:
-        """Rules 1 to 5. A refusal returns this same record; so does a ticket that is known already.
+        """Grant, queue or refuse a request, and return the verdict with the new record.
 
-        ``wall`` is the wall clock, for people.
+        The record is unchanged after a refusal, and if it already contains the ticket. A
+        ``max_queued`` of 0 means no limit.
         """
         if self.holder_of(ticket.id):
             return Verdict.GRANTED, self
         if self.waits(ticket.id):
             return Verdict.WAITING, self
-        if ticket.nested and (refusal := self._refuses_step(ticket)):
+        if ticket.nested and (refusal := self._check_step(ticket)):
             return refusal, self
         if 0 < max_queued <= self.count() and not ticket.exempt:
             return Verdict.FULL, self
@@ -172,12 +178,12 @@ class JobRecord(
             return Verdict.GRANTED, self._grant(ticket, wall)
         if not wait:
             return Verdict.BUSY, self
-        if len(self.queue) >= LONGEST_LINE:
+        if len(self.queue) >= MAX_QUEUE_LENGTH:
             return Verdict.FULL, self
         return Verdict.WAITING, msgspec.structs.replace(self, queue=(*self.queue, ticket))
 
-    def part(self, ticket_ids: Collection[str]) -> JobRecord:
-        """Take these tickets out of the line, and let nobody in; the same record if none waits."""
+    def dequeue(self, ticket_ids: Collection[str]) -> JobRecord:
+        """Remove these tickets from the queue, granting nothing. Return self if none waits."""
         queue = tuple(ticket for ticket in self.queue if ticket.id not in ticket_ids)
         if len(queue) == len(self.queue):
             return self
@@ -193,37 +199,37 @@ class JobRecord(
         return sorted(newest_first, key=lambda ticket: ticket.job in urgent)[:count]
 
     def end(self, ticket_id: str, *, wall: float) -> JobRecord:
-        """End the job of this ticket; the same record if it holds none.
+        """End the job of this ticket and grant the next waiters. Return self if it holds none.
 
-        With an async job end those of its steps that still wait, or that this same commit let in;
-        a step that is under way keeps the sync slot until its own end.
+        Ending an async job also removes its steps that wait or that the pending commit grants. A
+        step that is already running keeps the sync slot until it ends.
         """
         if not self.holder_of(ticket_id):
             return self
         return self.without(
-            lambda ticket: ticket.id == ticket_id or self.just_let_in(ticket, ticket_id),
+            lambda ticket: ticket.id == ticket_id or self.is_newly_granted_step(ticket, ticket_id),
             lambda ticket: ticket.parent == ticket_id,
         ).promote(wall)
 
     def withdraw(self, ticket_id: str, *, wall: float) -> JobRecord:
-        """Take a waiting ticket out of the queue; the same record if it does not wait."""
-        rest = self.part((ticket_id,))
+        """Remove a waiter and grant those that can then start. Return self if it is absent."""
+        rest = self.dequeue((ticket_id,))
         return rest if rest is self else rest.promote(wall)
 
     def drop(self, ticket_id: str, *, wall: float) -> JobRecord:
-        """`end` or `withdraw`, whichever this ticket needs; the same record if neither."""
+        """Call `end` or `withdraw`, whichever applies. Return self if neither does."""
         held = self.end(ticket_id, wall=wall)
         return held if held is not self else self.withdraw(ticket_id, wall=wall)
 
     def evict(self, ended: Collection[str], *, wall: float) -> JobRecord:
-        """Void all that these sessions hold and wait for; the same record if that is nothing.
+        """Remove the jobs, waiters and notices of the ``ended`` sessions. Return self if none.
 
-        An async job that is to outlive its owner is orphaned instead.
+        An async job that outlives its owner becomes an orphan instead.
         """
         if self.sessions().isdisjoint(ended):
             return self
-        told = tuple(one for one in self.evicted if one.session not in ended)
-        rest = msgspec.structs.replace(self, evicted=told)
+        notices = tuple(notice for notice in self.evicted if notice.session not in ended)
+        rest = msgspec.structs.replace(self, evicted=notices)
         running = self.async_
         if (
             running
@@ -233,28 +239,28 @@ class JobRecord(
         ):
             orphan = msgspec.structs.replace(running, owner_gone=Left.ORPHANED)
             rest = msgspec.structs.replace(rest, async_=orphan)
-        gone = {holder.ticket.id for holder in rest.owners() if holder.ticket.session in ended}
+        freed = {holder.ticket.id for holder in rest.owners() if holder.ticket.session in ended}
         return rest.without(
-            lambda ticket: ticket.id in gone,
-            lambda ticket: ticket.session in ended or ticket.parent in gone,
+            lambda ticket: ticket.id in freed,
+            lambda ticket: ticket.session in ended or ticket.parent in freed,
         ).promote(wall)
 
     def remove(self, ticket_ids: Collection[str], *, wall: float) -> JobRecord:
-        """Take these tickets out by force, held or waiting, owned or left, with all their steps.
+        """Remove these tickets and their steps by force, whether they hold, wait or are orphans.
 
-        The same record if it has none of them.
+        Return self if the record contains none of them.
         """
 
-        def falls(ticket: Ticket) -> bool:
+        def is_removed(ticket: Ticket) -> bool:
             return ticket.id in ticket_ids or ticket.parent in ticket_ids
 
         held = (holder.ticket for _, holder in self.holders())
-        if not any(map(falls, (*held, *self.queue))):
+        if not any(map(is_removed, (*held, *self.queue))):
             return self
-        return self.without(falls, falls).promote(wall)
+        return self.without(is_removed, is_removed).promote(wall)
 
     def at(self, version: int) -> JobRecord:
-        """This record as the value of ``version``: fresh grants get their token."""
+        """Return this record as committed at ``version``, which new grants get as their token."""
 
         return JobRecord(
             self.sync and self.sync.minted(version),
@@ -266,35 +272,42 @@ class JobRecord(
         )
 
     def promote(self, wall: float) -> JobRecord:
-        """Let in the oldest that may start, then the oldest of the rest: no grant frees another.
+        """Grant every waiter that can start, oldest first. One pass is enough: a grant frees
+        nothing.
 
-        All of it happens at one moment. So an async request that came later than the sync job
-        let in, and would let it in, starts before it took the slot (libvirt's trace 2113); unless
-        it would shut out somebody older, who waits for that slot, too.
+        All grants take effect at the same moment. So a younger async request also starts if its
+        mask allows the sync job that was just granted, as if it had come first (libvirt trace
+        2113).
+        It does not start if its mask would block an older waiter.
         """
         if not self.queue:
             return self
         record, rest = self, []
         for ticket in self.queue:
-            # Nearly all of a long line wait for the sync slot: that is seen without a call.
+            # Most of a long queue waits for the sync slot; the first test saves a call for those.
             if (record.sync is None or ticket.job is None) and record.admits(ticket):
                 record = record._grant(ticket, wall)
             else:
                 rest.append(ticket)
         if len(rest) == len(self.queue):
             return record
-        let_in = record.sync if record.sync is not self.sync else None
-        long = Job.ASYNC  # looked up once: an enum is slow at that
-        later = next((ticket for ticket in rest if ticket.job is long), None)
-        if let_in and later and not record.async_ and let_in.ticket.job in later.lets_in:
-            with_it = record._grant(later, wall)
-            if not any(with_it.masked(older) for older in rest[: rest.index(later)]):
-                record = with_it
-                rest.remove(later)
+        granted = record.sync if record.sync is not self.sync else None
+        async_type = Job.ASYNC  # looked up once, because enum attribute access is slow
+        async_request = next((ticket for ticket in rest if ticket.job is async_type), None)
+        if (
+            granted
+            and async_request
+            and not record.async_
+            and granted.ticket.job in async_request.lets_in
+        ):
+            with_async = record._grant(async_request, wall)
+            if not any(with_async.masked(older) for older in rest[: rest.index(async_request)]):
+                record = with_async
+                rest.remove(async_request)
         return msgspec.structs.replace(record, queue=tuple(rest))
 
-    def without(self, free: _Test, drop: _Test) -> JobRecord:
-        """Free the slots whose ticket passes ``free``, drop the waiters that pass ``drop``."""
+    def without(self, free: _TicketFilter, drop: _TicketFilter) -> JobRecord:
+        """Free the slots whose ticket matches ``free``; remove the waiters matching ``drop``."""
 
         sync, agent, async_ = self.sync, self.agent, self.async_
         return type(self)(  # a paused record stays paused
@@ -306,10 +319,10 @@ class JobRecord(
             self.more,
         )
 
-    # -- the steps they are made of ------------------------------------------------------------
+    # -- helpers -------------------------------------------------------------------------------
 
-    def _refuses_step(self, ticket: Ticket) -> Verdict | None:
-        """Rule 5: a nested job is the async job's owner's, and names its type."""
+    def _check_step(self, ticket: Ticket) -> Verdict | None:
+        """Return a refusal unless the step's session owns an async job of the named type."""
         running = self.owned(ticket.parent)
         if running is None or running.ticket.session != ticket.session:
             return Verdict.NOT_OWNER

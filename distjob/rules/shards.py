@@ -1,4 +1,4 @@
-"""Which of several stores has a VM: each store is a shard, and fails alone."""
+"""The assignment of VMs to shards. A shard is a store that fails independently of the others."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from hashlib import blake2b
 
 
 def shard_of(vm: str, shards: int, placement: str = "rendezvous") -> int:
-    """The number of the shard that has ``vm``, of so many; the same on every machine, for ever.
+    """Return the index of the shard that stores ``vm``. The result must never change.
 
-    Rendezvous hashing: each shard has a weight for each VM, and the heaviest has it. With one shard
-    more each of the others gives up its share of VMs to that one, and no VM goes elsewhere.
-    Source: Thaler and Ravishankar, "Using name-based mappings to increase hit rates", 1998.
+    This is rendezvous hashing: each shard has a weight for each VM, and the highest weight wins.
+    Adding a shard moves VMs only to the new shard. Source: Thaler and Ravishankar, "Using
+    name-based
+    mappings to increase hit rates", 1998.
 
     The ``placement`` "crc32" is that of distjob 0.1.0, which a migrated namespace keeps.
     """

@@ -1,13 +1,14 @@
-"""The tail of a record: who has got in line, or left it, since the last commit.
+"""The tail of a record: a log of the waiters that joined or left since the last commit.
 
-A change of the line alone frees nothing, and is right on any record. So it need not compare, as a
-commit does: it is appended. Of a crowd that comes at one moment each is in line at its third
-request at the latest, where by comparing each would be refused by nearly all the others. The next
-commit writes the record with its tail folded in.
+Joining or leaving the queue frees no slot and is valid on any version of the record. Such a change
+is therefore appended as a log entry, without a compare-and-set. When many clients arrive at once,
+each is queued by its third request at the latest; with compare-and-set most of their attempts would
+conflict. The next commit writes the record with the entries applied.
 
-An append wakes nobody, so the waiter behind a ticket that left this way still watches that ticket's
-session. The next commit wakes these waiters (`unnotified`). A client that appends and finds any of
-them sends that commit itself; if the commit is stale, the later writer has the same duty.
+An append wakes no client, so the waiter behind a ticket that left this way still watches that
+ticket's session. The next commit wakes these waiters (`unnotified`). A client that appends and
+finds
+any of them sends that commit itself; if the commit is stale, the later writer has the same duty.
 """
 
 from __future__ import annotations
@@ -18,28 +19,29 @@ from itertools import pairwise
 
 import msgspec
 
-from distjob.rules.record import LONGEST_LINE, JobRecord
+from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
 from distjob.rules.ticket import Ticket
 
 
 class _Entry(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True):
-    """One comes, or some leave."""
+    """One log entry: a ticket that joins the queue, or the tickets that leave it."""
 
     joins: Ticket | None = None
     leave: tuple[str, ...] = ()
-    """Tickets' ids."""
+    """Ticket ids."""
 
 
 _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(_Entry)
 
 
-def line_of(old: JobRecord, new: JobRecord, author: str) -> bytes | None:
-    """The change from ``old`` to ``new`` as a line to append; None if it is more than that.
+def log_entry_for(old: JobRecord, new: JobRecord, author: str) -> bytes | None:
+    """Encode the change from ``old`` to ``new`` as a log entry, or return None if it needs a
+    commit.
 
-    It is more if somebody is let in or out, and if somebody has to be woken: a ticket of another
-    session than the ``author``'s is taken out. A step of an async job may come only while that job
-    runs, which a commit sees to.
+    A commit is needed to change a slot or an eviction notice, to remove a ticket of a session other
+    than ``author`` (which must be woken), and to queue a step (whose async job must still be
+    running).
     """
     if not (old.sync is new.sync and old.agent is new.agent and old.async_ is new.async_):
         return None
@@ -49,36 +51,38 @@ def line_of(old: JobRecord, new: JobRecord, author: str) -> bytes | None:
         last = new.queue[-1]
         if last.nested or new.queue[:-1] != old.queue:
             return None
-        return _line(_Entry(joins=last))
-    still = {ticket.id for ticket in new.queue}
-    gone = [ticket for ticket in old.queue if ticket.id not in still]
-    if not gone or len(gone) + len(new.queue) > len(old.queue):
+        return _encode_entry(_Entry(joins=last))
+    remaining = {ticket.id for ticket in new.queue}
+    leaving = [ticket for ticket in old.queue if ticket.id not in remaining]
+    if not leaving or len(leaving) + len(new.queue) > len(old.queue):
         return None
-    if any(ticket.session != author for ticket in gone):
+    if any(ticket.session != author for ticket in leaving):
         return None
-    return _line(_Entry(leave=tuple(ticket.id for ticket in gone)))
+    return _encode_entry(_Entry(leave=tuple(ticket.id for ticket in leaving)))
 
 
 def committed_at(tail: bytes) -> int:
-    """The version of the commit that it stands behind: every line begins with it."""
+    """Return the version of the commit that precedes the tail. Every entry starts with it."""
     return int(tail.partition(b" ")[0])
 
 
 def fold(record: JobRecord, tail: bytes) -> JobRecord:
-    """The record with this tail behind it, and nobody let in: `JobRecord.promote` does that.
+    """Apply the log entries to ``record``, granting nothing; `JobRecord.promote` does that.
 
-    Who is known already changes nothing, nor does who comes to the end of the `LONGEST_LINE`.
-    Raises `ValueError` for a line that nobody wrote, and for a ticket that stood in it twice.
+    A joining ticket is ignored if the record already has it or the queue is full.
+
+    Raises:
+        ValueError: An entry is corrupt, or a ticket occurs twice in the queue.
     """
     queue = {ticket.id: ticket for ticket in record.queue}
     if len(queue) < len(record.queue):
-        msg = "a ticket stands in it twice"
+        msg = "a ticket occurs twice"
         raise ValueError(msg)
     held = {holder.ticket.id for holder in record.owners()}
     for entry in _entries(tail):
-        comes = entry.joins
-        if comes and len(queue) < LONGEST_LINE and comes.id not in held:
-            queue.setdefault(comes.id, comes)
+        joining = entry.joins
+        if joining and len(queue) < MAX_QUEUE_LENGTH and joining.id not in held:
+            queue.setdefault(joining.id, joining)
         for ticket_id in entry.leave:
             queue.pop(ticket_id, None)
     return msgspec.structs.replace(record, queue=tuple(queue.values()))
@@ -108,11 +112,11 @@ def _entries(tail: bytes) -> Iterator[_Entry]:
     for line in tail.split(b"\n"):
         _, crc, body = line.split(b" ", 2)
         if crc != b"%08x" % zlib.crc32(body):
-            msg = "the checksum of a line behind it is wrong"
+            msg = "the checksum of a log entry is wrong"
             raise ValueError(msg)
         yield _decoder.decode(body)
 
 
-def _line(entry: _Entry) -> bytes:
+def _encode_entry(entry: _Entry) -> bytes:
     body = _encoder.encode(entry)
     return b"%08x %b" % (zlib.crc32(body), body)

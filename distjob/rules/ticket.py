@@ -1,7 +1,7 @@
-"""What stands in a record: tickets, and the jobs that were granted to them. Data, no rules.
+"""The data in a VM's record: tickets (requests for a job) and holders (granted requests).
 
-Everything here is written into the store, where older versions read it: codec.py has the rule for
-whoever adds a field. What may become of it is record.py's.
+These types are written to the store and read by other versions of distjob. Read the rules in
+codec.py before you add a field. The functions that change a record are in record.py.
 """
 
 from __future__ import annotations
@@ -15,37 +15,38 @@ from distjob.rules.jobs import DEFAULT_MASK, AgentJob, AsyncJob, Job, Mask, OnOw
 
 
 class Owner(msgspec.Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """A controller, for people: its name, its host and its process."""
+    """The controller that made a request: its name, host and process id. For display only."""
 
     controller: str
     host: str
     pid: int
 
 
-UNSAID = msgspec.Raw()
-"""The ``more`` of whoever has no more to say."""
+NO_EXTENSION = msgspec.Raw()
+"""The default of the ``more`` fields: no extension data."""
 
 
 class Request(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """What is asked for, whoever asks."""
+    """The part of a ticket that describes the job, independent of the caller."""
 
     api: str
-    """What the caller is doing, for people; libvirt's name of the API call."""
+    """The name of the caller's operation, such as a libvirt API call. For display only."""
     job: Job | None = None
     """The sync job, `Job.ASYNC`, `Job.ASYNC_NESTED`, or None for an agent job alone."""
     agent: AgentJob | None = None
     kind: AsyncJob | None = None
-    """With `Job.ASYNC` the type asked for, with `Job.ASYNC_NESTED` the type it is a step of."""
+    """With `Job.ASYNC`, the requested type. With `Job.ASYNC_NESTED`, the type of the parent job."""
     parent: str = ""
-    """With `Job.ASYNC_NESTED`: the id of the async job's ticket."""
+    """With `Job.ASYNC_NESTED`, the ticket id of the parent async job."""
     mask: Mask | None = None
-    """With `Job.ASYNC`: what it lets in from its grant on; None: the default."""
+    """With `Job.ASYNC`, the initial mask. None selects the default mask."""
     on_owner_loss: OnOwnerLoss = OnOwnerLoss.RELEASE
-    """With `Job.ASYNC`; `AsyncHolder.outlives` says whether it is in force yet."""
-    more: msgspec.Raw = UNSAID
-    """What newer versions say of it, as JSON: carried along, and not looked into."""
+    """With `Job.ASYNC`, the requested policy. `AsyncHolder.outlives` says whether it is in force.
+    """
+    more: msgspec.Raw = NO_EXTENSION
+    """Extension data of newer versions, as JSON. It is preserved but not interpreted."""
 
 
 class Ticket(
@@ -56,120 +57,124 @@ class Ticket(
     omit_defaults=True,
     forbid_unknown_fields=True,
 ):
-    """One request for a job. Its ``id`` is never used again: asking twice is asking once."""
+    """One request for a job. Its ``id`` is never reused, so submitting it again has no effect."""
 
     id: str
     session: str
     owner: Owner
     asked: float
-    """Wall clock of the asker, for people."""
+    """The requester's wall-clock time of the request, in seconds since 1970. For display only."""
 
     @property
     def lets_in(self) -> Mask:
-        """The sync jobs that may begin while this async job runs, from its grant on."""
+        """The initial mask of this async job: the sync jobs that may begin while it runs."""
         return DEFAULT_MASK if self.mask is None else self.mask
 
     @property
     def nested(self) -> bool:
+        """Whether this is a step of an async job."""
         return self.job is Job.ASYNC_NESTED
 
     @property
     def stays(self) -> bool:
-        """Whether it asks for a job that outlives its owner."""
+        """Whether this requests an async job that outlives its owner."""
         return self.on_owner_loss is OnOwnerLoss.ORPHAN
 
     @property
     def exempt(self) -> bool:
-        """``max_queued`` never keeps out a request for the async slot, nor a destroy job."""
+        """Whether ``max_queued`` does not apply, which is so for async jobs and destroy jobs."""
         return self.job is Job.ASYNC or self.job is Job.DESTROY
 
 
 class Verdict(Enum):
-    """What became of a request."""
+    """The result of a request."""
 
     GRANTED = auto()
     WAITING = auto()
     BUSY = auto()
-    """It can't start now and does not want to wait."""
+    """The job cannot start now, and the caller does not want to wait."""
     FULL = auto()
-    """``max_queued`` holders and waiters are there already, or `LONGEST_LINE` waiters."""
+    """The VM already has ``max_queued`` holders and waiters, or `MAX_QUEUE_LENGTH` waiters."""
     NOT_OWNER = auto()
-    """A step of an async job that is not the asker's; adopting one that has an owner."""
+    """The caller does not own the parent of its step, or the job to adopt still has an owner."""
     WRONG_JOB = auto()
-    """A step of an async job of another type; none to adopt, or another."""
+    """The parent of the step has another type, or there is no such async job to adopt."""
     EVICTED = auto()
-    """It has waited, and was taken out by force."""
+    """The request was waiting and was evicted."""
 
 
 class Holder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True):
-    """A job that is held: the request that was granted, and when."""
+    """A granted job: its ticket, the time of the grant, and its fencing token."""
 
     ticket: Ticket
     since: float
-    """Wall clock of whoever granted it, for people."""
+    """The wall-clock time of the grant, in seconds since 1970, from the client that wrote it."""
     token: int = 0
-    """The version of the commit that granted it; 0 until that commit is made."""
-    more: msgspec.Raw = UNSAID
-    """As `Request.more`, of the job that is held: it stays if another adopts it."""
+    """The fencing token: the version of the commit that granted the job. 0 until it is made."""
+    more: msgspec.Raw = NO_EXTENSION
+    """Extension data, as in `Request.more`. It stays with the job when the job is adopted."""
 
     def minted(self, version: int) -> Self:
-        """As it is once the commit that granted it has made this version."""
+        """Return this holder with its token filled in from ``version``, unless it has one."""
         if self.token:
             return self
-        return msgspec.structs.replace(self, token=int(version))  # whatever it carries besides
+        # int() drops a backend's int subclass
+        return msgspec.structs.replace(self, token=int(version))
 
 
 class Left(StrEnum):
-    """How an async job came to have no owner."""
+    """The reason why an async job has no owner."""
 
     DETACHED = "detached"
-    """Its owner gave it up without ending it."""
+    """The owner gave up the job without ending it."""
     ORPHANED = "orphaned"
-    """Its owner's session has ended."""
+    """The owner's session ended."""
 
 
 class Progress(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """How far an async job has come, as its owner says. libvirt: ``virDomainGetJobStats``."""
+    """The progress of an async job, as its owner reports it (libvirt: ``virDomainGetJobStats``)."""
 
     done: float
     total: float | None = None
-    """None if it is not known."""
+    """None if the total is unknown."""
     unit: str = ""
 
 
 class AbortRequest(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """Somebody wants an async job to stop; its owner decides."""
+    """A request to stop an async job. The owner decides whether and when it stops."""
 
     by: Owner
     asked: float
-    """Wall clock of who asked, for people."""
+    """The requester's wall-clock time, in seconds since 1970. For display only."""
     reason: str = ""
 
 
 class AsyncHolder(Holder, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True):
-    """The ticket in the async slot: its owner's, or that of the last owner if ``left`` is set.
+    """The job in the async slot.
 
-    ``since`` is when the job began, ``token`` its present owner's.
+    ``ticket`` and ``token`` are those of the current owner or, if ``owner_gone`` is set, of the
+    last
+    one. ``since`` is the time at which the job first began.
     """
 
     mask: Mask = DEFAULT_MASK
-    """The sync jobs that it lets in."""
+    """The sync jobs that may begin while this job runs."""
     phase: str = ""
     progress: Progress | None = None
     abort: AbortRequest | None = None
     owner_gone: Left | None = msgspec.field(default=None, name="left")
     outlives: bool = False
-    """It stays when its owner's session ends: it was begun so, and its owner has confirmed it."""
+    """Whether the job survives its owner's session. The owner sets this after the grant."""
 
 
 class Eviction(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """A ticket that waited was taken out by force, and its client does not know it yet."""
+    """A notice for a waiter that was evicted. It stays until that waiter's client has read it."""
 
     ticket: str
     session: str

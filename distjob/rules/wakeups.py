@@ -1,13 +1,17 @@
-"""The line: which session each waiter keeps an eye on, and whom a change of the record wakes.
+"""Which sessions a waiter watches for expiry, and which sessions a commit must wake.
 
-The first in line watches the holders, every other waiter the one before it, as in ZooKeeper's
-lock recipe: each death has one witness, and nobody watches more than three sessions. A commit
-wakes the waiters that it lets in, and those that have someone else to watch from now on. It also
-tells those from whom it takes something by force, and the owner of an async job that is to abort.
-Who waited and was evicted is told by every commit until it has heard: so it is found out if that
-one has died meanwhile, though it keeps nobody waiting.
-While the line is short it tells the holders of a newcomer, too: they end their job against the
-record as it is, at the first try. Pure: it knows the record and nothing else.
+As in ZooKeeper's lock recipe, the first waiter watches the holders and every other waiter watches
+its predecessor. So each expiry is noticed by one client, and none watches more than three sessions.
+
+A commit wakes:
+
+- the waiters that it grants, and those that must watch another session from now on;
+- the sessions from which it removes a ticket by force;
+- the owner of an async job that is asked to abort;
+- every session with an unread eviction notice. Waking fails if that session has expired, which is
+  how its notice gets cleaned up although it blocks no waiter;
+- the holders, if a waiter joins a short queue. They then know the current record, and the
+  compare-and-set that ends their job succeeds at the first attempt.
 """
 
 from __future__ import annotations
@@ -19,70 +23,71 @@ from msgspec.structs import replace
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Holder, Ticket
 
-SHORT = 128
-"""A line of so many is short: that the holder's end is not refused is worth a message from each,
-which holds what a refusal would.
+SHORT_QUEUE = 128
+"""Up to this queue length, waking the holders for each new waiter is cheaper than letting their
+end fail once with a version conflict.
 """
 
 
 def watched(record: JobRecord, ticket_id: str) -> frozenset[str]:
-    """The sessions whose end this waiter must notice; its own is left out."""
-    before: Ticket | None = None
+    """Return the sessions that this waiter must watch for expiry, excluding its own."""
+    predecessor: Ticket | None = None
     for ticket in record.queue:
         if ticket.id == ticket_id:
-            return _targets(record, before) - {ticket.session}
-        before = ticket
+            return _targets(record, predecessor) - {ticket.session}
+        predecessor = ticket
     return frozenset()
 
 
-def stirred(old: JobRecord, new: JobRecord) -> Iterator[Ticket]:
-    """The waiters of ``old`` that have been let in, or that watch others in ``new``."""
+def affected_waiters(old: JobRecord, new: JobRecord) -> Iterator[Ticket]:
+    """Yield the waiters of ``old`` that are granted in ``new``, or must watch other sessions."""
     if not old.queue:
         return
-    old, new = _fronts(old, new)
-    admitted = {holder.ticket.id for _, holder in new.holders()}
-    yield from (ticket for ticket in old.queue if ticket.id in admitted)
-    was = {ticket.id: before for before, ticket in _pairs(old)}
-    for before, ticket in _pairs(new):
-        if ticket.id not in was:
+    old, new = _truncate_queues(old, new)
+    granted = {holder.ticket.id for _, holder in new.holders()}
+    yield from (ticket for ticket in old.queue if ticket.id in granted)
+    old_predecessors = {ticket.id: predecessor for predecessor, ticket in _pairs(old)}
+    for predecessor, ticket in _pairs(new):
+        if ticket.id not in old_predecessors:
             continue
-        earlier = was[ticket.id]
-        if before is not None and earlier is not None:
-            if before.session != earlier.session:
+        old_predecessor = old_predecessors[ticket.id]
+        if predecessor is not None and old_predecessor is not None:
+            if predecessor.session != old_predecessor.session:
                 yield ticket
-        elif _targets(new, before) != _targets(old, earlier):
+        elif _targets(new, predecessor) != _targets(old, old_predecessor):
             yield ticket
 
 
 def woken(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
-    """The sessions that the commit from ``old`` to ``new``, made by session ``author``, wakes.
+    """Return the sessions to wake when the session ``author`` commits ``new`` in place of ``old``.
 
-    The author's own as well, if it concerns another thread of the same client.
+    This includes ``author`` if the change affects another thread or task of the same client.
     """
-    alone = not (old.queue or new.queue or old.async_ or new.evicted)
-    if alone and _is_of(old.sync, author) and _is_of(old.agent, author):
-        return frozenset()  # as at nearly every begin and end
-    sessions = bereft(old, new, author)
-    sessions.update(told.session for told in new.evicted if told.session != author)
+    uncontended = not (old.queue or new.queue or old.async_ or new.evicted)
+    if uncontended and _free_or_held_by(old.sync, author) and _free_or_held_by(old.agent, author):
+        return frozenset()  # the common case: an uncontended begin or end
+    sessions = displaced_sessions(old, new, author)
+    sessions.update(notice.session for notice in new.evicted if notice.session != author)
     running = new.async_
     if running and running.abort and not running.owner_gone and old.async_ and not old.async_.abort:
         sessions.add(running.ticket.session)
     if not old.queue and not new.queue:
         return frozenset(sessions)
-    sessions.update(ticket.session for ticket in stirred(old, new))
+    sessions.update(ticket.session for ticket in affected_waiters(old, new))
     if any(ticket.session == author and ticket.nested for ticket in _dropped(old, new)):
-        sessions.add(author)  # a step that waited has gone with its async job
-    if len(old.queue) < len(new.queue) <= SHORT:
+        sessions.add(author)  # a waiting step was removed together with its async job
+    if len(old.queue) < len(new.queue) <= SHORT_QUEUE:
         sessions.update(h.ticket.session for h in new.owners() if h.ticket.session != author)
     return frozenset(sessions)
 
 
-def _is_of(holder: Holder | None, session: str) -> bool:
+def _free_or_held_by(holder: Holder | None, session: str) -> bool:
+    """Return whether the slot is free or is held by ``session``."""
     return holder is None or holder.ticket.session == session
 
 
-def bereft(old: JobRecord, new: JobRecord, author: str) -> set[str]:
-    """Sessions other than the author's from which ``new`` takes what they held or waited for."""
+def displaced_sessions(old: JobRecord, new: JobRecord, author: str) -> set[str]:
+    """Return the sessions, other than ``author``, that lose a job or a queue entry in ``new``."""
     taken = {
         holder.ticket.session
         for holder in old.owners()
@@ -94,16 +99,17 @@ def bereft(old: JobRecord, new: JobRecord, author: str) -> set[str]:
 
 
 def _dropped(old: JobRecord, new: JobRecord) -> list[Ticket]:
-    """The waiters of ``old`` that neither wait nor hold in ``new``."""
-    old, new = _fronts(old, new)
-    still = {ticket.id for ticket in new.queue}.union(h.ticket.id for _, h in new.holders())
-    return [ticket for ticket in old.queue if ticket.id not in still]
+    """Return the waiters of ``old`` that neither wait nor hold a job in ``new``."""
+    old, new = _truncate_queues(old, new)
+    remaining = {ticket.id for ticket in new.queue}.union(h.ticket.id for _, h in new.holders())
+    return [ticket for ticket in old.queue if ticket.id not in remaining]
 
 
-def _fronts(old: JobRecord, new: JobRecord) -> tuple[JobRecord, JobRecord]:
-    """Both records without the waiters whom the change surely does not concern.
+def _truncate_queues(old: JobRecord, new: JobRecord) -> tuple[JobRecord, JobRecord]:
+    """Shorten both queues to the waiters that the change can affect, to save time.
 
-    Mostly one has come, or the first has gone: then from the third on all stand behind the same.
+    Usually one waiter has joined or the first has left. All from the third on then keep their
+    predecessor.
     """
     if len(old.queue) > 2 and (new.queue[:-1] == old.queue or new.queue == old.queue[1:]):
         return replace(old, queue=old.queue[:2]), replace(new, queue=new.queue[:2])
@@ -111,11 +117,12 @@ def _fronts(old: JobRecord, new: JobRecord) -> tuple[JobRecord, JobRecord]:
 
 
 def _pairs(record: JobRecord) -> Iterator[tuple[Ticket | None, Ticket]]:
-    """Each waiter, and the one before it."""
+    """Yield ``(predecessor, waiter)`` for each waiter; the first has the predecessor None."""
     return zip((None, *record.queue), record.queue, strict=False)
 
 
-def _targets(record: JobRecord, before: Ticket | None) -> frozenset[str]:
-    if before is not None:
-        return frozenset((before.session,))
+def _targets(record: JobRecord, predecessor: Ticket | None) -> frozenset[str]:
+    """Return the sessions to watch for a waiter with this predecessor (None: the first waiter)."""
+    if predecessor is not None:
+        return frozenset((predecessor.session,))
     return frozenset(holder.ticket.session for holder in record.owners())

@@ -17,7 +17,7 @@ from compat.data.stores import STORES, dump, etcd_request
 from compat.data.support import check_jobs, load_recording, recording_path
 from distjob.backend.appending import appended
 from distjob.rules.codec import decode, encode, sessions_to_notify
-from distjob.rules.tail import line_of
+from distjob.rules.tail import log_entry_for
 from support.cli import invoke
 from support.fixtures.stores import settings_of
 from support.servers import DEPLOY
@@ -167,6 +167,6 @@ def test_moved_record_keeps_its_tokens_and_accepts_appended_lines():
 
     (waiter,) = record.queue
     without_waiter = record.withdraw(waiter.id, wall=0.0)
-    value = appended(moved, later_version, line_of(record, without_waiter, waiter.session))
+    value = appended(moved, later_version, log_entry_for(record, without_waiter, waiter.session))
     assert decode("held", later_version, value) == without_waiter
     assert sessions_to_notify("held", value) == frozenset()

@@ -51,7 +51,7 @@ def test_phase_and_progress_are_seen_by_all(clients):
 
 def test_an_abort_reaches_the_owner_at_once(clients, pool):
     a, b = clients("a"), clients("b", ttl=60)
-    with pytest.raises(WrongJob, match="no async job runs"):
+    with pytest.raises(WrongJob, match="there is no async job to"):
         b.abort("vm")
     job = a.begin_async("vm", OUT, api="migrate")
     heard, told = pool.submit(job.wait_abort), threading.Event()
@@ -91,7 +91,9 @@ def test_an_abort_is_asked_for_in_the_midst_of_a_step(clients, pool):
 def test_an_async_job_may_not_want_to_be_asked(clients):
     a, b = clients("a"), clients("b")
     job = a.begin_async("vm", OUT, mask=["query"], api="migrate")
-    with pytest.raises(JobTimeout, match="lets no abort in now, but query, destroy") as told:
+    with pytest.raises(
+        JobTimeout, match=r"mask \(query, destroy\) does not allow an abort"
+    ) as told:
         b.abort("vm")
     assert told.value.libvirt_text == "cannot acquire state change lock (held by monitor=migrate)"
     assert [holder.token for holder in told.value.blockers] == [job.token]
@@ -109,7 +111,7 @@ def test_who_looked_a_minute_ago_does_not_hit_the_next_job(clients):
     a.begin_async("vm", OUT).detach()
     adopt = partial(b.adopt, kind=OUT)
     for call in (b.abort, b.discard, adopt):
-        with pytest.raises(WrongJob, match=f"{seen} has ended, or was passed on; the async slot"):
+        with pytest.raises(WrongJob, match=f"{seen} .it has ended or has a new owner.; found"):
             call("vm", ticket=seen)
     now = b.status("vm").long
     assert now.abort is None
@@ -117,7 +119,7 @@ def test_who_looked_a_minute_ago_does_not_hit_the_next_job(clients):
         b.abort("vm", ticket=now.ticket)
     assert heir.abort_requested is None
     for call in (b.abort, b.discard, adopt):
-        with pytest.raises(WrongJob, match=f"no async job runs.*{now.ticket} has ended"):
+        with pytest.raises(WrongJob, match=f"there is no async job to.*{now.ticket} has ended"):
             call("vm", ticket=now.ticket)
 
 
@@ -136,16 +138,16 @@ def test_detach_and_adopt(clients, pool):
     job = a.begin_async("vm", OUT)
     job.allow(Job.QUERY, Job.SUSPEND)
     job.set_phase("prepare")
-    with pytest.raises(NotOwner, match="its owner lives"):
+    with pytest.raises(NotOwner, match="its owner is alive"):
         b.adopt("vm", OUT)
-    with pytest.raises(NotOwner, match="its owner lives"):
+    with pytest.raises(NotOwner, match="its owner is alive"):
         b.discard("vm")
     job.detach()
     assert job.ended
     assert not job.lost
     [left] = b.orphans()
     assert (left.long.left, left.long.alive, left.long.phase) == (Left.DETACHED, False, "prepare")
-    with pytest.raises(JobTimeout, match="detached: nobody owns it"):
+    with pytest.raises(JobTimeout, match="detached: adopt or discard it"):
         b.begin("vm", Job.MODIFY, wait=0.0)
     b.begin("vm", Job.SUSPEND).end()  # its mask is in force
     for call in (job.end, job.nested, job.allow, job.detach):
@@ -187,7 +189,7 @@ def test_the_owner_closes(clients):
         heir.detach()
     assert b.discard("kept").phase == "copy"
     assert b.list() == []
-    with pytest.raises(WrongJob, match="nothing to discard"):
+    with pytest.raises(WrongJob, match="no async job to discard"):
         b.discard("kept")
 
 
@@ -227,7 +229,7 @@ def test_the_owner_dies(clients, open_store):
     with pytest.raises(WrongJob):
         a.adopt("freed", OUT)
     assert [vm.vm for vm in a.orphans()] == ["kept"]
-    with pytest.raises(JobTimeout, match="orphaned: nobody owns it"):
+    with pytest.raises(JobTimeout, match="orphaned: adopt or discard it"):
         a.begin("kept", Job.MODIFY, wait=0.05)
     heir = a.adopt("kept", OUT)
     heir.end()
@@ -262,7 +264,7 @@ def test_an_operator_breaks_a_job(clients, pool):
     assert lease.token > held.token
     assert lost.wait(PATIENCE)
     for call in (held.check, held.end):
-        with pytest.raises(LeaseLost, match="taken away by force"):
+        with pytest.raises(LeaseLost, match="removed by force"):
             call()
     lease.check()
     lease.end()
@@ -328,7 +330,7 @@ def test_with_an_async_job_go_its_steps(clients, pool):
     until(lambda: b.status("vm").waiters)
     assert len(b.evict("vm", [b.status("vm").long.ticket])) == 3
     assert b.status("vm").idle
-    with pytest.raises(JobEvicted, match="nested step of migration out has waited"):
+    with pytest.raises(JobEvicted, match="nested step of migration out waited"):
         waiting.result(PATIENCE)
     until(lambda: job.lost and step.lost)
     for call in (job.end, step.end, job.nested, lambda: job.set_phase("x"), job.wait_abort):

@@ -110,7 +110,7 @@ def test_a_lease_that_was_ended_or_lost_runs_no_body(clients):
         b.evict(vm.vm, [holder.ticket for holder in vm.holders])
     for lease in lost:
         until(lambda lease=lease: lease.lost)
-        with pytest.raises(LeaseLost, match=rf"'{lease.vm}'.*taken away by force"), lease:
+        with pytest.raises(LeaseLost, match=rf"'{lease.vm}'.*removed by force"), lease:
             entered.append(f"{lease!r} is no job")
     assert entered == []
     assert b.list() == []
@@ -120,7 +120,7 @@ def test_a_job_is_held_for_so_long_only(clients):
     a, b = clients("a"), clients("b")
     hung = a.begin("vm", Job.MODIFY, hold=0.3)
     b.begin("vm", Job.MODIFY, wait=PATIENCE).end()
-    with pytest.raises(LeaseLost, match=r"held for the 0\.3 s that its begin allowed"):
+    with pytest.raises(LeaseLost, match=r"reached its time limit \(hold=0\.3\)"):
         hung.end()
     a.begin("vm", Job.MODIFY).end()
     assert a.list() == []
@@ -131,7 +131,7 @@ def test_the_store_may_be_asked_whether_a_job_is_held(clients):
     lease = a.begin("vm", Job.MODIFY)
     lease.check(ask=True)
     b.evict("vm", [b.status("vm").holders[0].ticket])
-    with pytest.raises(LeaseLost, match="taken away by force"):  # heard of, or not
+    with pytest.raises(LeaseLost, match="removed by force"):  # heard of, or not
         lease.check(ask=True)
     lease = a.begin("vm", Job.MODIFY)
     lease.end()
@@ -194,7 +194,13 @@ def test_a_timeout_says_what_libvirt_says_and_more(clients):
         assert "Timed out during operation: " + error.libvirt_text == case["message"]
         assert str(error).startswith(error.libvirt_text)
         [blocker] = error.blockers
-        for fact in ("'vm'", "ctl-h", f"pid {os.getpid()}", "held 0.", f"token {blocker.token}"):
+        for fact in (
+            "'vm'",
+            "ctl-h",
+            f"pid {os.getpid()}",
+            "held for 0.",
+            f"token {blocker.token}",
+        ):
             assert fact in str(error)
         for lease in reversed(held):
             lease.end()

@@ -118,7 +118,7 @@ def test_an_owner_that_slept_while_a_query_was_let_in(clients, sites, ends):
     a, b = clients("a"), clients("b")
     migration = keep(a.begin_async("vm", OUT, on_owner_loss=OnOwnerLoss.ORPHAN))
     ends(b)
-    with pytest.raises(JobTimeout, match="orphaned: nobody owns it"):
+    with pytest.raises(JobTimeout, match="orphaned: adopt or discard it"):
         b.begin("vm", Job.MODIFY, wait=0.05)
     with b.begin("vm", Job.QUERY, wait=PATIENCE) as query:
         sites.write(query)

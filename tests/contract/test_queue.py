@@ -12,7 +12,7 @@ from distjob.protocol.update import RetryState
 from distjob.protocol.wait import probe
 from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
-from distjob.rules.tail import line_of
+from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import ABSENT
 from support.wait import until
@@ -102,7 +102,7 @@ def overfill(store, session, size=5_000):
     # Each ticket is much larger than a real one, so that few appends are needed.
     for number in range(store.guarantees.largest_value // size + 3):
         one = ticket(session, number, api=str(number).ljust(size, "x"))
-        store.append("vm", line_of(JobRecord(), JobRecord(queue=(one,)), session), session)
+        store.append("vm", log_entry_for(JobRecord(), JobRecord(queue=(one,)), session), session)
     assert len(encode(stored(store))) > store.guarantees.largest_value
 
 
@@ -157,7 +157,7 @@ def test_end_succeeds_when_one_request_cannot_delete_all_appended_entries(store,
     session = store.open_session(LONG, "crowd")
     for number in range(40):
         one = ticket(session, number, api="x" * 50_000)
-        store.append("vm", line_of(JobRecord(), JobRecord(queue=(one,)), session), session)
+        store.append("vm", log_entry_for(JobRecord(), JobRecord(queue=(one,)), session), session)
     before = stored(store).queue
     lease.end()
     after = stored(store)

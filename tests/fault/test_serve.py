@@ -140,7 +140,7 @@ def test_abort_passes_the_users_name_to_the_owner(jobs: Client, server: ServePro
         assert abort_request.reason == "anna: disk is full"
     assert "abort on VM 'vm' by anna: async backup of ctl-a" in server.log.read_text()
     response = server.request("/v1/abort", {"vm": "vm"}, token=TOKEN)
-    assert (response.status, "no async job runs" in response.json["error"]) == (409, True)
+    assert (response.status, "there is no async job" in response.json["error"]) == (409, True)
 
 
 def test_evict_spares_a_waiter_that_holds_the_vm_by_now(jobs: Client, server: ServeProcess) -> None:

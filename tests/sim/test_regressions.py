@@ -191,8 +191,8 @@ REGRESSIONS = (
         (
             (
                 "withdraw.py",
-                "at_once(record, free_slots, leaving, wall=state.clock.wall())",
-                "free_slots(record.part(leaving).promote(state.clock.wall()))",
+                "release_atomically(record, free_slots, leaving, wall=state.clock.wall())",
+                "free_slots(record.dequeue(leaving).promote(state.clock.wall()))",
             ),
         ),
     ),

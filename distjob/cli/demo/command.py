@@ -204,7 +204,8 @@ class _Demo:
         self.check(
             "a modify request timed out, and the error named the blocking job",
             passed=refused.data.get("error") == "JobTimeout"
-            and "async migration out of ctl-a" in message
+            and "blocked by async job 'migration out'" in message
+            and " by ctl-a " in message
             and f"token {migration.token}" in message,
         )
         step = group.call(owner, "nested", "begun")

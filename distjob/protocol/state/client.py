@@ -18,7 +18,7 @@ from distjob.protocol.state.waiters import Waiter, Waiters
 from distjob.rules.pause import due
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner
-from distjob.rules.wakeups import stirred
+from distjob.rules.wakeups import affected_waiters
 from distjob.store import ABSENT
 
 CLOSED = "this client is closed; create a new client"
@@ -191,7 +191,7 @@ class ClientState:
             return  # it arrived out of order
         version = max(version, snapshot.version)
         session = self.sessions.current
-        if session is not None and snapshot.record.names(session.id):
+        if session is not None and snapshot.record.has_session(session.id):
             self.cache.put(vm, snapshot)
             self.reconcile(vm, snapshot.record)
         else:
@@ -204,7 +204,7 @@ class ClientState:
     def _wake_affected(self, waiters: dict[str, Waiter], old: JobRecord, new: JobRecord) -> None:
         """Wake the waiters that have left the queue, or that must act on the new record."""
         queued = {ticket.id for ticket in new.queue}
-        tickets = () if queued.isdisjoint(waiters) else stirred(old, new)
+        tickets = () if queued.isdisjoint(waiters) else affected_waiters(old, new)
         affected = {ticket.id for ticket in tickets}
         if self.pauses:
             affected.update(ticket.id for ticket in due(new))
@@ -220,7 +220,7 @@ class ClientState:
         session = self.sessions.current
         if session is None:
             return
-        for ticket in record.of(session.id):
+        for ticket in record.tickets_of(session.id):
             if not (self.cleanup.is_tracked(vm, ticket.id) or self.holdings.find(vm, ticket.id)):
                 detaches = ticket.id in session.detached_tickets
                 self.schedule_cleanup(vm, ticket.id, detaches=detaches, may_orphan=ticket.stays)

@@ -221,7 +221,7 @@ def test_abort_reaches_the_owner_at_once(config: Path, holder: Any, jobs: Client
     owner.call("end")
     owner.expect("end")
     code, _, err = distjob(config, "abort", "vm")
-    assert (code, err) == (1, "distjob: VM 'vm': no async job runs: there is nothing to abort\n")
+    assert (code, err) == (1, "distjob: VM 'vm': there is no async job to abort\n")
 
 
 # -- evict ----------------------------------------------------------------------------------------
@@ -303,7 +303,7 @@ def test_adopt_runs_a_command_as_the_owner(config: Path, holder: Any, jobs: Clie
     old = holder("release")
     code, _, err = distjob(config, "adopt", "vm", "backup", "--", "true")
     assert code == 1
-    assert "its owner lives" in err
+    assert "its owner is alive" in err
     old.call("detach")
     old.expect("detach")
     assert [row["left"] for row in rows(distjob(config, "ls", "--orphans")[1])] == ["detached"]
@@ -380,7 +380,7 @@ def test_discard_ends_a_job_only_after_its_owner_died(
     owner = holder("orphan")
     code, _, err = distjob(config, "discard", "vm")
     assert code == 1
-    assert "its owner lives" in err
+    assert "its owner is alive" in err
     owner.process.kill()
     until(jobs.orphans)
     [row] = rows(distjob(config, "ls", "--orphans")[1])

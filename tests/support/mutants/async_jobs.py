@@ -170,7 +170,7 @@ def abort_changes_the_phase(patch: Patch) -> None:
 
 
 def steps_without_ownership(patch: Patch) -> None:
-    patch.setattr(JobRecord, "_refuses_step", lambda self, ticket: None)
+    patch.setattr(JobRecord, "_check_step", lambda self, ticket: None)
 
 
 def steps_outlive_their_job(patch: Patch) -> None:
@@ -226,21 +226,21 @@ def aborts_ignore_the_mask(patch: Patch) -> None:
 
 def ticket_argument_ignored(patch: Patch) -> None:
     """Act on the running async job, whichever ticket the caller has named."""
-    patch.setattr(admin, "named", lambda record, ticket: record.async_)
-    patch.setattr(async_job, "named", lambda record, ticket: record.async_)
+    patch.setattr(admin, "find_async_job", lambda record, ticket: record.async_)
+    patch.setattr(async_job, "find_async_job", lambda record, ticket: record.async_)
 
 
 def evicted_holders_not_woken(patch: Patch) -> None:
-    patch.setattr(wakeups, "bereft", lambda old, new, author: set())
+    patch.setattr(wakeups, "displaced_sessions", lambda old, new, author: set())
 
 
 def eviction_notices_not_written(patch: Patch) -> None:
     """Leave no notice, so that an evicted waiter joins the queue again."""
 
-    def expel(record, tickets, by, reason, *, wall):
+    def evict_tickets(record, tickets, by, reason, *, wall):
         return record.remove(tickets, wall=wall)
 
-    patch.setattr(admin, "expel", expel)
+    patch.setattr(admin, "evict_tickets", evict_tickets)
 
 
 def eviction_notices_ignored(patch: Patch) -> None:
@@ -248,8 +248,8 @@ def eviction_notices_ignored(patch: Patch) -> None:
 
 
 def eviction_notices_never_removed(patch: Patch) -> None:
-    patch.setattr(async_job, "heard", lambda record, ticket_id: record)
-    patch.setattr(withdraw, "heard", lambda record, ticket_id: record)
+    patch.setattr(async_job, "acknowledge_eviction", lambda record, ticket_id: record)
+    patch.setattr(withdraw, "acknowledge_eviction", lambda record, ticket_id: record)
 
 
 def hold_limit_not_enforced(patch: Patch) -> None:

@@ -50,7 +50,7 @@ def test_inherited_fence_is_rejected_for_another_vm(
         ({"DISTJOB_VM": "vm"}, 2, "Missing option '--fence'"),
         ({"DISTJOB_FENCE": "sync:sync=7,agent=7,async=7"}, 2, "Missing option '--vm'"),
         ({"DISTJOB_VM": "vm", "DISTJOB_FENCE": ""}, 2, "Missing option '--fence'"),
-        ({"DISTJOB_VM": "vm", "DISTJOB_FENCE": "7"}, 2, "'7' is no fence: one looks like 'sync:"),
+        ({"DISTJOB_VM": "vm", "DISTJOB_FENCE": "7"}, 2, "'7' is not a fence; expected 'sync:"),
     ],
 )
 def test_missing_or_malformed_fence_or_vm_is_a_usage_error(

@@ -26,7 +26,7 @@ def test_hold_blocks_jobs_until_it_is_discarded(
     result = invoke("hold", "vm", "--reason", "new disk", "--until", "2h", "--config", config)
     assert result.exit_code == 0
     assert result.output.endswith("Release it with: distjob discard vm\n")
-    with pytest.raises(errors.JobTimeout, match=r"new disk; until \d{4}-.* by 'distjob discard'"):
+    with pytest.raises(errors.JobTimeout, match=r"new disk; until \d{4}-.* with 'distjob discard'"):
         client.begin("vm", "modify", wait=0)
     client.begin("vm", "query").end()
     client.begin_agent("vm", "query").end()
@@ -39,7 +39,7 @@ def test_hold_blocks_jobs_until_it_is_discarded(
     assert 'is already on hold by eve: "new disk; until ' in again.stderr
     aborted = invoke("abort", "vm", "--config", config)
     assert aborted.exit_code == 75
-    assert aborted.stderr.endswith("by a person: it ends by 'distjob discard'\n")
+    assert aborted.stderr.endswith("Release it with 'distjob discard'\n")
     discarded = invoke("discard", "vm", "--config", config)
     assert (discarded.exit_code, discarded.stderr) == (0, "")  # reported only once, on stdout
     client.begin("vm", "modify", wait=0).end()

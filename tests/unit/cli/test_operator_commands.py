@@ -66,9 +66,9 @@ def test_evict_without_a_terminal_requires_yes(config: Path) -> None:
 
 def test_operator_commands_on_an_idle_vm_exit_with_1(config: Path) -> None:
     for args, message in [
-        (("abort", "vm"), "there is nothing to abort"),
-        (("discard", "vm"), "there is nothing to discard"),
-        (("adopt", "vm", "backup", "--", "true"), "there is nothing to adopt"),
+        (("abort", "vm"), "there is no async job to abort"),
+        (("discard", "vm"), "there is no async job to discard"),
+        (("adopt", "vm", "backup", "--", "true"), "there is no async job to adopt"),
         (("evict", "vm", "--all", "--yes"), "there is nothing to evict"),
     ]:
         command, *rest = args
@@ -84,7 +84,7 @@ def test_abort_without_an_async_job_fails_without_waiting(config: Path, client: 
         result = invoke("abort", "vm", "--config", config)
         lease.check()
     assert result.exit_code == 1
-    assert "no async job runs" in result.stderr
+    assert "there is no async job" in result.stderr
 
 
 def test_ticket_option_restricts_commands_to_that_job(config: Path, client: Client) -> None:
@@ -95,7 +95,7 @@ def test_ticket_option_restricts_commands_to_that_job(config: Path, client: Clie
         trailing = ["--", "true"] if command[0] == "adopt" else []
         wrong = invoke(*command, "--ticket", "another", "--config", config, *trailing)
         assert wrong.exit_code == 1
-        expected = "that with the ticket another has ended, or was passed on; the async slot holds"
+        expected = "with ticket another (it has ended or has a new owner); found ticket"
         assert expected in wrong.stderr
         assert f"ticket {ticket}" in wrong.stderr
         assert invoke(*command, "--ticket", "", "--config", config, *trailing).exit_code == 2

@@ -120,7 +120,7 @@ def test_job_type_ignores_case_and_separators(config: Path, text: str) -> None:
         assert "did you mean 'migration" in result.stderr
     else:
         assert result.exit_code == 1
-        assert "there is nothing to adopt" in result.stderr
+        assert "there is no async job to adopt" in result.stderr
 
 
 def test_invalid_argument_is_reported_by_its_name() -> None:

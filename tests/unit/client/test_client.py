@@ -72,7 +72,9 @@ def test_a_loss_is_told_once_by_state_error_and_callback(server, store):
         assert lease.lost
         assert lease.remaining == 0
         assert "lost" in repr(lease)
-        with pytest.raises(LeaseLost, match=r"'vm'.*modify.*token 1\b.*the store ended the session"):
+        with pytest.raises(
+            LeaseLost, match=r"'vm'.*modify.*token 1\b.*the store ended the session"
+        ):
             lease.check()
         with pytest.raises(LeaseLost):
             lease.end()
@@ -280,5 +282,5 @@ def test_a_job_taken_by_force_is_told_though_the_wake_up_was_missed(server, begi
         lease.on_lost(lost.set)
         other.evict("vm", [holder.ticket for holder in other.status("vm").holders])
         assert lost.wait(PATIENCE)
-        with pytest.raises(LeaseLost, match="taken away by force"):
+        with pytest.raises(LeaseLost, match="removed by force"):
             lease.check()

@@ -64,7 +64,7 @@ def test_a_hung_body_loses_its_job_and_the_next_is_let_in(
         assert hangs.lost
         assert a.status("vm").idle
         for call in (hangs.check, hangs.end, hangs.__enter__):
-            with pytest.raises(LeaseLost, match=r"held for the 0\.3 s that its begin allowed"):
+            with pytest.raises(LeaseLost, match=r"reached its time limit \(hold=0\.3\)"):
                 call()
         a.begin("vm", "modify").end()  # the session goes on
         [event] = [event for event in told if isinstance(event, Lost)]
@@ -103,7 +103,7 @@ def test_a_step_goes_with_its_job_and_what_is_to_outlive_its_owner_is_left(jobs:
     step = job.nested(hold=60)
     assert job.remaining >= step.remaining
     until(lambda: step.lost and job.lost)
-    with pytest.raises(LeaseLost, match=r"s that its begin, or that of its async job, allowed"):
+    with pytest.raises(LeaseLost, match=r"its own or its async job's time limit"):
         step.check()
     until(lambda: len(jobs.status("vm").holders) == 1)
     until(lambda: jobs.status("vm").long.left)  # type: ignore[union-attr]
@@ -134,7 +134,7 @@ def test_no_step_begins_when_the_hold_of_its_job_is_over(
 def test_on_asyncio_it_cancels_the_body(server: MemoryServer) -> None:
     async def main() -> None:
         async with AsyncClient(AsyncMemoryStore(server)) as jobs:
-            with pytest.raises(LeaseLost, match=r"held for the 0\.2 s"):
+            with pytest.raises(LeaseLost, match=r"time limit \(hold=0\.2\)"):
                 async with (
                     jobs.begin("vm", "modify", hold=0.2) as lease,
                     lease.cancel_if_lost(),
@@ -313,7 +313,7 @@ def test_check_may_ask_the_store(server: MemoryServer) -> None:
         lease.check(ask=True)
         server._values.clear()
         lease.check()
-        with pytest.raises(LeaseLost, match="taken away"):
+        with pytest.raises(LeaseLost, match="removed by force"):
             lease.check(ask=True)
         with pytest.raises(LeaseLost):
             lease.check()
@@ -332,7 +332,7 @@ def test_on_asyncio_that_is_awaited(server: MemoryServer) -> None:
             await lease.check(ask=True)
             lease.check()
             server._values.clear()
-            with pytest.raises(LeaseLost, match="taken away"):
+            with pytest.raises(LeaseLost, match="removed by force"):
                 await lease.check(ask=True)
 
     asyncio.run(main())

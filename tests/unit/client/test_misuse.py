@@ -153,10 +153,10 @@ def test_hooks_are_several_objects() -> None:
 def test_who_waits_for_itself_is_told(client: Client) -> None:
     with client.begin("vm", "modify"), pytest.raises(JobTimeout) as error:
         client.begin("vm", "modify", wait=0)
-    assert "(this same client's: another thread or task of it works on the VM" in str(error.value)
+    assert "(held by this same client: another thread or task is using the VM" in str(error.value)
     with client.begin_async("vm", "save"), pytest.raises(JobTimeout) as error:
         client.begin("vm", "modify", wait=0)
-    assert "(this same client's: begin its steps by nested()" in str(error.value)
+    assert "(held by this same client: use nested() for its steps" in str(error.value)
 
 
 def test_a_wait_is_seconds_or_a_timedelta(client: Client) -> None:

@@ -17,7 +17,7 @@ from distjob.rules.async_job import confirm
 from distjob.rules.codec import encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
 from distjob.rules.record import JobRecord
-from distjob.rules.tail import line_of
+from distjob.rules.tail import log_entry_for
 from distjob.store import Committed, Stale, Void
 from support.state import client_state
 
@@ -188,7 +188,9 @@ def test_end_of_an_evicted_job_raises_even_if_its_commit_grants_another_job(stat
     other = Session("other", TTL, clock.now)
     agent = new_ticket(state, other, JobSpec("x", agent=AgentJob.QUERY))
     record = JobRecord().request(agent, wall=0.0)[1]
-    joins = line_of(JobRecord(), JobRecord(queue=(new_ticket(state, other, MODIFY),)), "other")
+    joins = log_entry_for(
+        JobRecord(), JobRecord(queue=(new_ticket(state, other, MODIFY),)), "other"
+    )
     ending = up_to_commit(holding.end(state, held))
     assert isinstance(ending.send(Stale(8, appended(encode(record), 7, joins))), Commit)
     assert ending.send(Committed(9)) == KeepAlive("mine")

@@ -355,7 +355,7 @@ def test_a_commit_that_is_too_large_without_waiters_raises(
 def test_no_waiter_is_dropped_because_of_a_cached_record(state: ClientState, clock: Clock) -> None:
     store = SmallStore(state, clock, 50)
     state.cache.snapshots["vm"] = Snapshot(0, store.record)
-    store.record = store.record.part([f"s{number}.1" for number in range(5, 51)])
+    store.record = store.record.dequeue([f"s{number}.1" for number in range(5, 51)])
     assert len(decode("vm", 2, store.commit(store.end).value).queue) == 3
 
 

@@ -15,11 +15,11 @@ from distjob.protocol.wait import dispatch
 from distjob.rules.async_job import (
     adopt,
     amend,
-    at_once,
     clear,
     confirm,
     detach,
-    named,
+    find_async_job,
+    release_atomically,
     request_abort,
     same_job,
 )
@@ -27,7 +27,7 @@ from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import DEFAULT_MASK, AsyncJob, Job, OnOwnerLoss, mask_of
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, Left, Owner, Progress, Ticket, Verdict
-from distjob.rules.wakeups import bereft, woken
+from distjob.rules.wakeups import displaced_sessions, woken
 from distjob.store import Committed, Versioned, Woken
 from support.state import client_state
 
@@ -101,9 +101,9 @@ def test_a_step_that_ends_with_its_job_lets_nobody_in_before_the_oldest():
         return held.end(step.id, wall=2.0).end(long.id, wall=2.0)
 
     assert free(record).sync.ticket is younger, "one by one"
-    new = at_once(record, free, [waits.id], wall=2.0)
+    new = release_atomically(record, free, [waits.id], wall=2.0)
     assert (new.async_.ticket, new.sync, new.queue) == (oldest, None, (younger,))
-    assert at_once(record, lambda held: held, ["t0"], wall=2.0) is record
+    assert release_atomically(record, lambda held: held, ["t0"], wall=2.0) is record
 
 
 @pytest.mark.parametrize("how", Left)
@@ -122,7 +122,7 @@ def test_a_job_that_was_left_keeps_slot_and_mask_and_is_nobodys(how):
     assert record.async_.phase == "copy"
     assert list(record.owners()) == []
     assert record.sessions() == set()
-    assert not record.names("s1")
+    assert not record.has_session("s1")
     assert record.count() == 1
     assert not record.idle
     assert record.request(ticket(Job.SUSPEND, "s2"), wall=1.0, wait=False)[0] is Verdict.BUSY
@@ -235,10 +235,10 @@ def test_a_ticket_names_one_owner_s_job_and_not_the_next():
     verdict, adopted = adopt(record, heir, long.id)
     assert verdict is Verdict.GRANTED
     assert adopt(adopted, heir, long.id) == (Verdict.GRANTED, adopted)  # asked again
-    assert named(record, long.id) is named(record, "") is record.async_
-    assert named(adopted, long.id) is None
-    assert named(adopted, heir.id) is adopted.async_
-    assert named(JobRecord(), "") is None
+    assert find_async_job(record, long.id) is find_async_job(record, "") is record.async_
+    assert find_async_job(adopted, long.id) is None
+    assert find_async_job(adopted, heir.id) is adopted.async_
+    assert find_async_job(JobRecord(), "") is None
     assert same_job(adopted.async_, record.async_)
     later = JobRecord().request(ticket(), wall=9.0)[1]
     assert not same_job(later.async_, record.async_)
@@ -308,8 +308,8 @@ def test_whoever_loses_something_by_force_is_woken_but_not_the_author():
     step, waits = step_of(long), ticket(Job.SUSPEND, "s2")
     record = asking(record, step, waits)
     assert woken(record, record.remove([long.id], wall=1.0), "s9") == {"s1", "s2"}
-    assert bereft(record, record.remove([waits.id], wall=1.0), "s9") == {"s2"}
-    assert bereft(record, record.remove([long.id], wall=1.0), "s1") == set()
+    assert displaced_sessions(record, record.remove([waits.id], wall=1.0), "s9") == {"s2"}
+    assert displaced_sessions(record, record.remove([long.id], wall=1.0), "s1") == set()
     _, orphan = left()
     assert woken(orphan, orphan.remove([orphan.async_.ticket.id], wall=1.0), "s9") == set()
 
@@ -318,7 +318,7 @@ def test_nobody_is_bereft_by_what_lets_one_in():
     long, record = running()
     waits = ticket(Job.SUSPEND, "s2")
     record = asking(record, waits)
-    assert bereft(record, record.end(long.id, wall=1.0), "s1") == set()
+    assert displaced_sessions(record, record.end(long.id, wall=1.0), "s1") == set()
     assert woken(record, record.end(long.id, wall=1.0), "s1") == {"s2"}
 
 

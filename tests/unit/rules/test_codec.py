@@ -12,7 +12,7 @@ from distjob.rules import codec
 from distjob.rules.async_job import adopt, amend, detach
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, mask_of
-from distjob.rules.record import LONGEST_LINE, JobRecord
+from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
 from distjob.rules.ticket import Holder, Owner, Ticket
 
 OWNER = Owner("ctl", "host", 7)
@@ -65,7 +65,7 @@ def test_a_person_can_read_it():
 
 @pytest.mark.parametrize("number", [0, 3])
 def test_another_format_is_named(number):
-    why = rf"'vm-7'.*format {number}, this distjob reads format 2: run one version on all"
+    why = rf"'vm-7'.*format {number}, but this distjob reads formats up to 2. Upgrade"
     with pytest.raises(RecordError, match=why):
         decode("vm-7", 5, b"distjob/%d whatever it is" % number)
 
@@ -118,7 +118,7 @@ def test_what_no_rules_could_make_is_refused():
         "no sync job": replace(record, sync=Holder(record.async_.ticket, 1.0)),
         "no agent job": replace(record, agent=Holder(record.async_.ticket, 1.0)),
         "no async job": replace(record, async_=replace(record.async_, ticket=record.queue[0])),
-        "stands in it twice": replace(record, queue=(record.queue[0], record.queue[0])),
+        "occurs twice": replace(record, queue=(record.queue[0], record.queue[0])),
         "twice": replace(record, queue=(record.sync.ticket,)),
     }
     for why, flawed in impossible.items():
@@ -137,7 +137,7 @@ def test_a_mask_lets_in_no_second_async_job(forged):
     body = VALUE.split(b" ", 2)[2]
     broken = body.replace(b'"mask":["query"', b'"mask":["%b"' % forged.encode(), 1)
     assert broken != body
-    with pytest.raises(RecordError, match=r"'vm-7'.*never masked in"):
+    with pytest.raises(RecordError, match=r"'vm-7'.*mask contains 'async'"):
         decode("vm-7", 5, value_of(broken))
 
 
@@ -171,9 +171,9 @@ def test_whatever_reading_raises_is_told_of_the_record(monkeypatch, error):
 
 
 def test_a_line_that_is_too_long_is_refused():
-    line = tuple(ticket(number, job=Job.MODIFY) for number in range(LONGEST_LINE + 1))
+    line = tuple(ticket(number, job=Job.MODIFY) for number in range(MAX_QUEUE_LENGTH + 1))
     record = msgspec.structs.replace(full().at(5), queue=line)
-    with pytest.raises(RecordError, match=f"'vm-7'.*more than {LONGEST_LINE} wait"):
+    with pytest.raises(RecordError, match=f"'vm-7'.*more than {MAX_QUEUE_LENGTH} wait"):
         decode("vm-7", 5, encode(record))
     longest = msgspec.structs.replace(record, queue=line[1:])
     assert decode("vm-7", 5, encode(longest)) == longest
@@ -194,7 +194,7 @@ def test_what_only_a_newer_version_understands_is_refused(place, change, what):
     body = VALUE.split(b" ", 2)[2]
     assert place in body
     newer = value_of(body.replace(place, place + change, 1))
-    why = f"'vm-7'.*format 2.*{what}.*a newer version.*Upgrade this controller"
+    why = f"'vm-7'.*format 2.*a newer version.*{what}.*Upgrade this controller"
     with pytest.raises(RecordError, match=why):
         decode("vm-7", 5, newer)
 

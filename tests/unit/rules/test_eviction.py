@@ -16,10 +16,10 @@ from distjob.protocol.effects import Commit, Effect, Op, Within
 from distjob.protocol.state import ClientState
 from distjob.rules.async_job import clear
 from distjob.rules.codec import decode, encode
-from distjob.rules.eviction import eviction_of, expel, heard
+from distjob.rules.eviction import acknowledge_eviction, evict_tickets, eviction_of
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
-from distjob.rules.tail import line_of
+from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import Eviction, Owner, Ticket
 from distjob.rules.wakeups import woken
 from distjob.store import Committed, Gone, Stale
@@ -46,48 +46,50 @@ def line(*names: str) -> JobRecord:
 
 
 def test_who_waits_is_told_by_whom_and_why_and_who_holds_is_not() -> None:
-    record = expel(line("a", "b", "c"), ["a", "b"], OPERATOR, "stop it", wall=2.0)
+    record = evict_tickets(line("a", "b", "c"), ["a", "b"], OPERATOR, "stop it", wall=2.0)
     assert record.sync is not None
     assert (record.sync.ticket.id, record.queue) == ("c", ())
     assert record.evicted == (Eviction("b", "of b", OPERATOR, "stop it"),)
     assert eviction_of(record, "x", "b") == record.evicted[0]
     assert eviction_of(record, "a") is None
-    assert expel(record, ["a", "b"], OPERATOR, "again", wall=2.0) is record
+    assert evict_tickets(record, ["a", "b"], OPERATOR, "again", wall=2.0) is record
 
 
 def test_who_is_let_in_and_evicted_by_one_commit_has_waited() -> None:
     """Else it would ask again: nobody has told it that it held a job."""
     let_in = line("a", "b").evict(["of a"], wall=2.0)
     assert let_in.sync is not None
-    record = expel(let_in, ["b"], OPERATOR, "stop it", wall=2.0)
+    record = evict_tickets(let_in, ["b"], OPERATOR, "stop it", wall=2.0)
     assert (record.sync, record.evicted) == (None, (Eviction("b", "of b", OPERATOR, "stop it"),))
 
 
 def test_it_stands_until_its_client_knows() -> None:
-    record = expel(line("a", "b", "c"), ["b", "c"], OPERATOR, "", wall=2.0)
+    record = evict_tickets(line("a", "b", "c"), ["b", "c"], OPERATOR, "", wall=2.0)
     ended = record.end("a", wall=3.0)
     assert not ended.idle
     assert decode("vm", 9, encode(ended)).evicted == record.evicted
-    assert heard(ended, "a") is ended
+    assert acknowledge_eviction(ended, "a") is ended
     assert clear(ended, "b", wall=3.0).evicted == record.evicted[1:]
     assert clear(clear(ended, "b", wall=3.0), "c", wall=3.0).idle
 
 
 def test_or_until_its_session_ends() -> None:
-    record = expel(line("a", "b", "c"), ["b", "c"], OPERATOR, "", wall=2.0)
+    record = evict_tickets(line("a", "b", "c"), ["b", "c"], OPERATOR, "", wall=2.0)
     assert record.sessions() == {"of a", "of b", "of c"}
-    assert record.names("of c")
+    assert record.has_session("of c")
     assert record.evict({"of b"}, wall=3.0).evicted == record.evicted[1:]
     assert record.evict({"of a", "of b", "of c"}, wall=3.0).idle
 
 
 def test_it_is_told_again_by_every_commit_so_that_the_dead_are_found_out() -> None:
     old = line("a", "b")
-    record = expel(old, ["b"], OPERATOR, "", wall=2.0)
+    record = evict_tickets(old, ["b"], OPERATOR, "", wall=2.0)
     assert woken(old, record, "eve") == {"of b"}
     assert woken(record, record.end("a", wall=3.0), "of a") == {"of b"}
-    assert woken(record, heard(record, "b"), "of b") == frozenset()
-    assert line_of(record, heard(record, "b"), "of b") is None  # it is a commit, and no line
+    assert woken(record, acknowledge_eviction(record, "b"), "of b") == frozenset()
+    assert (
+        log_entry_for(record, acknowledge_eviction(record, "b"), "of b") is None
+    )  # it is a commit, and no line
 
 
 WHAT = st.sampled_from(["begin", "end", "evict", "die", "hear"])
@@ -111,13 +113,13 @@ def test_whatever_happens_nobody_who_lives_misses_it_and_nothing_stays(
                 record = record.drop(one, wall=1.0)
             case "evict":
                 untold |= {one} if record.waits(one) else set()
-                record = expel(record, [one], OPERATOR, "", wall=1.0)
+                record = evict_tickets(record, [one], OPERATOR, "", wall=1.0)
             case "die":
                 untold -= {str(pick)}
                 record = record.evict({f"of {pick}"}, wall=1.0)
             case _:
                 untold -= {str(pick)}
-                record = heard(record, str(pick))
+                record = acknowledge_eviction(record, str(pick))
         record = record.at(version)
         assert {told.ticket for told in record.evicted} == untold
     assert record.evict(record.sessions(), wall=1.0).idle
@@ -138,7 +140,7 @@ def asked(op: Op[Any]) -> Effect[Any]:
 
 
 def test_the_dead_who_were_to_be_told_go_with_the_next_commit() -> None:
-    told = expel(line("a", "b"), ["b"], OPERATOR, "", wall=2.0).end("a", wall=3.0)
+    told = evict_tickets(line("a", "b"), ["b"], OPERATOR, "", wall=2.0).end("a", wall=3.0)
     op = begin(controller(), "vm", JobSpec("api", job=Job.MODIFY), 1.0)
     assert isinstance(asked(op), Commit)
     sent = op.send(Stale(7, encode(told)))
@@ -164,7 +166,7 @@ def test_one_whose_session_ended_before_it_heard_does_not_come_back() -> None:
     effect = op.send({"of a": 9.0})
     while not isinstance(effect, Commit):
         effect = op.send(None)
-    evicted = expel(mine, [waiter.id], OPERATOR, "enough", wall=2.0)
+    evicted = evict_tickets(mine, [waiter.id], OPERATOR, "enough", wall=2.0)
     with pytest.raises(JobEvicted, match=r"evicted by eve \(desk, pid 1\): enough"):
         op.send(Stale(7, encode(evicted)))
     assert (("vm", waiter.id)) in state.cleanup.pending
@@ -192,5 +194,5 @@ def test_the_error_says_by_whom_and_survives_pickling() -> None:
     [error] = (pickle.loads(pickle.dumps(error)) for error in raised)
     assert (error.vm, error.job, error.by.controller) == ("vm", "query", "eve")
     assert error.reason == "\u2602"
-    assert "VM 'vm': query has waited for" in str(error)
+    assert "VM 'vm': the request for query waited" in str(error)
     assert not isinstance(error, JobTimeout)

@@ -180,7 +180,7 @@ def test_what_is_no_fence(word: str) -> None:
 
 @pytest.mark.parametrize("own", [(), ("sync",), (AGENT, SYNC), (SYNC, SYNC), (None,)])
 def test_what_is_of_no_slot(own: object) -> None:
-    with pytest.raises(BadRequest, match="one Slot or more"):
+    with pytest.raises(BadRequest, match="one or more Slot members"):
         Fence(own, 1, 1, 1)  # type: ignore[arg-type]
 
 

@@ -13,9 +13,9 @@ from distjob.rules.async_job import amend, detach
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import DEFAULT_MASK, PLAIN_JOBS, AgentJob, AsyncJob, Job, Slot, mask_of
 from distjob.rules.messages import full_text
-from distjob.rules.record import LONGEST_LINE, JobRecord
+from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
 from distjob.rules.ticket import Owner, Ticket, Verdict
-from distjob.rules.wakeups import SHORT, stirred, watched, woken
+from distjob.rules.wakeups import SHORT_QUEUE, affected_waiters, watched, woken
 from distjob.testing.engine.model import ModelRecord
 
 OWNER = Owner("ctl", "host", 7)
@@ -62,10 +62,10 @@ def test_the_front_of_a_line_tells_as_much_as_all_of_it(askers, author):
     changes += [asking(new, ticket(Job.MODIFY, author))[1] for new in (old, *changes)]
 
     def told():
-        return [(woken(old, new, author), list(stirred(old, new))) for new in changes]
+        return [(woken(old, new, author), list(affected_waiters(old, new))) for new in changes]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(wakeups, "_fronts", lambda *both: both)
+        patch.setattr(wakeups, "_truncate_queues", lambda *both: both)
         whole = told()
     assert told() == whole
 
@@ -183,7 +183,7 @@ def test_a_new_mask_admits_waiters_at_once_and_the_oldest_first():
 
 @pytest.mark.parametrize("job", [Job.ASYNC, Job.ASYNC_NESTED])
 def test_request_only_types_are_in_no_mask(job):
-    with pytest.raises(ValueError, match="never masked in"):
+    with pytest.raises(ValueError, match="a mask cannot contain"):
         mask_of([job])
 
 
@@ -223,7 +223,7 @@ def test_a_step_that_another_death_lets_in_goes_when_the_same_commit_ends_its_jo
 
 def test_a_line_is_at_most_so_long():
     record = granted(JobRecord(), ticket(Job.MODIFY))
-    wakeups = tuple(ticket(Job.MODIFY) for _ in range(LONGEST_LINE - 1))
+    wakeups = tuple(ticket(Job.MODIFY) for _ in range(MAX_QUEUE_LENGTH - 1))
     record = waiting(msgspec.structs.replace(record, queue=wakeups), ticket(Job.MODIFY))
     for one in (ticket(Job.DESTROY), ticket(Job.ASYNC, kind=AsyncJob.SAVE)):
         assert asking(record, one) == (Verdict.FULL, record)
@@ -232,8 +232,7 @@ def test_a_line_is_at_most_so_long():
     assert asking(record, ticket(Job.MODIFY), wait=False)[0] is Verdict.BUSY
     text = full_text("vm", record, ticket(Job.DESTROY), 0, 0.0)
     assert (
-        f"{LONGEST_LINE + 1} jobs are held or waited for, more than {LONGEST_LINE} can't wait"
-        in text
+        f"{MAX_QUEUE_LENGTH + 1} jobs are held or queued, the limit is {MAX_QUEUE_LENGTH}" in text
     )
 
 
@@ -322,12 +321,12 @@ def test_the_first_in_line_watches_holders_and_the_others_the_one_before():
     assert watched(record, two.id) == {"s2"}
     after = record.end(holder.id, wall=0.0)
     assert watched(after, two.id) == {"s2"}  # as before: the one before it holds now
-    assert [t.id for t in stirred(record, after)] == [one.id]
+    assert [t.id for t in affected_waiters(record, after)] == [one.id]
     agent = asking(record, ticket(agent=AgentJob.QUERY, session="s5"))[1]
-    assert [t.id for t in stirred(record, agent)] == [one.id]
-    assert [t.id for t in stirred(record, record.withdraw(one.id, wall=0.0))] == [two.id]
+    assert [t.id for t in affected_waiters(record, agent)] == [one.id]
+    assert [t.id for t in affected_waiters(record, record.withdraw(one.id, wall=0.0))] == [two.id]
     third = ticket(Job.QUERY, "s4")
-    assert list(stirred(record, waiting(record, third))) == []
+    assert list(affected_waiters(record, waiting(record, third))) == []
 
 
 def test_a_commit_wakes_whom_it_concerns():
@@ -346,19 +345,19 @@ def test_a_commit_wakes_whom_it_concerns():
 def test_a_holder_is_told_of_a_crowd_of_processes_and_not_of_a_herd():
     record = granted(JobRecord(), ticket(Job.QUERY, "holder"))
     told = []
-    for number in range(SHORT + 2):
+    for number in range(SHORT_QUEUE + 2):
         longer = waiting(record, ticket(Job.QUERY, f"s{number}"))
         told.append(woken(record, longer, f"s{number}") == {"holder"})
         record = longer
-    assert SHORT >= 40
-    assert told == [True] * SHORT + [False] * 2
+    assert SHORT_QUEUE >= 40
+    assert told == [True] * SHORT_QUEUE + [False] * 2
 
 
 def test_holders_are_not_told_of_each_newcomer_to_a_long_line():
     record = granted(JobRecord(), ticket(Job.QUERY, "s1"))
-    for number in range(2 * SHORT):
+    for number in range(2 * SHORT_QUEUE):
         longer = waiting(record, ticket(Job.QUERY, f"w{number}"))
-        assert woken(record, longer, f"w{number}") == ({"s1"} if number < SHORT else set())
+        assert woken(record, longer, f"w{number}") == ({"s1"} if number < SHORT_QUEUE else set())
         record = longer
 
 

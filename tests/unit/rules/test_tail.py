@@ -10,8 +10,8 @@ from distjob.backend.appending import appended
 from distjob.errors import RecordError
 from distjob.rules.codec import decode, encode, sessions_to_notify
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
-from distjob.rules.record import LONGEST_LINE, JobRecord
-from distjob.rules.tail import line_of
+from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
+from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import Owner, Ticket
 from distjob.rules.wakeups import watched
 
@@ -42,22 +42,27 @@ def put(record: JobRecord, line: bytes | None, version: int = 5) -> JobRecord:
 
 def test_a_newcomer_stands_behind_all_others() -> None:
     new = asked(BUSY, ticket("c1"))
-    assert put(BUSY, line_of(BUSY, new, "c")) == new.at(5)
+    assert put(BUSY, log_entry_for(BUSY, new, "c")) == new.at(5)
     later = asked(BUSY, ticket("b2"))
-    assert [one.id for one in put(later, line_of(BUSY, new, "c")).queue] == ["b1", "a2", "b2", "c1"]
+    assert [one.id for one in put(later, log_entry_for(BUSY, new, "c")).queue] == [
+        "b1",
+        "a2",
+        "b2",
+        "c1",
+    ]
 
 
 def test_who_leaves_the_line_is_gone() -> None:
     for name in ("b1", "a2"):
         new = BUSY.withdraw(name, wall=0.0)
-        assert put(BUSY, line_of(BUSY, new, name[0])) == new.at(5)
+        assert put(BUSY, log_entry_for(BUSY, new, name[0])) == new.at(5)
 
 
 def test_all_of_a_client_leave_at_once() -> None:
     crowd = asked(BUSY, *(ticket(f"c{n}") for n in range(5)), ticket("b2"))
     new = crowd.without(lambda _: False, lambda one: one.session == "c")
-    assert put(crowd, line_of(crowd, new, "c")) == new.at(5)
-    assert line_of(crowd, new, "b") is None
+    assert put(crowd, log_entry_for(crowd, new, "c")) == new.at(5)
+    assert log_entry_for(crowd, new, "b") is None
 
 
 @given(st.lists(st.integers(0, 7), unique=True), st.integers(0, 8))
@@ -70,11 +75,11 @@ def test_the_commit_after_a_tail_notifies_each_waiter_with_a_new_predecessor(
     value = encode(record)
     for one in waiters[committed:]:
         old, record = record, asked(record, one)
-        value = appended(value, 5, line_of(old, record, one.session))
+        value = appended(value, 5, log_entry_for(old, record, one.session))
     full = record
     for one in (waiters[index] for index in leavers):
         old, record = record, record.withdraw(one.id, wall=0.0)
-        value = appended(value, 5, line_of(old, record, one.session))
+        value = appended(value, 5, log_entry_for(old, record, one.session))
     assert sessions_to_notify("vm", value) == {
         one.session for one in record.queue if watched(full, one.id) != watched(record, one.id)
     }
@@ -82,19 +87,19 @@ def test_the_commit_after_a_tail_notifies_each_waiter_with_a_new_predecessor(
 
 def test_who_was_let_in_meanwhile_holds() -> None:
     """It gave up at the same moment: the answer tells it, and it ends the job, or keeps it."""
-    line = line_of(BUSY, BUSY.withdraw("b1", wall=0.0), "b")
+    line = log_entry_for(BUSY, BUSY.withdraw("b1", wall=0.0), "b")
     granted = BUSY.end("a1", wall=0.0)
     assert put(granted, line) == granted.at(5)
 
 
 def test_a_line_that_comes_twice_is_one() -> None:
     new = asked(BUSY, ticket("c1"))
-    assert put(new, line_of(BUSY, new, "c")) == new.at(5)
+    assert put(new, log_entry_for(BUSY, new, "c")) == new.at(5)
 
 
 def test_nobody_is_let_in_by_a_line() -> None:
     idle_but_for_the_agent = asked(JobRecord(), ticket("b3", job=None, agent=AgentJob.QUERY))
-    found = put(idle_but_for_the_agent, line_of(BUSY, asked(BUSY, ticket("c1")), "c"))
+    found = put(idle_but_for_the_agent, log_entry_for(BUSY, asked(BUSY, ticket("c1")), "c"))
     assert found.sync is None
     assert [one.id for one in found.queue] == ["c1"]
     granted = found.promote(0.0).at(9)
@@ -103,7 +108,7 @@ def test_nobody_is_let_in_by_a_line() -> None:
 
 
 def test_tokens_are_of_the_commit_that_granted() -> None:
-    found = put(BUSY, line_of(BUSY, asked(BUSY, ticket("c1")), "c"), version=5)
+    found = put(BUSY, log_entry_for(BUSY, asked(BUSY, ticket("c1")), "c"), version=5)
     assert found.sync is not None
     assert found.sync.token == 5
 
@@ -127,12 +132,14 @@ LONG = asked(
     ],
 )
 def test_what_is_more_than_that_is_compared(old: JobRecord, new: JobRecord, author: str) -> None:
-    assert line_of(old, new, author) is None
+    assert log_entry_for(old, new, author) is None
 
 
 def test_no_line_makes_a_record_that_is_refused() -> None:
-    many = JobRecord(BUSY.sync, queue=tuple(ticket(f"b{n}") for n in range(2, LONGEST_LINE + 2)))
-    assert put(many, line_of(BUSY, asked(BUSY, ticket("c1")), "c")) == many.at(5)
+    many = JobRecord(
+        BUSY.sync, queue=tuple(ticket(f"b{n}") for n in range(2, MAX_QUEUE_LENGTH + 2))
+    )
+    assert put(many, log_entry_for(BUSY, asked(BUSY, ticket("c1")), "c")) == many.at(5)
 
 
 @given(st.binary(max_size=30).filter(lambda line: b"\n" not in line))
