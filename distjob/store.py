@@ -1,19 +1,22 @@
-"""THE boundary: what a client asks of a store.
+"""The interface between a distjob client and a store.
 
-A backend's author writes a `distjob.backend.source.Source`, of which this is made. A store
-keeps one versioned value for each VM, keeps sessions alive and delivers wake-ups. It knows nothing
-of jobs: values are opaque bytes. `distjob.testing.contract` is the suite that every backend must
-pass; `distjob.testing.memory` is the smallest one that does.
+A store keeps one versioned value for each VM, keeps sessions alive, and delivers wake-ups. It knows
+nothing about jobs: values are opaque bytes.
 
-What holds for every verb:
+A backend does not implement `Store` directly. It implements `distjob.backend.source.Source`, from
+which distjob builds both `Store` and `AsyncStore`. Every backend must pass the test suite in
+`distjob.testing.contract`. `distjob.testing.memory` is the smallest backend that does.
 
-- Atomic and linearizable for one VM. What a store can't promise it says in its `Guarantees`.
-- VM names come checked: 1 to 256 bytes of UTF-8, any characters, NUL and newline among them.
-  (Callers may use 255; the longest is distjob's own.)
-- Callable from any thread. One store object serves one client, which has one session at a time.
-- The only errors are `BackendUnavailable` (with ``unanswered=True`` if a change was sent and its
-  reply never came), `RecordError` (the store's own rows are broken) and, at connect, `ConfigError`.
-- No verb retries by itself what may have been applied; the protocol does, and knows how.
+These rules apply to every operation:
+
+- It is atomic and linearizable for one VM. A store declares its limits in its `Guarantees`.
+- VM names are already validated: 1 to 256 bytes of UTF-8, with any characters, including NUL and
+  newline. Users may use up to 255 bytes; names of 256 bytes are reserved for distjob.
+- It can be called from any thread. A store object serves one client, with one session at a time.
+- It raises only `BackendUnavailable`, `RecordError` if the stored data is corrupt, and
+  `ConfigError` while connecting. `BackendUnavailable.unanswered` is true if a write was sent but
+  no reply arrived, so that the write may have been applied.
+- It never retries a write that may have been applied. Only the caller can do that safely.
 """
 
 from __future__ import annotations
@@ -40,62 +43,65 @@ if TYPE_CHECKING:
 ABSENT = 0
 """The version of a VM that has no value.
 
-A version is a whole number that rises with every write. It is given back to the store as it was
-given out: it may be of a subclass of int that carries what else the store compares by.
+A version is an integer that increases with every write. Pass a version back to the store as the
+same object: it may be a subclass of int that carries more data for the comparison.
 """
 
 
 class Versioned(msgspec.Struct, frozen=True):
-    """A VM's value; ``version`` is `ABSENT` and ``value`` None if there is none."""
+    """The value of a VM and its version. Without a value, they are None and `ABSENT`."""
 
     version: int
     value: bytes | None
 
 
 class Unreadable(msgspec.Struct, frozen=True):
-    """What `Store.scan` gives instead of a value that `Store.read` refuses by `RecordError`."""
+    """A corrupt value in the results of `Store.scan`. `Store.read` raises `RecordError` for it."""
 
     why: str
-    """The text of that error."""
+    """The message of that `RecordError`."""
 
 
 Entry = tuple[str, Versioned | Unreadable]
-"""A VM as `Store.scan` finds it."""
+"""One result of `Store.scan`: the name of a VM, and its value."""
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """The commit was made; ``version`` is larger than every version the store gave out before."""
+    """Commit reply: success. ``version`` is larger than all earlier versions in the store."""
 
     version: int
 
 
 class Stale(msgspec.Struct, frozen=True):
-    """The expected version is not the current one; here is what is. Nothing was changed."""
+    """Commit reply: version conflict, nothing was changed. Has the current version and value."""
 
     version: int
     value: bytes | None
 
 
 class Gone(msgspec.Struct, frozen=True):
-    """Sessions among author and ``wake`` that have ended: all of them, or an ended author alone.
+    """Commit reply: a session has ended, nothing was changed.
 
-    Nothing was changed.
+    If the author's session has ended, ``sessions`` contains only that one. Otherwise it contains
+    all sessions in ``wake`` that have ended.
     """
 
     sessions: frozenset[str]
 
 
 class Settled(msgspec.Struct, frozen=True):
-    """The commit was overtaken by a settling of its session. Nothing was changed: send it again.
+    """Commit reply: the commit arrived after a `Store.settle` of its session, nothing was changed.
 
-    One that is sent after that settling returned is not answered so.
+    It is safe to send the commit again. A commit that is sent after ``settle`` has returned never
+    gets this reply because of that call.
     """
 
 
 class Paused(msgspec.Struct, frozen=True):
-    """An exclusive `Marked` value was refused: the store may have lost writes. Nothing was changed.
+    """Commit reply: the store may have lost writes and refuses exclusive `Marked` values for now.
 
-    The pause lasts until every session that may rely on a lost write has expired or been notified.
+    Nothing was changed. The pause lasts until every session that may rely on a lost write has
+    expired or been notified.
     """
 
     seconds: float
@@ -108,9 +114,9 @@ Reply = Committed | Stale | Gone | Settled | Paused
 
 
 class Marked(bytes):
-    """A value, with what its commit requires of a store that can lose acknowledged writes.
+    """A value with flags that tell a store that can lose acknowledged writes how to commit it.
 
-    Only a store with `Guarantees.pauses` is given one. The marks are not stored.
+    Only a store with `Guarantees.pauses` receives such values. The flags are not stored.
     """
 
     exclusive = False
@@ -123,10 +129,11 @@ class Marked(bytes):
 
 
 class Woken(msgspec.Struct, frozen=True):
-    """A commit named this session in its ``wake``.
+    """Event: a commit listed this session in its ``wake`` argument.
 
-    ``value`` is what that commit wrote; None if it removed the value, or if the store did not send
-    it along (too large, merged with a later wake-up): then it has to be read.
+    ``value`` is the value that the commit wrote. It is None if the commit deleted the value, or if
+    the store omitted it because it was too large or the event was merged with a later one. The
+    receiver must then read the value.
     """
 
     vm: str
@@ -135,20 +142,26 @@ class Woken(msgspec.Struct, frozen=True):
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """A session that `Store.remaining` was asked about has ended. A hint: it is asked again."""
+    """Event: a session that was passed to `Store.remaining` has ended.
+
+    This is only a hint. The receiver confirms it by calling ``remaining`` again.
+    """
 
     session: str
 
 
 class Missed(msgspec.Struct, frozen=True):
-    """Wake-ups may have been lost (a reconnection): whoever waits must read again."""
+    """Event: wake-ups may have been lost, as in a reconnect. Each waiter must read its VM again."""
 
 
 Event = Woken | Ended | Missed
 
 
 class Void(msgspec.Struct, frozen=True):
-    """False: a session is given up, though it may have lived; ``why``, for whoever relied on it."""
+    """Renewal result: the session was invalidated, although it may not have expired. Falsy.
+
+    ``why`` is the reason, for the errors that the holders of the session's jobs receive.
+    """
 
     why: str
 
@@ -157,9 +170,9 @@ class Void(msgspec.Struct, frozen=True):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """True: the session was renewed, but the store may have lost writes since it was opened.
+    """Renewal result: success, but the store may have lost writes since the session was opened.
 
-    Every renewal returns an equal value until the next possible loss.
+    The object is truthy. All renewals return the same ``epoch`` until the next possible loss.
     """
 
     epoch: int
@@ -169,125 +182,179 @@ Renewal = bool | Void | Recovered
 
 
 class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
-    """What a store promises, and what not, as data: the contract suite tests it, docs print it."""
+    """The guarantees of a store, which the contract suite tests and the documentation lists."""
 
     reach: Literal["process", "host", "network"]
-    """How far apart its clients may be."""
+    """Where the clients can run: in one process, on one host, or anywhere on the network."""
     wakes: Literal["push", "poll"]
-    """Whether a wake-up is sent by the store or found by a short adaptive poll."""
+    """Whether the store pushes wake-ups, or the client polls for them at short, adaptive intervals.
+    """
     ends: Literal["told", "timed"]
-    """Whether the store sends `Ended` by itself, or is asked when a session's time is up."""
+    """How a client learns that another session has ended.
+
+    "told": the store sends `Ended`. "timed": the client asks when that session is due to expire.
+    """
     durable: bool
-    """Whether values and versions survive a restart of all its servers."""
+    """Whether values and versions survive a restart of all the store's servers."""
     versions_survive_loss: bool
-    """Whether versions go on rising when the store has lost all its data."""
+    """Whether versions keep increasing after the store has lost all its data."""
     durable_with: str = ""
     """The server setting on which ``durable`` depends, if it is not the server's default."""
     versions: Literal["store", "shard"] = "store"
-    """How far one order of versions reaches; those of one VM always rise."""
+    """The scope within which versions are ordered. The versions of one VM always increase."""
     failover: Literal["none", "lossy", "quorum"] = "none"
-    """Another server takes over: never; without the last writes, perhaps; with all acknowledged."""
-    pauses: bool = False
-    """Whether it detects that it may have lost writes: see `Marked`, `Paused` and `Recovered`."""
-    shortest_ttl: float = 0.0
-    """Seconds; a session with a shorter TTL may live this long."""
-    grace: float = 0.0
-    """Seconds past its TTL, at most, that a dead client's session lives on while servers are up."""
-    idle: Literal["nothing", "an empty node"] = "nothing"
-    """What stays behind for a VM without a value."""
-    largest_value: int | None = None
-    """Bytes; a larger value is refused by `RecordError`. None: no limit worth naming.
+    """What happens when a server fails.
 
-    A store that refuses a smaller commit because of its size sets `RecordError.too_large`.
+    "none": no server takes over. "lossy": another server takes over, possibly without the latest
+    writes. "quorum": another server takes over with all acknowledged writes.
+    """
+    pauses: bool = False
+    """Whether the store detects possible loss of writes: see `Marked`, `Paused`, `Recovered`."""
+    shortest_ttl: float = 0.0
+    """The minimum TTL in seconds. A session with a shorter TTL may live this long."""
+    grace: float = 0.0
+    """The maximum seconds that an unrenewed session outlives its TTL while the servers are up."""
+    idle: Literal["nothing", "an empty node"] = "nothing"
+    """What remains in the store for a VM that has no value."""
+    largest_value: int | None = None
+    """The maximum size of a value in bytes, or None if there is no practical limit.
+
+    A larger value raises `RecordError`. A store that refuses a smaller commit because of its size
+    sets `RecordError.too_large`.
     """
     placement: Literal["rendezvous", "crc32"] = "rendezvous"
     """The hash that assigns VMs to shards. A namespace migrated from 0.1.0 keeps "crc32"."""
 
 
 class Store(Protocol):
-    """A connection of one client to a store. Durations are float seconds."""
+    """A blocking connection from one client to a store.
+
+    Durations are seconds. Any operation can raise `BackendUnavailable`, or `RecordError` if the
+    stored data is corrupt.
+    """
 
     guarantees: Guarantees
 
     def open_session(self, ttl: float, owner: str) -> str:
-        """Begin a session that ends ``ttl`` seconds after its last renewal; returns its id.
+        """Open a session. The session receives every wake-up that is sent after this returns.
 
-        Ids are never used twice, so that *ended* is for ever. Wake-ups sent to the session from
-        the moment this returns are received. ``owner`` is for people who look into the store.
+        Args:
+            ttl: Seconds after its last renewal at which the session expires.
+            owner: A description of the client, for operators who inspect the store.
+
+        Returns:
+            The session id. Ids are never reused, so an ended session stays ended.
         """
 
     def keep_alive(self, session: str) -> Renewal:
-        """Renew ``session`` for its full TTL; False if it has ended. Never revives one.
+        """Renew ``session`` for its full TTL. A session that has ended is never revived.
 
-        `Void`, which is false, too: it is not to be relied upon any more, and was ended.
-        `Recovered`, which is true: the caller must read its values again before it relies on them.
+        Returns:
+            One of the following.
+
+            - True: the session was renewed.
+            - `Recovered` (truthy): it was renewed, but the caller must read its values again
+              before it relies on them.
+            - False: the session has ended.
+            - `Void` (falsy): the session could no longer be trusted, and was ended.
         """
 
     def close_session(self, session: str) -> None:
-        """End ``session`` now; no error if it has ended already."""
+        """End ``session`` now. Do nothing if it has already ended."""
 
     def settle(self, session: str) -> None:
-        """Bring every commit of ``session`` that was sent before to an end.
+        """Decide the outcome of all commits that ``session`` has sent so far.
 
-        Each of them has been applied when this returns, or never will be: one that arrives later
-        is answered `Settled`. No error if the session has ended, which settles them, too.
+        When this returns, each of them has either been applied or never will be. One that arrives
+        later gets the reply `Settled`. Do nothing if the session has ended, because that also
+        prevents its commits.
         """
 
     def read(self, vm: str) -> Versioned:
-        """The current value of ``vm``."""
+        """Return the current value of ``vm`` and its version."""
 
     def commit(
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
     ) -> Reply:
-        """Set ``vm`` to ``value`` (None: remove it) if its version is ``expected``.
+        """Compare and set the value of ``vm``, and wake other sessions, in one round trip.
 
-        In the same step, or not at all: ``author`` and every session in ``wake`` must be alive,
-        and each session in ``wake`` is sent ``Woken(vm, new version, value)``. An ended author is
-        told before anything else, a stale version before an ended session to wake. One round trip.
-        ``value`` None with ``expected`` `ABSENT` is a commit like any other.
+        The commit is atomic. It succeeds only if the version is ``expected``, and ``author`` and
+        all sessions in ``wake`` are alive.
+
+        Args:
+            vm: The name of the VM.
+            expected: The version that the value must have; `ABSENT` if there must be no value.
+            value: The new value, or None to delete it. Deleting an absent value is a normal commit.
+            author: The session that makes the commit.
+            wake: The sessions that receive ``Woken(vm, new version, value)``.
+
+        Returns:
+            `Committed`, or the reason why nothing was changed: `Gone`, `Stale`, `Settled` or
+            `Paused`. `Gone` for the author takes precedence over all other reasons. `Stale` takes
+            precedence over `Gone` for a session in ``wake``.
+
+        Raises:
+            BackendUnavailable: If its ``unanswered`` is true, the commit may have been applied, or
+                may be applied later. Call `settle` to decide that.
         """
 
     def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
-        """Put ``line`` behind the value of ``vm``, whatever its version: it is never stale.
+        """Append a log entry to the value of ``vm``, without a version check, in one round trip.
 
-        Returns the value as it is with the line, or soon after. Each line stands behind a line
-        feed, the version that the last commit gave the value, and a blank. The next commit replaces
-        them all, and is stale if it does not know them. Nothing is done, and `ABSENT` returned, if
-        ``vm`` has no value. Neither value nor line may have a line feed. One round trip.
+        The value grows by a line feed, the version that the last commit gave the value, a space,
+        and ``line``. The next commit replaces the value with all its entries, and gets `Stale` if
+        it has not seen them all. A store may drop the newest entries only if they are so large that
+        no commit could succeed.
 
-        A store may drop the newest lines only if they are so large that no commit could succeed.
+        Args:
+            vm: The name of the VM.
+            line: The entry. Neither it nor the committed value may contain a line feed.
+            author: The session that appends.
+
+        Returns:
+            The value including the entry, and possibly later changes. If ``vm`` has no value,
+            nothing is written and the version is `ABSENT`. `Gone` and `Settled` are as for
+            `commit`.
         """
 
     def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
-        """Seconds until each of ``sessions`` ends if it is not renewed; 0.0 = it has ended.
+        """Return the seconds until each of ``sessions`` expires unless renewed; 0.0 if it has
+        ended.
 
-        A store whose `Guarantees.ends` is "timed" is exact. One that tells may name a later moment,
-        at most the TTL; it sends `Ended` for each of them from now on, as soon as it has ended.
+        If `Guarantees.ends` is "timed", the times are exact. If it is "told", a time may be too
+        long, up to the TTL, and the store sends `Ended` for each of these sessions when it ends.
         """
 
     def receive(self, session: str, timeout: float) -> Sequence[Event]:
-        """Wait at most ``timeout`` seconds for events of ``session``; one caller at a time.
+        """Wait for events for ``session``. Only one caller may wait at a time.
 
-        Returns early, possibly with nothing, when there are events or `interrupt` was called.
-        A session that has ended receives nothing, without an error. After a lost connection:
-        raises, and the first call that works again returns `Missed`.
+        Args:
+            session: A session that was opened on this store object. A session that has ended
+                receives nothing, and that is not an error.
+            timeout: The maximum seconds to wait.
+
+        Returns:
+            The events, as soon as there are any. Possibly none, after the timeout or `interrupt`.
+
+        Raises:
+            BackendUnavailable: The connection was lost. The next successful call returns `Missed`.
         """
 
     def interrupt(self) -> None:
-        """Make a `receive` that is under way, or else the next one, return at once. Best effort."""
+        """Make the current `receive` call, or else the next one, return at once. Best effort."""
 
     def scan(self) -> Iterator[Entry]:
-        """All VMs of the namespace that have a value, in no order; not one moment's picture."""
+        """Yield each VM of the namespace that has a value, in any order; not as a snapshot."""
 
     def close(self) -> None:
-        """Let go of connections; sessions are not ended by this. A second call does nothing.
+        """Close the connections, without ending any session. A second call does nothing.
 
-        Afterwards every verb raises `BackendUnavailable`; a `receive` under way ends soon.
+        Afterwards all operations raise `BackendUnavailable`. A running `receive` ends soon.
         """
 
 
 class Verbs(Protocol):
-    """What an `AsyncStore` and the source below it have in common: verbs of `Store`, said there."""
+    """The operations that `AsyncStore` and `Source` share. `Store` documents each of them."""
 
     guarantees: Guarantees
 
@@ -307,12 +374,12 @@ class Verbs(Protocol):
 
 
 class AsyncStore(Verbs, Protocol):
-    """`Store` on asyncio: the same verbs, each of them said there, as coroutines of one event loop.
+    """The asyncio form of `Store`, bound to one event loop. `Store` documents each operation.
 
-    Tasks call them side by side, and those that are under way share round trips where the servers
-    allow it. A verb may be cancelled at any await: a change may then have been made or be made
-    yet, as if its reply had been lost; a `receive` that is cancelled loses no event. A backend
-    writes both at once, as a `distjob.backend.source.Source`.
+    Tasks may call operations concurrently, and concurrent operations share round trips if the
+    server allows it. An operation can be cancelled at any await. A cancelled write may have been
+    applied, or may be applied later, as if its reply had been lost. A cancelled `receive` loses no
+    events.
     """
 
     async def open_session(self, ttl: float, owner: str) -> str: ...
@@ -324,7 +391,7 @@ class AsyncStore(Verbs, Protocol):
     async def receive(self, session: str, timeout: float) -> Sequence[Event]: ...
 
     def interrupt(self) -> None:
-        """As `Store.interrupt`; from the loop's own thread."""
+        """Make `receive` return, like `Store.interrupt`. Call it from the event loop's thread."""
 
     async def close(self) -> None: ...
 
@@ -334,50 +401,64 @@ async def _no_source(*_args: Any, **_kwargs: Any) -> Source:
 
 
 class Backend(msgspec.Struct, frozen=True):
-    """What an entry point of ``distjob.backends`` names; its name is the section in the YAML file.
+    """The description of a backend: its settings, and how to connect to its store.
 
-    The module that holds it must import without the client library, so that settings can be
-    checked, and their schema printed, where the extra is not installed.
+    An entry point in the group ``distjob.backends`` refers to an instance of this class. The name
+    of the entry point is also the name of the backend's section in the settings file.
+
+    The module that defines the instance must be importable without the client library, so that
+    settings can be validated and their schema printed where that library is not installed.
     """
 
     settings: type[msgspec.Struct]
-    """The section's keys, types and bounds, all optional but those marked in its docstring.
+    """The keys, types and limits of the backend's section.
 
-    What does not go together its ``__post_init__`` refuses, by `distjob.backend.sections.Mistake`.
+    All keys are optional, unless the Struct's docstring says otherwise. Its ``__post_init__``
+    raises `distjob.backend.sections.Mistake` for an invalid combination of values.
     """
     source: Callable[..., Coroutine[Any, Any, Source]] = _no_source
-    """(settings, namespace, TTL of the sessions in seconds, world, shard) -> a source.
+    """Connects to the store: ``(settings, namespace, ttl, world, shard) -> Source``.
 
-    Imports the client library; checks what the server must have and what all controllers of the
-    namespace must agree on. Raises `Fault` or `ConfigError`.
+    ``ttl`` is the session TTL in seconds, and ``world`` is the I/O runtime. The function imports
+    the client library, and checks the server's configuration and the settings that all controllers
+    in the namespace must agree on. It raises `Fault` or `ConfigError`.
     """
     shards: Callable[[Any], int] = lambda _: 1
-    """Among how many sources the VMs are spread, by the settings."""
+    """Returns the number of shards: ``(settings) -> int``. Each shard has its own source."""
     extra: str = ""
-    """What to install for the client library: ``pip install distjob-vm[extra]``; empty: nothing."""
+    """The extra with the client library, as in ``pip install distjob-vm[extra]``; empty if none."""
     promises: Mapping[str, Guarantees] = {}
-    """The guarantees by topology ("single", "cluster", ...), the best that each can have."""
+    """The best possible guarantees for each topology, such as "single" or "cluster"."""
     where: Callable[[Any], tuple[str, str]] | None = None
-    """(settings) -> where the store is, and why there, for people; connects to nothing."""
+    """Describes the store, without connecting: ``(settings) -> (location, reason for it)``."""
     check: Callable[[Any, float], None] | None = None
-    """(settings, TTL of the sessions in seconds): refuses, by `distjob.backend.sections.Mistake`,
-    what does not go with that TTL. Called when settings are read, and before connecting;
-    touches nothing. A TTL that is shorter than all ``promises`` allow is refused without it.
+    """Validates the settings against the session TTL in seconds: ``(settings, ttl) -> None``.
+
+    It raises `distjob.backend.sections.Mistake`, and has no side effects. It is called when
+    settings are loaded and before connecting. distjob itself checks the minimum TTL in
+    ``promises``.
     """
     urls: Mapping[str, Callable[[str], Mapping[str, Any]]] = {}
-    """By scheme, what makes the section of a URL that is a whole configuration.
+    """A parser for each URL scheme, which converts a store URL to the backend's section.
 
-    Raises `distjob.backend.sections.Mistake`. One of the schemes should be the backend's name.
+    A parser raises `distjob.backend.sections.Mistake` for an invalid URL. One of the schemes should
+    be the backend's name.
     """
     examine: Callable[[Any], Iterable[Finding]] | None = None
-    """What could make the server behind a store of ours unsafe. Changes nothing that stays."""
+    """Checks the server of an open store for ``distjob doctor``: ``(store) -> findings``.
+
+    It must not leave any change behind.
+    """
     identifies: bool = False
     """Whether a namespace has an identity, which the setting ``store_id`` can pin.
 
     If so, ``source`` gets a `distjob.backend.identity.Identity` as the keyword ``identity``.
     """
     pending_migration: Callable[..., Coroutine[Any, Any, PendingMigration | None]] | None = None
-    """(settings, namespace, world) -> what ``source`` would migrate, or None. Changes nothing."""
+    """Reports what ``source`` would migrate, without changing anything.
+
+    It is called with ``(settings, namespace, world)``, and returns None if nothing needs migration.
+    """
     connect: Callable[[Any, str, float], Any] | None = None
     """Deprecated, use ``source``. (settings, namespace, TTL) -> a blocking store."""
     connect_async: Callable[[Any, str, float], Any] | None = None

@@ -87,7 +87,7 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         how = "all etcd.endpoints must begin with https://"
         check_tls_keys(self, "etcd", tls=self.secure, how=how)
         if self.server_name and not self.secure:
-            raise Mistake("server_name", f"is for TLS: {how}")
+            raise Mistake("server_name", f"requires TLS: {how}")
         if self.cert_file and not self.key_file:
             raise Mistake("cert_file", "goes with etcd.key_file: set both or none")
         if self.password and not self.user:

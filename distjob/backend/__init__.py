@@ -1,16 +1,21 @@
-"""What all backends share; for authors of one. Begin with `source.py`.
+"""Building blocks for backends. To write a backend, start with `distjob.backend.source`.
 
-source.py               what an author writes: `Source`, `Feed`, `Fault`
-world.py                how a source waits: in threads.py, in tasks.py; simulated: distjob.testing
-opened.py               a source, opened: the store that a client uses; what a fault is to a caller
-listening.py inbox.py   feeds kept open; what has come by them
-settling.py             which commits were overtaken by a settling
-appending.py            how a line is put behind a value
-identity.py             the identity of a namespace, and which store a client accepts
-migration.py            types for migrating a namespace of distjob 0.1.0
-life.py                 whether a store may be used
-transport.py            what settings have in common: secrets, TLS files
-sections.py             how they are checked, hosts and URLs taken apart
-findings.py             what `distjob doctor` is told of a server
-greenlets.py            processes whose threads are greenlets, and which stores can't work there
+What a backend implements or uses:
+
+- ``source``: the interfaces `Source` and `Feed`, and the error `Fault`.
+- ``world``: the I/O runtime, which lets one implementation serve threads and asyncio.
+- ``sections``, ``transport``: validation of settings, hosts, URLs and TLS files.
+- ``settling``: rejection of commits that arrive too late.
+- ``appending``: the format of log entries that are appended to a value.
+- ``identity``: detection of a store that was replaced or has lost its data.
+- ``migration``: migration of a namespace from distjob 0.1.0.
+- ``findings``: results for ``distjob doctor``.
+- ``greenlets``: detection of eventlet and gevent.
+
+What distjob uses to turn a source into a store:
+
+- ``opened``: the `Store` and `AsyncStore` wrappers, and the translation of errors.
+- ``listening``, ``inbox``: reconnection of feeds, and the buffer for their events.
+- ``life``: checks for use after close or fork.
+- ``threads``, ``tasks``: the runtimes for blocking code and for asyncio.
 """

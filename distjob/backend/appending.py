@@ -1,17 +1,21 @@
-"""What stands behind a value: the lines that were appended to it since its last commit.
+"""The format of the log entries that `distjob.store.Store.append` adds to a value.
 
-How a server keeps them is its backend's; to everybody else they are a part of the value, and come
-with it in every answer and wake-up.
+A backend may store the entries in any way, but every reply and wake-up must include them in the
+value, in this format.
 """
 
 from __future__ import annotations
 
 
 def appended(value: bytes, version: int, *lines: bytes) -> bytes:
-    """``value`` with ``lines`` behind it, and behind those that are there already.
+    """Return a copy of ``value`` with log entries appended.
 
-    ``version``: of the value; with lines behind it, it may be any. Each call copies all of it.
+    Args:
+        value: The committed value, followed by any earlier entries.
+        version: The version that the last commit gave the value. Ignored if ``value`` already has
+            entries, because they contain that version.
+        *lines: The new entries. Each is preceded by a line feed, that version and a space.
     """
-    _, feed, behind = value.partition(b"\n")
-    committed = behind.partition(b" ")[0] if feed else b"%d" % version
+    _, newline, entries = value.partition(b"\n")
+    committed = entries.partition(b" ")[0] if newline else b"%d" % version
     return (b"\n%b " % committed).join((value, *lines))

@@ -1,4 +1,7 @@
-"""What `distjob.store.Backend.examine` finds, and its findings by their level."""
+"""Results of a backend's server checks (`Backend.examine`), shown by ``distjob doctor``.
+
+``ok``, ``warning`` and ``danger`` create a `Finding` of that level from ``(what, advice)``.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +12,14 @@ import msgspec
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One thing that an operator should know of a server."""
+    """The result of one check of a server."""
 
     level: Literal["ok", "warning", "danger"]
-    """``danger``: jobs can be lost or granted twice as things stand."""
+    """The severity. "danger" means that jobs can be lost or granted twice."""
     what: str
+    """What the check found."""
     advice: str = ""
-    """What to do about it."""
+    """What the operator should do about it."""
 
 
 ok, warning, danger = (partial(Finding, level) for level in ("ok", "warning", "danger"))

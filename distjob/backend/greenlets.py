@@ -1,7 +1,8 @@
-"""Whether eventlet or gevent has made greenlets of this process's threads, and whom that keeps out.
+"""Detect that eventlet or gevent has replaced this process's threads with greenlets.
 
-A client library that waits in C, or for threads that it starts itself, then waits for ever. Imports
-neither: who has patched the process has imported its own.
+In such a process, a client library that blocks in C code or waits for its own threads hangs
+forever. This module imports neither library: a patched process has already imported the one it
+uses.
 """
 
 from __future__ import annotations
@@ -10,20 +11,28 @@ import sys
 
 from distjob.errors import ConfigError
 
-_ASKED = {
+_PATCH_CHECKS = {
     "eventlet": ("eventlet.patcher", "is_monkey_patched", "thread"),
     "gevent": ("gevent.monkey", "is_module_patched", "threading"),
 }
-"""Module, function, and what that is asked about."""
+"""For each library: the module, function and argument that tell whether threads are patched."""
 
 
 def refuse(store: str, *hubs: str) -> None:
-    """Raise `ConfigError` if one of ``hubs`` has patched this process; ``store``, for the text."""
+    """Refuse to use a store in a process with monkey-patched threads.
+
+    Args:
+        store: The name of the store, for the error message.
+        *hubs: The libraries that the store does not work with: "eventlet", "gevent" or both.
+
+    Raises:
+        ConfigError: One of these libraries has patched the threads of this process.
+    """
     for hub in hubs:
-        module, function, about = _ASKED[hub]
-        if module in sys.modules and getattr(sys.modules[module], function)(about):
+        module, function, argument = _PATCH_CHECKS[hub]
+        if module in sys.modules and getattr(sys.modules[module], function)(argument):
             msg = (
-                f"{store} can't be used in a process whose threads are greenlets ({hub}): its "
-                "client library would wait for ever; use Redis or SQLite, or a process of its own"
+                f"{store} cannot be used in a process whose threads are greenlets ({hub}): its "
+                "client library would hang; use Redis or SQLite, or a separate process"
             )
             raise ConfigError(msg)

@@ -86,7 +86,10 @@ class Identity:
             log.error(
                 "%s: namespace %r now has the identity %s instead of %s. Its earlier jobs and holds"
                 " are lost. Set store_id to refuse such a store",
-                *(where, self._namespace, found, self.value),
+                where,
+                self._namespace,
+                found,
+                self.value,
             )
         self.value = self._latest[0] = found
         self.confirm()
@@ -103,11 +106,12 @@ class Identity:
         return self.value or self._latest[0]
 
     def _refuse(self, found: str, where: str) -> WrongStore:
+        """Record that the identity ``found`` was refused, and return the error to raise."""
         self.refused = found
         if self._refused_since is None:
             self._refused_since = clock.monotonic()
-        has = f"the identity {found}" if found else "no identity"
-        text = f"{where}: namespace {self._namespace!r} has {has}"
+        actual = f"the identity {found}" if found else "no identity"
+        text = f"{where}: namespace {self._namespace!r} has {actual}"
         if self._pinned:
             command = "distjob init --force" if found else "distjob init"
             advice = f"check the address and the namespace; if they are right, run '{command}'"

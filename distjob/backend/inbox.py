@@ -1,8 +1,7 @@
-"""What has come for the sessions of one store, and was not received yet.
+"""A buffer for the events that a store's feeds have delivered but the client has not received.
 
-Feeds put in, whoever receives takes out; nothing here waits. Events of a session that was not
-opened here, or has ended, are dropped, so that a wake-up meant for an earlier session can't reach
-the next one. It knows nothing of feeds.
+Events for a session that was not opened on this store, or that has ended, are dropped. A wake-up
+for an earlier session therefore cannot reach the next one.
 """
 
 from __future__ import annotations
@@ -13,46 +12,49 @@ from distjob.backend.source import EVERYBODY
 from distjob.store import Event, Missed
 
 MOST = 10_000
-"""Events that wait for one session; if more come they are dropped, and `Missed` tells of it. Only
-a client that has not listened for long has so many, and one read a VM serves it better."""
+"""The maximum number of buffered events per session. Further events are replaced by `Missed`.
+
+Only a client that has not received for a long time gets this far, and reading each VM once is then
+cheaper than processing the events.
+"""
 
 
 class Inbox:
-    """Callable from any thread; its lock is held for moments, never over an await."""
+    """A queue of events for each session. Thread-safe; no method waits for events."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._mail: dict[str, list[Event]] = {}
-        """By session; `Missed` is the first, and there once."""
+        self._queues: dict[str, list[Event]] = {}
+        """The events by session. A queue holds at most one `Missed`, at its front."""
 
     def begin(self, session: str) -> None:
-        """From now on there is something to come for ``session``."""
+        """Start buffering events for ``session``."""
         with self._lock:
-            self._mail[session] = []
+            self._queues[session] = []
 
     def end(self, session: str) -> None:
-        """``session`` has ended: it receives nothing any more."""
+        """Drop the events of ``session``, which has ended, and ignore further ones."""
         with self._lock:
-            self._mail.pop(session, None)
+            self._queues.pop(session, None)
 
     def put(self, session: str, event: Event) -> None:
-        """``event`` has come for ``session``, or for `EVERYBODY`."""
+        """Buffer ``event`` for ``session``, or for all sessions if that is `EVERYBODY`."""
         with self._lock:
-            for name in list(self._mail) if session == EVERYBODY else (session,):
-                if (mail := self._mail.get(name)) is None:
+            for name in list(self._queues) if session == EVERYBODY else (session,):
+                if (queue := self._queues.get(name)) is None:
                     continue
-                if len(mail) < MOST and not isinstance(event, Missed):
-                    mail.append(event)
-                elif not (mail and isinstance(mail[0], Missed)):
-                    mail.insert(0, Missed())
+                if len(queue) < MOST and not isinstance(event, Missed):
+                    queue.append(event)
+                elif not (queue and isinstance(queue[0], Missed)):
+                    queue.insert(0, Missed())
 
     def miss(self) -> None:
-        """Events of any session may have been lost."""
+        """Queue `Missed` for all sessions, because events may have been lost."""
         self.put(EVERYBODY, Missed())
 
     def take(self, session: str) -> list[Event]:
-        """All that has come for ``session``; it is not here any more. `Missed` comes first."""
+        """Remove and return all buffered events of ``session``. `Missed`, if present, is first."""
         with self._lock:
-            if mail := self._mail.get(session):
-                self._mail[session] = []
-            return mail or []
+            if queue := self._queues.get(session):
+                self._queues[session] = []
+            return queue or []

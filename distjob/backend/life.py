@@ -1,6 +1,6 @@
-"""Whether a store may be used here and now: open, in the process and the loop it was made in.
+"""The lifecycle of a store object: it is usable until closed, in its own process and event loop.
 
-The one place that knows of closing and forking, so that nothing below it has to.
+These checks run before each operation, so a backend need not check for use after close or fork.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from distjob.deadline import left
 from distjob.errors import BackendUnavailable
 
 CLOSED = "this store was closed; connect a new one"
-TOO_LATE = "the store has not answered in time, and was not asked again"
+TOO_LATE = "the store has not answered in time; no further request was sent"
 FORKED = "this store was connected before a fork; connect a new one in this process"
 
 
 class Life:
-    """Of one store, from its making to its close."""
+    """The lifecycle state of one store object: open, closed, or inherited through a fork."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -28,14 +28,20 @@ class Life:
 
     @property
     def forked(self) -> bool:
-        """Whether this is a child's copy: its sockets are the parent's, its threads are not here.
+        """Whether this process is a forked child of the one that opened the store.
 
-        Nothing of it may be touched: not a socket, not a lock that another thread may have held.
+        A child must not use any part of the store. The sockets are shared with the parent, the
+        background threads do not exist, and a lock may have been held at the time of the fork.
         """
         return os.getpid() != self._pid
 
     def check(self) -> None:
-        """Raise `BackendUnavailable` where the store can't be used."""
+        """Check that the store can be used for one more request.
+
+        Raises:
+            BackendUnavailable: The store is closed, it belongs to another process or event loop,
+                or the deadline of the current call has passed.
+        """
         if self.forked:
             raise BackendUnavailable(FORKED)
         self._world.check()
@@ -45,10 +51,13 @@ class Life:
             raise BackendUnavailable(TOO_LATE)
 
     def end(self) -> bool:
-        """Close it; False if that was done already, or is the parent's to do."""
+        """Mark the store as closed, and return whether the caller must now close its connections.
+
+        The result is False if the store was already closed, or if this is a forked child.
+        """
         if self.forked:
             return False
         self._world.check()
         with self._lock:
-            ended, self._closed = self._closed, True
-        return not ended
+            was_closed, self._closed = self._closed, True
+        return not was_closed

@@ -1,18 +1,17 @@
-"""Keeping a source's feeds open: when each is opened, asked whether it lives, and given up.
+"""Keep the feeds (subscriptions) of a source open, and move their events to the inbox.
 
-    state   what is done                                       what follows
-    -----   ------------------------------------------------   --------------------------------
-    closed  once it is due: open it                            opened: live; a fault: closed, due
-                                                               later; missed something: told so
-    live    take what has come                                 silent for long: prod it, asked
-    asked   take what has come                                 something came: live; silent for
-                                                               as long again: cut
-    cut     close it, ask the source where to listen now       closed, due at once if it had
-                                                               worked, else later
+Each feed is in one of three states:
 
-Whoever receives does all this, in its own thread or task: nothing runs beside it. It decides
-nothing about gaps: a feed says when it opens whether something may be missed. It knows no server,
-and what the events mean as little as `inbox` does.
+- CLOSED: the feed is opened when its retry time has come. On success it becomes LIVE, and `Missed`
+  is queued if the feed reports that events may have been lost. On failure the retry is delayed,
+  with exponential backoff.
+- LIVE: events are collected. After a period of silence the feed is pinged and becomes ASKED.
+- ASKED: any message makes the feed LIVE again. After a second period of silence it has failed.
+
+A feed that fails is closed. It is reopened at once if it had delivered a message, and otherwise
+after the backoff delay. If it was vital, the source is first asked for its current feeds.
+
+There is no background thread or task: the caller of `Listening.hear` does all this work.
 """
 
 from __future__ import annotations
@@ -30,33 +29,37 @@ from distjob.backend.world import World
 from distjob.store import Event
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.02, 1.0
-"""Seconds between two tries to open a feed: short, as most faults are a server that comes back or
-another that takes over; and never so long that a waiter's fallback, half a TTL, is sooner."""
+"""The first and the maximum delay, in seconds, between attempts to open a feed.
+
+They are short because most failures are a restart or a failover, and so that a feed is back before
+a waiter falls back to reading its VM after half a TTL.
+"""
 SHARE = 20
-"""A feed that is not vital is tried again after so many times what the last try took, so that
-opening it, which keeps its caller from hearing the others, takes a twentieth of all time at most.
+"""After a failed attempt, a non-vital feed also waits this many times the attempt's duration.
+
+Opening a feed keeps the caller from reading the others. This limits that to 1/20 of the time.
 """
 
 
 class State(Enum):
-    """How it stands with a feed; see the table above. Opening and cut are passed through."""
+    """The state of a feed: closed, open, or open and waiting for the answer to a ping."""
 
     CLOSED = auto()
     LIVE = auto()
     ASKED = auto()
 
 
-class _Ear(msgspec.Struct, eq=False):
-    """One feed."""
+class _Subscription(msgspec.Struct, eq=False):
+    """A feed and its connection state."""
 
     feed: Feed
     state: State = State.CLOSED
-    due: float = 0.0
-    """When it is to be opened, if it is closed."""
-    heard: float = 0.0
-    """When something came last, or it was asked."""
-    pause: float = 0.0
-    """Before the next try, if this one fails; 0: it has worked."""
+    retry_at: float = 0.0
+    """The time at which to open the feed, if it is closed."""
+    last_activity: float = 0.0
+    """The time of the last message or ping."""
+    backoff: float = 0.0
+    """The delay before the next attempt if this one fails; 0 once the feed has delivered."""
 
     @property
     def open(self) -> bool:
@@ -64,7 +67,15 @@ class _Ear(msgspec.Struct, eq=False):
 
 
 class Listening:
-    """The feeds of ``source``, which fill ``inbox``."""
+    """Manages the feeds of a source, and delivers their events.
+
+    Args:
+        source: The source that provides the feeds.
+        world: The I/O runtime of the store.
+        inbox: The buffer for the events.
+        life: The lifecycle state of the store.
+        quiet: Seconds of silence after which a feed is pinged. After as many again it is closed.
+    """
 
     def __init__(
         self, source: Source, world: World, inbox: Inbox, life: Life, quiet: float
@@ -73,179 +84,203 @@ class Listening:
         self._world = world
         self._inbox = inbox
         self._life = life
-        self._quiet = quiet
-        """Seconds of silence after which a feed is asked, and given up if it stays silent."""
-        self._turn = world.lock()
-        """Had by whoever receives."""
-        self._ears: list[_Ear] = []
-        self._astray = True
-        """Whether the source has to be asked where to listen."""
+        self._ping_after = quiet
+        self._receive_lock = world.lock()
+        """Held by the caller that is receiving or reconnecting."""
+        self._subscriptions: list[_Subscription] = []
+        self._needs_discovery = True
+        """Whether the source must be asked for its current feeds."""
         self._interrupted = False
         self._closed = False
 
     async def mend(self) -> None:
-        """Open what should be open, unless somebody receives, who does it. Raises `Fault`."""
-        if await self._turn.take(0.0):
+        """Open the closed feeds that are due, unless a running `hear` call takes care of that.
+
+        Raises:
+            Fault: A vital feed could not be opened, and no other vital feed is open.
+        """
+        if await self._receive_lock.take(0.0):
             try:
-                await self._mend()
+                await self._reconnect()
             finally:
-                self._turn.leave()
+                self._receive_lock.leave()
 
     async def hear(self, session: str, seconds: float) -> Sequence[Event]:
-        """The events of ``session``, waiting for some at most ``seconds``. Raises `Fault`.
+        """Wait up to ``seconds`` for events for ``session``, and return them.
 
-        Returns early, perhaps with nothing, after `interrupt`. Cancelled, it loses no event.
+        After `interrupt` it returns early, possibly with no events. Cancelling it loses no events.
+
+        Raises:
+            Fault: A vital feed could not be opened, and no other vital feed is open.
         """
-        until = self._world.monotonic() + seconds
-        async with self._turn:
+        deadline = self._world.monotonic() + seconds
+        async with self._receive_lock:
             try:
-                return await self._hear(session, until)
+                return await self._receive(session, deadline)
             finally:
                 if self._closed:
                     await self._close()
 
     def interrupt(self) -> None:
-        """Make a `hear` that is under way, or else the next one, return at once. Any thread."""
+        """Make the current `hear` call, or else the next one, return at once. Thread-safe."""
         self._interrupted = True
         self._world.bell.ring()
 
     async def close(self, patience: float) -> None:
-        """Close all feeds; waits at most ``patience`` for whoever receives to leave.
+        """Close all feeds, after waiting up to ``patience`` seconds for a running `hear` to return.
 
-        Cancelled, it leaves that to whoever receives.
+        If this call is cancelled, that `hear` call closes the feeds.
         """
         self._closed = True
         self.interrupt()
-        left = await self._turn.take(patience)
+        locked = await self._receive_lock.take(patience)
         try:
             await self._close()
         finally:
-            if left:
-                self._turn.leave()
+            if locked:
+                self._receive_lock.leave()
 
     async def _close(self) -> None:
-        async with AsyncExitStack() as closing:  # all of them, whatever happens to one
-            for ear in self._ears:
-                closing.push_async_callback(ear.feed.close)
+        async with AsyncExitStack() as closing:  # closes all feeds even if one fails
+            for subscription in self._subscriptions:
+                closing.push_async_callback(subscription.feed.close)
 
-    async def _hear(self, session: str, until: float) -> Sequence[Event]:
+    async def _receive(self, session: str, deadline: float) -> Sequence[Event]:
         while True:
             self._life.check()
             try:
-                await self._take()
+                await self._collect()
             except BaseException:
-                if self._world.kind == "threads":  # by a signal's handler; tasks lose nothing
+                # A signal handler may have raised after events were taken from a feed. A task can
+                # only be cancelled at an await, where no events are lost.
+                if self._world.kind == "threads":
                     self._inbox.miss()
                 raise
-            # No await between taking out and returning.
+            # No await may follow until the return, or a cancellation would lose the events.
             events = self._inbox.take(session)
-            if events or self._interrupted or self._world.monotonic() >= until:
+            if events or self._interrupted or self._world.monotonic() >= deadline:
                 self._interrupted = False
                 return events
-            if await self._mend():
-                continue  # what was missed meanwhile is told at once
-            wait = min(until, self._next()) - self._world.monotonic()
-            await self._world.bell.wait(wait, self._files())
+            if await self._reconnect():
+                continue  # Reopening may have queued `Missed`: return it at once.
+            wait = min(deadline, self._next_wakeup()) - self._world.monotonic()
+            await self._world.bell.wait(wait, self._descriptors())
 
-    async def _take(self) -> None:
-        """Put what has come into the inbox; ask who is silent, and cut who stays so."""
-        for ear in self._ears:
-            if not ear.open:
+    async def _collect(self) -> None:
+        """Move new events to the inbox. Ping silent feeds, and close those that have failed."""
+        for subscription in self._subscriptions:
+            if not subscription.open:
                 continue
             try:
-                came = await ear.feed.take()
-                if came is None:
-                    await self._look_after(ear)
+                events = await subscription.feed.take()
+                if events is None:
+                    await self._check_silence(subscription)
                     continue
             except Fault:
-                await self._cut(ear)
+                await self._disconnect(subscription)
                 continue
-            ear.state, ear.heard, ear.pause = State.LIVE, self._world.monotonic(), 0.0
-            for session, event in came:
+            subscription.state = State.LIVE
+            subscription.last_activity = self._world.monotonic()
+            subscription.backoff = 0.0
+            for session, event in events:
                 self._inbox.put(session, event)
 
-    async def _look_after(self, ear: _Ear) -> None:
+    async def _check_silence(self, subscription: _Subscription) -> None:
+        """Ping a feed that has been silent too long. Raise `Fault` if a ping went unanswered."""
         now = self._world.monotonic()
-        if now - ear.heard < self._quiet:
+        if now - subscription.last_activity < self._ping_after:
             return
-        if ear.state is State.ASKED:
-            msg = f"silent for {now - ear.heard + self._quiet:.1f} seconds"
+        if subscription.state is State.ASKED:
+            msg = f"silent for {now - subscription.last_activity + self._ping_after:.1f} seconds"
             raise Fault(msg)
-        await ear.feed.prod()
-        ear.state, ear.heard = State.ASKED, now  # the answer has as long as the silence had
+        await subscription.feed.prod()
+        subscription.state, subscription.last_activity = State.ASKED, now
 
-    async def _cut(self, ear: _Ear) -> None:
-        """Give a feed up. One that had worked is opened anew at once."""
-        ear.state = State.CLOSED
-        ear.due = self._world.monotonic() + ear.pause
-        ear.pause = min(max(FIRST_PAUSE, 2 * ear.pause), LONGEST_PAUSE)
-        self._astray = self._astray or ear.feed.vital
-        await ear.feed.close()
+    async def _disconnect(self, subscription: _Subscription) -> None:
+        """Close a feed and schedule its reopening: at once if it had worked, else with backoff."""
+        subscription.state = State.CLOSED
+        subscription.retry_at = self._world.monotonic() + subscription.backoff
+        subscription.backoff = min(max(FIRST_PAUSE, 2 * subscription.backoff), LONGEST_PAUSE)
+        self._needs_discovery = self._needs_discovery or subscription.feed.vital
+        await subscription.feed.close()
 
-    async def _mend(self) -> bool:
-        """Open what is due; whether anything was. Raises `Fault` if nothing vital is open then.
+    async def _reconnect(self) -> bool:
+        """Open the closed feeds that are due, and return whether any was opened.
 
-        While that is put off, it neither raises nor opens: the fault was told.
+        Raise `Fault` if a vital feed fails to open and no other vital feed is open. During the
+        backoff delay that follows, the fault is not raised again.
         """
-        if self._astray and all(map(self._is_due, filter(_is_shut, self._ears))):
-            await self._look_around()
+        if self._needs_discovery and all(
+            map(self._is_due, filter(_is_vital_and_closed, self._subscriptions))
+        ):
+            await self._discover()
         fault: Fault | None = None
         opened = False
-        for ear in self._ears:
-            if ear.open or not self._is_due(ear):
+        for subscription in self._subscriptions:
+            if subscription.open or not self._is_due(subscription):
                 continue
             try:
-                await self._open(ear)
-            except Fault as found:
-                fault = found if ear.feed.vital else fault
+                await self._open(subscription)
+            except Fault as error:
+                fault = error if subscription.feed.vital else fault
             else:
                 opened = True
-        if fault is not None and not any(ear.open and ear.feed.vital for ear in self._ears):
+        if fault is not None and not any(
+            subscription.open and subscription.feed.vital for subscription in self._subscriptions
+        ):
             raise fault
         return opened
 
-    async def _look_around(self) -> None:
-        """Ask the source where to listen now."""
+    async def _discover(self) -> None:
+        """Ask the source for its current feeds, and close the ones that it no longer lists."""
         feeds = await self._source.feeds()
-        left = {id(ear.feed): ear for ear in self._ears}
-        self._ears = [left.pop(id(feed)) if id(feed) in left else _Ear(feed) for feed in feeds]
-        self._astray = False
-        for ear in left.values():
-            await ear.feed.close()
+        previous = {id(subscription.feed): subscription for subscription in self._subscriptions}
+        self._subscriptions = [
+            previous.pop(id(feed)) if id(feed) in previous else _Subscription(feed)
+            for feed in feeds
+        ]
+        self._needs_discovery = False
+        for subscription in previous.values():
+            await subscription.feed.close()
 
-    async def _open(self, ear: _Ear) -> None:
-        begun = self._world.monotonic()
+    async def _open(self, subscription: _Subscription) -> None:
+        started = self._world.monotonic()
         try:
-            missed = await ear.feed.open()
-        except BaseException:  # cancelled, too
-            await self._cut(ear)
-            if not ear.feed.vital:
-                ear.due += SHARE * (self._world.monotonic() - begun)
+            missed = await subscription.feed.open()
+        except BaseException:  # including cancellation
+            await self._disconnect(subscription)
+            if not subscription.feed.vital:
+                subscription.retry_at += SHARE * (self._world.monotonic() - started)
             raise
-        ear.state, ear.heard = State.LIVE, self._world.monotonic()
-        if missed and ear.feed.vital:
+        subscription.state, subscription.last_activity = State.LIVE, self._world.monotonic()
+        if missed and subscription.feed.vital:
             self._inbox.miss()
 
-    def _is_due(self, ear: _Ear) -> bool:
-        return ear.due <= self._world.monotonic()
+    def _is_due(self, subscription: _Subscription) -> bool:
+        return subscription.retry_at <= self._world.monotonic()
 
-    def _next(self) -> float:
-        """When something has to be done though nothing comes."""
+    def _next_wakeup(self) -> float:
+        """Return the time of the next ping, poll or attempt to reopen a feed."""
         now = self._world.monotonic()
         return min(
             (
-                min(ear.heard + self._quiet, now + ear.feed.pause()) if ear.open else ear.due
-                for ear in self._ears
+                min(subscription.last_activity + self._ping_after, now + subscription.feed.pause())
+                if subscription.open
+                else subscription.retry_at
+                for subscription in self._subscriptions
             ),
             default=now + FIRST_PAUSE,
         )
 
-    def _files(self) -> Collection[int]:
-        """What becomes readable when something comes."""
-        numbers = (ear.feed.when_readable() for ear in self._ears if ear.open)
-        return [number for number in numbers if number is not None]
+    def _descriptors(self) -> Collection[int]:
+        """Return the file descriptors that become readable when an open feed has a message."""
+        descriptors = (
+            subscription.feed.when_readable()
+            for subscription in self._subscriptions
+            if subscription.open
+        )
+        return [fd for fd in descriptors if fd is not None]
 
 
-def _is_shut(ear: _Ear) -> bool:
-    """Whether wake-ups can't come by it."""
-    return ear.feed.vital and not ear.open
+def _is_vital_and_closed(subscription: _Subscription) -> bool:
+    return subscription.feed.vital and not subscription.open

@@ -24,7 +24,7 @@ class OldLayout(Fault):
 
 
 class PendingMigration(msgspec.Struct, frozen=True):
-    """A namespace that has to be migrated, as `distjob migrate --dry-run` reports it."""
+    """A namespace that must be migrated, as ``distjob migrate --dry-run`` reports it."""
 
     where: str
     """The store, for messages."""

@@ -1,7 +1,7 @@
-"""A source, opened: the `distjob.store.AsyncStore` of it, and the blocking `Store`.
+"""Wrap a backend's `Source` as a `distjob.store.AsyncStore` and as a blocking `Store`.
 
-Puts together what the rest of this package decides: whether it may be used (`life`), what has come
-(`inbox`) and how it comes (`listening`). Here is decided what a fault is to a caller.
+The wrappers add what all backends need: lifecycle checks, buffering of events, reconnection of
+feeds, and the translation of `Fault` to distjob's public errors.
 """
 
 from __future__ import annotations
@@ -47,11 +47,19 @@ async def opened(
     ttl: float,
     identity: Identity | None = None,
 ) -> OpenStore:
-    """The store of the source that ``connecting`` returns, listening already.
+    """Wait for a source to connect, open its feeds, and return it as a store.
 
-    ``world``: the one that the source awaits. ``ttl``: seconds, of the sessions to come. Raises
-    `ConfigError`, `BackendUnavailable`; then all connections are given up. ``identity``: the one
-    that the source checks, if any.
+    After an error, all connections and ``world`` are closed.
+
+    Args:
+        connecting: The coroutine that connects and returns the source.
+        world: The I/O runtime that the source uses.
+        ttl: The session TTL in seconds.
+        identity: The namespace identity that the source checks, if any.
+
+    Raises:
+        ConfigError: The server cannot be used with these settings.
+        BackendUnavailable: The server cannot be reached.
     """
     try:
         store = OpenStore(await told(connecting, connecting=True), world, ttl, identity)
@@ -67,7 +75,7 @@ async def opened(
 
 
 class OpenStore:
-    """A `distjob.store.AsyncStore`; what each verb does is said there."""
+    """A `distjob.store.AsyncStore` on top of a source. `distjob.store.Store` has the details."""
 
     def __init__(
         self, source: Source, world: World, ttl: float, identity: Identity | None = None
@@ -79,8 +87,8 @@ class OpenStore:
         self._ttl = ttl
         self._life = Life(world)
         self._inbox = Inbox()
-        # Silence is asked after a third of a TTL, as often as sessions are renewed: a connection
-        # that has died without a word costs a waiter no more than its fallback, half a TTL, would.
+        # Ping a silent feed after TTL/3, the renewal interval. A connection that died silently then
+        # delays a waiter by about as much as its fallback read after TTL/2 would.
         self.listening = Listening(source, world, self._inbox, self._life, ttl / 3)
 
     async def open_session(self, ttl: float, owner: str) -> str:
@@ -142,14 +150,14 @@ class OpenStore:
             self.listening.interrupt()
 
     async def scan(self) -> AsyncIterator[Entry]:
-        pages = self.source.scan()
+        entries = self.source.scan()
         while True:
             self._life.check()
             try:
-                found = await told(_next(pages))
+                entry = await told(_next_entry(entries))
             except StopAsyncIteration:
                 return
-            yield found
+            yield entry
 
     async def close(self) -> None:
         if not self._life.end():
@@ -163,10 +171,13 @@ class OpenStore:
                 self._world.close()
 
 
-def _at_once(verb: str) -> Callable[..., Any]:
+def _blocking_method(name: str) -> Callable[..., Any]:
+    """Return a blocking method that runs the coroutine method ``name`` of ``self.verbs``."""
+
+    # The names of the variadic parameters are part of the recorded public signatures.
     def run(self: Blocking, *given: Any, **named: Any) -> Any:
         try:
-            return now(getattr(self.verbs, verb)(*given, **named))
+            return now(getattr(self.verbs, name)(*given, **named))
         except DistjobError:
             raise
         except BaseException:
@@ -177,43 +188,60 @@ def _at_once(verb: str) -> Callable[..., Any]:
 
 
 class Blocking:
-    """The blocking `distjob.store.Store` on ``verbs``, whose world is that of threads."""
+    """A blocking `distjob.store.Store` on top of the `AsyncStore` ``verbs``.
+
+    ``verbs`` must use the `Threads` runtime, in which coroutines never suspend.
+    """
 
     def __init__(self, verbs: AsyncStore) -> None:
         self.verbs = verbs
         self.guarantees: Guarantees = verbs.guarantees
 
-    open_session, close_session = _at_once("open_session"), _at_once("close_session")
-    keep_alive, remaining = _at_once("keep_alive"), _at_once("remaining")
-    read, commit, append = _at_once("read"), _at_once("commit"), _at_once("append")
-    settle = _at_once("settle")
-    receive, close = _at_once("receive"), _at_once("close")
+    open_session = _blocking_method("open_session")
+    keep_alive = _blocking_method("keep_alive")
+    close_session = _blocking_method("close_session")
+    settle = _blocking_method("settle")
+    read = _blocking_method("read")
+    commit = _blocking_method("commit")
+    append = _blocking_method("append")
+    remaining = _blocking_method("remaining")
+    receive = _blocking_method("receive")
+    close = _blocking_method("close")
 
     def interrupt(self) -> None:
         self.verbs.interrupt()
 
     def scan(self) -> Iterator[Entry]:
-        pages = self.verbs.scan()
+        entries = self.verbs.scan()
         while True:
             try:
-                yield now(_next(pages))
+                yield now(_next_entry(entries))
             except StopAsyncIteration:
                 return
 
 
-async def _next(pages: AsyncIterator[Entry]) -> Entry:
-    return await anext(pages)
+async def _next_entry(entries: AsyncIterator[Entry]) -> Entry:
+    return await anext(entries)
 
 
 async def told(steps: Coroutine[Any, Any, T], *, connecting: bool = False) -> T:
-    """What a verb returns, or its fault as an error of the boundary: the one place to make those.
+    """Translate errors: await ``steps``, and turn a `Fault` into one of distjob's public errors.
 
-    While ``connecting`` what is unfit is a mistake in the settings. A `Fault` never leaves here.
+    Args:
+        steps: An operation of a source.
+        connecting: Whether the store is being opened.
+
+    Returns:
+        The result of ``steps``.
+
+    Raises:
+        ConfigError: ``connecting`` is true, and the fault is permanent (`Fault.unfit`).
+        BackendUnavailable: Any other fault. ``unanswered`` is true if a write may be applied.
     """
     try:
         return await steps
     except Fault as fault:
         if connecting and fault.unfit:
             raise ConfigError(str(fault)) from fault.__cause__
-        lost = fault.made == "unknown"
-        raise BackendUnavailable(str(fault), unanswered=lost) from fault.__cause__
+        unanswered = fault.made == "unknown"
+        raise BackendUnavailable(str(fault), unanswered=unanswered) from fault.__cause__

@@ -1,8 +1,7 @@
-"""What the sections of backends are checked with, before anything is connected to.
+"""Helpers that validate a backend's section of the settings before it connects.
 
-A Struct checks itself when it is made, in its ``__post_init__``, and `distjob.store.Backend.check`
-what depends on the session's TTL. Both raise `Mistake`, which says which key is wrong and what
-would be right, and never shows what stands there: it may be a secret, or next to one.
+A settings Struct validates itself in ``__post_init__``, and `distjob.store.Backend.check` validates
+what depends on the session TTL. Both raise `Mistake`.
 """
 
 from __future__ import annotations
@@ -23,7 +22,13 @@ STOP_ALL = "stop all controllers that run with this value, then correct it"
 
 
 class Mistake(ValueError):
-    """``key`` of a section, such as ``timeout``, must be otherwise; ``right``: what it must be."""
+    """A validation error in a backend's settings. distjob reports it as a `ConfigError`.
+
+    Args:
+        key: The invalid key, relative to the section, such as ``timeout``.
+        right: The message, which says what the value must be. It must not include the actual
+            value, which may be or contain a secret.
+    """
 
     def __init__(self, key: str, right: str) -> None:
         super().__init__(key, right)
@@ -35,24 +40,31 @@ class Mistake(ValueError):
 
 
 def later(path: str) -> Callable[..., Any]:
-    """The function at ``path``, ``module:name``, imported when it is first called.
+    """Import lazily: return a function that imports ``path`` when called, and calls it.
 
-    For a `distjob.store.Backend`: what it does may need a client library, which is an extra.
+    Use it for the fields of a `distjob.store.Backend` that need the optional client library.
+
+    Args:
+        path: The function to call, as ``module:name``.
     """
 
-    def call(*given: Any, **named: Any) -> Any:
+    def call(*args: Any, **kwargs: Any) -> Any:
         module, _, name = path.partition(":")
-        return getattr(import_module(module), name)(*given, **named)
+        return getattr(import_module(module), name)(*args, **kwargs)
 
     return call
 
 
 def check_timeout(settings: Any, ttl: float) -> None:
-    """Refuse a ``timeout``, for one answer, within which a whole session ends."""
+    """Check that ``settings.timeout``, the timeout of one request, is at most the session TTL.
+
+    Raises:
+        Mistake: The timeout is longer than ``ttl`` seconds.
+    """
     if settings.timeout > ttl:
         right = (
-            "must be at most session.ttl, better a third of it: one answer that is lost would "
-            "cost the session (the default is 2, or session.ttl if that is lower)"
+            "must be at most session.ttl, ideally a third of it, or one lost reply could expire "
+            "the session (the default is 2, or session.ttl if that is lower)"
         )
         raise Mistake("timeout", right)
 
@@ -68,36 +80,45 @@ def check_stray_characters(name: str, key: str) -> None:
     """
     last = name.rpartition("/")[2]
     if invisible := [char for char in name if unicodedata.category(char) in ("Cc", "Cf")]:
-        found = f"contains the invisible character U+{ord(invisible[0]):04X}"
+        problem = f"contains the invisible character U+{ord(invisible[0]):04X}"
     elif name != name.strip() or last != last.strip():
-        found = "begins or ends with white space"
+        problem = "begins or ends with white space"
     elif name.endswith(("'", '"')):
-        found = "ends with a quotation mark"
+        problem = "ends with a quotation mark"
     else:
         return
-    raise Mistake(key, f"{found}, and so names another store: {STOP_ALL}")
+    raise Mistake(key, f"{problem}, and so names another store: {STOP_ALL}")
 
 
 def host_and_port(text: str, port: int | None, key: str) -> tuple[str, int]:
-    """``host:port`` or ``[IPv6]:port`` in two. ``port``: if none is given; None: one must be.
+    """Split ``host``, ``host:port`` or ``[IPv6]:port`` into the host and the port.
 
-    Raises `Mistake` about ``key``.
+    Args:
+        text: The address.
+        port: The default port, or None if ``text`` must include one.
+        key: The settings key to name in an error.
+
+    Returns:
+        The host, without brackets, and the port.
+
+    Raises:
+        Mistake: The address is invalid.
     """
-    found = _HOST.match(text)
-    rest = text[found.end() :] if found else text
-    if found is None or rest[:1] not in ("", ":"):
-        raise Mistake(key, "a host is a name, an IPv4 address, or an IPv6 address in brackets")
+    match = _HOST.match(text)
+    rest = text[match.end() :] if match else text
+    if match is None or rest[:1] not in ("", ":"):
+        raise Mistake(key, "a host must be a name, an IPv4 address, or an IPv6 address in brackets")
     if rest:
         if not _PORT.fullmatch(rest[1:]) or not 0 < int(rest[1:]) < 65536:
-            raise Mistake(key, "a port, behind the host's ':', is a number from 1 to 65535")
+            raise Mistake(key, "the port after ':' must be a number from 1 to 65535")
         port = int(rest[1:])
     if port is None:
-        raise Mistake(key, "the port is missing: host:port")
-    return found[1] or found[2], port
+        raise Mistake(key, "the port is missing; write host:port")
+    return match[1] or match[2], port
 
 
 class UrlParts(NamedTuple):
-    """``scheme://user:password@host,host/path``, without the scheme; percent-escapes are undone."""
+    """The percent-decoded parts of a URL of the form ``scheme://user:password@host,host/path``."""
 
     user: str
     password: str
@@ -106,17 +127,25 @@ class UrlParts(NamedTuple):
 
     @property
     def login(self) -> dict[str, str]:
-        """The keys of a section that are given."""
-        both = {"user": self.user, "password": self.password}
-        return {key: value for key, value in both.items() if value}
+        """The settings ``user`` and ``password``, each only if the URL contains it."""
+        values = {"user": self.user, "password": self.password}
+        return {key: value for key, value in values.items() if value}
 
 
 def url_parts(url: str, right: str) -> UrlParts:
-    """A URL that is a whole configuration, taken apart. Raises `Mistake`: it must be ``right``."""
+    """Split a store URL into its parts.
+
+    Args:
+        url: The URL. It may list several hosts, but must not have a query or a fragment.
+        right: An example of a valid URL, for the error message.
+
+    Raises:
+        Mistake: The URL is invalid.
+    """
     from urllib.parse import unquote
 
-    found = _URL.fullmatch(url)
-    if found is None:
-        raise Mistake("", f"must be {right}; what is more than that is said in a file of settings")
-    user, password, hosts, path = (unquote(part or "") for part in found.groups())
+    match = _URL.fullmatch(url)
+    if match is None:
+        raise Mistake("", f"must be {right}; use a settings file for further options")
+    user, password, hosts, path = (unquote(part or "") for part in match.groups())
     return UrlParts(user, password, tuple(filter(None, hosts.split(","))), path)

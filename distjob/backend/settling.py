@@ -1,9 +1,11 @@
-"""Which commits were overtaken by a settling.
+"""Helpers for `distjob.store.Store.settle`, which makes a session's earlier commits fail.
 
-`Settling` is for stores that carry commits out by themselves. Where a server does that, which may
-hear of one late, the server has to be told: each session has a *number* in the store, its commits
-name the one that was last known (`Numbers`), and settling raises it. So a commit that was sent
-before, and arrives later, names one that is not the session's any more, and changes nothing.
+`Settling` is for a backend that executes commits in the client's process, such as SQLite.
+
+`Numbers` is for a backend whose server executes them, where a commit can be delayed in the network.
+The server stores a generation number for each session, every commit carries the number that the
+client knows, and settling increments it. A commit that was sent before the settling and arrives
+after it has an outdated number, and the server rejects it.
 """
 
 from __future__ import annotations
@@ -11,38 +13,38 @@ from __future__ import annotations
 import threading
 
 FIRST = 1
-"""The number of a session that was never settled."""
+"""The generation number of a session that has never been settled."""
 
 
 class Settling:
-    """The mark of each session is another one after each settling, and none is used twice.
+    """Tracks settling in the client's process, with a unique marker per settling. Thread-safe.
 
-    Callable from any thread: a commit remembers the mark when it is sent, and looks at it again
-    when it is carried out, under the lock that all commits take. Whoever settles sets a new mark
-    first, and then takes that lock once: what was under way is over by then.
+    A commit reads the session's marker when it is submitted. It compares the marker again when it
+    is executed, under the lock that all commits take, and fails if the marker has changed. To
+    settle, call `settle` and then acquire that lock once, which waits for a running commit.
     """
 
     def __init__(self) -> None:
         self._marks: dict[str, object] = {}
 
     def mark(self, session: str) -> object:
-        """None until it is settled."""
+        """Return the current marker of ``session``; None if it has never been settled."""
         return self._marks.get(session)
 
     def settle(self, session: str) -> None:
-        """Refuse what was sent before."""
+        """Replace the marker of ``session``, which invalidates the commits submitted so far."""
         self._marks[session] = object()
 
     def end(self, session: str) -> None:
-        """``session`` has ended: nothing is committed for it any more."""
+        """Forget ``session``, which has ended and can no longer commit."""
         self._marks.pop(session, None)
 
 
 class Numbers:
-    """What is known of each session's number. It never falls, whoever learns it last.
+    """The highest known generation number of each session. Thread-safe.
 
-    Else a commit could be under way that names a larger one than a later settling knows of. So the
-    lock, which is held for moments.
+    A number never decreases, even if replies are processed out of order. Otherwise a commit in
+    flight could carry a higher number than a later settling knows about, and survive it.
     """
 
     def __init__(self) -> None:
@@ -50,11 +52,11 @@ class Numbers:
         self._known: dict[str, int] = {}
 
     def of(self, session: str) -> int:
-        """What is to be named by a commit of ``session``."""
+        """Return the number that the next commit of ``session`` must carry."""
         return self._known.get(session, FIRST)
 
     def learn(self, session: str, number: int) -> None:
-        """The store has told it; 0: the session has ended."""
+        """Record the ``number`` that the server reported; 0 means that the session has ended."""
         with self._lock:
             if number:
                 self._known[session] = max(number, self.of(session))

@@ -1,19 +1,20 @@
-"""What a backend's author writes: a `Source`, the verbs of one server, and a `Feed`.
+"""The interfaces that a backend implements: `Source` for requests, and `Feed` for events.
 
-A source says what to ask, what the answer means, where to listen and how to log in. Everything
-that waits, receives, listens, lives and fails is written once, in this package: ``OpenStore`` makes
-of a source the store that a client uses (`distjob.store`), blocking or on asyncio.
+A source contains only what is specific to its server: requests, replies, subscriptions and
+authentication. `distjob.backend.opened` adds the rest, and builds both the blocking and the asyncio
+store (see `distjob.store`) from it.
 
-What holds for every verb of a source:
+These rules apply to every operation of a source:
 
-- It sends what it has to send **once**. Who may send again is the caller, who knows how.
-- It is a coroutine that awaits only what its `World` gives, and so runs in threads, in tasks and
-  in simulated time. Verbs are called side by side, from any thread or task.
-- It is atomic and linearizable for one VM. What the servers can't promise, its guarantees say.
-- It fails by `Fault`, which says whether a change may have been made; by `RecordError` for data of
-  ours that make no sense; in opening, by `ConfigError` for what only a person can mend. A fault of
-  a client library is turned into a `Fault` in the backend's file ``faults.py``, and nowhere else.
-- It knows nothing of jobs: values are opaque. VM names come checked (see `distjob.store`).
+- It sends a request **once**. Only the caller can retry safely.
+- It is a coroutine that waits only through its `World`, the I/O runtime. The same code then runs
+  in threads, in asyncio tasks and in simulated time.
+- It can be called concurrently, from any thread or task.
+- It is atomic and linearizable for one VM. The source declares its limits in ``guarantees``.
+- It raises `Fault` if the server or the network fails, and `RecordError` if the stored data is
+  corrupt. While connecting, it raises `ConfigError` for problems that an operator must fix. By
+  convention, the backend's ``faults.py`` translates all errors of the client library to `Fault`.
+- It knows nothing about jobs: values are opaque bytes. VM names are already validated.
 """
 
 from __future__ import annotations
@@ -25,11 +26,14 @@ from typing import Literal, Protocol
 from distjob.store import Event, Renewal, Verbs
 
 EVERYBODY = ""
-"""The session under which a `Feed` tells an event that concerns all sessions of its source."""
+"""The session id with which a `Feed` addresses an event to all sessions of its source."""
 
 
 class Fault(Exception):
-    """A server, or the way to it, did not do what was asked."""
+    """A server or network error. Callers see it as `BackendUnavailable` or `ConfigError`.
+
+    The arguments are stored as the attributes of the same names.
+    """
 
     def __init__(
         self,
@@ -42,93 +46,122 @@ class Fault(Exception):
     ) -> None:
         super().__init__(text)
         self.text = text
-        """What happened, and at which server."""
+        """What failed, and on which server."""
         self.advice = advice
-        """What a person should do about it."""
+        """What the operator should do about it; may be empty."""
         self.made = made
-        """Whether the change that was asked for may have been made, or be made yet."""
+        """Whether the write was applied: "no", or "unknown" if it may have been or still may be."""
         self.unfit = unfit
-        """Trying again will not help: while connecting that is a mistake in the settings."""
+        """Whether the error is permanent. While connecting, it then becomes a `ConfigError`."""
         self.why = why
-        """What it is to the backend itself; nobody else asks."""
+        """Any detail for the backend's own use, such as an error code. distjob ignores it."""
 
     def __str__(self) -> str:
         return f"{self.text.rstrip('.')}: {self.advice}" if self.advice else self.text
 
 
 class Source(Verbs, Protocol):
-    """One server (a cluster that keeps one order of versions is one, too), for one client.
+    """One client's connection to a server, or to a cluster with a single order of versions.
 
-    ``settle``, ``read``, ``commit``, ``append``, ``remaining`` and ``scan`` are those of
-    `distjob.store.Store`. Lines are put behind a value as `distjob.backend.appending` does it.
+    A source also implements ``settle``, ``read``, ``commit``, ``append``, ``remaining`` and
+    ``scan``, which `distjob.store.Store` documents. `distjob.backend.appending` defines the format
+    of appended entries.
     """
 
     async def open(self, ttl: float, owner: str) -> str:
-        """Begin a session that ends ``ttl`` seconds after its last renewal; returns its id.
+        """Open a session.
 
-        Ids are never used twice. What is sent to the session from the moment this returns reaches
-        a feed that is open, or else a later `Feed.open` says that something may be missed.
+        Every event that is sent to the session after this returns must either reach an open feed,
+        or be reported as possibly missed by a later `Feed.open`.
+
+        Args:
+            ttl: Seconds after its last renewal at which the session expires.
+            owner: A description of the client, for operators who inspect the store.
+
+        Returns:
+            The session id, which must never be reused.
         """
 
     async def renew(self, session: str) -> Renewal:
-        """Renew for the full TTL; False if it has ended. Never revives one.
+        """Renew ``session`` for its full TTL. A session that has ended is never revived.
 
-        `Void` if it can't be relied upon, for a reason of the servers': then it was ended.
-        `Recovered` only from a source with `distjob.store.Guarantees.pauses`.
+        Returns:
+            True if the session was renewed, and False if it has ended. `Void` if the source ended
+            it because the state of the servers makes it unreliable. `Recovered` if it was renewed
+            but writes may have been lost; only with `distjob.store.Guarantees.pauses`.
         """
 
     async def end(self, session: str) -> None:
-        """End it now; no error if it has ended already."""
+        """End ``session`` now. Do nothing if it has already ended."""
 
     async def feeds(self) -> Collection[Feed]:
-        """Where to listen now. Asked at first, and again whenever a feed was cut.
+        """Return the feeds to listen to. Called at the start, and after a vital feed has failed.
 
-        The same objects as before where nothing has changed.
+        A feed that has not changed must be returned as the same object.
         """
 
     async def let_go(self) -> None:
-        """Give up all connections; the feeds are closed already. Sessions are not ended."""
+        """Close all connections, without ending any session. The feeds are already closed."""
 
 
 class Feed(Protocol):
-    """One subscription on one server: no thread that decides, no retry, no clock.
+    """A subscription to events on one server.
 
-    Derive from it: what a feed does not say for itself holds for one that rings the world's bell
-    when something has come, and keeps it until `take`. Its methods are called by one caller at a
-    time. After `close` it may be opened again.
+    distjob opens, pings and reopens feeds, so a feed needs no retries or timers of its own. Its
+    methods are called by one caller at a time. A closed feed may be opened again.
+
+    Subclass this class. Its defaults suit a feed that buffers messages until `take`, and calls
+    ``world.bell.ring()`` whenever one arrives.
     """
 
     vital: bool = True
-    """Wake-ups come here. Of a feed that is not, nothing is missed while it is closed."""
+    """Whether wake-ups arrive on this feed. If not, no `Missed` is reported after it was closed."""
 
     async def open(self) -> bool:
-        """Connect, and have the subscription confirmed. Raises `Fault`.
+        """Connect, and wait until the server has confirmed the subscription.
 
-        Whether something that was sent before may be missed: True unless it resumes without loss.
+        Returns:
+            Whether earlier events may have been missed: True unless the feed resumes without loss.
+
+        Raises:
+            Fault: The subscription failed.
         """
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
-        """What has come, as (session, event); None if nothing has. Never waits for the server.
+        """Poll the feed: return the events that have arrived, without waiting for the server.
 
-        Something may have come that is no event: then an empty sequence. Raises `Fault` if the
-        subscription was cut, or does not serve any more; a feed that resumes without loss gives
-        first what had come. Nothing is awaited once an event was taken out, or a caller that is
-        cancelled would lose it.
+        Do not await anything after removing an event from the buffer, because a cancellation would
+        lose the event.
+
+        Returns:
+            Pairs of a session id and an event. An empty sequence if only other messages have
+            arrived, such as the answer to a ping. None if nothing has arrived.
+
+        Raises:
+            Fault: The subscription is disconnected or no longer valid. A feed that resumes without
+                loss must return its buffered events first.
         """
 
     async def prod(self) -> None:
-        """Make the server say something, which `take` will give. Raises `Fault`."""
+        """Ping the server, so that a later `take` returns something other than None.
+
+        Raises:
+            Fault: The ping could not be sent.
+        """
 
     def when_readable(self) -> int | None:
-        """A file number that becomes readable when something comes; None: the bell is rung."""
+        """Return a file descriptor that becomes readable when a message arrives.
+
+        Return None if the feed calls ``world.bell.ring()`` instead.
+        """
         return None
 
     def pause(self) -> float:
-        """Seconds after which `take` is to be called though nothing has rung; infinite: never.
+        """Return the poll interval: the maximum seconds until the next `take`.
 
-        For a server that tells nobody of anything and has to be looked at.
+        The default is infinity. Override it if the server does not push events.
         """
         return inf
 
     async def close(self) -> None:
-        """Let go of the connection. Never raises."""
+        """Close the subscription and its connection. Must not raise."""

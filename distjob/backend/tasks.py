@@ -1,4 +1,4 @@
-"""The world of stores on asyncio: coroutines that suspend, in the tasks of one event loop."""
+"""The I/O runtime of asyncio stores: waiting suspends the calling task."""
 
 from __future__ import annotations
 
@@ -18,23 +18,27 @@ T = TypeVar("T")
 
 
 class Tasks:
-    """`distjob.backend.world.World` of the loop that runs when it is made."""
+    """The `distjob.backend.world.World` (I/O runtime) for the running event loop."""
 
     kind: Literal["tasks"] = "tasks"
 
     def __init__(self) -> None:
-        """Raises `BackendUnavailable` if none runs, as in a child that was forked under one."""
+        """Bind the runtime to the running event loop.
+
+        Raises:
+            BackendUnavailable: No loop is running, as in a child that was forked inside one.
+        """
         try:
             self._loop = asyncio.get_running_loop()
         except RuntimeError as error:
-            msg = "no event loop runs here; a process that was forked under one has to run its own"
+            msg = "no event loop is running; a forked child must start its own event loop"
             raise BackendUnavailable(msg) from error
         self.bell: Bell = TaskBell()
-        self._lanes: dict[str, ThreadPoolExecutor] = {}
+        self._executors: dict[str, ThreadPoolExecutor] = {}
 
     def check(self) -> None:
         if asyncio.get_running_loop() is not self._loop:
-            msg = "this store belongs to another event loop; connect a new one in this one"
+            msg = "this store belongs to another event loop; connect again in the current loop"
             raise BackendUnavailable(msg)
 
     def monotonic(self) -> float:
@@ -44,30 +48,30 @@ class Tasks:
         return TaskLock()
 
     async def aside(self, call: Callable[[], T], lane: str = "") -> T:
-        """A lane is a thread; without one, ``call`` has a thread that ends with it."""
-        thread = self._lanes.get(lane) or ThreadPoolExecutor(1, f"distjob-{lane or 'aside'}")
+        """Run ``call`` in the thread of ``lane``, or without a lane in a temporary thread."""
+        executor = self._executors.get(lane) or ThreadPoolExecutor(1, f"distjob-{lane or 'aside'}")
         if lane:
-            self._lanes[lane] = thread
+            self._executors[lane] = executor
         try:
-            return await self._loop.run_in_executor(thread, copy_context().run, call)
+            return await self._loop.run_in_executor(executor, copy_context().run, call)
         finally:
             if not lane:
-                thread.shutdown(wait=False)
+                executor.shutdown(wait=False)
 
     async def answered(self, start: Callable[[Callable[[], None]], object], seconds: float) -> bool:
-        over: asyncio.Future[None] = self._loop.create_future()
-        start(lambda: _soon(self._loop, _end, over))
-        await asyncio.wait((over,), timeout=max(0.0, seconds))
-        return over.done()
+        future: asyncio.Future[None] = self._loop.create_future()
+        start(lambda: _call_soon(self._loop, _resolve, future))
+        await asyncio.wait((future,), timeout=max(0.0, seconds))
+        return future.done()
 
     def close(self) -> None:
         self.bell.close()
-        for thread in self._lanes.values():
-            thread.shutdown(wait=False)
+        for executor in self._executors.values():
+            executor.shutdown(wait=False)
 
 
 class TaskLock(Lock):
-    """`distjob.backend.world.Lock` that suspends; it is fair."""
+    """A fair `distjob.backend.world.Lock` for asyncio tasks."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -87,7 +91,7 @@ class TaskLock(Lock):
 
 
 class TaskBell:
-    """`distjob.backend.world.Bell` of the loop that runs when it is made."""
+    """A `distjob.backend.world.Bell` (wake-up event) for the running event loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -98,7 +102,7 @@ class TaskBell:
         if threading.get_ident() == self._thread:
             self._rung.set()
         else:
-            _soon(self._loop, self._rung.set)
+            _call_soon(self._loop, self._rung.set)
 
     async def wait(self, seconds: float, files: Collection[int] = ()) -> None:
         for file in files:
@@ -117,12 +121,12 @@ class TaskBell:
         self._rung.set()
 
 
-def _soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *arguments: Any) -> None:
-    """Have ``call`` called in the loop, if that still runs. Any thread."""
-    with contextlib.suppress(RuntimeError):  # it is closed: nobody waits
-        loop.call_soon_threadsafe(call, *arguments)
+def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args: Any) -> None:
+    """Schedule ``call`` in ``loop`` from any thread. Do nothing if the loop is closed."""
+    with contextlib.suppress(RuntimeError):  # the loop is closed
+        loop.call_soon_threadsafe(call, *args)
 
 
-def _end(future: asyncio.Future[None]) -> None:
+def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)

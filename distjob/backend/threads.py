@@ -1,4 +1,7 @@
-"""The world of blocking stores: coroutines that never suspend, in the threads of their callers."""
+"""The I/O runtime of blocking stores: waiting blocks the calling thread.
+
+The methods are coroutines that never suspend. Run them with `distjob.backend.world.now`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ T = TypeVar("T")
 
 
 class Threads:
-    """`distjob.backend.world.World` of threads: any may use it."""
+    """The `distjob.backend.world.World` (I/O runtime) for blocking code. Thread-safe."""
 
     kind: Literal["threads"] = "threads"
 
@@ -25,7 +28,7 @@ class Threads:
         self.bell: Bell = ThreadBell()
 
     def check(self) -> None:
-        """Every thread is in this world."""
+        """Do nothing, because any thread may use this runtime."""
 
     def monotonic(self) -> float:
         return clock.monotonic()
@@ -46,30 +49,30 @@ class Threads:
 
 
 class ThreadLock(Lock):
-    """`distjob.backend.world.Lock` that blocks."""
+    """A `distjob.backend.world.Lock` that blocks the calling thread. It is not reentrant."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()  # it knows whose it is
-        self._taken = False
+        self._lock = threading.RLock()  # an RLock knows its owner, which `leave_all` needs
+        self._held = False
         _LOCKS.add(weakref.ref(self, _LOCKS.discard))
 
     async def take(self, seconds: float | None = None) -> bool:
         if not self._lock.acquire(timeout=-1 if seconds is None else max(0.0, seconds)):
             return False
-        if self._taken:  # by this very thread
+        if self._held:  # This thread already holds the lock.
             self._lock.release()
             return False
-        self._taken = True
+        self._held = True
         return True
 
     def leave(self) -> None:
-        self._taken = False
+        self._held = False
         self._lock.release()
 
     def leave_all(self) -> None:
-        """Leave it however often this thread has taken it; nothing if another has it."""
+        """Release the lock completely if this thread holds it. Otherwise do nothing."""
         if self._lock.acquire(blocking=False):
-            self._taken = False
+            self._held = False
             with contextlib.suppress(RuntimeError):
                 while True:
                     self._lock.release()
@@ -79,31 +82,37 @@ _LOCKS = set[weakref.ref[ThreadLock]]()
 
 
 def broken_off() -> None:
-    """A signal's handler has raised in this thread, perhaps between taking a lock and a try."""
-    for known in _LOCKS.copy():  # in one step, as other threads add theirs
-        if (lock := known()) is not None:
+    """Release every `ThreadLock` that this thread holds, after an operation was interrupted.
+
+    A signal handler can raise between acquiring a lock and entering the ``try`` that releases it.
+    """
+    for reference in _LOCKS.copy():  # an atomic copy, because other threads add locks
+        if (lock := reference()) is not None:
             lock.leave_all()
 
 
 class ThreadBell:
-    """`distjob.backend.world.Bell` on a selector, by a socket that is made when it is needed.
+    """A `distjob.backend.world.Bell` (wake-up event) for threads.
 
-    `selectors`, since libraries that make threads green have no `select.poll`.
+    To wait for file descriptors as well, it creates a selector and a socket pair on first use. It
+    uses `selectors` because eventlet and gevent remove `select.poll`.
     """
 
     def __init__(self) -> None:
         self._rung = threading.Event()
         self._selector: selectors.BaseSelector | None = None
-        self._poke: socket.socket | None = None
-        self._poked: socket.socket | None = None
+        self._writer: socket.socket | None = None
+        self._reader: socket.socket | None = None
         self._closed = False
 
     def ring(self) -> None:
         self._rung.set()
-        # After the flag: whoever waits looks at it once the socket is there to be poked.
-        if (poke := self._poke) is not None:
-            with contextlib.suppress(OSError):  # full: it will wake up; closed: nobody waits
-                poke.send(b"!")
+        # Set the flag first: a waiter that has only just created the socket checks the flag before
+        # it sleeps.
+        if (writer := self._writer) is not None:
+            # If the socket is full, the waiter wakes anyway. If it is closed, there is no waiter.
+            with contextlib.suppress(OSError):
+                writer.send(b"!")
 
     async def wait(self, seconds: float, files: Collection[int] = ()) -> None:
         if files and not self._closed:
@@ -115,36 +124,36 @@ class ThreadBell:
     def close(self) -> None:
         self._closed = True
         self.ring()
-        for made in (self._selector, self._poke, self._poked):
-            if made is not None:
-                made.close()
+        for resource in (self._selector, self._writer, self._reader):
+            if resource is not None:
+                resource.close()
 
     def _select(self, seconds: float, files: Collection[int]) -> None:
-        selector = self._selector or self._begin()
-        self._let_go(selector)  # if a signal's handler has kept the last one from it
+        selector = self._selector or self._create_selector()
+        self._unregister_files(selector)  # A signal handler may have interrupted the last cleanup.
         try:
             for file in files:
                 selector.register(file, selectors.EVENT_READ)
             if self._rung.is_set():
                 return
             for key, _ in selector.select(seconds):
-                if key.data is self and self._poked is not None:
+                if key.data is self and self._reader is not None:
                     with contextlib.suppress(BlockingIOError):
-                        self._poked.recv(4096)
+                        self._reader.recv(4096)
         finally:
-            self._let_go(selector)
+            self._unregister_files(selector)
 
-    def _let_go(self, selector: selectors.BaseSelector) -> None:
-        """Unregister all files but the bell's: a number may be another connection's next time."""
+    def _unregister_files(self, selector: selectors.BaseSelector) -> None:
+        """Unregister all descriptors but the bell's own, because their numbers may be reused."""
         for key in list(selector.get_map().values()):
             if key.data is not self:
                 selector.unregister(key.fileobj)
 
-    def _begin(self) -> selectors.BaseSelector:
+    def _create_selector(self) -> selectors.BaseSelector:
         selector = selectors.DefaultSelector()
-        poked, poke = socket.socketpair()
-        for end in (poke, poked):
-            end.settimeout(0)
-        selector.register(poked, selectors.EVENT_READ, self)
-        self._poked, self._poke, self._selector = poked, poke, selector
+        reader, writer = socket.socketpair()
+        for sock in (writer, reader):
+            sock.settimeout(0)
+        selector.register(reader, selectors.EVENT_READ, self)
+        self._reader, self._writer, self._selector = reader, writer, selector
         return selector

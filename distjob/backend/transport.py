@@ -1,6 +1,6 @@
-"""What settings of backends have in common: secrets that are not shown, TLS files that are checked.
+"""Settings that network backends share: timeouts, secrets and TLS files.
 
-Imports no client library: settings are checked, and their schema printed, where it is missing.
+This module imports no client library, so that settings can be validated without one.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from distjob.errors import ConfigError
 from distjob.redact import HIDDEN, is_secret, redacted
 
 
-def _text(what: str) -> msgspec.Meta:
-    right = f"{what} of at most 4096 characters, none of them NUL"
-    return msgspec.Meta(max_length=4096, pattern=r"^[^\x00]*\Z", extra={"right": right})
+def _text_meta(noun: str) -> msgspec.Meta:
+    expected = f"{noun} of at most 4096 characters, none of them NUL"
+    return msgspec.Meta(max_length=4096, pattern=r"^[^\x00]*\Z", extra={"right": expected})
 
 
-File = Annotated[str, _text("a path")]
-Word = Annotated[str, _text("text")]
+File = Annotated[str, _text_meta("a path")]
+Word = Annotated[str, _text_meta("text")]
 Timeout = Annotated[
     float,
     msgspec.Meta(
         ge=0.01,
         le=60.0,
-        description="Seconds to wait for a connection, and for each answer. Well below the "
-        "session's TTL, or one answer that is lost can cost the session; never above it.",
+        description="Seconds to wait for a connection, and for each reply. At most session.ttl. "
+        "Keep it well below that, or one lost reply can expire the session.",
     ),
 ]
 CaFile = Annotated[
@@ -40,22 +40,23 @@ CertFile = Annotated[
     File, msgspec.Meta(description="TLS: this client's certificate (PEM), if it needs one.")
 ]
 KeyFile = Annotated[
-    File, msgspec.Meta(description="TLS: the key of `cert_file` (PEM), readable by us only.")
+    File,
+    msgspec.Meta(description="TLS: the private key of `cert_file` (PEM). Keep it secret."),
 ]
 TLS_FILES = ("ca_file", "cert_file", "key_file")
 READABLE = "%s is reached without TLS: the password can be read on the way; %s"
-"""The warning at connect of whoever logs in so; with the server, and what to do."""
+"""The log format of the warning for a login without TLS. Arguments: server, advice."""
 
 
 class Private(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Settings whose repr leaves out what is not set, and blots out what nobody should read."""
+    """A base class for settings whose repr hides secrets and omits default values."""
 
     def __rich_repr__(self) -> Any:
-        """The fields, for rich and for `__repr__`."""
+        """Yield the non-default fields with secrets hidden. Used by rich and by `__repr__`."""
         for field in msgspec.structs.fields(self):
             if (value := getattr(self, field.name)) != field.default:
-                shown = redacted(value) if isinstance(value, str) else value
-                yield field.name, HIDDEN if is_secret(field) else shown
+                safe_value = redacted(value) if isinstance(value, str) else value
+                yield field.name, HIDDEN if is_secret(field) else safe_value
 
     def __repr__(self) -> str:
         fields = ", ".join(f"{name}={value!r}" for name, value in self.__rich_repr__())
@@ -63,7 +64,7 @@ class Private(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 def stays_here(host: str) -> bool:
-    """Whether what is sent to ``host``, a name or an address, never leaves this host."""
+    """Return whether ``host``, a name or an IP address, is a loopback address."""
     try:
         return host == "localhost" or ip_address(host.strip("[]")).is_loopback
     except ValueError:
@@ -71,21 +72,36 @@ def stays_here(host: str) -> bool:
 
 
 def check_tls_keys(settings: Any, section: str, *, tls: bool, how: str) -> None:
-    """Refuse keys that are of no use. Raises `Mistake`.
+    """Check that TLS files are set only if TLS is on, and ``key_file`` only with ``cert_file``.
 
-    ``tls``: whether TLS is used at all; ``how``: how it would be.
+    Args:
+        settings: A section with the fields in `TLS_FILES`.
+        section: The name of the section, for the error message.
+        tls: Whether TLS is enabled.
+        how: How to enable TLS, for the error message.
+
+    Raises:
+        Mistake: A key is set that would have no effect.
     """
     for name in TLS_FILES:
         if getattr(settings, name) and not tls:
-            raise Mistake(name, f"is for TLS: {how}")
+            raise Mistake(name, f"requires TLS: {how}")
     if settings.key_file and not settings.cert_file:
-        raise Mistake("key_file", f"goes with {section}.cert_file: set both or none")
+        raise Mistake("key_file", f"requires {section}.cert_file: set both or neither")
 
 
 def tls_context(settings: Any, section: str) -> ssl.SSLContext:
-    """A context that verifies chain and host name, with the files given. Raises `ConfigError`.
+    """Create a TLS context that verifies the server's certificate chain and host name.
 
-    Client libraries tell of a file that is broken late, in a log, or not at all.
+    Call it to check the files even if the client library loads them itself. Libraries report a
+    broken file late, only in a log, or not at all.
+
+    Args:
+        settings: A section with the fields in `TLS_FILES`.
+        section: The name of the section, for error messages.
+
+    Raises:
+        ConfigError: A file cannot be read or has invalid content.
     """
     for name in TLS_FILES:
         path = getattr(settings, name)
@@ -93,21 +109,21 @@ def tls_context(settings: Any, section: str) -> ssl.SSLContext:
             if path:
                 Path(path).read_bytes()
         except OSError as error:
-            msg = f"{section}.{name}: {path} can't be read: {error.strerror}"
+            msg = f"{section}.{name}: {path} cannot be read: {error.strerror}"
             raise ConfigError(msg) from error
     try:
         context = ssl.create_default_context(cafile=settings.ca_file or None)
     except ssl.SSLError as error:
-        msg = f"{section}.ca_file: {settings.ca_file} holds no certificate in PEM ({error.reason})"
+        msg = f"{section}.ca_file: {settings.ca_file} contains no PEM certificate ({error.reason})"
         raise ConfigError(msg) from error
     try:
         if settings.cert_file:
-            key = settings.key_file or None  # it may stand in the same file
+            key = settings.key_file or None  # The key may be in cert_file.
             context.load_cert_chain(settings.cert_file, key, password=lambda: "")
     except ssl.SSLError as error:
         msg = (
-            f"{section}.cert_file, {section}.key_file: no certificate and its key in PEM, without "
-            f"a passphrase, in {settings.cert_file} {settings.key_file} ({error.reason})"
+            f"{section}.cert_file, {section}.key_file: expected a PEM certificate and its "
+            f"unencrypted key in {settings.cert_file} {settings.key_file} ({error.reason})"
         )
         raise ConfigError(msg) from error
     return context

@@ -1,9 +1,10 @@
-"""How it is waited: the one thing that differs between threads, tasks of a loop and simulated time.
+"""The I/O runtime (`World`), which lets one backend serve blocking code, asyncio and simulation.
 
-Everything in this package, and every source, is written once, as coroutines that await nothing but
-a `World`. In `distjob.backend.threads` such a coroutine never suspends, and is run to its end in
-the caller's thread (`now`); in `distjob.backend.tasks` it suspends the caller's task; in
-`distjob.testing` time itself is simulated.
+A source is written once, as coroutines that wait only through a `World`. There are three runtimes:
+
+- `distjob.backend.threads` blocks the calling thread. Coroutines never suspend; `now` runs them.
+- `distjob.backend.tasks` suspends the calling asyncio task.
+- `distjob.testing` runs in simulated time.
 """
 
 from __future__ import annotations
@@ -15,24 +16,32 @@ T = TypeVar("T")
 
 
 def now(steps: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that never suspends, and return its result."""
+    """Run the coroutine ``steps`` to completion without an event loop, and return its result.
+
+    Raises:
+        AssertionError: The coroutine suspended. It must wait only through the `Threads` runtime.
+    """
     try:
         steps.send(None)
     except StopIteration as done:
         result: T = done.value
         return result
     steps.close()
-    raise AssertionError("a coroutine of the blocking world has suspended")
+    raise AssertionError("a coroutine of a blocking store has suspended")
 
 
 class Lock(Protocol):
-    """Held by one at a time, also over an await; in an ``async with``, or by `take`."""
+    """A mutex that can be held across an await. Use ``async with``, or `take` and `leave`."""
 
     async def take(self, seconds: float | None = None) -> bool:
-        """Whether it came free within ``seconds``; None: however long it takes; 0: at once."""
+        """Acquire the lock, and return whether that succeeded.
+
+        Args:
+            seconds: The maximum time to wait. None waits forever, and 0 does not wait.
+        """
 
     def leave(self) -> None:
-        """Let the next one have it."""
+        """Release the lock."""
 
     async def __aenter__(self) -> Self:
         await self.take()
@@ -43,50 +52,64 @@ class Lock(Protocol):
 
 
 class Bell(Protocol):
-    """Wakes one who waits. Rung while nobody does, it ends the next wait at once."""
+    """A wake-up event for one waiter. If it is set between waits, the next wait ends at once."""
 
     def ring(self) -> None:
-        """From any thread. No error if it is closed."""
+        """Set the event. Thread-safe, and harmless after `close`."""
 
     async def wait(self, seconds: float, files: Collection[int] = ()) -> None:
-        """Until it is rung, or one of ``files`` is readable; at most ``seconds``.
+        """Wait until the event is set or a file is readable, and clear the event.
 
-        Cancelled, it loses no ring.
-        """
+        If the wait is cancelled, the event is not cleared.
 
-    def close(self) -> None: ...
-
-
-class World(Protocol):
-    """How the one store waits that this was made for."""
-
-    bell: Bell
-    """Of the store: rung by its feeds, waited for by whoever receives."""
-
-    @property
-    def kind(self) -> Literal["threads", "tasks", "simulated"]:
-        """For a source that has to do a thing in another way in each."""
-
-    def check(self) -> None:
-        """Raises `BackendUnavailable` if the caller is not in this world: in another event loop."""
-
-    def monotonic(self) -> float:
-        """Seconds, for deadlines."""
-
-    def lock(self) -> Lock: ...
-
-    async def aside(self, call: Callable[[], T], lane: str = "") -> T:
-        """What ``call`` returns, which blocks.
-
-        Calls of one ``lane`` are carried out one by one, in the order in which they were made,
-        those also that nobody waits for any more; without one, at once.
-        """
-
-    async def answered(self, start: Callable[[Callable[[], None]], object], seconds: float) -> bool:
-        """Call ``start`` with a callback, and wait until that is called, by whatever thread.
-
-        False if it was not within ``seconds``; what comes later is nobody's.
+        Args:
+            seconds: The maximum time to wait.
+            files: File descriptors to watch.
         """
 
     def close(self) -> None:
-        """Let go of the bell and the lanes; what was put in a lane is still carried out."""
+        """Wake the waiter, if any, and release the event's resources."""
+
+
+class World(Protocol):
+    """The I/O runtime of one store: its clock, locks, wake-up event and worker threads."""
+
+    bell: Bell
+    """The store's wake-up event. Feeds set it, and the receiver waits for it."""
+
+    @property
+    def kind(self) -> Literal["threads", "tasks", "simulated"]:
+        """The kind of runtime, for a source that needs different code for each."""
+
+    def check(self) -> None:
+        """Raise `BackendUnavailable` if the caller runs in another event loop than the store."""
+
+    def monotonic(self) -> float:
+        """Return the time of a monotonic clock in seconds, for deadlines."""
+
+    def lock(self) -> Lock:
+        """Create a mutex for this runtime."""
+
+    async def aside(self, call: Callable[[], T], lane: str = "") -> T:
+        """Run a blocking function without blocking the event loop, and return its result.
+
+        Args:
+            call: The function. The blocking runtime calls it directly, in the caller's thread.
+            lane: The name of a serial queue. On asyncio, the calls in one lane run one at a time,
+                in order, even if their callers no longer wait. Without a lane, the call starts at
+                once.
+        """
+
+    async def answered(self, start: Callable[[Callable[[], None]], object], seconds: float) -> bool:
+        """Start a callback-based operation, and wait for its callback.
+
+        Args:
+            start: Starts the operation. It receives the callback, which any thread may call.
+            seconds: The maximum time to wait.
+
+        Returns:
+            Whether the callback was called in time. A later call is ignored.
+        """
+
+    def close(self) -> None:
+        """Close the wake-up event and the lanes. Calls that are already queued still run."""

@@ -165,4 +165,4 @@ def test_a_library_that_would_wait_for_ever_is_refused(kind: str, hub: str) -> N
     told = done.stdout.splitlines()
     assert len(told) == 2
     for said in told:
-        assert f"can't be used in a process whose threads are greenlets ({hub})" in said
+        assert f"cannot be used in a process whose threads are greenlets ({hub})" in said

@@ -277,7 +277,7 @@ def test_worlds_meet_what_they_are_for() -> None:
 class Silent(Listening):
     """Never asks whether a silent feed lives."""
 
-    async def _look_after(self, ear: Any) -> None: ...
+    async def _check_silence(self, subscription: Any) -> None: ...
 
 
 class Hasty(Listening):

@@ -76,7 +76,7 @@ async def a_source_without_library(*_: object) -> Source:
 
 
 Write = Callable[[str | bytes], Path]
-LATE = "must be at most session.ttl, better a third of it"
+LATE = "must be at most session.ttl, ideally a third of it"
 
 
 def error_of(source: Any) -> str:

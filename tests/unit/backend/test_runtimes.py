@@ -145,5 +145,5 @@ def test_another_loop_is_refused() -> None:
 
 def test_tasks_without_a_loop_are_refused() -> None:
     """As in a child that was forked under one, where the parent's does not count."""
-    with pytest.raises(BackendUnavailable, match="no event loop runs here"):
+    with pytest.raises(BackendUnavailable, match="no event loop is running"):
         Tasks()

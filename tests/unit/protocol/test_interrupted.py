@@ -306,7 +306,7 @@ def test_what_had_come_for_others_as_one_was_interrupted_is_missed(
     store = MemoryStore(server)
     me = store.open_session(60.0, "me")
     assert list(store.receive(me, 0.0)) == []
-    feed = store.verbs.listening._ears[0].feed
+    feed = store.verbs.listening._subscriptions[0].feed
     honest = feed.take
 
     async def take() -> None:

@@ -63,7 +63,7 @@ def test_the_password_is_not_shown() -> None:
 
 
 ENDPOINT = "must be host:port, such as localhost:2379, or https://host:port for TLS"
-TLS = "is for TLS: all etcd.endpoints must begin with https://"
+TLS = "requires TLS: all etcd.endpoints must begin with https://"
 
 
 @pytest.mark.parametrize(
@@ -72,13 +72,13 @@ TLS = "is for TLS: all etcd.endpoints must begin with https://"
         ({"endpoints": ["a:1", "b"]}, "endpoints[1]", ENDPOINT),
         ({"endpoints": [f"u:{SECRET}@h:1"]}, "endpoints[0]", ENDPOINT),
         ({"endpoints": [1]}, "endpoints[0]", f"{ENDPOINT}, got a whole number"),
-        ({"endpoints": ["a:0"]}, "endpoints", "a port, behind the host's ':', is a number"),
-        ({"endpoints": ["a:65536"]}, "endpoints", "a port, behind the host's ':', is a number"),
+        ({"endpoints": ["a:0"]}, "endpoints", "the port after ':' must be a number"),
+        ({"endpoints": ["a:65536"]}, "endpoints", "the port after ':' must be a number"),
         ({"endpoints": ["https://a:1", "b:1"]}, "endpoints", "all begin with https:// or none"),
         ({"ca_file": SECRET}, "ca_file", TLS),
         ({"server_name": SECRET}, "server_name", TLS),
         ({"endpoints": ["https://a:1"], "cert_file": SECRET}, "cert_file", "goes with etcd.key_fi"),
-        ({"endpoints": ["https://a:1"], "key_file": SECRET}, "key_file", "goes with etcd.cert_fi"),
+        ({"endpoints": ["https://a:1"], "key_file": SECRET}, "key_file", "requires etcd.cert_fi"),
         ({"password": SECRET}, "password", "goes with etcd.user"),
         ({"user": "a\0b"}, "user", "must be text of at most 4096 characters, none of them NUL"),
     ],

@@ -144,7 +144,7 @@ def test_tls_files_need_tls() -> None:
         {"cluster": ClusterSettings(hosts=HOSTS)},
     ):
         for file in ("ca_file", "cert_file"):
-            with pytest.raises(Mistake, match=rf"{file}: is for TLS: .* redis\.tls"):
+            with pytest.raises(Mistake, match=rf"{file}: requires TLS: .* redis\.tls"):
                 RedisSettings(**{file: "/a.pem"}, **way)
     with pytest.raises(Mistake, match=r"key_file: .*redis\.cert_file"):
         RedisSettings(url="rediss://r1", key_file="/a.key")
@@ -190,17 +190,20 @@ ENCODE = "special characters in user and password must be percent-encoded"
         ("redis://", "the host is missing"),
         ("redis://:6379/0", "the host is missing"),
         ("redis://u:secret@/0", "the host is missing"),
-        ("redis://h:abc/0", "a port, behind the host's ':', is a number from 1 to 65535"),
-        ("redis://h:/0", "a port, behind"),
-        ("redis://h:0/0", "a port, behind"),
-        ("redis://h:65536/0", "a port, behind"),
-        ("redis://h:١/0", "a port, behind"),
-        ("redis://h:1:2/0", "a port, behind"),
+        ("redis://h:abc/0", "the port after ':' must be a number from 1 to 65535"),
+        ("redis://h:/0", "the port after"),
+        ("redis://h:0/0", "the port after"),
+        ("redis://h:65536/0", "the port after"),
+        ("redis://h:١/0", "the port after"),
+        ("redis://h:1:2/0", "the port after"),
         ("redis://::1/0", "the host is missing"),
-        ("redis://fe80::1/0", "a port, behind"),
-        ("redis://[::1/0", "a host is a name, an IPv4 address, or an IPv6 address in brackets"),
-        ("redis://[x]/0", "a host is a name"),
-        ("redis://h%20x/0", "a host is a name"),
+        ("redis://fe80::1/0", "the port after"),
+        (
+            "redis://[::1/0",
+            "a host must be a name, an IPv4 address, or an IPv6 address in brackets",
+        ),
+        ("redis://[x]/0", "a host must be a name"),
+        ("redis://h%20x/0", "a host must be a name"),
         ("redis://h/prod", NO_DB),
         ("redis://h/0/", NO_DB),
         ("redis://h/1/2", NO_DB),

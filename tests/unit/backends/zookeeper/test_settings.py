@@ -61,7 +61,7 @@ def test_hosts_and_chroot(hosts: str, found: list[tuple[str, int]], chroot: str)
 
 
 LIKE = "must be like zk1:2181,zk2:2181,zk3:2181/chroot"
-TLS = "is for TLS: set zookeeper.tls"
+TLS = "requires TLS: set zookeeper.tls"
 
 
 @pytest.mark.parametrize(
@@ -74,17 +74,17 @@ TLS = "is for TLS: set zookeeper.tls"
         ({"hosts": [1]}, "hosts[0]", "must be text, got a whole number"),
         ({"hosts": "a:secret@b"}, "hosts", LIKE),
         ({"hosts": "/only"}, "hosts", LIKE),
-        ({"hosts": "a:port"}, "hosts", "a port, behind the host's ':', is a number"),
-        ({"hosts": "a:1,b:2:3"}, "hosts", "a port, behind"),
-        ({"hosts": "a:99999999"}, "hosts", "a port, behind"),
-        ({"hosts": "[::1:2181"}, "hosts", "a host is a name"),
+        ({"hosts": "a:port"}, "hosts", "the port after ':' must be a number"),
+        ({"hosts": "a:1,b:2:3"}, "hosts", "the port after"),
+        ({"hosts": "a:99999999"}, "hosts", "the port after"),
+        ({"hosts": "[::1:2181"}, "hosts", "a host must be a name"),
         ({"hosts": "a/../b"}, "hosts", "the chroot, from the first '/' on, holds no '.'"),
         ({"password": "secret"}, "password", "goes with zookeeper.user"),
         ({"auth": "sasl"}, "auth", "sasl shows a user to the servers: set zookeeper.user"),
         ({"user": "a:b"}, "user", "must be text of at most 255 characters, none of them ':'"),
         ({"ca_file": "/secret"}, "ca_file", TLS),
         ({"cert_file": "/secret"}, "cert_file", TLS),
-        ({"tls": True, "key_file": "/secret"}, "key_file", "goes with zookeeper.cert_file"),
+        ({"tls": True, "key_file": "/secret"}, "key_file", "requires zookeeper.cert_file"),
     ],
 )
 def test_what_is_said_of_it(section: dict[str, object], key: str, right: str) -> None:
