@@ -258,7 +258,9 @@ def test_a_url_that_is_none(url: str, right: str) -> None:
 @pytest.mark.parametrize("host", ["h:0", "h:65536", "[x]:1", "[::1", "h:x", "a:b:c", "redis://h"])
 @pytest.mark.parametrize("place", ["sentinel", "cluster"])
 def test_hosts_that_are_none(place: str, host: str) -> None:
-    with pytest.raises(ConfigError, match=rf"redis\.{place}\.hosts.*: (a|must be a) (host|port)"):
+    with pytest.raises(
+        ConfigError, match=rf"redis\.{place}\.hosts.*: (a|the|must be a) (host|port)"
+    ):
         load({"redis": {place: {"hosts": ["r1:7000", host]}}})
 
 
