@@ -119,7 +119,7 @@ def test_who_looked_a_minute_ago_does_not_hit_the_next_job(clients):
         b.abort("vm", ticket=now.ticket)
     assert heir.abort_requested is None
     for call in (b.abort, b.discard, adopt):
-        with pytest.raises(WrongJob, match=f"there is no async job to.*{now.ticket} has ended"):
+        with pytest.raises(WrongJob, match=f"there is no async job to.*{now.ticket} .it has ended"):
             call("vm", ticket=now.ticket)
 
 
