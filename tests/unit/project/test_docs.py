@@ -109,7 +109,6 @@ def test_pages_are_found() -> None:
 
 def test_the_tables_of_guarantees_are_made_of_the_data() -> None:
     assert table() in (ROOT / "docs" / "reference" / "backends.md").read_text()
-    assert table(short=True) in README.read_text()
 
 
 def test_readme_shows_the_page() -> None:
@@ -230,7 +229,7 @@ def test_files_that_are_named_exist(page: Path) -> None:
 
 
 def test_the_map_names_what_there_is() -> None:
-    section = README.read_text().partition("## Map")[2]
+    section = CONTRIBUTING.read_text().partition("## Map")[2]
     found = _FENCE.search(section)
     assert found
     named = [line.split()[0] for line in found[2].splitlines()]
