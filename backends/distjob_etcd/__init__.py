@@ -1,24 +1,12 @@
-"""distjob on an etcd cluster, 3.4 or later: ``pip install distjob-vm[etcd]``.
+"""The etcd backend, for etcd 3.4 or later: ``pip install distjob-vm[etcd]``.
 
-    settings.py    the keys of the ``etcd`` section; the recipe of a program with its own channels
-    guarantees.py  what is promised
-    source.py      the verbs: `distjob.backend.source.Source`
-    connecting.py  what is checked, and learnt of the cluster, at connect
-    feed.py        the one watch stream of a store
-    layout.py      keys, and what is asked of etcd for sessions; pure
-    commit.py      what is asked of etcd for a commit and a settling; pure
-    full.py        what became of a commit that was refused for want of space
-    watches.py     what is watched, what answers mean, coming back without loss; pure
-    faults.py      what gRPC's and etcd's errors mean
-    client/        members, fail-over, tokens: one request, one answer
-    migration.py   migration of a namespace of distjob 0.1.0
-    doctor.py      what an operator should know of the cluster
-    rpc.proto      the messages, with etcd's numbers; rpc_pb2.py is made from it
+A commit is one etcd transaction. A session is an etcd lease with two keys attached to it. A
+record's version is derived from etcd's revision. `distjob_etcd.layout` describes the keys, and
+`distjob_etcd.source` implements the store operations.
 
-A commit is one transaction, a session a lease with a key, a version etcd's revision. Held as long
-as a majority of the members keeps its disks. A cluster that is restored from a snapshot has
-forgotten what came later, and versions (tokens) fall with it, unless it is restored with
-``etcdutl snapshot restore --bump-revision``.
+The guarantees hold as long as a majority of the members keeps its disks. A cluster that is restored
+from a snapshot loses all later writes. Versions, and therefore fencing tokens, then go backwards
+unless it is restored with ``etcdutl snapshot restore --bump-revision``.
 """
 
 from __future__ import annotations
@@ -34,11 +22,12 @@ from distjob_etcd.settings import EtcdRecipe, EtcdSettings
 __all__ = ["EtcdRecipe", "EtcdSettings", "backend"]
 
 
-def _section(url: str) -> Mapping[str, Any]:
-    right = "etcd://host1,host2,host3, with :port where it is not 2379"
-    parts = url_parts(url, right)
+def _parse_url(url: str) -> Mapping[str, Any]:
+    """Convert an ``etcd://`` URL to the keys of the ``etcd`` settings section."""
+    expected = "etcd://host1,host2,host3, with :port where it is not 2379"
+    parts = url_parts(url, expected)
     if not parts.hosts or parts.path not in ("", "/"):
-        raise Mistake("", f"must be {right}")
+        raise Mistake("", f"must be {expected}")
     members = [host_and_port(host, 2379, "") for host in parts.hosts]
     names = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in members]
     return {"endpoints": names, **parts.login}
@@ -51,7 +40,7 @@ backend = Backend(
     extra="etcd",
     promises={"single": SINGLE, "cluster": CLUSTER},
     examine=later("distjob_etcd.doctor:examine"),
-    urls={"etcd": _section},
+    urls={"etcd": _parse_url},
     identifies=True,
     pending_migration=later("distjob_etcd.migration:pending"),
 )

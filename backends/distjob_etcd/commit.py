@@ -1,9 +1,11 @@
-"""A commit and a settling: the transactions that are asked of etcd, and what its answers mean.
+"""The etcd transactions for commit, append and settle, and the decoding of their responses.
 
-A session's number (see `distjob.backend.settling`) is how often its owner key was written. One that
-is right says, too, that the author lives, as the key ends with its lease.
+Each session has a *settle number* (see `distjob.backend.settling`): the etcd version of its owner
+key, which counts the writes to that key. Every commit compares this number. Settling a session
+increments it, so a commit that is still in flight can no longer be applied. A matching number also
+proves that the session is alive, because the key is deleted with the session's lease.
 
-Pure. Knows nothing of errors of gRPC.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,22 +18,22 @@ from distjob.backend.settling import FIRST
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Gone, Reply, Settled, Stale, Versioned
 from distjob_etcd import rpc_pb2 as rpc
-from distjob_etcd.guarantees import LARGEST
+from distjob_etcd.guarantees import MAX_VALUE_BYTES
 from distjob_etcd.layout import (
-    LARGEST_ASKED,
+    MAX_SESSIONS_PER_TXN,
     PLACEHOLDER,
+    AppendedVersion,
     Layout,
-    Lined,
+    encode_wakeup,
     equal,
-    letter,
-    lines_of,
-    putting,
-    ranging,
-    there,
+    key_exists,
+    log_range,
+    put_op,
+    range_op,
 )
 
+# A comparison without an explicit ``result`` tests for equality.
 _MOD, _VERSION, _LESS = rpc.Compare.MOD, rpc.Compare.VERSION, rpc.Compare.LESS
-"""A compare that names no result is one for equality."""
 
 
 class OldKeyExists(Exception):
@@ -48,143 +50,174 @@ class Commit(NamedTuple):
     author: str
     wake: Collection[str]
     number: int = FIRST
-    """The author's, as it is known."""
+    """The author's settle number, as this client last saw it."""
 
     @property
-    def woken(self) -> list[str]:
-        """Only if a crowd dies there are more: who is left out looks by itself, in half a TTL."""
-        return sorted(dict.fromkeys(self.wake))[:LARGEST_ASKED]
+    def sessions_to_wake(self) -> list[str]:
+        """The sessions to wake, limited to what fits into one transaction.
+
+        The limit is reached only if many sessions expire at once. A session that is left out polls
+        the record within half a TTL.
+        """
+        return sorted(dict.fromkeys(self.wake))[:MAX_SESSIONS_PER_TXN]
 
     @property
     def revision(self) -> int:
-        """At which the VM was last written, as expected; 0: it has no value."""
+        """The expected etcd revision of the VM's last write; 0 if the VM should have no record."""
         return self.expected - self.layout.base if self.expected != ABSENT else 0
 
     def request(self) -> rpc.TxnRequest:
-        """The transaction that makes this commit. Raises `RecordError` for too large a value."""
-        if self.value is not None and len(self.value) > LARGEST:
+        """Build the transaction.
+
+        It succeeds if the record is unchanged, the author's settle number matches, and all sessions
+        to wake exist. Otherwise it reads the keys that `reply` needs to find the cause.
+
+        Raises:
+            RecordError: The value is too large.
+        """
+        if self.value is not None and len(self.value) > MAX_VALUE_BYTES:
             msg = (
-                f"VM {self.vm!r}: its record would take {len(self.value)} bytes; etcd is used for "
-                f"{LARGEST} at most: let fewer wait, with job.max_queued"
+                f"VM {self.vm!r}: the record would take {len(self.value)} bytes, but the limit on "
+                f"etcd is {MAX_VALUE_BYTES}; limit the number of waiters with job.max_queued"
             )
             raise RecordError(msg, too_large=True)
         key, owner = self.layout.vm_key(self.vm), self.layout.owner_key(self.author)
-        keys = [self.layout.session_key(session) for session in self.woken]
-        whole, lines = self.layout.around(key), lines_of(key)
+        wake_keys = [self.layout.session_key(session) for session in self.sessions_to_wake]
+        vm_keys, log_keys = self.layout.vm_range(key), log_range(key)
         committed = revision = self.revision
-        if isinstance(self.expected, Lined):
+        if isinstance(self.expected, AppendedVersion):
             committed = self.expected.committed - self.layout.base
-        # Filled in its place: a part that is made by itself is copied, which takes twice the time.
+        # Build the parts in place. Protobuf copies a separately built part, which takes twice as
+        # long.
         txn = rpc.TxnRequest()
-        compare, write, tell = txn.compare.add, txn.success.add, txn.failure.add
+        compare, on_success, on_failure = txn.compare.add, txn.success.add, txn.failure.add
         compare(key=key, target=_MOD, mod_revision=committed)
         compare(
-            key=lines[0], range_end=lines[1], target=_MOD, result=_LESS, mod_revision=revision + 1
+            key=log_keys[0],
+            range_end=log_keys[1],
+            target=_MOD,
+            result=_LESS,
+            mod_revision=revision + 1,
         )
         compare(key=owner, target=_VERSION, version=self.number)
         if self.value is not None:
-            put = write().request_put
+            put = on_success().request_put
             put.key, put.value = key, self.value
         if self.expected != ABSENT:
-            old = write().request_delete_range
-            old.key, old.range_end = whole if self.value is None else lines
+            old = on_success().request_delete_range
+            old.key, old.range_end = vm_keys if self.value is None else log_keys
         if self.layout.migrated:
             self._update_placeholder(txn)
-        value, author = tell().request_range, tell().request_range
-        value.key, value.range_end = whole
+        value, author = on_failure().request_range, on_failure().request_range
+        value.key, value.range_end = vm_keys
         author.key, author.keys_only = owner, True
-        text = letter(self.vm, self.value, len(keys)) if keys else b""
-        for session in keys:  # a session's key stays on its lease
-            txn.compare.append(there(session))
-            put, found = write().request_put, tell().request_range
-            put.key, put.value, put.ignore_lease = session, text, True
-            found.key, found.count_only = session, True
-        if not txn.success:  # so that this commit has a revision of its own
-            txn.success.append(putting(key=self.layout.session_key(self.author), ignore_lease=True))
+        wakeup = encode_wakeup(self.vm, self.value, len(wake_keys)) if wake_keys else b""
+        for session_key in wake_keys:  # ignore_lease keeps the key attached to its lease
+            txn.compare.append(key_exists(session_key))
+            put, count = on_success().request_put, on_failure().request_range
+            put.key, put.value, put.ignore_lease = session_key, wakeup, True
+            count.key, count.count_only = session_key, True
+        if not txn.success:  # Write something, so that this commit gets its own revision.
+            txn.success.append(put_op(key=self.layout.session_key(self.author), ignore_lease=True))
         return txn
 
     def _update_placeholder(self, txn: rpc.TxnRequest) -> None:
-        """Create or delete the placeholder together with the record: see migration.py."""
+        """Create or delete the placeholder with the record; see `distjob_etcd.migration`."""
         old_key = self.layout.old_key(self.vm)
         if self.expected == ABSENT and self.value is not None:
             txn.compare.append(equal(old_key, create_revision=0))
-            txn.success.append(putting(key=old_key, value=PLACEHOLDER))
+            txn.success.append(put_op(key=old_key, value=PLACEHOLDER))
         elif self.expected != ABSENT and self.value is None:
             txn.success.add().request_delete_range.key = old_key
 
-    def reply(self, answer: rpc.TxnResponse) -> Reply:
-        """What came of it: an ended author, a settling, the version, then ended sessions."""
-        if answer.succeeded:
-            return Committed(version=self.layout.base + answer.header.revision)
-        value, _, *found = (op.response_range for op in answer.responses)
-        gone = {name for name, key in zip(self.woken, found, strict=True) if not key.count}
-        if not (number := number_in(answer)):  # the author alone: this may be another cluster
+    def reply(self, response: rpc.TxnResponse) -> Reply:
+        """Convert the transaction's response to a store reply.
+
+        The causes of a failure are checked in this order: the author's session has ended, the
+        author has settled, the version is stale, a session to wake has ended.
+
+        Raises:
+            OldKeyExists: distjob 0.1.0 has written a record for this VM.
+            RecordError: The response shows no cause for the failure.
+        """
+        if response.succeeded:
+            return Committed(version=self.layout.base + response.header.revision)
+        value, _, *counts = (op.response_range for op in response.responses)
+        gone = {
+            name for name, key in zip(self.sessions_to_wake, counts, strict=True) if not key.count
+        }
+        # Report only the author. The response may be from another cluster, which knows none of the
+        # sessions.
+        if not (number := author_number(response)):
             return Gone(sessions=frozenset({self.author}))
         if number != self.number:
             return Settled()
-        current = self.layout.versioned(value.kvs)
+        current = self.layout.decode_record(value.kvs)
         if current.version != self.expected:
             return Stale(version=current.version, value=current.value)
         if gone:
             return Gone(sessions=frozenset(gone))
         if self.layout.migrated and self.expected == ABSENT:
             raise OldKeyExists
-        msg = f"VM {self.vm!r}: etcd refused a commit for no reason that can be seen"
+        msg = f"VM {self.vm!r}: etcd rejected a commit although all its conditions appear to hold"
         raise RecordError(msg)
 
 
-class Line(NamedTuple):
-    """A line that is put behind a VM's value; see `distjob.store.Store.append`."""
+class Append(NamedTuple):
+    """An append of one log entry to a VM's record; see `distjob.store.Store.append`."""
 
     layout: Layout
     vm: str
-    text: bytes
+    entry: bytes
     author: str
     number: int = FIRST
-    """The author's, as it is known."""
+    """The author's settle number, as this client last saw it."""
 
     def request(self) -> rpc.TxnRequest:
-        """The transaction that does it, under a key that nothing else has."""
+        """Build the transaction, which writes the entry under a new random key."""
         owner = self.layout.owner_key(self.author)
-        whole = rpc.RequestOp(request_range=self.layout.held(self.vm))
-        mine = lines_of(self.layout.vm_key(self.vm))[0] + secrets.token_hex(8).encode()
+        vm_keys = rpc.RequestOp(request_range=self.layout.vm_request(self.vm))
+        entry_key = log_range(self.layout.vm_key(self.vm))[0] + secrets.token_hex(8).encode()
         return rpc.TxnRequest(
-            compare=[there(self.layout.vm_key(self.vm)), equal(owner, version=self.number)],
-            success=[putting(key=mine, value=self.text), whole],
-            failure=[whole, ranging(key=owner, keys_only=True)],
+            compare=[key_exists(self.layout.vm_key(self.vm)), equal(owner, version=self.number)],
+            success=[put_op(key=entry_key, value=self.entry), vm_keys],
+            failure=[vm_keys, range_op(key=owner, keys_only=True)],
         )
 
-    def reply(self, answer: rpc.TxnResponse) -> Versioned | Gone | Settled:
-        """What came of it."""
-        if not answer.succeeded:
-            if not (number := number_in(answer)):
+    def reply(self, response: rpc.TxnResponse) -> Versioned | Gone | Settled:
+        """Return the VM's current value, or the reason why the author may not write."""
+        if not response.succeeded:
+            if not (number := author_number(response)):
                 return Gone(sessions=frozenset({self.author}))
             if number != self.number:
                 return Settled()
-        found = answer.responses[1 if answer.succeeded else 0].response_range
-        return self.layout.versioned(found.kvs)
+        record = response.responses[1 if response.succeeded else 0].response_range
+        return self.layout.decode_record(record.kvs)
 
 
-def number_in(answer: rpc.TxnResponse) -> int:
-    """The author's number, by the answer to a commit that failed; 0 if it has ended."""
-    return _version(answer.responses[1])
+def author_number(response: rpc.TxnResponse) -> int:
+    """Return the author's settle number from a failed write; 0 if the session has ended."""
+    return _key_version(response.responses[1])
 
 
-def settling(layout: Layout, session: str, number: int) -> rpc.TxnRequest:
-    """Raise the session's number, if it is ``number``; twice is the same as once."""
+def settle_request(layout: Layout, session: str, number: int) -> rpc.TxnRequest:
+    """Build an idempotent transaction that increments the settle number if it equals ``number``."""
     key = layout.owner_key(session)
     return rpc.TxnRequest(
         compare=[equal(key, version=number)],
-        success=[putting(key=key, ignore_value=True, ignore_lease=True)],
-        failure=[ranging(key=key, keys_only=True)],
+        success=[put_op(key=key, ignore_value=True, ignore_lease=True)],
+        failure=[range_op(key=key, keys_only=True)],
     )
 
 
-def settled(answer: rpc.TxnResponse, number: int) -> int:
-    """The session's number after `settling`; 0 if it has ended, and with it all that it has sent"""
-    return number + 1 if answer.succeeded else _version(answer.responses[0])
+def number_after_settle(response: rpc.TxnResponse, number: int) -> int:
+    """Return the settle number from the response to `settle_request`.
+
+    0 means that the session has ended, so none of its commits can be applied any more.
+    """
+    return number + 1 if response.succeeded else _key_version(response.responses[0])
 
 
-def _version(found: rpc.ResponseOp) -> int:
-    kvs = found.response_range.kvs
+def _key_version(op: rpc.ResponseOp) -> int:
+    kvs = op.response_range.kvs
     return kvs[0].version if kvs else 0

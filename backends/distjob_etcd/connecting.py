@@ -1,4 +1,4 @@
-"""What happens once, at connect: the cluster is checked, and learnt of, before a job is held."""
+"""Connecting to etcd: validate the cluster and determine its guarantees before any job begins."""
 
 from __future__ import annotations
 
@@ -17,17 +17,23 @@ from distjob.store import ABSENT, Guarantees
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import GRANT, MEMBERS, STATUS, TXN
-from distjob_etcd.commit import Commit, Line, settling
+from distjob_etcd.commit import Append, Commit, settle_request
 from distjob_etcd.faults import EtcdFault
 from distjob_etcd.guarantees import CLUSTER, SINGLE
 from distjob_etcd.layout import Layout, new_lease, session_id
 from distjob_etcd.migration import migrate
 from distjob_etcd.settings import EtcdSettings
-from distjob_etcd.source import EtcdSource, agree, compare, identify, revoke
+from distjob_etcd.source import (
+    EtcdSource,
+    check_same_cluster,
+    ensure_identity,
+    ensure_namespace,
+    revoke,
+)
 
 log = logging.getLogger("distjob.etcd")
 
-OLDEST = (3, 4)
+MIN_VERSION = (3, 4)
 
 
 async def connected(
@@ -39,36 +45,43 @@ async def connected(
     *,
     identity: Identity | None = None,
 ) -> EtcdSource:
-    """The source of a cluster that can be used, as far as that can be seen.
+    """Connect to the cluster, check it, and return its source.
 
-    Raises `ConfigError`, `Fault`; then all channels of our own are closed.
+    A namespace of distjob 0.1.0 is migrated first. After an error, all channels that distjob
+    created are closed.
+
+    Raises:
+        ConfigError: The settings are unusable, or etcd is too old.
+        Fault: etcd is unreachable, rejects the user, or is not the expected store.
     """
     identity = identity or Identity(namespace, ttl)
-    cluster, layout = Cluster.of(settings, world), Layout(namespace)
+    cluster, layout = Cluster.from_settings(settings, world), Layout(namespace)
     cluster.prefix = layout.prefix.decode()
-    until = cluster.until()
+    deadline = cluster.deadline()
     try:
         try:
-            await _greet(cluster, layout, identity, until)
+            await _handshake(cluster, layout, identity, deadline)
         except OldLayout:
             await migrate(cluster, namespace)
-            until = cluster.until()
-            await _greet(cluster, layout, identity, until)
-        voters = await _voters(cluster, until)
-        if voters < len(cluster.members):  # else nobody is asked who may be down for a long time
-            await compare(cluster, layout, cluster.until())
-            until = cluster.until()
-        guarantees = await _promises(cluster, voters, until)
+            deadline = cluster.deadline()
+            await _handshake(cluster, layout, identity, deadline)
+        voters = await _count_voters(cluster, deadline)
+        # More endpoints than voting members suggests separate clusters. Otherwise skip the check:
+        # it would wait for members that are down.
+        if voters < len(cluster.members):
+            await check_same_cluster(cluster, layout, cluster.deadline())
+            deadline = cluster.deadline()
+        guarantees = await _detect_guarantees(cluster, voters, deadline)
     except BaseException:
         await cluster.close()
         raise
-    if settings.user and cluster.secure is False and not cluster.near:
-        log.warning(READABLE, f"etcd at {cluster.name}", "write https:// in etcd.endpoints")
+    if settings.user and cluster.secure is False and not cluster.is_local:
+        log.warning(READABLE, f"etcd at {cluster.name}", "use https:// in etcd.endpoints")
     if guarantees.shortest_ttl > ttl:
         log.warning(
-            "etcd at %s keeps sessions for %g s at least, 1.5 times its election timeout: jobs of "
-            "a controller that dies are freed later than session.ttl=%g says; lower "
-            "--election-timeout, or raise the TTL",
+            "etcd at %s keeps sessions for at least %g s (1.5 times its election timeout), so the "
+            "jobs of a dead controller are released later than session.ttl=%g; lower "
+            "--election-timeout or raise the TTL",
             cluster.name,
             guarantees.shortest_ttl,
             ttl,
@@ -76,52 +89,62 @@ async def connected(
     return EtcdSource(cluster, layout, guarantees, identity)
 
 
-async def _greet(cluster: Cluster, layout: Layout, identity: Identity, until: float) -> None:
-    """Check all that can be checked. Raises `ConfigError`, `Fault`."""
-    await cluster.log_in(until)
+async def _handshake(cluster: Cluster, layout: Layout, identity: Identity, deadline: float) -> None:
+    """Log in, then check etcd's version, the namespace and the user's permissions.
+
+    Creates the namespace if it is missing. Raises `ConfigError` or `Fault`.
+    """
+    await cluster.log_in(deadline)
     try:
-        check_version(await cluster.ask(STATUS, rpc.StatusRequest(), until=until), cluster.name)
+        check_version(
+            await cluster.request(STATUS, rpc.StatusRequest(), deadline=deadline), cluster.name
+        )
     except EtcdFault as fault:
-        if not fault.failure.forbidden:  # 3.5.28 to 3.5.31, 3.6.0 to 3.6.11 tell root only
+        if not fault.failure.forbidden:  # 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11 require root
             raise
-    await identify(cluster, layout, identity, until)
-    await agree(cluster, layout, until)
-    # A transaction's rights are checked as a whole: this one is by a session that never was.
-    nobody = session_id("0" * 16, new_lease(), ttl=1.0)
-    rehearsal = Commit(layout, "", ABSENT, b"", nobody, (nobody,)).request()
-    rehearsal.MergeFrom(settling(layout, nobody, FIRST))
-    rehearsal.MergeFrom(Line(layout, "", b"", nobody).request())
-    await cluster.ask(TXN, rehearsal, change=True, until=until)
+    await ensure_identity(cluster, layout, identity, deadline)
+    await ensure_namespace(cluster, layout, deadline)
+    # etcd checks the permissions of a whole transaction before it evaluates the comparisons. This
+    # one belongs to a session that does not exist, so it tests the permissions and writes nothing.
+    fake_session = session_id("0" * 16, new_lease(), ttl=1.0)
+    dry_run = Commit(layout, "", ABSENT, b"", fake_session, (fake_session,)).request()
+    dry_run.MergeFrom(settle_request(layout, fake_session, FIRST))
+    dry_run.MergeFrom(Append(layout, "", b"", fake_session).request())
+    await cluster.request(TXN, dry_run, change=True, deadline=deadline)
 
 
-async def _voters(cluster: Cluster, until: float) -> int:
-    """How many members the cluster has that vote, as far as we may know."""
+async def _count_voters(cluster: Cluster, deadline: float) -> int:
+    """Return the number of voting members, or 1 if the user may not list them."""
     try:
-        members = (await cluster.ask(MEMBERS, rpc.MemberListRequest(), until=until)).members
+        members = (
+            await cluster.request(MEMBERS, rpc.MemberListRequest(), deadline=deadline)
+        ).members
     except EtcdFault as fault:
         if not fault.failure.forbidden:
             raise
-        return 1  # 3.4.42, 3.5.28 and 3.6.9 list them to root only: the least is promised
+        # Releases from 3.4.42, 3.5.28 and 3.6.9 can require root. Assume the weakest guarantees.
+        return 1
     return sum(not member.isLearner for member in members)
 
 
-async def _promises(cluster: Cluster, voters: int, until: float) -> Guarantees:
+async def _detect_guarantees(cluster: Cluster, voters: int, deadline: float) -> Guarantees:
+    """Return the cluster's guarantees. The shortest TTL is measured by requesting a 1 s lease."""
     lease = new_lease()
     grant = rpc.LeaseGrantRequest(ID=lease, TTL=1)
-    granted = await cluster.ask(GRANT, grant, change=True, until=until)
-    await revoke(cluster, lease, until)
-    best = CLUSTER if voters > 1 else SINGLE
-    return msgspec.structs.replace(best, shortest_ttl=float(granted.TTL))
+    granted = await cluster.request(GRANT, grant, change=True, deadline=deadline)
+    await revoke(cluster, lease, deadline)
+    guarantees = CLUSTER if voters > 1 else SINGLE
+    return msgspec.structs.replace(guarantees, shortest_ttl=float(granted.TTL))
 
 
 def check_version(status: rpc.StatusResponse, name: str) -> None:
-    """Refuse a server that lacks what is needed. Raises `ConfigError`."""
-    if version_of(status.version) < OLDEST:
-        needed = ".".join(map(str, OLDEST))
-        msg = f"etcd at {name} is version {status.version}: {needed} or later is needed"
+    """Raise `ConfigError` if the server at address ``name`` is too old."""
+    if parse_version(status.version) < MIN_VERSION:
+        needed = ".".join(map(str, MIN_VERSION))
+        msg = f"etcd at {name} is version {status.version}; {needed} or later is needed"
         raise ConfigError(msg)
 
 
-def version_of(text: str) -> tuple[int, ...]:
-    """The numbers of "3.5.13" or "3.6.0-rc.1"."""
+def parse_version(text: str) -> tuple[int, ...]:
+    """Parse a version such as "3.5.13" or "3.6.0-rc.1" into a tuple of three numbers."""
     return tuple(int(part) for part in re.findall(r"\d+", text.partition("-")[0]))

@@ -1,7 +1,7 @@
-"""What gRPC's and etcd's errors mean: what was done, whose fault it is, what helps.
+"""Classification of gRPC and etcd errors, and the advice that is shown for each.
 
-Decides the one thing that matters most: whether a change that failed may have been made. Only what
-is known to be refused, or never sent, is taken for not made. Knows neither keys nor values.
+The most important decision is whether a failed write may have been applied. A write counts as not
+applied only if etcd is known to have rejected it, or if it was never sent.
 """
 
 from __future__ import annotations
@@ -14,41 +14,45 @@ import grpc
 from distjob.backend.source import Fault
 
 Code = grpc.StatusCode
-Made: TypeAlias = Literal["no", "unknown"]
+Applied: TypeAlias = Literal["no", "unknown"]
 
 PREFIX = "distjob/<namespace>/"
 """The prefix of all keys, for errors that do not know the namespace."""
-_DENIED = "the user or password was refused: set etcd.user and etcd.password"
-_FORBIDDEN = (
-    "the user may not do this: its role needs readwrite on the prefix {prefix} "
+_LOGIN_ADVICE = "the user or password was refused; check etcd.user and etcd.password"
+_PERMISSION_ADVICE = (
+    "the user's role needs readwrite on the prefix {prefix} "
     "(etcdctl role grant-permission ROLE readwrite --prefix=true {prefix})"
 )
-_UNTRUSTED = "its certificate is not trusted: check etcd.ca_file and etcd.server_name"
+_CERTIFICATE_ADVICE = (
+    "the server's certificate is not trusted; check etcd.ca_file and etcd.server_name"
+)
 _NO_SPACE = "database space exceeded"
-_ANSWERS: tuple[tuple[str, str], ...] = (
-    # What etcd says ("etcdserver: ..."), and what that means here.
-    ("authentication failed", _DENIED),
-    ("user name is empty", _DENIED),
-    ("invalid auth token", _DENIED),
-    ("invalid auth management", _DENIED),
-    ("revision of auth store is old", _DENIED),
-    ("user name not found", _DENIED),
-    ("permission denied", _FORBIDDEN),
-    (_NO_SPACE, "its space is used up (NOSPACE): compact, defragment and disarm the alarm"),
-    ("request is too large", "it was started with a smaller --max-request-bytes than 1.5 MiB"),
-    ("too many operations", "so many are woken at once: raise its --max-txn-ops"),
-    ("too many requests", "it is overloaded"),
-    ("no leader", "it has no leader: a majority of the members must run and reach each other"),
-    ("not supported for learner", "it is a learner: name voting members in etcd.endpoints"),
+_ADVICE_BY_ERROR: tuple[tuple[str, str], ...] = (
+    # Pairs of a part of etcd's error text ("etcdserver: ...") and the advice for the user.
+    ("authentication failed", _LOGIN_ADVICE),
+    ("user name is empty", _LOGIN_ADVICE),
+    ("invalid auth token", _LOGIN_ADVICE),
+    ("invalid auth management", _LOGIN_ADVICE),
+    ("revision of auth store is old", _LOGIN_ADVICE),
+    ("user name not found", _LOGIN_ADVICE),
+    ("permission denied", _PERMISSION_ADVICE),
+    (_NO_SPACE, "the storage quota is exceeded (NOSPACE); compact, defragment, disarm the alarm"),
+    ("request is too large", "raise etcd's --max-request-bytes to its default of 1.5 MiB"),
+    ("too many operations", "a commit wakes too many sessions; raise etcd's --max-txn-ops"),
+    ("too many requests", "the server is overloaded"),
+    ("no leader", "a majority of the members must be running and able to reach each other"),
+    ("not supported for learner", "list only voting members in etcd.endpoints"),
 )
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old", "user name is empty")
-_OTHERWISE = re.compile("Socket closed|reset by peer|Handshake read failed|HTTP/2|WRONG_VERSION")
-"""In what gRPC says of a port where nobody understands it."""
-_BY_TLS = "endpoints begin with https:// if their members speak TLS, and only then"
-_NOBODY = "check that it runs, and etcd.endpoints"
-_NEVER_LEFT = ("failed to connect to all addresses", "DNS resolution failed")
+_WRONG_PROTOCOL = re.compile(
+    "Socket closed|reset by peer|Handshake read failed|HTTP/2|WRONG_VERSION"
+)
+"""Matches gRPC's errors for a port that speaks another protocol, such as TLS instead of plain."""
+_TLS_ADVICE = "make etcd.endpoints begin with https:// if, and only if, the members use TLS"
+_UNREACHABLE_ADVICE = "check that etcd is running and that etcd.endpoints is correct"
+_CONNECT_ERRORS = ("failed to connect to all addresses", "DNS resolution failed")
 _NO_LEADER = "etcdserver: no leader"
-_SURELY_REFUSED = frozenset(
+_REJECTION_CODES = frozenset(
     {
         Code.INVALID_ARGUMENT,
         Code.NOT_FOUND,
@@ -63,135 +67,147 @@ _SURELY_REFUSED = frozenset(
 
 
 class Failure(NamedTuple):
-    """How a request ended that was not answered as it should."""
+    """The gRPC status code and error text of a failed request."""
 
     code: Code
     text: str
 
     @classmethod
-    def of(cls, error: grpc.RpcError) -> Failure:
-        """What gRPC tells of ``error``, of which nothing is kept."""
-        error.__traceback__ = None  # it may be the call itself, which would so refer to itself
-        told: Any = error  # what is raised is a Call as well, though its class does not say so
-        code, text = getattr(told, "code", None), getattr(told, "details", None)
+    def from_error(cls, error: grpc.RpcError) -> Failure:
+        """Copy the code and text from ``error`` without keeping a reference to it."""
+        # The error may be the call object itself, and its traceback would form a reference cycle.
+        error.__traceback__ = None
+        call: Any = error  # the error is also a grpc.Call, although its type does not say so
+        code, text = getattr(call, "code", None), getattr(call, "details", None)
         if code is None or text is None:
             return cls(Code.UNKNOWN, str(error))
         return cls(code() or Code.UNKNOWN, text() or "")
 
     @property
-    def answered(self) -> bool:
-        """Whether etcd itself said no."""
-        said = self.text.startswith("etcdserver: ") or "etcdserver: " in self.text[:60]
-        return said and (self.code in _SURELY_REFUSED or self.text == _NO_LEADER)
+    def rejected(self) -> bool:
+        """Whether etcd itself rejected the request, as opposed to a transport error."""
+        from_etcd = self.text.startswith("etcdserver: ") or "etcdserver: " in self.text[:60]
+        return from_etcd and (self.code in _REJECTION_CODES or self.text == _NO_LEADER)
 
     @property
     def unsent(self) -> bool:
-        """Whether the request certainly never left: no connection could be made."""
-        return self.code is Code.UNAVAILABLE and self.text.startswith(_NEVER_LEFT)
+        """Whether the request was certainly never sent, because no connection could be made."""
+        return self.code is Code.UNAVAILABLE and self.text.startswith(_CONNECT_ERRORS)
 
     @property
     def unchanged(self) -> bool:
         """Whether the request certainly changed nothing.
 
-        A Put, Txn or LeaseGrant that finds etcd full is applied first and refused then; those that
-        come after it are refused unapplied, in the same words (see `distjob_etcd.quota`).
+        A quota error does not count. The Put, Txn or LeaseGrant that exceeds the quota is applied
+        and then rejected. Later ones are rejected without being applied, but with the same error
+        text (see `distjob_etcd.quota`).
         """
-        return self.unsent or (self.answered and not self.full)
+        return self.unsent or (self.rejected and not self.quota_exceeded)
 
     @property
-    def full(self) -> bool:
-        """Whether etcd has answered that its space is used up."""
-        return self.answered and _NO_SPACE in self.text
+    def quota_exceeded(self) -> bool:
+        """Whether etcd rejected the request because its storage quota is exceeded."""
+        return self.rejected and _NO_SPACE in self.text
 
     @property
-    def cut(self) -> bool:
-        """Whether the connection ended under the request."""
-        return self.code is Code.UNAVAILABLE and not self.answered and not self.unsent
+    def disconnected(self) -> bool:
+        """Whether the connection was lost while the request was in flight."""
+        return self.code is Code.UNAVAILABLE and not self.rejected and not self.unsent
 
     @property
-    def elsewhere(self) -> bool:
-        """Whether another member may do better."""
-        return not self.answered or self.text == _NO_LEADER or "learner" in self.text
+    def try_next_member(self) -> bool:
+        """Whether the request might succeed on another member."""
+        return not self.rejected or self.text == _NO_LEADER or "learner" in self.text
 
     @property
     def stale_token(self) -> bool:
-        """Whether a new token may help."""
-        return self.answered and any(words in self.text for words in _STALE_TOKEN)
+        """Whether the auth token is missing or outdated, so that logging in again may help."""
+        return self.rejected and any(part in self.text for part in _STALE_TOKEN)
 
     @property
     def forbidden(self) -> bool:
-        """Whether the user is known, and lacks a permission: on its keys, or the role root."""
-        return self.answered and _advice(self.text) == _FORBIDDEN
+        """Whether the user is authenticated but lacks a key permission or the role root."""
+        return self.rejected and _advice(self.text) == _PERMISSION_ADVICE
 
     @property
     def auth_off(self) -> bool:
-        """Whether a token was asked for, and the server gives none."""
+        """Whether a login failed because the server has authentication turned off."""
         off = "authentication is not enabled"
         return self.code is Code.FAILED_PRECONDITION and off in self.text
 
     @property
     def lease_ended(self) -> bool:
-        """Whether the lease is not there any more."""
+        """Whether the lease no longer exists."""
         return self.code is Code.NOT_FOUND and "lease not found" in self.text
 
     @property
     def request_too_large(self) -> bool:
-        """Whether this server takes less at once than was sent."""
-        return self.answered and "request is too large" in self.text
+        """Whether the request exceeded the server's size limit."""
+        return self.rejected and "request is too large" in self.text
 
     @property
-    def answer_too_large(self) -> bool:
-        """Whether the answer is more than the user's channel takes; nobody knows what it was."""
+    def response_too_large(self) -> bool:
+        """Whether the response exceeded the size limit of the user's channel and was discarded."""
         return self.code is Code.RESOURCE_EXHAUSTED and "larger than max" in self.text
 
     @property
     def untrusted(self) -> bool:
-        """Whether the server's certificate was refused."""
+        """Whether the server's certificate failed verification."""
         return "CERTIFICATE_VERIFY_FAILED" in self.text or "Hostname Verification" in self.text
 
     def fault(self, where: str, *, change: bool, prefix: str = PREFIX) -> EtcdFault:
-        """As a fault of the request; ``change`` if that was to change something.
+        """Convert this failure to an `EtcdFault` with advice for the user.
 
-        ``prefix`` is that of the keys, on which the user's role needs its permissions.
+        Args:
+            where: The member's address.
+            change: Whether the request was a write.
+            prefix: The key prefix on which the user's role needs permissions.
         """
         text, advice = f"etcd at {where}: {self.text}", ""
-        if self.answered:
+        if self.rejected:
             advice = _advice(self.text).format(prefix=prefix)
         elif self.untrusted:
-            advice = _UNTRUSTED
+            advice = _CERTIFICATE_ADVICE
         else:
             text = f"etcd at {where}: {self.code.name.lower().replace('_', ' ')}: {self.text}"
             if self.unsent:
-                advice = _BY_TLS if _OTHERWISE.search(self.text) else _NOBODY
-        unfit = self.untrusted or (self.answered and _advice(self.text) in (_DENIED, _FORBIDDEN))
-        made: Made = "unknown" if change and not self.unchanged else "no"
-        return EtcdFault(self, text, advice, made=made, unfit=unfit)
+                advice = _TLS_ADVICE if _WRONG_PROTOCOL.search(self.text) else _UNREACHABLE_ADVICE
+        permanent = self.untrusted or (
+            self.rejected and _advice(self.text) in (_LOGIN_ADVICE, _PERMISSION_ADVICE)
+        )
+        made: Applied = "unknown" if change and not self.unchanged else "no"
+        return EtcdFault(self, text, advice, made=made, permanent=permanent)
 
 
 class EtcdFault(Fault):
-    """A `Fault` that still knows the `Failure` it is made of."""
+    """A `Fault` that keeps the `Failure` that caused it."""
 
     def __init__(
-        self, failure: Failure, text: str, advice: str, *, made: Made, unfit: bool
+        self, failure: Failure, text: str, advice: str, *, made: Applied, permanent: bool
     ) -> None:
-        super().__init__(text, advice, made=made, unfit=unfit)
+        super().__init__(text, advice, made=made, unfit=permanent)
         self.failure = failure
 
 
-CUT = Failure(Code.CANCELLED, "the call was cancelled on our side, or its channel closed")
+CANCELLED = Failure(Code.CANCELLED, "the client cancelled the call or closed its channel")
 ENDED = Failure(Code.UNAVAILABLE, "the watch stream ended")
 NO_LEADER = Failure(Code.UNAVAILABLE, _NO_LEADER)
 
 
 def channel_closed(where: str, error: Exception) -> Fault:
-    """GRPC refuses to use a closed channel by an error of another kind: nothing was sent."""
+    """Return the fault for a call on a closed channel. Nothing was sent.
+
+    gRPC reports this case with a ValueError or UsageError instead of an RpcError.
+    """
     return Fault(f"etcd at {where}: the channel was closed: {error}")
 
 
 def watch_refused(where: str, reason: str, prefix: str) -> Fault:
-    """Etcd refuses a watch in words of another kind, ``reason``: the user may not read there."""
-    return Fault(f"etcd at {where}: {reason}", _FORBIDDEN.format(prefix=prefix), unfit=True)
+    """Return the fault for a watch that etcd cancelled because the user may not read the keys."""
+    return Fault(f"etcd at {where}: {reason}", _PERMISSION_ADVICE.format(prefix=prefix), unfit=True)
 
 
 def _advice(text: str) -> str:
-    return next((advice for words, advice in _ANSWERS if words in text), "it refused a request")
+    return next(
+        (advice for part, advice in _ADVICE_BY_ERROR if part in text), "the request was rejected"
+    )

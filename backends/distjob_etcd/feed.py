@@ -1,8 +1,8 @@
-"""The one watch stream of a store: opened, heard, cut.
+"""The watch stream that delivers wake-ups and session ends to one store.
 
-Its reader sorts what comes and rings the bell; whoever receives takes it. What is watched, and what
-an answer means, is decided in `distjob_etcd.watches`; when it is opened, asked and given up, in
-`distjob.backend.listening`.
+The stream's reader queues events and sets the wake-up event (``world.bell``), and the receiving
+caller collects them with `EtcdFeed.take`. `distjob_etcd.watches` decides what is watched and
+decodes the responses. `distjob.backend.listening` decides when to open, ping and close the feed.
 """
 
 from __future__ import annotations
@@ -16,123 +16,139 @@ from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import RANGE, Member
 from distjob_etcd.client.streams import Stream, TaskStream, ThreadStream
-from distjob_etcd.faults import CUT, Failure, watch_refused
+from distjob_etcd.faults import CANCELLED, Failure, watch_refused
 from distjob_etcd.layout import Layout
-from distjob_etcd.watches import Refused, Requests, Watches
+from distjob_etcd.watches import Requests, Watches, WatchRejected
 
-_PROGRESS = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
+_PROGRESS_REQUEST = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
 
 
 class EtcdFeed(Feed):
-    """The watch on wake-ups and ends of sessions; after a cut it resumes, and nothing is missed."""
+    """Watches wake-ups and session ends, and resumes after a disconnect without losing any."""
 
     def __init__(self, cluster: Cluster, layout: Layout, client: str) -> None:
         self._cluster = cluster
         self._layout = layout
         self._world = cluster.world
         self._lock = threading.Lock()
-        """Guards what follows; it is held for moments, never over an await."""
+        """Guards the attributes below. It is held briefly and never across an await."""
         self._watches = Watches(layout, client, cluster.revision)
         self._stream: Stream | None = None
-        self._heard = False
-        """Whether something has come, be it no event, since the last `take`."""
-        cluster.left = self._leave
+        self._received = False
+        """Whether any response, even one without events, has arrived since the last `take`."""
+        cluster.on_failover = self._on_failover
 
-    # -- of the watches, from any thread or task ------------------------------------------------
+    # -- Called by the source, from any thread or task ------------------------------------------
 
-    def tell(self, events: Collection[tuple[str, Event]]) -> None:
+    def add_events(self, events: Collection[tuple[str, Event]]) -> None:
+        """Queue locally generated (session, event) pairs and wake the receiver."""
         with self._lock:
-            self._watches.tell(events)
+            self._watches.add_events(events)
         self._world.bell.ring()
 
     def watch(self, sessions: Collection[str]) -> None:
+        """Report an `Ended` event when one of ``sessions`` ends."""
         with self._lock:
             self._watches.watch(sessions)
 
     def unwatch(self, sessions: Collection[str]) -> None:
+        """Stop reporting the end of ``sessions``."""
         with self._lock:
             self._watches.unwatch(sessions)
 
-    # -- what whoever receives asks -------------------------------------------------------------
+    # -- The `Feed` interface, called by the receiver --------------------------------------------
 
     async def open(self) -> bool:
+        """Open a stream and wait for etcd to confirm it. Return whether events were lost."""
         with self._lock:
-            seen = self._watches.seen()
-        # Its token is good then, too: a stream that begins with one that has ended is refused.
-        latest = (await self._cluster.ask(RANGE, self._layout.latest())).header.revision
-        member, metadata = self._cluster.here()
-        kind = TaskStream if self._world.kind == "tasks" else ThreadStream
+            positions = self._watches.positions()
+        # This read also refreshes the auth token. etcd rejects a stream with an expired token.
+        revision = (
+            await self._cluster.request(RANGE, self._layout.revision_request())
+        ).header.revision
+        member, metadata = self._cluster.current()
+        stream_class = TaskStream if self._world.kind == "tasks" else ThreadStream
         with self._lock:
-            stream = self._stream = kind(member, metadata, self._hear)
-            lost, requests = self._watches.begin(seen, latest)
-            self._request(requests)
-            self._heard = False
+            stream = self._stream = stream_class(member, metadata, self._on_response)
+            lost, requests = self._watches.begin(positions, revision)
+            self._send(requests)
+            self._received = False
         stream.start()
-        until = self._cluster.until()
-        while stream.ending is None and not self._watches.confirmed:
-            if (left := until - self._world.monotonic()) <= 0:
-                self._cluster.leave(member)
-                raise Fault(f"etcd at {member.name}: the watch was not answered in time")
-            await self._world.bell.wait(left)  # rung for others, too: they look before they wait
-        if stream.ending is not None:
-            raise self._fault(stream, stream.ending)
+        deadline = self._cluster.deadline()
+        while stream.end_reason is None and not self._watches.confirmed:
+            if (remaining := deadline - self._world.monotonic()) <= 0:
+                self._cluster.fail_over(member)
+                raise Fault(f"etcd at {member.name}: timed out waiting for the watch to start")
+            # This may consume a wake-up meant for other callers. They check for events before they
+            # wait.
+            await self._world.bell.wait(remaining)
+        if stream.end_reason is not None:
+            raise self._fault(stream, stream.end_reason)
         return lost
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
+        """Return the queued events, or None if nothing has arrived. Raise `Fault` after a
+        disconnect.
+        """
         with self._lock:
             events = self._watches.take()
-            heard, self._heard = self._heard, False
+            received, self._received = self._received, False
             stream = self._stream
-        if stream is not None and stream.ending is not None:
+        if stream is not None and stream.end_reason is not None:
             if not events:
-                raise self._fault(stream, stream.ending)
-            self._world.bell.ring()  # to be asked again: its end has rung already
-        return events if events or heard else None
+                raise self._fault(stream, stream.end_reason)
+            # Deliver the events first, and wake the receiver again so that its next call raises.
+            self._world.bell.ring()
+        return events if events or received else None
 
     async def prod(self) -> None:
+        """Ping the server with a progress request."""
         with self._lock:
-            self._request([_PROGRESS])
+            self._send([_PROGRESS_REQUEST])
 
     async def close(self) -> None:
+        """Cancel the stream and wait for its reader to finish."""
         with self._lock:
             stream, self._stream = self._stream, None
         if stream is None:
             return
-        stream.cut()
-        await self._world.answered(stream.when_over, self._cluster.timeout)
+        stream.cancel()
+        await self._world.answered(stream.on_finished, self._cluster.timeout)
 
-    def _fault(self, stream: Stream, ending: Failure | Fault) -> Fault:
-        """How ``stream`` has ended. Where that may be its member's fault, another is asked next."""
-        if isinstance(ending, Fault):
-            return ending
-        if ending.elsewhere and ending is not CUT:
-            self._cluster.leave(stream.member)
-        return ending.fault(stream.member.name, change=False, prefix=self._cluster.prefix)
+    def _fault(self, stream: Stream, reason: Failure | Fault) -> Fault:
+        """Return the fault for an ended stream, and fail over if its member may be the cause."""
+        if isinstance(reason, Fault):
+            return reason
+        if reason.try_next_member and reason is not CANCELLED:
+            self._cluster.fail_over(stream.member)
+        return reason.fault(stream.member.name, change=False, prefix=self._cluster.prefix)
 
-    def _leave(self, member: Member) -> None:
-        """The cluster has left ``member``; so do we."""
+    def _on_failover(self, member: Member) -> None:
+        """Cancel the stream if it uses ``member``, which has stopped responding."""
         with self._lock:
             stream = self._stream
         if stream is not None and stream.member is member:
-            stream.cut()
+            stream.cancel()
 
-    def _request(self, requests: Requests) -> None:
-        """Without a stream there is no need: the next one begins with all watches."""
+    def _send(self, requests: Requests) -> None:
+        """Send ``requests`` on the stream. Without one, drop them: a new stream creates all
+        watches.
+        """
         if self._stream is not None:
             for request in requests:
                 self._stream.send(request)
 
-    def _hear(self, stream: Stream, answer: rpc.WatchResponse | None) -> None:
-        """By the stream's reader: ``answer``, or its end."""
+    def _on_response(self, stream: Stream, response: rpc.WatchResponse | None) -> None:
+        """Handle a response, or the end of the stream (None). Called by the stream's reader."""
         with self._lock:
             if stream is not self._stream:
-                return  # it was closed
-            if answer is not None and stream.ending is None:
-                self._heard = True
+                return  # the stream was closed or replaced
+            if response is not None and stream.end_reason is None:
+                self._received = True
                 try:
-                    self._request(self._watches.hear(answer))
-                except Refused as refused:
+                    self._send(self._watches.handle_response(response))
+                except WatchRejected as refused:
                     prefix = self._cluster.prefix
-                    stream.ending = watch_refused(stream.member.name, str(refused), prefix)
-                    stream.cut()
+                    stream.end_reason = watch_refused(stream.member.name, str(refused), prefix)
+                    stream.cancel()
         self._world.bell.ring()

@@ -1,4 +1,4 @@
-"""What this store promises, and what not, as data; importable without grpcio."""
+"""The guarantees of the etcd backend. This module can be imported without grpcio."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import msgspec
 
 from distjob.store import Guarantees
 
-LARGEST = 1_000_000
-"""Bytes of a value: etcd takes requests of 1.5 MiB, unless its operator changed that."""
+MAX_VALUE_BYTES = 1_000_000
+"""The size limit of a record. etcd accepts requests of up to 1.5 MiB by default."""
 
 SINGLE = Guarantees(
     reach="network",
@@ -16,11 +16,11 @@ SINGLE = Guarantees(
     durable=True,
     versions_survive_loss=True,
     failover="none",
-    # etcd counts in whole seconds, and no session is shorter than 1.5 times what an election
-    # takes (1 s by default): asked for at connect.
+    # etcd counts in whole seconds and raises a TTL to 1.5 times its election timeout (1 s by
+    # default). The real value is measured at connect.
     shortest_ttl=2.0,
-    # TTLs are rounded up, and the leader looks twice a second for leases that are over.
+    # TTLs are rounded up, and the leader checks for expired leases twice a second.
     grace=2.0,
-    largest_value=LARGEST,
+    largest_value=MAX_VALUE_BYTES,
 )
 CLUSTER = msgspec.structs.replace(SINGLE, failover="quorum")

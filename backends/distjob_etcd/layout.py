@@ -1,24 +1,25 @@
-"""The keys, and how values, versions and wake-ups are written in them.
+"""The keys of a namespace in etcd, and the encoding of values, versions and wake-ups.
 
-    distjob/{namespace}/format              number of this layout, and the base of all versions
-    distjob/{namespace}/identity            a random UUID, see `distjob.backend.identity`
-    distjob/{namespace}/vm/<name>/value     a VM's value; the name is percent-encoded
-    distjob/{namespace}/vm/<name>/value/..  the lines behind it, until its next commit
-    distjob/{namespace}/session/<id>        lives as long as the session's lease; the text of the
-                                            last wake-up
-    distjob/{namespace}/owner/<id>          whose session it is, for people; on the same lease. How
-                                            often it was written is the number that the session's
-                                            commits name
+All keys start with ``distjob/{namespace}/``::
 
-**A version is the base and the revision of the write.** The base is what the clock showed, in
-microseconds, when the namespace was made: a cluster that was wiped counts revisions from the start,
-but versions go on rising. No session outlives the base that it began with: if the base is lost, so
-are its keys. Where a backup was restored, whoever knows later versions makes a new base, and ends
-all sessions in the same transaction.
+    format                 the layout's number and the version base
+    identity               a random UUID; see `distjob.backend.identity`
+    vm/<name>/value        a VM's record; the name is percent-encoded
+    vm/<name>/value/<id>   a log entry appended to the record; the next commit deletes it
+    session/<id>           exists while the session is alive; holds its latest wake-up
+    owner/<id>             the session's owner, for display; the key's etcd version is the
+                           session's settle number (see `distjob_etcd.commit`)
 
-A namespace that was migrated from layout 1 has ``record/`` in place of ``vm/``: see migration.py.
+Both keys of a session are attached to the session's etcd lease. A namespace that was migrated from
+layout 1 uses ``record/`` instead of ``vm/``; see `distjob_etcd.migration`.
 
-Pure: no channel, thread or clock. Knows nothing of errors of gRPC.
+**A record's version is the version base plus the etcd revision of the write.** The base is the
+wall-clock time in microseconds at which the namespace was created. A wiped cluster restarts its
+revisions, but the namespace then gets a larger base, so versions keep increasing. No session
+outlives its base: if the base is lost, so are the session's keys. After a restore from backup, a
+client that has seen later versions writes a new base and ends all sessions in the same transaction.
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from distjob.store import ABSENT, Missed, Versioned, Woken
 from distjob_etcd import rpc_pb2 as rpc
 
 FORMAT = 3
-"""Number of this layout; raised when an older distjob could not read a newer one's keys."""
+"""The layout's number. Increment it when an older distjob cannot read the new keys."""
 LAYOUT_1, MIGRATING = b"1", b"1 migrating"
 """The values of the key ``format`` before and during a migration."""
 _MIGRATED = b"%d-migrated" % FORMAT
@@ -45,33 +46,33 @@ _MIGRATED = b"%d-migrated" % FORMAT
 PLACEHOLDER = b"distjob/2"
 """The value of a VM's old key in a migrated namespace, while the VM has a record."""
 
-_LARGEST_SENT = 64 * 1024
-"""Bytes; a larger value is not sent along with a wake-up."""
-_LARGEST_MAIL = 256 * 1024
-"""Bytes of all wake-ups of a commit: with the value they must fit into one request of etcd."""
-LARGEST_ASKED = 100
-"""Sessions in one transaction; etcd takes 128 operations, unless its operator changed that."""
-_LINE = attrgetter("create_revision", "value")
-_SESSION = re.compile(r"[0-9a-f]{16}\.(?P<lease>[0-7][0-9a-f]{15})\.(?P<ttl_ms>[0-9]{1,12})")
+_MAX_WAKEUP_VALUE_BYTES = 64 * 1024
+"""Bytes. A larger value is not included in a wake-up."""
+_MAX_WAKEUP_TOTAL_BYTES = 256 * 1024
+"""Bytes of all wake-ups of one commit. With the value, they must fit into one etcd request."""
+MAX_SESSIONS_PER_TXN = 100
+"""etcd allows 128 operations in a transaction by default."""
+_REVISION_AND_VALUE = attrgetter("create_revision", "value")
+_SESSION_ID = re.compile(r"[0-9a-f]{16}\.(?P<lease>[0-7][0-9a-f]{15})\.(?P<ttl_ms>[0-9]{1,12})")
 
 
-class Lined(int):
-    """The version of a value with lines behind it: that of the last one."""
+class AppendedVersion(int):
+    """The version of a record that has log entries appended, which is that of the last entry."""
 
     committed: int
-    """The version that the last commit gave the value."""
+    """The version of the record's last commit, before any entries were appended."""
 
     def __new__(cls, version: int, committed: int) -> Self:
-        made = super().__new__(cls, version)
-        made.committed = committed
-        return made
+        instance = super().__new__(cls, version)
+        instance.committed = committed
+        return instance
 
 
 class Layout:
-    """Of one namespace."""
+    """Builds the keys and requests of one namespace, and decodes the responses."""
 
     def __init__(self, namespace: str, *, migrated: bool = False) -> None:
-        # Quoted: a slash would let one namespace reach into another's keys.
+        # Quote the name: with a slash, one namespace could reach into another's keys.
         quoted = quote(namespace, safe="", errors="surrogatepass")
         self.prefix = f"distjob/{quoted}/".encode()
         self.format_key = self.prefix + b"format"
@@ -82,7 +83,7 @@ class Layout:
         self.owners = self.prefix + b"owner/"
         self.owners_end = self.prefix + b"owner0"
         self.base = 0
-        """The base of all versions, as it was read when a session began."""
+        """The version base, read at connect and whenever a session is opened."""
 
     def _set_migrated(self, *, migrated: bool) -> None:
         folder = self.prefix + (b"record" if migrated else b"vm")
@@ -94,138 +95,162 @@ class Layout:
         return self.prefix + b"vm/" + vm.encode()
 
     def vm_key(self, vm: str) -> bytes:
-        """Where a VM's value is; the keys of its lines begin so, and with a slash."""
+        """Return the key of a VM's record. The keys of its log entries add a slash and an id."""
         return b"%b%b/value" % (self.vms, quote(vm, safe="").encode())
 
-    def around(self, key: bytes) -> tuple[bytes, bytes]:
-        """All keys of the VM that has this one: the first that could be, and what follows them."""
+    def vm_range(self, key: bytes) -> tuple[bytes, bytes]:
+        """Return the half-open range of all keys of the VM to which ``key`` belongs."""
         name, _, _ = key[len(self.vms) :].partition(b"/")
         return self.vms + name + b"/", self.vms + name + b"0"  # "0" follows "/"
 
     def session_key(self, session: str) -> bytes:
-        """Whose existence says that the session lives. Ids of others' records may be anything."""
+        """Return the key that exists while ``session`` is alive.
+
+        The id may come from a record that another client wrote, so it can be any string.
+        """
         return self.sessions + session.encode(errors="surrogatepass")
 
-    def sessions_of(self, client: str) -> tuple[bytes, bytes]:
-        """The first of the keys of all its sessions, and what follows the last one."""
+    def client_sessions_range(self, client: str) -> tuple[bytes, bytes]:
+        """Return the half-open range of the keys of all sessions of ``client``."""
         begin = self.session_key(client)
-        return begin + b".", begin + b"/"  # which follows "."
+        return begin + b".", begin + b"/"  # "/" follows "."
 
     def owner_key(self, session: str) -> bytes:
-        """The key whose version counts the settlings of a session; it ends with the session's."""
+        """Return the key whose etcd version is the session's settle number."""
         return self.owners + session.encode(errors="surrogatepass")
 
-    # -- what is asked for -----------------------------------------------------------------------
+    # -- Requests --------------------------------------------------------------------------------
 
-    def agree(self, base: int) -> rpc.TxnRequest:
-        """Make the namespace, unless it is there; `agreed` reads the answer."""
+    def create_namespace_request(self, base: int) -> rpc.TxnRequest:
+        """Build a request that creates the format key if it is missing, and reads it.
+
+        Pass the response to `load_format`.
+        """
         return rpc.TxnRequest(
             compare=[equal(self.format_key, create_revision=0)],
             success=[
-                putting(key=self.format_key, value=format_value(base)),
-                ranging(key=self.format_key),
+                put_op(key=self.format_key, value=format_value(base)),
+                range_op(key=self.format_key),
             ],
-            failure=[ranging(key=self.format_key)],
+            failure=[range_op(key=self.format_key)],
         )
 
-    def identified(self, *ranges: rpc.RangeRequest) -> rpc.TxnRequest:
-        """Return a request that reads the identity, and ``ranges`` in the same step."""
-        asked = (rpc.RangeRequest(key=self.identity_key), *ranges)
-        return rpc.TxnRequest(success=[rpc.RequestOp(request_range=one) for one in asked])
+    def read_with_identity(self, *ranges: rpc.RangeRequest) -> rpc.TxnRequest:
+        """Build a transaction that reads the identity and ``ranges`` atomically."""
+        reads = (rpc.RangeRequest(key=self.identity_key), *ranges)
+        return rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in reads])
 
-    def claim(self, identity: str, *, overwrite: bool) -> rpc.TxnRequest:
-        """Return a request that writes the identity if there is none, or with ``overwrite``."""
+    def write_identity_request(self, identity: str, *, overwrite: bool) -> rpc.TxnRequest:
+        """Build a request that writes the identity if it is missing or ``overwrite`` is set."""
         return rpc.TxnRequest(
             compare=[] if overwrite else [equal(self.identity_key, create_revision=0)],
-            success=[putting(key=self.identity_key, value=identity.encode())],
+            success=[put_op(key=self.identity_key, value=identity.encode())],
         )
 
-    def agreed(self, answer: rpc.TxnResponse) -> str:
-        """What ``format`` holds if it is not ours; if it is, "", and its base is kept."""
-        found = answer.responses[-1].response_range.kvs[0].value
-        base = _base(found)
+    def load_format(self, response: rpc.TxnResponse) -> str:
+        """Adopt the version base from a response whose last operation read the format key.
+
+        Returns:
+            "" on success. If the format is not supported, the start of the stored value.
+        """
+        stored = response.responses[-1].response_range.kvs[0].value
+        base = _parse_base(stored)
         if base is None:
-            return str(found[:20].decode(errors="replace")) or "?"
+            return str(stored[:20].decode(errors="replace")) or "?"
         self.base = base
-        self._set_migrated(migrated=found.startswith(_MIGRATED))
+        self._set_migrated(migrated=stored.startswith(_MIGRATED))
         return ""
 
-    def rise(self, found: rpc.RangeResponse, known: int, base: int) -> rpc.TxnRequest | None:
-        """Have versions go on from ``base``, and end all sessions, unless somebody has.
+    def rebase_request(
+        self, response: rpc.RangeResponse, old_base: int, base: int
+    ) -> rpc.TxnRequest | None:
+        """Build a request that sets a new version base and ends all sessions.
 
-        ``found``: the answer to `agreement`; ``known``: the base of the versions to be above.
+        Args:
+            response: The response to `format_request`.
+            old_base: The base under which this client saw versions that etcd has lost.
+            base: The new base.
+
+        Returns:
+            None if the format key is missing or unreadable, or if another client has already raised
+            the base.
         """
-        old = _base(found.kvs[0].value) if found.kvs else None
-        if old is None or old > known:
+        stored_base = _parse_base(response.kvs[0].value) if response.kvs else None
+        if stored_base is None or stored_base > old_base:
             return None
-        new_format = format_value(base, migrated=found.kvs[0].value.startswith(_MIGRATED))
+        new_format = format_value(base, migrated=response.kvs[0].value.startswith(_MIGRATED))
         return rpc.TxnRequest(
-            compare=[equal(self.format_key, mod_revision=found.kvs[0].mod_revision)],
+            compare=[equal(self.format_key, mod_revision=response.kvs[0].mod_revision)],
             success=[
-                putting(key=self.format_key, value=new_format),
-                removing((self.sessions, self.sessions_end)),
-                removing((self.owners, self.owners_end)),
+                put_op(key=self.format_key, value=new_format),
+                delete_op((self.sessions, self.sessions_end)),
+                delete_op((self.owners, self.owners_end)),
             ],
         )
 
-    def agreement(self) -> rpc.RangeRequest:
-        """A request for the format key, whose answer `same` compares."""
+    def format_request(self) -> rpc.RangeRequest:
+        """Build a request that reads the format key."""
         return rpc.RangeRequest(key=self.format_key)
 
-    def same(self, found: rpc.RangeResponse) -> bool:
-        """Whether the answer comes from this very namespace: no other has the same base."""
-        return [kv.value for kv in found.kvs] == [format_value(self.base, migrated=self.migrated)]
+    def same_namespace(self, response: rpc.RangeResponse) -> bool:
+        """Return whether a response to `format_request` has this namespace's unique base."""
+        return [kv.value for kv in response.kvs] == [
+            format_value(self.base, migrated=self.migrated)
+        ]
 
-    def enter(self, session: str, owner: str) -> rpc.TxnRequest:
-        """Make a session's keys, on its lease, if the namespace is there; for `agreed`, too."""
+    def create_session_request(self, session: str, owner: str) -> rpc.TxnRequest:
+        """Build a request that creates the session's keys on its lease, if the namespace exists.
+
+        The first operation reads the identity. The last reads the format key, for `load_format`.
+        """
         lease, text = lease_of(session), owner.encode(errors="replace")
         return rpc.TxnRequest(
-            compare=[there(self.format_key), there(self.identity_key)],
+            compare=[key_exists(self.format_key), key_exists(self.identity_key)],
             success=[
-                ranging(key=self.identity_key),
-                putting(key=self.session_key(session), lease=lease),
-                putting(key=self.owner_key(session), value=text, lease=lease),
-                ranging(key=self.format_key),
+                range_op(key=self.identity_key),
+                put_op(key=self.session_key(session), lease=lease),
+                put_op(key=self.owner_key(session), value=text, lease=lease),
+                range_op(key=self.format_key),
             ],
         )
 
-    def latest(self) -> rpc.RangeRequest:
-        """Whose answer's header tells the revision that a majority has now."""
+    def revision_request(self) -> rpc.RangeRequest:
+        """Build a cheap quorum read. The header of its response has the current revision."""
         return rpc.RangeRequest(key=self.format_key, count_only=True)
 
-    def exists(self, session: str) -> rpc.RangeRequest:
-        """Whether a session's key is there, and on which lease."""
+    def session_request(self, session: str) -> rpc.RangeRequest:
+        """Build a request that shows whether the session's key exists, and on which lease."""
         return rpc.RangeRequest(key=self.session_key(session), keys_only=True)
 
-    def held(self, vm: str) -> rpc.RangeRequest:
-        """All that is of a VM; for `versioned`."""
-        first, end = self.around(self.vm_key(vm))
+    def vm_request(self, vm: str) -> rpc.RangeRequest:
+        """Build a request that reads a VM's record and log entries, for `decode_record`."""
+        first, end = self.vm_range(self.vm_key(vm))
         return rpc.RangeRequest(key=first, range_end=end)
 
-    def page(self, start: bytes, limit: int) -> rpc.RangeRequest:
-        """At most ``limit`` keys of VMs from ``start`` on."""
+    def page_request(self, start: bytes, limit: int) -> rpc.RangeRequest:
+        """Build a request that reads at most ``limit`` VM keys, beginning at ``start``."""
         return rpc.RangeRequest(key=start, range_end=self.vms_end, limit=limit)
 
-    # -- what is found ---------------------------------------------------------------------------
+    # -- Responses -------------------------------------------------------------------------------
 
-    def versioned(self, kvs: Sequence[rpc.KeyValue]) -> Versioned:
-        """What a VM's keys hold, the value's first."""
+    def decode_record(self, kvs: Sequence[rpc.KeyValue]) -> Versioned:
+        """Combine one VM's keys into a value and a version. The record's own key must be first."""
         if not kvs:
             return Versioned(version=ABSENT, value=None)
         committed, value = self.base + kvs[0].mod_revision, kvs[0].value
         if len(kvs) == 1:
             return Versioned(version=committed, value=value)
-        revisions, lines = zip(*sorted(map(_LINE, kvs[1:])), strict=True)
-        last, value = self.base + revisions[-1], appended(value, committed, *lines)
-        return Versioned(version=Lined(last, committed), value=value)
+        revisions, entries = zip(*sorted(map(_REVISION_AND_VALUE, kvs[1:])), strict=True)
+        last, value = self.base + revisions[-1], appended(value, committed, *entries)
+        return Versioned(version=AppendedVersion(last, committed), value=value)
 
-    def by_vm(self, kvs: Sequence[rpc.KeyValue]) -> list[tuple[str, list[rpc.KeyValue]]]:
-        """Keys of several VMs, in their order, by VM."""
-        folders = itertools.groupby(kvs, lambda kv: kv.key[len(self.vms) :].partition(b"/")[0])
-        return [(unquote(name.decode(errors="replace")), list(some)) for name, some in folders]
+    def group_by_vm(self, kvs: Sequence[rpc.KeyValue]) -> list[tuple[str, list[rpc.KeyValue]]]:
+        """Group sorted keys by VM, and return (VM name, keys) pairs."""
+        groups = itertools.groupby(kvs, lambda kv: kv.key[len(self.vms) :].partition(b"/")[0])
+        return [(unquote(name.decode(errors="replace")), list(keys)) for name, keys in groups]
 
-    def woken(self, kv: rpc.KeyValue) -> Woken | Missed | None:
-        """The wake-up in a session's key; None if there is none, `Missed` if it can't be read."""
+    def decode_wakeup(self, kv: rpc.KeyValue) -> Woken | Missed | None:
+        """Decode the wake-up in a session's key. Return None if empty, `Missed` if malformed."""
         if not kv.value:
             return None
         length, _, rest = kv.value.partition(b":")
@@ -238,21 +263,26 @@ class Layout:
         return Woken(vm=vm, version=version, value=value[1:] if value else None)
 
 
-def lines_of(key: bytes) -> tuple[bytes, bytes]:
-    """The keys of what stands behind the value at ``key``, as `Layout.around` gives them."""
+def log_range(key: bytes) -> tuple[bytes, bytes]:
+    """Return the half-open range of the log entries of the record at ``key``."""
     return key + b"/", key + b"0"
 
 
-def letter(vm: str, value: bytes | None, readers: int) -> bytes:
-    """A wake-up as the text of a session's key: "length of the name:name:value"."""
+def encode_wakeup(vm: str, value: bytes | None, recipients: int) -> bytes:
+    """Encode a wake-up as ``<length of name>:<name>[:<value>]``, to be stored in a session's key.
+
+    The value is left out if it is too large to send to ``recipients`` sessions.
+    """
     name = vm.encode()
-    sent = b""
-    if value is not None and len(value) <= min(_LARGEST_SENT, _LARGEST_MAIL // readers):
-        sent = b":" + value
-    return b"%d:%b%b" % (len(name), name, sent)
+    suffix = b""
+    if value is not None and len(value) <= min(
+        _MAX_WAKEUP_VALUE_BYTES, _MAX_WAKEUP_TOTAL_BYTES // recipients
+    ):
+        suffix = b":" + value
+    return b"%d:%b%b" % (len(name), name, suffix)
 
 
-# -- sessions -------------------------------------------------------------------------------------
+# -- Format key and session ids -------------------------------------------------------------------
 
 
 def format_value(base: int, *, migrated: bool = False) -> bytes:
@@ -260,39 +290,42 @@ def format_value(base: int, *, migrated: bool = False) -> bytes:
     return b"%b %d" % (_MIGRATED if migrated else b"%d" % FORMAT, base)
 
 
-def _base(value: bytes) -> int | None:
-    """The base in what ``format`` holds; None if that is not ours."""
+def _parse_base(value: bytes) -> int | None:
+    """Return the version base from a value of the format key; None if the format is unsupported."""
     number, _, base = value.partition(b" ")
     return int(base) if number in (b"%d" % FORMAT, _MIGRATED) and base.isdigit() else None
 
 
 def new_lease() -> int:
-    """A lease's id that nobody has had: 62 bits of chance, never 0 (which means: you choose)."""
+    """Return a lease id with 62 random bits. It is never 0, which would let etcd choose the id."""
     return secrets.randbits(62) | 1 << 62
 
 
 def session_id(client: str, lease: int, ttl: float) -> str:
-    """An id that tells everybody its client, 16 hexadecimal digits, its lease and its TTL."""
+    """Return a session id that encodes the client's id (16 hex digits), the lease and the TTL."""
     return f"{client}.{lease:016x}.{max(1, math.ceil(ttl * 1000))}"
 
 
 def lease_of(session: str) -> int:
-    """The lease in a session's id; 0 if it is no id of ours."""
-    found = _SESSION.fullmatch(session)
-    return int(found["lease"], 16) if found else 0
+    """Return the lease id that is encoded in a session id; 0 if the id has another format."""
+    match = _SESSION_ID.fullmatch(session)
+    return int(match["lease"], 16) if match else 0
 
 
-def seconds_left(session: str, found: rpc.RangeResponse) -> float:
-    """Until ``session`` ends, at most, by the answer to `Layout.exists`: its TTL if it lives."""
-    if not found.kvs:
+def seconds_left(session: str, response: rpc.RangeResponse) -> float:
+    """Return an upper bound on the session's remaining time: its TTL if it is alive, otherwise 0.
+
+    ``response`` is the response to `Layout.session_request`.
+    """
+    if not response.kvs:
         return 0.0
-    known = _SESSION.fullmatch(session)
-    if known is None or not found.kvs[0].lease:
-        return math.inf  # somebody else has put it, without a lease
-    return int(known["ttl_ms"]) / 1000
+    match = _SESSION_ID.fullmatch(session)
+    if match is None or not response.kvs[0].lease:
+        return math.inf  # another program wrote this key, and it may never expire
+    return int(match["ttl_ms"]) / 1000
 
 
-# -- parts of a transaction -----------------------------------------------------------------------
+# -- Parts of a transaction -----------------------------------------------------------------------
 
 _TARGETS = {
     "mod_revision": rpc.Compare.MOD,
@@ -302,29 +335,32 @@ _TARGETS = {
 
 
 def equal(key: bytes, **value: Any) -> rpc.Compare:
-    """A compare: one of `_TARGETS` of ``key`` has this ``value``; 0: the key is not there."""
+    """Build a comparison of one field of ``key``, as in ``equal(key, version=3)``.
+
+    The field must be in `_TARGETS`. A value of 0 means that the key does not exist.
+    """
     ((target, _),) = value.items()
     return rpc.Compare(result=rpc.Compare.EQUAL, target=_TARGETS[target], key=key, **value)
 
 
-def there(key: bytes) -> rpc.Compare:
-    """A compare: ``key`` exists."""
+def key_exists(key: bytes) -> rpc.Compare:
+    """Build a comparison that holds if ``key`` exists."""
     return rpc.Compare(
         result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=key, create_revision=0
     )
 
 
-def ranging(**asked: Any) -> rpc.RequestOp:
-    """To read."""
-    return rpc.RequestOp(request_range=rpc.RangeRequest(**asked))
+def range_op(**fields: Any) -> rpc.RequestOp:
+    """Build a read operation from the fields of a `RangeRequest`."""
+    return rpc.RequestOp(request_range=rpc.RangeRequest(**fields))
 
 
-def removing(keys: tuple[bytes, bytes]) -> rpc.RequestOp:
-    """To delete a range."""
+def delete_op(keys: tuple[bytes, bytes]) -> rpc.RequestOp:
+    """Build an operation that deletes a half-open range of keys."""
     delete = rpc.DeleteRangeRequest(key=keys[0], range_end=keys[1])
     return rpc.RequestOp(request_delete_range=delete)
 
 
-def putting(**written: Any) -> rpc.RequestOp:
-    """To write."""
-    return rpc.RequestOp(request_put=rpc.PutRequest(**written))
+def put_op(**fields: Any) -> rpc.RequestOp:
+    """Build a write operation from the fields of a `PutRequest`."""
+    return rpc.RequestOp(request_put=rpc.PutRequest(**fields))

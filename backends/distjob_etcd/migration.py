@@ -30,12 +30,12 @@ from distjob_etcd.layout import (
     Layout,
     equal,
     format_value,
-    putting,
-    ranging,
+    put_op,
+    range_op,
 )
 from distjob_etcd.settings import EtcdSettings
 
-_PAGE = 500
+_PAGE_SIZE = 500
 
 
 async def migrate(cluster: Cluster, namespace: str) -> None:
@@ -53,21 +53,23 @@ async def migrate(cluster: Cluster, namespace: str) -> None:
             no_sessions = equal(layout.sessions, create_revision=0)
             no_sessions.range_end = layout.sessions_end
             txn.compare.append(no_sessions)
-            txn.success.append(putting(key=layout.format_key, value=MIGRATING))
+            txn.success.append(put_op(key=layout.format_key, value=MIGRATING))
         else:
             async for vm in _old_vms(cluster, layout):
                 await move_record(cluster, layout, vm)
             new_format = format_value(round(wall() * 1e6), migrated=True)
-            txn.success.append(putting(key=layout.format_key, value=new_format))
-        await cluster.ask(TXN, txn, change=True, again=True)
+            txn.success.append(put_op(key=layout.format_key, value=new_format))
+        await cluster.request(TXN, txn, change=True, idempotent=True)
 
 
 async def move_record(cluster: Cluster, layout: Layout, vm: str) -> None:
     """Move the record of ``vm`` from its key in layout 1, if there is one. Raises `Fault`."""
     old_key, new_key = layout.old_key(vm), layout.vm_key(vm)
     while True:
-        read = rpc.TxnRequest(success=[ranging(key=old_key), ranging(key=new_key, keys_only=True)])
-        old, new = (op.response_range.kvs for op in (await cluster.ask(TXN, read)).responses)
+        read = rpc.TxnRequest(
+            success=[range_op(key=old_key), range_op(key=new_key, keys_only=True)]
+        )
+        old, new = (op.response_range.kvs for op in (await cluster.request(TXN, read)).responses)
         if new or not old:
             return
         value, revision = old[0].value, old[0].mod_revision
@@ -77,19 +79,19 @@ async def move_record(cluster: Cluster, layout: Layout, vm: str) -> None:
         if value == PLACEHOLDER:  # an operator has deleted the record
             txn.success.add().request_delete_range.key = old_key
         else:
-            # The empty line preserves the record's version, which its tokens are derived from.
-            txn.success.append(putting(key=new_key, value=appended(value, revision, b"")))
-            txn.success.append(putting(key=old_key, value=PLACEHOLDER))
-        if (await cluster.ask(TXN, txn, change=True, again=True)).succeeded:
+            # The empty log entry preserves the record's version, from which its tokens are derived.
+            txn.success.append(put_op(key=new_key, value=appended(value, revision, b"")))
+            txn.success.append(put_op(key=old_key, value=PLACEHOLDER))
+        if (await cluster.request(TXN, txn, change=True, idempotent=True)).succeeded:
             return
 
 
 async def pending(settings: EtcdSettings, namespace: str, world: World) -> PendingMigration | None:
-    """Return what has to be migrated, without changing anything. Raises `Fault`."""
-    cluster, layout = Cluster.of(settings, world), Layout(namespace, migrated=True)
+    """Describe the pending migration, or return None. Changes nothing. Raises `Fault`."""
+    cluster, layout = Cluster.from_settings(settings, world), Layout(namespace, migrated=True)
     cluster.prefix = layout.prefix.decode()
     try:
-        await cluster.log_in(cluster.until())
+        await cluster.log_in(cluster.deadline())
         stored = await _read_format(cluster, layout)
         if stored.value not in (LAYOUT_1, MIGRATING):
             return None
@@ -102,7 +104,7 @@ async def pending(settings: EtcdSettings, namespace: str, world: World) -> Pendi
 
 async def _read_format(cluster: Cluster, layout: Layout) -> rpc.KeyValue:
     """Return the key ``format``; its value is empty if the key is missing."""
-    kvs = (await cluster.ask(RANGE, rpc.RangeRequest(key=layout.format_key))).kvs
+    kvs = (await cluster.request(RANGE, rpc.RangeRequest(key=layout.format_key))).kvs
     return kvs[0] if kvs else rpc.KeyValue()
 
 
@@ -111,11 +113,11 @@ async def _old_owners(cluster: Cluster, layout: Layout, stored: rpc.KeyValue) ->
     txn = rpc.TxnRequest(
         compare=[equal(layout.format_key, mod_revision=stored.mod_revision)],
         success=[
-            ranging(key=layout.sessions, range_end=layout.sessions_end, keys_only=True),
-            ranging(key=layout.owners, range_end=layout.owners_end),
+            range_op(key=layout.sessions, range_end=layout.sessions_end, keys_only=True),
+            range_op(key=layout.owners, range_end=layout.owners_end),
         ],
     )
-    response = await cluster.ask(TXN, txn)
+    response = await cluster.request(TXN, txn)
     if not response.succeeded:
         return ()
     sessions, owner_keys = (op.response_range.kvs for op in response.responses)
@@ -127,9 +129,9 @@ async def _old_owners(cluster: Cluster, layout: Layout, stored: rpc.KeyValue) ->
 async def _old_vms(cluster: Cluster, layout: Layout) -> AsyncIterator[str]:
     """Yield the VMs that have a key of layout 1."""
     prefix = layout.old_key("")
-    request = rpc.RangeRequest(key=prefix, range_end=prefix[:-1] + b"0", limit=_PAGE)
+    request = rpc.RangeRequest(key=prefix, range_end=prefix[:-1] + b"0", limit=_PAGE_SIZE)
     request.keys_only = True
-    while kvs := (await cluster.ask(RANGE, request)).kvs:
+    while kvs := (await cluster.request(RANGE, request)).kvs:
         for kv in kvs:
             yield kv.key.removeprefix(prefix).decode(errors="replace")
         request.key = kvs[-1].key + b"\0"

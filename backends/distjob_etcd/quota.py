@@ -1,16 +1,17 @@
-"""What became of a commit that etcd refused for want of space: it may have been made.
+"""Finds the outcome of a commit that etcd rejected because its storage quota is exceeded.
 
-A refusal is an answer: nothing of the commit is on its way any more, and the VM's history, read
-afterwards, tells. So it is in etcd's source, 3.4 to 3.6 and its main branch:
+Such a commit may have been applied. But once the rejection has arrived, the commit is no longer in
+flight, so the history of the VM's key shows the outcome. This follows from etcd's source (3.4 to
+3.6 and the main branch), which rejects in three places:
 
-- quotaKVServer (api/v3rpc/quota.go) refuses before anything is proposed to the other members;
-- quotaApplierV3 (etcdserver/apply.go, later apply/quota.go) carries out what was proposed, and
-  refuses it then: with its wake-ups, which are of the same transaction;
-- applierV3Capped, there as long as the alarm is up, refuses without carrying out.
+- quotaKVServer (api/v3rpc/quota.go) rejects before anything is proposed to the other members.
+- quotaApplierV3 (etcdserver/apply.go, later apply/quota.go) applies the whole transaction,
+  including its wake-ups, and then rejects it.
+- applierV3Capped, which is active while the alarm is raised, rejects without applying.
 
-The last two answer from the one place in the log that the proposal has (applyEntryNormal).
-EtcdServer.raftRequest proposes again only what was refused, unapplied, for an old auth revision;
-and etcd's own client, in a gRPC proxy, sends again only what no connection had taken
+The last two respond from the proposal's single position in the Raft log (applyEntryNormal).
+EtcdServer.raftRequest proposes a request again only if it was rejected, unapplied, for an old auth
+revision. etcd's own client, in a gRPC proxy, resends only requests that no connection had accepted
 (isSafeRetryMutableRPC).
 """
 
@@ -24,40 +25,46 @@ from distjob_etcd.commit import Commit
 from distjob_etcd.faults import EtcdFault
 
 
-async def seen(cluster: Cluster, commit: Commit, refusal: EtcdFault, until: float) -> Reply:
-    """The reply that ``commit`` would have had, by what its VM's key holds, and has held.
+async def resolve_commit(
+    cluster: Cluster, commit: Commit, rejection: EtcdFault, deadline: float
+) -> Reply:
+    """Reconstruct the reply to ``commit`` from the history of the VM's key.
 
-    A commit that was made is what followed the version that it expected. The history is walked
-    back to there, but not past a removal, which leaves no trace: then it stays unknown. Only if the
-    VM was expected to be idle that is no matter: whatever was made before the removal is undone.
-    Where another has written the very same value, that is as good: a value that grants something
-    names a ticket of its author's.
+    If the commit was applied, it is the write that directly follows the expected version, so the
+    history is walked back to that point. The walk cannot pass a deletion, which leaves no trace,
+    and the outcome then stays unknown. The exception is a commit that expected no record: anything
+    that it wrote before the deletion has been undone.
 
-    Raises ``refusal``, as one of a commit that was not made if that is certain.
+    An identical value written by another client counts as this commit. That is safe, because a
+    value that grants a job contains a ticket of its author.
+
+    Raises:
+        EtcdFault: ``rejection``. Its ``made`` is set to "no" if the commit was certainly not
+            applied.
     """
-    asked = commit.layout.held(commit.vm)
+    request = commit.layout.vm_request(commit.vm)
     try:
-        found = latest = await cluster.ask(RANGE, asked, until=until)
-        while found.kvs and _is_later(found.kvs[0], commit):
-            if found.kvs[0].mod_revision == found.kvs[0].create_revision:
-                found = rpc.RangeResponse()  # before it there was nothing
+        response = latest = await cluster.request(RANGE, request, deadline=deadline)
+        while response.kvs and _is_later_write(response.kvs[0], commit):
+            if response.kvs[0].mod_revision == response.kvs[0].create_revision:
+                response = rpc.RangeResponse()  # the key did not exist before this write
                 continue
-            asked.revision = found.kvs[0].mod_revision - 1
-            found = await cluster.ask(RANGE, asked, until=until)
-    except EtcdFault as unseen:  # one of them: the history has been compacted
-        raise refusal from unseen
-    reached = found.kvs[0].mod_revision if found.kvs else 0
+            request.revision = response.kvs[0].mod_revision - 1
+            response = await cluster.request(RANGE, request, deadline=deadline)
+    except EtcdFault as error:  # for example, the history has been compacted
+        raise rejection from error
+    reached = response.kvs[0].mod_revision if response.kvs else 0
     if reached > commit.revision:
         return Committed(version=commit.layout.base + reached)
     if commit.revision and not reached:
-        raise refusal
-    current = commit.layout.versioned(latest.kvs)
+        raise rejection
+    current = commit.layout.decode_record(latest.kvs)
     if current.version == commit.expected:
-        refusal.made = "no"
-        raise refusal
+        rejection.made = "no"
+        raise rejection
     return Stale(version=current.version, value=current.value)
 
 
-def _is_later(kv: rpc.KeyValue, commit: Commit) -> bool:
-    """Whether ``kv`` came after what was expected, and is another's."""
+def _is_later_write(kv: rpc.KeyValue, commit: Commit) -> bool:
+    """Return whether ``kv`` was written after the expected version and differs from the commit."""
     return bool(kv.mod_revision > commit.revision and kv.value != commit.value)

@@ -1,6 +1,7 @@
-"""The keys of the ``etcd`` section, with their types, bounds and defaults.
+"""The keys of the ``etcd`` settings section, with their types, bounds and defaults.
 
-Knows nothing of grpcio: settings are checked, and their schema printed, where it is missing.
+This module does not import grpcio, so settings can be validated and their schema printed without
+it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _Endpoint = Annotated[
 
 
 class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Where the etcd cluster is (3.4 or later), and how to log in."""
+    """The addresses and credentials of an etcd cluster (3.4 or later)."""
 
     endpoints: Annotated[
         tuple[_Endpoint, ...],
@@ -32,8 +33,8 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             min_length=1,
             max_length=20,
             extra={"also": "host port hosts url server servers members"},
-            description="The members, as `host:port`; with `https://` before it, by TLS. Name all: "
-            "one that is down, hangs or has lost the others is left for the next.",
+            description="The members, as `host:port`, or `https://host:port` for TLS. List all of "
+            "them, so that distjob can fail over when one is down, hangs or is partitioned.",
         ),
     ] = ("localhost:2379",)
     timeout: Annotated[
@@ -41,28 +42,28 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         msgspec.Meta(
             ge=0.05,
             le=60.0,
-            description="Seconds to wait for an answer, all members together. Well below the "
-            "session's TTL, or one answer that is lost can cost the session; never above it.",
+            description="Request timeout in seconds, including failover. It must not exceed the "
+            "session's TTL. Keep it well below, or one lost response can end the session.",
         ),
     ] = 2.0
     user: Annotated[
         Word,
         msgspec.Meta(
-            description="User, if the server asks for one; its role needs "
+            description="The user name, if the server requires authentication. Its role needs "
             "`readwrite` on the prefix `distjob/<namespace>/`."
         ),
     ] = ""
     password: Annotated[Word, msgspec.Meta(description="The password of `user`.")] = ""
     ca_file: Annotated[
         File,
-        msgspec.Meta(description="TLS: the CA's certificate (PEM); empty: the CAs that gRPC has."),
+        msgspec.Meta(description="TLS: the CA certificate (PEM). If empty, gRPC's CAs are used."),
     ] = ""
     cert_file: CertFile = ""
     key_file: KeyFile = ""
     server_name: Annotated[
         Word,
         msgspec.Meta(
-            description="TLS: the name in the servers' certificates, where it is not the host's."
+            description="TLS: the name in the server certificates, if it is not the host name."
         ),
     ] = ""
 
@@ -73,39 +74,44 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The endpoints, each once, as ``host:port``."""
+        """The endpoints as ``host:port``, without duplicates."""
         plain = (endpoint.rpartition("//")[2].rstrip("/") for endpoint in self.endpoints)
         return tuple(dict.fromkeys(plain))
 
     def __post_init__(self) -> None:
-        """Refuse keys that contradict each other."""
+        """Reject keys that contradict each other."""
         for name in self.names:
             host_and_port(name, None, "endpoints")
         if any(endpoint.startswith("https://") != self.secure for endpoint in self.endpoints):
-            right = "all begin with https:// or none: tokens would go in the clear"
-            raise Mistake("endpoints", right)
-        how = "all etcd.endpoints must begin with https://"
-        check_tls_keys(self, "etcd", tls=self.secure, how=how)
+            problem = "must all begin with https:// or none, or tokens would be sent unencrypted"
+            raise Mistake("endpoints", problem)
+        tls_hint = "all etcd.endpoints must begin with https://"
+        check_tls_keys(self, "etcd", tls=self.secure, how=tls_hint)
         if self.server_name and not self.secure:
-            raise Mistake("server_name", f"requires TLS: {how}")
+            raise Mistake("server_name", f"requires TLS: {tls_hint}")
         if self.cert_file and not self.key_file:
-            raise Mistake("cert_file", "goes with etcd.key_file: set both or none")
+            raise Mistake("cert_file", "requires etcd.key_file: set both or none")
         if self.password and not self.user:
-            raise Mistake("password", "goes with etcd.user: set both or none")
+            raise Mistake("password", "requires etcd.user: set both or none")
 
 
 class EtcdRecipe(EtcdSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The same for a program that makes its channels itself: what no settings file can hold.
+    """`EtcdSettings` for a program that supplies its own gRPC channels.
 
-    For connections by TLS of another kind, proxies, credentials of a cloud, interceptors:
+    Use it for anything that a settings file cannot express, such as custom TLS, proxies, cloud
+    credentials or interceptors::
 
         Settings(backend="etcd", section=EtcdRecipe(endpoints=(...), make=my_channel))
     """
 
     make: Callable[[Any, str], Any] | None = None
-    """(the module `grpc`, or `grpc.aio` for an asyncio client; an endpoint, as
-    ``host:port``) -> a new channel of that module to it, which is closed with the store. Give it
-    ``("grpc.enable_retries", 0)``: what may have been applied must not be sent again."""
+    """A channel factory, called as ``make(module, "host:port")``. ``module`` is `grpc`, or
+    `grpc.aio` for an asyncio client. Return a new channel of that module; distjob closes it with
+    the store. Set the option ``("grpc.enable_retries", 0)``, because a write that may have been
+    applied must not be resent.
+    """
     client: Any = None
-    """Instead of ``endpoints`` and ``make``, for a blocking client of ours: a `grpc.Channel`, or a
-    client of python-etcd3 or of one of its forks, whose token is used, too. It is not closed."""
+    """An existing connection to use instead of ``endpoints`` and ``make``: a `grpc.Channel`, or a
+    client of python-etcd3 or one of its forks, whose auth token is used too. It works only with the
+    blocking API, and distjob does not close it.
+    """

@@ -1,12 +1,12 @@
-"""The verbs on etcd, as `distjob.backend.source.Source` says.
+"""The store operations on etcd; implements `distjob.backend.source.Source`.
 
-Each is one request, but for opening a session (a lease, then its key) and renewing it (and seeing
-that it was renewed). What is asked, and how answers are read, is in `distjob_etcd.layout` and
-`distjob_etcd.commit`.
+Most operations are one request. Opening a session takes two (grant a lease, create its keys), and
+so does renewing it (keep-alive, confirm with a quorum). `distjob_etcd.layout` and
+`distjob_etcd.commit` build the requests and decode the responses.
 
-**A revision never falls**, unless the cluster was restored from a backup, or wiped, under living
-controllers: then what was granted since the backup is forgotten, and all sessions that are open
-here are taken for lost, though their keys may be in the backup.
+**etcd's revision never decreases**, unless the cluster is restored from a backup or wiped while
+controllers are running. etcd has then forgotten all grants since the backup. So all sessions of
+this client are treated as lost, even if their keys are in the backup.
 
 **Every read includes the identity of the namespace**, because gRPC reconnects without notice. A
 write needs no such check: it depends on the session's key, which no other cluster has.
@@ -30,13 +30,20 @@ from distjob_etcd import quota
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import GRANT, KEEP_ALIVE, RANGE, REVOKE, TXN
-from distjob_etcd.commit import Commit, Line, OldKeyExists, number_in, settled, settling
+from distjob_etcd.commit import (
+    Append,
+    Commit,
+    OldKeyExists,
+    author_number,
+    number_after_settle,
+    settle_request,
+)
 from distjob_etcd.faults import EtcdFault
 from distjob_etcd.feed import EtcdFeed
 from distjob_etcd.layout import (
     FORMAT,
-    LARGEST_ASKED,
     LAYOUT_1,
+    MAX_SESSIONS_PER_TXN,
     MIGRATING,
     Layout,
     lease_of,
@@ -46,14 +53,14 @@ from distjob_etcd.layout import (
 )
 from distjob_etcd.migration import move_record
 
-_RENEWALS = 3
-"""Tries to renew a session while leaders come and go."""
-_PAGE = 500
-"""VMs read at a time."""
+_RENEW_ATTEMPTS = 3
+"""Attempts to renew a session while the leader changes."""
+_PAGE_SIZE = 500
+"""Keys per request of a scan."""
 
 
 class EtcdSource:
-    """One client's, by the channels of ``cluster``, which are given up in the end."""
+    """The store operations of one client. `let_go` closes ``cluster``."""
 
     def __init__(
         self, cluster: Cluster, layout: Layout, guarantees: Guarantees, identity: Identity
@@ -62,282 +69,315 @@ class EtcdSource:
         self.cluster = cluster
         self.guarantees = guarantees
         self._layout = layout
-        self._name = secrets.token_hex(8)
-        self._feed = EtcdFeed(cluster, layout, self._name)
-        self._numbers = Numbers()
-        self._page = _PAGE
-        self._own: set[str] = set()
-        """Sessions that were opened here."""
-        self._lost: set[str] = set()
-        """Of these, the sessions that a falling revision has cost us."""
-        self._fallen = 0
-        """The base of versions that are later than etcd knows; 0: there are none."""
-        cluster.fell = self._fall
+        self._client_id = secrets.token_hex(8)
+        self._feed = EtcdFeed(cluster, layout, self._client_id)
+        self._settle_numbers = Numbers()
+        self._page_size = _PAGE_SIZE
+        self._own_sessions: set[str] = set()
+        """Sessions that this client has opened."""
+        self._lost_sessions: set[str] = set()
+        """Those of this client's sessions that were lost because etcd's revision went back."""
+        self._outdated_base = 0
+        """The version base in use when etcd's revision went back; 0 if no new base is needed."""
+        cluster.on_revision_drop = self._on_revision_drop
 
     async def open(self, ttl: float, owner: str) -> str:
-        for lost in list(self._lost):
+        """Grant a lease, create the session's keys on it, and return the session's id."""
+        for lost in list(self._lost_sessions):
             await self.end(lost)
-        if self._fallen:
+        if self._outdated_base:
             await self._identify()
-            await self._rise()
-        # A lease whose grant or key is not answered for is renewed by nobody, and ends.
+            await self._rebase()
+        # If either response is lost, the lease is never renewed and expires.
         lease = new_lease()
         grant = rpc.LeaseGrantRequest(ID=lease, TTL=max(1, math.ceil(ttl)))
-        await self.cluster.ask(GRANT, grant, change=True)
-        session = session_id(self._name, lease, ttl)
-        enter = self._layout.enter(session, owner)
-        entered = await self.cluster.ask(TXN, enter, change=True)
+        await self.cluster.request(GRANT, grant, change=True)
+        session = session_id(self._client_id, lease, ttl)
+        request = self._layout.create_session_request(session, owner)
+        created = await self.cluster.request(TXN, request, change=True)
         try:
-            if not entered.succeeded:  # somebody has removed the namespace
+            if not created.succeeded:  # the namespace was deleted
                 await self._identify()
-                await agree(self.cluster, self._layout, self.cluster.until())
-                entered = await self.cluster.ask(TXN, enter, change=True)
-            if entered.succeeded:
-                with self._same_store():
-                    _check_identity(self.cluster, self._identity, entered)
+                await ensure_namespace(self.cluster, self._layout, self.cluster.deadline())
+                created = await self.cluster.request(TXN, request, change=True)
+            if created.succeeded:
+                with self._wrong_store_cancels_rebase():
+                    _check_identity(self.cluster, self._identity, created)
         except WrongStore:
             with suppress(Fault):  # otherwise the lease expires
                 await self.end(session)
             raise
-        _check_agreed(self.cluster, self._layout, entered)
-        self._own.add(session)
-        if self._fallen:  # as this answer has told: the next session has versions that rise
+        _load_format(self.cluster, self._layout, created)
+        self._own_sessions.add(session)
+        if (
+            self._outdated_base
+        ):  # Detected during this call. The next attempt sets a new version base.
             await self.end(session)
-            raise Fault(f"etcd at {self.cluster.name}: its revision has fallen, try again")
+            raise Fault(f"etcd at {self.cluster.name}: the revision went back; try again")
         return session
 
     async def renew(self, session: str) -> bool | Void:
-        """A leader that was cut off renews leases until it notices, and the new one does not know.
+        """Renew the session's lease, and confirm the renewal with a quorum read.
 
-        So what counts is a renewal after which a majority, asked for the session's key, still was
-        in the term in which the lease was renewed: no other leader can have been elected before.
+        A partitioned leader keeps renewing leases until it notices the partition, and the new
+        leader does not learn of those renewals. So a renewal counts only if a later quorum read of
+        the session's key has the same Raft term, which proves that no other leader was elected.
         """
         if not (lease := lease_of(session)):
             return False
-        until = self.cluster.until()
-        for _ in range(_RENEWALS):
-            renewed = await self.cluster.ask(
+        deadline = self.cluster.deadline()
+        for _ in range(_RENEW_ATTEMPTS):
+            renewed = await self.cluster.request(
                 KEEP_ALIVE,
                 rpc.LeaseKeepAliveRequest(ID=lease),
                 change=True,
-                again=True,
-                until=until,
+                idempotent=True,
+                deadline=deadline,
             )
-            found = await self.cluster.ask(RANGE, self._layout.exists(session), until=until)
-            if session in self._lost:
+            response = await self.cluster.request(
+                RANGE, self._layout.session_request(session), deadline=deadline
+            )
+            if session in self._lost_sessions:
                 await self.end(session)
-                return Void("etcd's revision has fallen, as when a backup is restored")
-            if not found.kvs or found.kvs[0].lease != lease:
+                return Void("etcd's revision went back, as it does when a backup is restored")
+            if not response.kvs or response.kvs[0].lease != lease:
                 self._forget(session)
                 return False
-            # The lease of a key that exists is not over: a TTL of 0 is a leader's that lags behind.
-            if renewed.TTL > 0 and renewed.header.raft_term == found.header.raft_term:
+            # The key exists, so its lease has not expired. A TTL of 0 comes from a lagging leader.
+            if renewed.TTL > 0 and renewed.header.raft_term == response.header.raft_term:
                 return True
-        msg = f"etcd at {self.cluster.name}: leaders change"
-        raise Fault(msg, "it is unknown if the session was renewed", made="unknown")
+        msg = f"etcd at {self.cluster.name}: the leader keeps changing"
+        raise Fault(msg, "the session may not have been renewed", made="unknown")
 
     async def end(self, session: str) -> None:
+        """Revoke the session's lease, which deletes its keys."""
         if lease := lease_of(session):
-            await revoke(self.cluster, lease, self.cluster.until())
+            await revoke(self.cluster, lease, self.cluster.deadline())
         self._forget(session)
 
     async def settle(self, session: str) -> None:
-        """By the session's number, see `distjob_etcd.commit`: what was sent before names an older.
+        """Increment the session's settle number, so that its commits in flight are rejected.
 
-        One that another settling has raised already is as good. It writes, so that etcd without
-        space refuses it: what was in doubt stays so until there is space.
+        It is enough if a concurrent call has already incremented it. This is a write, so etcd
+        rejects it while its quota is exceeded, and in-doubt commits stay in doubt until then.
         """
-        number = self._numbers.of(session)
-        request = settling(self._layout, session, number)
-        answer = await self.cluster.ask(TXN, request, change=True, again=True)
-        self._numbers.learn(session, settled(answer, number))
+        number = self._settle_numbers.of(session)
+        request = settle_request(self._layout, session, number)
+        response = await self.cluster.request(TXN, request, change=True, idempotent=True)
+        self._settle_numbers.learn(session, number_after_settle(response, number))
 
     async def read(self, vm: str) -> Versioned:
-        [found] = await self._read(self._layout.held(vm))
-        return self._layout.versioned(found.kvs)
+        [response] = await self._read(self._layout.vm_request(vm))
+        return self._layout.decode_record(response.kvs)
 
     async def commit(
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
     ) -> Reply:
-        if author in self._lost:
+        """Compare and set the VM's record; see `distjob.store.Store.commit`."""
+        if author in self._lost_sessions:
             return Gone(frozenset({author}))
-        number, until = self._numbers.of(author), self.cluster.until()
+        number, deadline = self._settle_numbers.of(author), self.cluster.deadline()
         commit = Commit(self._layout, vm, expected, value, author, wake, number)
         try:
-            answer = await self.cluster.ask(TXN, commit.request(), change=True, until=until)
+            response = await self.cluster.request(
+                TXN, commit.request(), change=True, deadline=deadline
+            )
         except EtcdFault as fault:
-            if fault.failure.full:
-                return await quota.seen(self.cluster, commit, fault, until)
+            if fault.failure.quota_exceeded:
+                return await quota.resolve_commit(self.cluster, commit, fault, deadline)
             if not fault.failure.request_too_large:
                 raise
             size = 0 if value is None else len(value)
             msg = f"VM {vm!r}, record of {size} bytes, {len(wake)} to wake: {fault}"
             raise RecordError(msg, too_large=True) from fault
-        if author in self._lost:  # whatever came of it: nobody counts on it any more
+        if (
+            author in self._lost_sessions
+        ):  # lost during the request, so the outcome no longer matters
             return Gone(frozenset({author}))
         try:
-            reply = commit.reply(answer)
+            reply = commit.reply(response)
         except OldKeyExists:
             await move_record(self.cluster, self._layout, vm)
             current = await self.read(vm)
             return Stale(version=current.version, value=current.value)
         if isinstance(reply, Settled):
-            self._numbers.learn(author, number_in(answer))
+            self._settle_numbers.learn(author, author_number(response))
         return reply
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
-        if author in self._lost:
+        """Append the log entry ``line`` to the VM's record; see `distjob.store.Store.append`."""
+        if author in self._lost_sessions:
             return Gone(frozenset({author}))
-        written = Line(self._layout, vm, line, author, self._numbers.of(author))
-        answer = await self.cluster.ask(TXN, written.request(), change=True)
-        reply = written.reply(answer)
+        append = Append(self._layout, vm, line, author, self._settle_numbers.of(author))
+        response = await self.cluster.request(TXN, append.request(), change=True)
+        reply = append.reply(response)
         if isinstance(reply, Settled):
-            self._numbers.learn(author, number_in(answer))
+            self._settle_numbers.learn(author, author_number(response))
         return reply
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
-        """The TTL of each that lives: their end is told."""
-        self._feed.watch(sessions)  # before they are asked for: no end falls in between
-        left: dict[str, float] = {}
-        asked = list(dict.fromkeys(sessions))
-        for start in range(0, len(asked), LARGEST_ASKED):
-            some = asked[start : start + LARGEST_ASKED]
-            answers = await self._read(*map(self._layout.exists, some))
-            for session, found in zip(some, answers, strict=True):
-                left[session] = seconds_left(session, found)
-        self._feed.unwatch([session for session, seconds in left.items() if not seconds])
-        return left
+        """Return each session's full TTL, or 0 if it has ended. The feed reports later ends."""
+        # Watch first, so that a session that ends right after the read is still reported.
+        self._feed.watch(sessions)
+        remaining: dict[str, float] = {}
+        unique = list(dict.fromkeys(sessions))
+        for start in range(0, len(unique), MAX_SESSIONS_PER_TXN):
+            batch = unique[start : start + MAX_SESSIONS_PER_TXN]
+            responses = await self._read(*map(self._layout.session_request, batch))
+            for session, response in zip(batch, responses, strict=True):
+                remaining[session] = seconds_left(session, response)
+        self._feed.unwatch([session for session, seconds in remaining.items() if not seconds])
+        return remaining
 
     async def scan(self) -> AsyncIterator[Entry]:
+        """Yield each VM that has a record. Each record is read atomically; the scan is not."""
         start, more = self._layout.vms, True
         while more:
             try:
-                [found] = await self._read(self._layout.page(start, self._page))
+                [response] = await self._read(self._layout.page_request(start, self._page_size))
             except EtcdFault as fault:
-                if not fault.failure.answer_too_large or self._page == 1:
+                if not fault.failure.response_too_large or self._page_size == 1:
                     raise
-                self._page = max(1, self._page // 4)  # a channel of the user's has its limits
+                self._page_size = max(
+                    1, self._page_size // 4
+                )  # the user's channel limits the response size
                 continue
-            kvs, more = list(found.kvs), found.more
-            if more:  # the last VM may go on, but the next page is of another moment
-                first, end = self._layout.around(kvs[-1].key)
+            kvs, more = list(response.kvs), response.more
+            # The last VM's keys may continue on the next page, which is read at another revision.
+            # Read that VM again from its first key.
+            if more:
+                first, end = self._layout.vm_range(kvs[-1].key)
                 start, kvs = first, [kv for kv in kvs if kv.key < first]
-                if not kvs:  # it fills the page
-                    asked = rpc.RangeRequest(key=first, range_end=end)
-                    start, kvs = end, list((await self._read(asked))[0].kvs)
-            for vm, some in self._layout.by_vm(kvs):
-                if some[0].key == self._layout.vm_key(vm):  # else somebody else has put it
-                    yield vm, self._layout.versioned(some)
+                if not kvs:  # one VM fills the whole page
+                    request = rpc.RangeRequest(key=first, range_end=end)
+                    start, kvs = end, list((await self._read(request))[0].kvs)
+            for vm, vm_keys in self._layout.group_by_vm(kvs):
+                if vm_keys[0].key == self._layout.vm_key(
+                    vm
+                ):  # skip keys that distjob did not write
+                    yield vm, self._layout.decode_record(vm_keys)
 
     async def feeds(self) -> Collection[Feed]:
         return (self._feed,)
 
     async def let_go(self) -> None:
+        """Close the connections. Sessions are not ended."""
         await self.cluster.close()
 
     async def _read(self, *ranges: rpc.RangeRequest) -> list[rpc.RangeResponse]:
-        """Read ``ranges`` in one step. Raises `Fault`, also if another store has answered."""
-        answer = await self.cluster.ask(TXN, self._layout.identified(*ranges))
-        with self._same_store():
-            _check_identity(self.cluster, self._identity, answer)
-        return [one.response_range for one in answer.responses[1:]]
+        """Read ``ranges`` atomically. Raises `Fault`, also if a different store responded."""
+        response = await self.cluster.request(TXN, self._layout.read_with_identity(*ranges))
+        with self._wrong_store_cancels_rebase():
+            _check_identity(self.cluster, self._identity, response)
+        return [op.response_range for op in response.responses[1:]]
 
     async def _identify(self) -> None:
-        with self._same_store():
-            await identify(self.cluster, self._layout, self._identity, self.cluster.until())
+        with self._wrong_store_cancels_rebase():
+            await ensure_identity(
+                self.cluster, self._layout, self._identity, self.cluster.deadline()
+            )
 
     @contextmanager
-    def _same_store(self) -> Iterator[None]:
-        """Do not take the lower revision of another store for a restored backup of this one."""
+    def _wrong_store_cancels_rebase(self) -> Iterator[None]:
+        """On `WrongStore`, cancel the pending change of the version base.
+
+        The lower revision of a different store does not mean that this store was restored.
+        """
         try:
             yield
         except WrongStore:
-            self._fallen = 0
+            self._outdated_base = 0
             raise
 
-    async def _rise(self) -> None:
-        """Else tokens would repeat, and a guard take the old holder for the new one."""
-        found = await self.cluster.ask(RANGE, self._layout.agreement())
-        if request := self._layout.rise(found, self._fallen, now()):
-            await self.cluster.ask(TXN, request, change=True, again=True)
-        self._fallen = 0
+    async def _rebase(self) -> None:
+        """Set a new version base after etcd's revision went back.
 
-    def _fall(self) -> None:
-        """The revision has fallen."""
-        self._fallen = max(self._fallen, self._layout.base)
-        lost = set(self._own)  # to which others add
-        self._lost |= lost
-        self._feed.tell([(session, Ended(session)) for session in lost])
+        Otherwise fencing tokens would repeat, and a guard could accept the old holder of a job.
+        """
+        response = await self.cluster.request(RANGE, self._layout.format_request())
+        if request := self._layout.rebase_request(response, self._outdated_base, new_base()):
+            await self.cluster.request(TXN, request, change=True, idempotent=True)
+        self._outdated_base = 0
+
+    def _on_revision_drop(self) -> None:
+        """Mark all sessions of this client as lost, because etcd's revision went back."""
+        self._outdated_base = max(self._outdated_base, self._layout.base)
+        lost = set(self._own_sessions)  # a copy: other threads add to the set
+        self._lost_sessions |= lost
+        self._feed.add_events([(session, Ended(session)) for session in lost])
 
     def _forget(self, session: str) -> None:
-        """``session`` has ended."""
-        self._numbers.learn(session, 0)
-        self._own.discard(session)
-        self._lost.discard(session)
+        """Drop the local state of a session that has ended."""
+        self._settle_numbers.learn(session, 0)
+        self._own_sessions.discard(session)
+        self._lost_sessions.discard(session)
 
 
-def now() -> int:
-    """A new base: microseconds since 1970."""
+def new_base() -> int:
+    """Return a new version base: the microseconds since the Unix epoch."""
     return round(wall() * 1e6)
 
 
-async def revoke(cluster: Cluster, lease: int, until: float) -> None:
-    """End a lease, unless it has ended by itself. Raises `Fault`."""
+async def revoke(cluster: Cluster, lease: int, deadline: float) -> None:
+    """Revoke a lease, ignoring one that has already expired. Raises `Fault`."""
     request = rpc.LeaseRevokeRequest(ID=lease)
     try:
-        await cluster.ask(REVOKE, request, change=True, again=True, until=until)
+        await cluster.request(REVOKE, request, change=True, idempotent=True, deadline=deadline)
     except EtcdFault as fault:
         if not fault.failure.lease_ended:
             raise
 
 
-async def identify(cluster: Cluster, layout: Layout, identity: Identity, until: float) -> None:
+async def ensure_identity(
+    cluster: Cluster, layout: Layout, identity: Identity, deadline: float
+) -> None:
     """Check the namespace's identity, after writing it if that is allowed. Raises `Fault`."""
-    answer = await cluster.ask(TXN, layout.identified(), until=until)
-    missing = not answer.responses[0].response_range.kvs
+    response = await cluster.request(TXN, layout.read_with_identity(), deadline=deadline)
+    missing = not response.responses[0].response_range.kvs
     if (proposal := identity.proposal()) and (missing or identity.overwrites):
-        claim = layout.claim(proposal, overwrite=identity.overwrites)
-        await cluster.ask(TXN, claim, change=True, again=True, until=until)
-        answer = await cluster.ask(TXN, layout.identified(), until=until)
-    _check_identity(cluster, identity, answer)
+        request = layout.write_identity_request(proposal, overwrite=identity.overwrites)
+        await cluster.request(TXN, request, change=True, idempotent=True, deadline=deadline)
+        response = await cluster.request(TXN, layout.read_with_identity(), deadline=deadline)
+    _check_identity(cluster, identity, response)
 
 
-def _check_identity(cluster: Cluster, identity: Identity, answer: rpc.TxnResponse) -> None:
+def _check_identity(cluster: Cluster, identity: Identity, response: rpc.TxnResponse) -> None:
     """Check the identity that the first operation of a transaction has read."""
-    found = answer.responses[0].response_range.kvs
-    identity.check(found[0].value if found else None, f"etcd at {cluster.name}")
+    kvs = response.responses[0].response_range.kvs
+    identity.check(kvs[0].value if kvs else None, f"etcd at {cluster.name}")
 
 
-async def agree(cluster: Cluster, layout: Layout, until: float) -> None:
-    """Make the namespace, if nobody has, and learn its base. Raises `Fault`."""
-    asked = layout.agree(now())
-    answer = await cluster.ask(TXN, asked, change=True, again=True, until=until)
-    _check_agreed(cluster, layout, answer)
+async def ensure_namespace(cluster: Cluster, layout: Layout, deadline: float) -> None:
+    """Create the namespace if it is missing, and load its version base. Raises `Fault`."""
+    request = layout.create_namespace_request(new_base())
+    response = await cluster.request(TXN, request, change=True, idempotent=True, deadline=deadline)
+    _load_format(cluster, layout, response)
 
 
-async def compare(cluster: Cluster, layout: Layout, until: float) -> None:
-    """Refuse endpoints of several clusters, by the base that each has. Raises `Fault`.
+async def check_same_cluster(cluster: Cluster, layout: Layout, deadline: float) -> None:
+    """Raise `Fault` if the endpoints belong to different clusters.
 
-    Servers that were started side by side, and know nothing of each other, even have the same
-    cluster id. Clients that use different ones would all be granted the same job.
+    Clients that used different clusters would all be granted the same job. The check compares
+    version bases, because independent servers with equal configuration even have equal cluster ids.
     """
     name = cluster.name
-    for other, found in await cluster.others(RANGE, layout.agreement(), until):
-        if not layout.same(found):
-            msg = f"etcd at {name} and at {other} are no members of one cluster"
-            advice = "name the members of one in etcd.endpoints, or make these one cluster"
+    for other, response in await cluster.request_others(RANGE, layout.format_request(), deadline):
+        if not layout.same_namespace(response):
+            msg = f"etcd at {name} and at {other} are not members of the same cluster"
+            advice = "list the members of one cluster in etcd.endpoints, or join these servers"
             raise Fault(msg, advice, unfit=True)
 
 
-def _check_agreed(cluster: Cluster, layout: Layout, answer: rpc.TxnResponse) -> None:
-    """Refuse another layout than ours, by what the namespace says. Raises `Fault`."""
-    if not answer.responses:
-        raise Fault(f"etcd at {cluster.name}: somebody removes {layout.format_key.decode()}")
-    if other := layout.agreed(answer):
+def _load_format(cluster: Cluster, layout: Layout, response: rpc.TxnResponse) -> None:
+    """Load the version base from ``response``. Raise `Fault` if the layout is not supported."""
+    if not response.responses:
+        key = layout.format_key.decode()
+        raise Fault(f"etcd at {cluster.name}: another client keeps deleting the key {key}")
+    if other := layout.load_format(response):
         if other.encode() in (LAYOUT_1, MIGRATING):
             raise OldLayout(f"etcd at {cluster.name}")
         msg = (
-            f"etcd at {cluster.name}: this namespace is kept in format {other}, this distjob reads "
-            f"format {FORMAT}"
+            f"etcd at {cluster.name}: the namespace is stored in format {other}, but this version "
+            f"of distjob reads format {FORMAT}"
         )
         raise Fault(msg, "run the same version on every controller", unfit=True)

@@ -1,12 +1,13 @@
-"""Which watches there are, what an answer on their stream means, and what to request next.
+"""The state of a store's etcd watches: decodes watch responses and builds watch requests.
 
-Two are on one stream: one of wake-ups for the client's own sessions, whose keys begin alike, and
-one of all deletions among the namespace's sessions, so that neither opening sessions nor asking
-about them leaves watches behind. On a new stream each goes on at the revision after the last one
-seen, so that nothing is lost, unless etcd has compacted its history past that, or has lost it; then
-`Missed` is told.
+One stream carries two watches. The first reports wake-ups for this client's sessions, whose keys
+share a prefix. The second reports the deletion of any session key in the namespace. So the number
+of watches does not grow when sessions are opened or queried.
 
-Pure: no stream, thread, task or clock; `distjob_etcd.feed` guards it and carries its requests.
+On a new stream, each watch resumes after the last revision that it saw, and no event is lost. If
+etcd has compacted or lost that part of its history, `Missed` is reported.
+
+This module does no I/O and is not thread-safe. `distjob_etcd.feed` locks it and sends its requests.
 """
 
 from __future__ import annotations
@@ -23,108 +24,126 @@ from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.layout import Layout
 
 Requests: TypeAlias = list[rpc.WatchRequest]
-Seen: TypeAlias = "Sequence[tuple[_Watch, int]]"
-"""The watches, and what each was to begin with when etcd was asked how far it is."""
+Positions: TypeAlias = "Sequence[tuple[_Watch, int]]"
+"""Each watch with its next revision, captured before etcd is asked for its current revision."""
 
 
 class _Watch(msgspec.Struct, eq=False):
-    """What is watched, and from which revision on."""
+    """One watch: the request that creates it, and the next revision that it expects."""
 
     create: rpc.WatchCreateRequest
     next: int
     confirmed: bool = False
-    """Whether the stream has answered for it."""
+    """Whether etcd has responded to this watch on the current stream."""
 
 
 class Watches:
-    """The watches of one store, whose sessions' ids begin with ``client``, from ``revision`` on."""
+    """The two watches of one store.
+
+    ``client`` is the prefix of the store's session ids. Events after ``revision`` are reported.
+    """
 
     def __init__(self, layout: Layout, client: str, revision: int) -> None:
         self._layout = layout
         self._client = client
-        self._numbers = itertools.count(1)
-        # In pieces: a channel of the user's takes 4 MiB at once.
+        self._watch_ids = itertools.count(1)
+        # Request fragmented responses: a channel supplied by the user accepts only 4 MiB per
+        # message.
         create = rpc.WatchCreateRequest(fragment=True, filters=[rpc.WatchCreateRequest.NODELETE])
-        create.key, create.range_end = layout.sessions_of(client)
-        self._mine = _Watch(create, revision + 1)
+        create.key, create.range_end = layout.client_sessions_range(client)
+        self._wakeups = _Watch(create, revision + 1)
         create = rpc.WatchCreateRequest(fragment=True, filters=[rpc.WatchCreateRequest.NOPUT])
         create.key, create.range_end = layout.sessions, layout.sessions_end
-        self._ends = _Watch(create, revision + 1)
-        self._both = (self._ends, self._mine)
+        self._session_ends = _Watch(create, revision + 1)
+        self._watches = (self._session_ends, self._wakeups)
         self._watched: set[str] = set()
         self._events: list[tuple[str, Event]] = []
 
-    # -- what the source asks -------------------------------------------------------------------
+    # -- Events ---------------------------------------------------------------------------------
 
     def watch(self, sessions: Collection[str]) -> None:
-        """Tell when one of ``sessions`` ends. Call it before asking whether they live."""
+        """Report when one of ``sessions`` ends. Call this before checking their liveness."""
         self._watched.update(sessions)
 
     def unwatch(self, sessions: Collection[str]) -> None:
-        """``sessions`` are known to have ended."""
+        """Stop watching ``sessions``, which are known to have ended."""
         self._watched.difference_update(sessions)
 
-    def tell(self, events: Collection[tuple[str, Event]]) -> None:
-        """Give these, too."""
+    def add_events(self, events: Collection[tuple[str, Event]]) -> None:
+        """Queue locally generated (session, event) pairs."""
         self._events += events
 
     def take(self) -> Sequence[tuple[str, Event]]:
-        """What has come; it is not here any more."""
+        """Remove and return the queued (session, event) pairs."""
         events, self._events = self._events, []
         return events
 
-    # -- the stream -----------------------------------------------------------------------------
+    # -- The stream -----------------------------------------------------------------------------
 
-    def seen(self) -> Seen:
-        """For `begin`. Ask for it before etcd: what is seen meanwhile may be later."""
-        return [(watch, watch.next) for watch in self._both]
+    def positions(self) -> Positions:
+        """Capture the position of each watch, for `begin`.
 
-    def begin(self, seen: Seen, latest: int) -> tuple[bool, Requests]:
-        """Whether something is lost, and what to request first on a new stream.
-
-        ``latest``: etcd's revision now. If etcd has lost its data, it counts from the start again,
-        and would send nothing till it has come so far.
+        Call this before reading etcd's revision. A position captured later could be ahead of that
+        revision and would look like data loss.
         """
-        fallen = [watch for watch, following in seen if following > latest + 1]
-        for watch in fallen:
+        return [(watch, watch.next) for watch in self._watches]
+
+    def begin(self, positions: Positions, latest: int) -> tuple[bool, Requests]:
+        """Prepare the watches for a new stream.
+
+        Args:
+            positions: The result of `positions`.
+            latest: etcd's current revision. After data loss etcd restarts its revisions, and a
+                watch that kept its position would receive nothing until etcd caught up.
+
+        Returns:
+            Whether events were lost, and the first requests to send on the stream.
+        """
+        ahead = [watch for watch, next_revision in positions if next_revision > latest + 1]
+        for watch in ahead:
             watch.next = latest + 1
-        if self._ends in fallen:
-            self._lose_ends()
-        # From the last revision seen, not the next: releases 3.5.8 to 3.5.12 do not answer for a
-        # watch that begins in the future and has seen nothing.
-        requests = [self._create(watch, watch.next - 1) for watch in self._both]
-        for watch in self._both:
+        if self._session_ends in ahead:
+            self._report_all_ended()
+        # Start at the last revision seen, not the next one. Releases 3.5.8 to 3.5.12 do not answer
+        # progress requests for a watch that starts in the future and has had no event.
+        requests = [self._create(watch, watch.next - 1) for watch in self._watches]
+        for watch in self._watches:
             watch.confirmed = False
-        return bool(fallen), requests
+        return bool(ahead), requests
 
     @property
     def confirmed(self) -> bool:
-        """Whether etcd has answered for each watch that the stream began with."""
-        return all(watch.confirmed for watch in self._both)
+        """Whether etcd has responded to both watches on the current stream."""
+        return all(watch.confirmed for watch in self._watches)
 
-    def hear(self, answer: rpc.WatchResponse) -> Requests:
-        """Sort what came; what to request now. Raises `Refused`."""
-        number = answer.watch_id
-        watch = next((watch for watch in self._both if watch.create.watch_id == number), None)
-        if answer.canceled and answer.compact_revision and watch is not None:
-            return [self._skip(watch, answer.compact_revision)]
-        if answer.canceled and (watch is not None or number < 0):
-            raise Refused(answer.cancel_reason or "a watch was refused")
+    def handle_response(self, response: rpc.WatchResponse) -> Requests:
+        """Queue the events of a response, and return the requests to send next.
+
+        Raises:
+            WatchRejected: etcd cancelled a watch for a reason other than compaction.
+        """
+        watch_id = response.watch_id
+        watch = next((watch for watch in self._watches if watch.create.watch_id == watch_id), None)
+        if response.canceled and response.compact_revision and watch is not None:
+            return [self._skip_compacted(watch, response.compact_revision)]
+        if response.canceled and (watch is not None or watch_id < 0):
+            raise WatchRejected(response.cancel_reason or "a watch was refused")
         if watch is None:
             return []
         watch.confirmed = True
-        for event in answer.events:
-            if event.kv.mod_revision >= watch.next:  # a member that fell back may repeat some
-                self._sort(watch, event)
-        if answer.events:
-            last = answer.events[-1].kv.mod_revision
-            watch.next = max(watch.next, last if answer.fragment else last + 1)
+        for event in response.events:
+            if event.kv.mod_revision >= watch.next:  # a lagging member may repeat events
+                self._queue_event(watch, event)
+        if response.events:
+            last = response.events[-1].kv.mod_revision
+            watch.next = max(watch.next, last if response.fragment else last + 1)
         return []
 
-    def _sort(self, watch: _Watch, event: rpc.Event) -> None:
+    def _queue_event(self, watch: _Watch, event: rpc.Event) -> None:
+        """Convert an etcd event to a wake-up or a session end, and queue it."""
         session = event.kv.key[len(self._layout.sessions) :].decode(errors="surrogatepass")
-        if watch is self._mine:
-            if (woken := self._layout.woken(event.kv)) is not None:
+        if watch is self._wakeups:
+            if (woken := self._layout.decode_wakeup(event.kv)) is not None:
                 self._events.append((session, woken))
         elif session in self._watched:
             self._watched.discard(session)
@@ -132,24 +151,27 @@ class Watches:
         elif session.startswith(self._client):
             self._events.append((session, Ended(session)))
 
-    def _skip(self, watch: _Watch, compacted: int) -> rpc.WatchRequest:
-        """History was compacted before it was seen: go on behind the gap, and say so."""
+    def _skip_compacted(self, watch: _Watch, compacted: int) -> rpc.WatchRequest:
+        """Report `Missed` after a compaction, and return a request that resumes after the gap."""
         watch.next = max(watch.next, compacted)
         self._events.append((EVERYBODY, Missed()))
-        if watch is self._ends:
-            self._lose_ends()
+        if watch is self._session_ends:
+            self._report_all_ended()
         return self._create(watch, watch.next)
 
-    def _lose_ends(self) -> None:
-        """Some may have ended unseen: who asks again will learn which."""
+    def _report_all_ended(self) -> None:
+        """Report all watched sessions as ended, because deletions may have been missed.
+
+        The receiver then checks again which of them are alive.
+        """
         self._events += [(EVERYBODY, Ended(session)) for session in sorted(self._watched)]
         self._watched.clear()
 
     def _create(self, watch: _Watch, start: int) -> rpc.WatchRequest:
-        """By a number that the stream has not seen yet: etcd does not take one again."""
-        watch.create.watch_id, watch.create.start_revision = next(self._numbers), max(start, 1)
+        """Build the request that creates ``watch``, with a new id: etcd rejects a reused one."""
+        watch.create.watch_id, watch.create.start_revision = next(self._watch_ids), max(start, 1)
         return rpc.WatchRequest(create_request=watch.create)
 
 
-class Refused(Exception):
-    """The stream's token is not good for a watch (any more)."""
+class WatchRejected(Exception):
+    """etcd rejected a watch, usually because the stream's auth token is invalid or has expired."""

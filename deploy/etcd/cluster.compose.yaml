@@ -1,13 +1,13 @@
-# Three etcd nodes on one host, to see what a failover does. The tests start them, too.
+# Three etcd nodes on one host, for trying out failover. The tests use this file too.
 #
 #   docker compose -f deploy/etcd/cluster.compose.yaml up -d
 #
-# then, on Linux, where a host reaches its containers by their addresses:
+# Then, on Linux, where the host can reach containers by their addresses, use:
 #
 #   etcd: {endpoints: ["198.18.231.11:2379", "198.18.231.12:2379", "198.18.231.13:2379"]}
 #
-# In earnest each node belongs on a host of its own, with TLS. The addresses are of a range set
-# apart for tests; DISTJOB_ETCD_NET, three numbers, chooses another.
+# In production, run each node on its own host, with TLS. The addresses are in a range reserved for
+# tests. To use another range, set DISTJOB_ETCD_NET to its first three octets.
 x-node: &node
   image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.5.30}
   environment: &cluster

@@ -1,9 +1,9 @@
-# One etcd for distjob, reachable from this host only. The tests start it, too.
+# One etcd for distjob, reachable from this host only. The tests use this file too.
 #
 #   docker compose -f deploy/etcd/compose.yaml up -d      then: etcd: {endpoints: ["localhost:2379"]}
 #
-# For other hosts, publish it with TLS (--cert-file, --key-file, --client-cert-auth) only. Old
-# revisions are compacted after an hour: distjob never reads them.
+# Expose it to other hosts only with TLS (--cert-file, --key-file, --client-cert-auth). Revisions
+# are compacted after an hour; distjob does not need older ones.
 services:
   etcd:
     image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.5.30}

@@ -1,13 +1,13 @@
-# Three ZooKeeper nodes on one host, to see what a failover does. The tests start them, too.
+# Three ZooKeeper nodes on one host, for trying out failover. The tests use this file too.
 #
 #   docker compose -f deploy/zookeeper/cluster.compose.yaml up -d
 #
-# then, on Linux, where a host reaches its containers by their addresses:
+# Then, on Linux, where the host can reach containers by their addresses, use:
 #
 #   zookeeper: {hosts: "198.18.233.11:2181,198.18.233.12:2181,198.18.233.13:2181"}
 #
-# In earnest each node belongs on a host of its own. The addresses are of a range set apart for
-# tests; DISTJOB_ZOOKEEPER_NET, three numbers, chooses another. Limits are in ticks.
+# In production, run each node on its own host. The addresses are in a range reserved for tests. To
+# use another range, set DISTJOB_ZOOKEEPER_NET to its first three octets. The limits are in ticks.
 x-node: &node
   image: ${DISTJOB_ZOOKEEPER_IMAGE:-zookeeper:3.9}
   command: ["zkServer.sh", "start-foreground"]

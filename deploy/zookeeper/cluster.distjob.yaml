@@ -1,20 +1,20 @@
 # yaml-language-server: $schema=../distjob.schema.json
-# distjob on a ZooKeeper ensemble, 3.5 or later: no acknowledged job is lost while most servers live.
+# distjob on a ZooKeeper ensemble, 3.5 or later. No granted job is lost while a majority is up.
 # Needs pip install "distjob-vm[zookeeper]". Every key is optional;
 # docs/reference/configuration.md explains each.
 
-# Controllers of one namespace share jobs; two namespaces know nothing of each other.
+# Controllers in one namespace share jobs. Namespaces are isolated from each other.
 namespace: prod
 
-# Refuses any other store, and one that has lost its data. `distjob init` prints the value.
+# Reject any other store, and this one if it has lost its data. `distjob init` prints the value.
 # store_id: ${DISTJOB_STORE_ID}
 
-# Shown to people beside the pid, wherever a job is held or waited for. Left out: the host's name.
+# The name shown with the pid for this controller's jobs and requests. Default: the host name.
 # controller: ctl-a
 
 job:
   wait: 30                            # seconds that a begin waits for its job
-  max_queued: 0                       # held and waited for, per VM; more are refused. 0: no limit
+  max_queued: 0                       # limit on held and queued jobs per VM; 0: no limit
 
 session:
   ttl: 10                             # seconds; limited by the servers' maxSessionTimeout
@@ -22,15 +22,15 @@ session:
 backend: zookeeper
 
 zookeeper:
-  # All servers, and after a slash the chroot, if other programs use the ensemble, too.
+  # All servers. If other programs share the ensemble, add a chroot after a slash.
   hosts: "zk1.example.org:2281,zk2.example.org:2281,zk3.example.org:2281/vms"
-  timeout: 2                          # seconds for a connection, and for each answer
-  # Only this user may then see and change the nodes: the same one for all controllers.
+  timeout: 2                          # connection and request timeout in seconds
+  # Only this user can then read and change the nodes. All controllers must use the same user.
   user: distjob
   password: "${ZOOKEEPER_PASSWORD}"   # or password_file: /run/secrets/distjob-zookeeper
   auth: digest                        # or sasl (DIGEST-MD5), if the servers know the user
   tls: true                           # the ports above are then the servers' secureClientPort
-  # Left out: the system's certificate authorities, no own certificate.
+  # By default, the system's CAs are trusted and no client certificate is sent.
   # ca_file: /etc/distjob/tls/ca.pem
   # cert_file: /etc/distjob/tls/client.pem
   # key_file: /etc/distjob/tls/client.key

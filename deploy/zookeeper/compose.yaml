@@ -1,9 +1,9 @@
-# One ZooKeeper for distjob, reachable from this host only. The tests start it, too.
+# One ZooKeeper for distjob, reachable from this host only. The tests use this file too.
 #
 #   docker compose -f deploy/zookeeper/compose.yaml up -d      then: zookeeper: {hosts: "localhost:2181"}
 #
-# A session's TTL lies between two ticks and maxSessionTimeout: the server cuts it to that. distjob
-# needs no four letter words; srvr tells people, and the tests, whether it is up.
+# The server limits a session timeout to between two ticks and maxSessionTimeout. distjob needs no
+# four-letter commands; srvr is enabled for health checks.
 services:
   zookeeper:
     image: ${DISTJOB_ZOOKEEPER_IMAGE:-zookeeper:3.9}

@@ -1,20 +1,20 @@
 # yaml-language-server: $schema=../distjob.schema.json
-# distjob on one ZooKeeper server, 3.5 or later: for trying it out, or where its host is as reliable
-# as the rest. Needs pip install "distjob-vm[zookeeper]". Every key is optional;
+# distjob on one ZooKeeper server, 3.5 or later: for evaluation, or if a single point of failure is
+# acceptable. Needs pip install "distjob-vm[zookeeper]". Every key is optional;
 # docs/reference/configuration.md explains each. compose.yaml starts such a server.
 
-# Controllers of one namespace share jobs; two namespaces know nothing of each other.
+# Controllers in one namespace share jobs. Namespaces are isolated from each other.
 namespace: prod
 
-# Refuses any other store, and one that has lost its data. `distjob init` prints the value.
+# Reject any other store, and this one if it has lost its data. `distjob init` prints the value.
 # store_id: ${DISTJOB_STORE_ID}
 
-# Shown to people beside the pid, wherever a job is held or waited for. Left out: the host's name.
+# The name shown with the pid for this controller's jobs and requests. Default: the host name.
 # controller: ctl-a
 
 job:
   wait: 30                            # seconds that a begin waits for its job
-  max_queued: 0                       # held and waited for, per VM; more are refused. 0: no limit
+  max_queued: 0                       # limit on held and queued jobs per VM; 0: no limit
 
 session:
   ttl: 10                             # seconds; limited by the servers' maxSessionTimeout
@@ -23,4 +23,4 @@ backend: zookeeper
 
 zookeeper:
   hosts: localhost:2181
-  timeout: 2                          # seconds for a connection, and for each answer
+  timeout: 2                          # connection and request timeout in seconds

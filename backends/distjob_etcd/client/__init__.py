@@ -1,7 +1,7 @@
-"""A client of etcd that never sends again what may have been applied, and says so.
+"""A small etcd client that never silently resends a write that may have been applied.
 
-members.py   one address each: its channel
-calls.py     one request, one answer, or how it failed; blocking, and on asyncio
-streams.py   the watch stream, and the thread or task that reads it
-cluster.py   which member is asked, for how long, with which token, and when the next one is
+- `members`: the gRPC channel of each cluster member.
+- `calls`: unary calls, blocking and asyncio.
+- `streams`: the watch stream and its reader thread or task.
+- `cluster`: member selection, timeouts, authentication and failover.
 """

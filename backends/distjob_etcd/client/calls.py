@@ -1,11 +1,12 @@
-"""One request to one member, and its answer: in the caller's thread, or in a task.
+"""Unary gRPC calls to one etcd member, blocking and asyncio.
 
-A call is sent once. What it failed by is a `Failure`, so that who asks decides what that means.
+Each call is sent once. A gRPC error is returned as a `Failure`, not raised, so that the caller can
+decide whether to retry.
 
-GRPC's own rules hold for `AioCalls`: a channel belongs to the loop it was made in, and in a child
-that was forked after `grpc.aio` had been used in the parent nothing of it works, if it does not
-crash at once. Where several loops of a process use it, older releases log a BlockingIOError now and
-then, without harm (grpc issue 25364).
+The limits of `grpc.aio` apply to `AioCalls`. A channel belongs to the event loop that created it.
+In a child forked after the parent used `grpc.aio`, calls fail or crash the process. If several
+loops in one process use it, older gRPC releases occasionally log a harmless BlockingIOError (grpc
+issue 25364).
 """
 
 from __future__ import annotations
@@ -23,108 +24,122 @@ import grpc.aio
 from distjob.backend.source import Fault
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.members import STATUS, Member, Metadata
-from distjob_etcd.faults import CUT, Failure, channel_closed
+from distjob_etcd.faults import CANCELLED, Failure, channel_closed
 
-_PROCESSES: set[int] = set()
-"""Processes, this one and those it was forked from, in which `grpc.aio` was used."""
-_PATIENCE = 1.0
-"""Seconds that gRPC may take to end calls that were cancelled."""
+_AIO_PIDS: set[int] = set()
+"""PIDs that have used `grpc.aio`: this process and those that it was forked from."""
+_CANCEL_TIMEOUT = 1.0
+"""Seconds to wait for gRPC to finish cancelled calls."""
 
 
 class BlockingCalls:
-    """Calls in the caller's thread; a channel of the user's is not ``owned``."""
+    """Makes calls in the caller's thread.
+
+    ``owned`` is False if the user supplied the channel; `close` then leaves it open.
+    """
 
     def __init__(self, *, owned: bool = True) -> None:
         self._owned = owned
 
     async def call(
-        self, member: Member, method: str, request: Any, seconds: float, metadata: Metadata
+        self, member: Member, method: str, request: Any, timeout: float, metadata: Metadata
     ) -> Any:
-        """The answer or the `Failure`. Raises `Fault` if the channel was closed."""
+        """Send ``request`` and return the response or a `Failure`.
+
+        Raises:
+            Fault: The channel is closed.
+        """
         try:
-            return member.calls[method](request, timeout=seconds, metadata=metadata)
+            return member.calls[method](request, timeout=timeout, metadata=metadata)
         except grpc.RpcError as error:
-            return Failure.of(error)
+            return Failure.from_error(error)
         except ValueError as error:
             raise channel_closed(member.name, error) from error
 
     async def close(self, members: Sequence[Member]) -> None:
-        """End what is under way with channels of our own, which are closed."""
+        """Close the channels if they are owned, which cancels the calls in flight."""
         for member in members if self._owned else ():
             member.channel.close()
 
 
 class AioCalls:
-    """The same in tasks of the running event loop; the channels are our own."""
+    """Makes calls on the running event loop. The channels are always owned by distjob."""
 
     def __init__(self) -> None:
-        if _PROCESSES - {os.getpid()}:
+        if _AIO_PIDS - {os.getpid()}:
             msg = (
-                "this process was forked after a store on asyncio had been opened, and gRPC can't "
-                "be used on asyncio in it"
+                "cannot use gRPC with asyncio: this process was forked after an asyncio client of "
+                "etcd was opened"
             )
-            raise Fault(msg, "fork before, or start processes in another way")
-        _PROCESSES.add(os.getpid())
+            raise Fault(msg, "fork before connecting, or start the process with 'spawn'")
+        _AIO_PIDS.add(os.getpid())
         self._calls: dict[asyncio.Future[Any], Any] = {}
-        """Under way; also those whose task was cancelled, and which gRPC has not ended yet."""
+        """Calls in flight, including cancelled ones that gRPC has not finished yet."""
 
     async def call(
-        self, member: Member, method: str, request: Any, seconds: float, metadata: Metadata
+        self, member: Member, method: str, request: Any, timeout: float, metadata: Metadata
     ) -> Any:
+        """Send ``request`` and return the response or a `Failure`.
+
+        Raises:
+            Fault: The channel is closed.
+        """
         try:
-            call = member.calls[method](request, timeout=seconds, metadata=metadata)
-            return await self._outcome(call)
+            call = member.calls[method](request, timeout=timeout, metadata=metadata)
+            return await self._await_call(call)
         except grpc.aio.UsageError as error:
             raise channel_closed(member.name, error) from error
 
     async def close(self, members: Sequence[Member]) -> None:
+        """Cancel the calls in flight and close the channels."""
         for call in self._calls.values():
             call.cancel()
         for member in members:
             await drain(member)
             await member.channel.close()
         if self._calls:
-            await asyncio.wait(self._calls, timeout=_PATIENCE)
+            await asyncio.wait(self._calls, timeout=_CANCEL_TIMEOUT)
 
-    async def _outcome(self, call: Awaitable[Any]) -> Any:
-        """What comes of ``call``, as a `Failure` if need be.
+    async def _await_call(self, call: Awaitable[Any]) -> Any:
+        """Await ``call`` and return its response or a `Failure`.
 
-        GRPC says by a CancelledError, too, that somebody else has cancelled the call. Out of here
-        one comes only if the task that waits was cancelled, and then so is the call.
+        gRPC also raises CancelledError when other code cancels the call, for example `close`. That
+        case is returned as `CANCELLED`. This method raises CancelledError only if the awaiting task
+        itself is cancelled, and then it cancels the call too.
         """
-        doing = asyncio.ensure_future(call)
-        self._calls[doing] = call
-        over = doing.get_loop().create_future()  # `asyncio.wait` does the same, more slowly
-        doing.add_done_callback(partial(self._over, over))
+        task = asyncio.ensure_future(call)
+        self._calls[task] = call
+        finished = task.get_loop().create_future()  # like `asyncio.wait`, but faster
+        task.add_done_callback(partial(self._on_done, finished))
         try:
-            await over
+            await finished
         except asyncio.CancelledError:
-            doing.cancel()
+            task.cancel()
             raise
         try:
-            return CUT if doing.cancelled() else doing.result()
+            return CANCELLED if task.cancelled() else task.result()
         except grpc.RpcError as error:
-            return Failure.of(error)
+            return Failure.from_error(error)
 
-    def _over(self, over: asyncio.Future[None], doing: asyncio.Future[Any]) -> None:
-        """Whoever was cancelled is not there any more to be told of its error."""
-        del self._calls[doing]
-        if not doing.cancelled():
-            doing.exception()
-        if not over.done():
-            over.set_result(None)
+    def _on_done(self, finished: asyncio.Future[None], task: asyncio.Future[Any]) -> None:
+        """Wake the caller. Retrieve the exception too, because a cancelled caller never does."""
+        del self._calls[task]
+        if not task.cancelled():
+            task.exception()
+        if not finished.done():
+            finished.set_result(None)
 
 
 async def drain(member: Member) -> None:
-    """Wait until `grpc.aio` has said the last word of calls that were cut off.
+    """Wait until `grpc.aio` has delivered the final events of cancelled calls.
 
-    It says it later than the call's end, and to this loop: were that closed by then, the
-    process's next loop would be told of an error. What it has to say comes in turn, so a call
-    that has no time, for which nothing is sent, is waited for.
+    gRPC delivers them to this event loop some time after the call has ended. If the loop is closed
+    by then, the process's next loop logs an error. Events are delivered in order, so it is enough
+    to await one more call. That call has a timeout of 0 and sends nothing.
     """
     with contextlib.suppress(grpc.aio.UsageError):
         call = member.calls[STATUS](rpc.StatusRequest(), timeout=0)
-        await asyncio.gather(call, return_exceptions=True)  # also gRPC's own CancelledError
+        await asyncio.gather(call, return_exceptions=True)  # also absorbs gRPC's CancelledError
 
 
 Calls: TypeAlias = BlockingCalls | AioCalls

@@ -1,9 +1,10 @@
-"""The cluster: which member is asked, for how long, with which token, and when the next one is.
+"""Requests to an etcd cluster: member selection, timeouts, authentication and failover.
 
-Nothing that may have been applied is sent twice, unless the caller says that it may be. A member
-that has not answered is asked for its state before it is given a change, if there are others: a
-state that is not told costs nothing, a change that is not answered may have been made. Knows
-neither keys nor values. Callable by as many tasks, or from as many threads, as there are.
+A write that may have been applied is never resent, unless the caller marks it as idempotent. If
+there are several members, one that has not responded yet gets a status request before it gets a
+write: a lost status request is harmless, but a lost write has an unknown outcome.
+
+This module knows nothing about keys or values. It can be used from many threads or tasks at once.
 """
 
 from __future__ import annotations
@@ -27,213 +28,257 @@ from distjob_etcd.client.members import (
     TXN,
     Member,
     Metadata,
-    member_of,
-    members_of,
+    create_members,
+    wrap_user_client,
 )
 from distjob_etcd.faults import NO_LEADER, PREFIX, EtcdFault, Failure
 from distjob_etcd.settings import EtcdRecipe, EtcdSettings
 
 log = logging.getLogger("distjob.etcd")
 
-_WITH_LEADER: Metadata = (("hasleader", "true"),)
-"""A member that has lost the others refuses at once, and ends its streams."""
-_LITTLE = 0.005
-"""Seconds in which nothing can be had from another member."""
+_REQUIRE_LEADER: Metadata = (("hasleader", "true"),)
+"""With this metadata, a member that has no leader rejects requests at once and ends its streams."""
+_MIN_TIMEOUT = 0.005
+"""Seconds. With less time left than this, trying another member is pointless."""
 
 
 class Cluster:
-    """Asks the members one after the other until one answers; remembers which did."""
+    """Tries the members in turn until one responds, and keeps using that member."""
 
     def __init__(
         self, members: Sequence[Member], calls: Calls, settings: EtcdSettings, world: World
     ) -> None:
         self.members = members
         self.timeout = settings.timeout
-        """Seconds for one request, all members together."""
+        """Timeout of one request in seconds, shared by all members that are tried."""
         self.secure: bool | None = settings.secure
-        """Whether TLS is used; None if only the user knows."""
+        """Whether TLS is used; None if the user supplies the channels."""
         self.prefix = PREFIX
-        """Of the keys, for messages: what the user's role must be allowed to change."""
-        self.left: Callable[[Member], None] = lambda _: None
-        """Called with a member that did not answer."""
+        """The key prefix on which the user's role needs permissions; for error messages."""
+        self.on_failover: Callable[[Member], None] = lambda _: None
+        """Called with the unresponsive member after switching to the next one."""
         self.revision = 0
-        """The latest that a majority has told."""
-        self.fell: Callable[[], None] = lambda: None
-        """Called when a majority has told an earlier one, as one that was restored does."""
+        """The latest revision that a quorum has confirmed."""
+        self.on_revision_drop: Callable[[], None] = lambda: None
+        """Called when a quorum reports an earlier revision, as after a restore from backup."""
         self._calls = calls
         self.world = world
-        self._at = 0
-        self._login = (settings.user, settings.password) if settings.user else None
-        self._metadata: Callable[[], Metadata] = tuple
+        self._index = 0
+        self._credentials = (settings.user, settings.password) if settings.user else None
+        self._user_metadata: Callable[[], Metadata] = tuple
         self._token = ""
-        self._renewing = world.lock()
+        self._login_lock = world.lock()
 
     @classmethod
-    def of(cls, settings: EtcdSettings, world: World) -> Cluster:
-        """Nothing is sent yet. Raises `ConfigError`, `Fault`."""
+    def from_settings(cls, settings: EtcdSettings, world: World) -> Cluster:
+        """Create the cluster's channels without sending anything.
+
+        Raises:
+            ConfigError: The TLS files or the user's client cannot be used.
+            Fault: `grpc.aio` cannot be used in this forked process.
+        """
         recipe = settings if isinstance(settings, EtcdRecipe) else EtcdRecipe()
         if recipe.client is not None:
-            member, metadata = member_of(recipe.client, world)
+            member, metadata = wrap_user_client(recipe.client, world)
             cluster = cls([member], BlockingCalls(owned=False), settings, world)
-            cluster._metadata = metadata
+            cluster._user_metadata = metadata
         elif world.kind == "tasks":
             calls = AioCalls()
-            cluster = cls(members_of(settings, grpc.aio), calls, settings, world)
+            cluster = cls(create_members(settings, grpc.aio), calls, settings, world)
         else:
-            cluster = cls(members_of(settings, grpc), BlockingCalls(), settings, world)
+            cluster = cls(create_members(settings, grpc), BlockingCalls(), settings, world)
         if recipe.client is not None or recipe.make is not None:
             cluster.secure = None
         return cluster
 
     @property
-    def near(self) -> bool:
-        """Whether all that is sent stays on this host."""
+    def is_local(self) -> bool:
+        """Whether all members are on this host."""
         return all(stays_here(member.name.rpartition(":")[0]) for member in self.members)
 
-    def until(self) -> float:
-        """When a request that begins now must have been answered."""
+    def deadline(self) -> float:
+        """Return the monotonic deadline for a request that starts now."""
         return self.world.monotonic() + left(self.timeout)
 
     @property
     def name(self) -> str:
-        """The member that is asked next, for messages."""
-        return self.members[self._at].name
+        """The address of the current member, for messages."""
+        return self.members[self._index].name
 
-    async def log_in(self, until: float, used: str = "") -> None:
-        """Get a token in place of ``used``, if there is a password.
+    async def log_in(self, deadline: float, old_token: str = "") -> None:
+        """Get a new auth token to replace ``old_token``, if a user is configured.
 
-        A server that gives none is told of in the log.
+        Logs a warning if the server has authentication turned off.
         """
-        if self._login is None:
+        if self._credentials is None:
             return
-        async with self._renewing:
-            if self._token != used:  # another was quicker
+        async with self._login_lock:
+            if self._token != old_token:  # another caller has already replaced it
                 return
-            user, password = self._login
+            user, password = self._credentials
             request = rpc.AuthenticateRequest(name=user, password=password)
             try:
-                answer = await self.ask(AUTHENTICATE, request, until=until, with_token=False)
+                response = await self.request(
+                    AUTHENTICATE, request, deadline=deadline, with_token=False
+                )
             except EtcdFault as fault:
                 if not fault.failure.auth_off:
                     raise
-                log.warning("etcd at %s asks nobody for a password: etcd.user is unused", self.name)
+                log.warning("etcd at %s has authentication off; etcd.user is ignored", self.name)
                 return
-            self._token = answer.token
+            self._token = response.token
 
-    async def ask(
+    async def request(
         self,
         method: str,
         request: Any,
         *,
         change: bool = False,
-        again: bool = False,
-        until: float = 0.0,
+        idempotent: bool = False,
+        deadline: float = 0.0,
         with_token: bool = True,
     ) -> Any:
-        """The answer to one request. Raises `EtcdFault`.
+        """Send a request, with failover to other members where that is safe, and return the
+        response.
 
-        ``change`` if it changes something: then it is sent once, unless ``again`` says that twice
-        is the same as once. Raises by ``until`` (default: `timeout` from now).
+        Args:
+            method: The gRPC method path, such as `TXN`.
+            request: The protobuf request.
+            change: Whether this is a write. A write is not resent if it may have been applied.
+            idempotent: Whether the write may be resent anyway.
+            deadline: Monotonic time at which to give up. Default: `timeout` from now.
+            with_token: Whether to send the auth token.
+
+        Raises:
+            EtcdFault: The request failed. ``made`` says whether a write may have been applied.
         """
-        again = again or not change
-        until = until or self.until()
-        untried, renewed, repeated = len(self.members), False, False
+        idempotent = idempotent or not change
+        deadline = deadline or self.deadline()
+        untried, token_renewed, retried = len(self.members), False, False
         while True:
-            member, token, known = self.members[self._at], self._token, self.revision
-            left = max(until - self.world.monotonic(), _LITTLE)
-            share = left / untried
-            sent = again or member.trusted or untried == 1
-            answer: Any
+            member, token, known = self.members[self._index], self._token, self.revision
+            remaining = max(deadline - self.world.monotonic(), _MIN_TIMEOUT)
+            per_member = remaining / untried
+            sent = idempotent or member.responsive or untried == 1
+            response: Any
             if not sent:
-                answer = await self._look(member, share)
+                response = await self._probe(member, per_member)
             else:
-                words = self._words() if with_token else _WITH_LEADER
-                seconds = share if again else left
-                answer = await self._calls.call(member, method, request, seconds, words)
-            if not isinstance(answer, Failure):
-                member.trusted = True
-                if sent and method in (RANGE, TXN):  # others are answered by one member alone
-                    self._look_back(known, answer.header.revision)
+                metadata = self._request_metadata() if with_token else _REQUIRE_LEADER
+                timeout = per_member if idempotent else remaining
+                response = await self._calls.call(member, method, request, timeout, metadata)
+            if not isinstance(response, Failure):
+                member.responsive = True
+                if sent and method in (RANGE, TXN):  # other methods do not involve a quorum
+                    self._check_revision(known, response.header.revision)
                 if sent:
-                    return answer
+                    return response
                 continue
-            failure = answer
-            if sent and failure.stale_token and with_token and self._login and not renewed:
-                await self.log_in(until, token)
-                renewed = True
+            failure = response
+            if (
+                sent
+                and failure.stale_token
+                and with_token
+                and self._credentials
+                and not token_renewed
+            ):
+                await self.log_in(deadline, token)
+                token_renewed = True
                 continue
-            if failure.elsewhere:
-                self.leave(member)
+            if failure.try_next_member:
+                self.fail_over(member)
                 untried -= 1
-                unmade = not sent or again or failure.unchanged
-                if unmade and untried > 0 and until - self.world.monotonic() > _LITTLE:
+                safe_to_resend = not sent or idempotent or failure.unchanged
+                if (
+                    safe_to_resend
+                    and untried > 0
+                    and deadline - self.world.monotonic() > _MIN_TIMEOUT
+                ):
                     continue
-                if not change and failure.cut and not repeated:
-                    repeated, untried = True, 1  # on a connection that was ending; now on a new one
+                if not change and failure.disconnected and not retried:
+                    # The connection was closing. Retry the read once on a new connection.
+                    retried, untried = True, 1
                     continue
             raise failure.fault(member.name, change=change and sent, prefix=self.prefix)
 
-    def here(self) -> tuple[Member, Metadata]:
-        """The member that answered last, and what a stream with it begins with."""
-        return self.members[self._at], self._words()
+    def current(self) -> tuple[Member, Metadata]:
+        """Return the current member and the metadata for opening a stream to it."""
+        return self.members[self._index], self._request_metadata()
 
-    async def others(self, method: str, request: Any, until: float) -> list[tuple[str, Any]]:
-        """What each of the other members that answers does, with its name, by ``until``."""
-        here, told = self._at, []
-        for number, member in enumerate(self.members):
-            share = max(until - self.world.monotonic(), _LITTLE) / len(self.members)
-            if number != here:
-                answer = await self._calls.call(member, method, request, share, self._words())
-                if not isinstance(answer, Failure):
-                    told.append((member.name, answer))
-        return told
+    async def request_others(
+        self, method: str, request: Any, deadline: float
+    ) -> list[tuple[str, Any]]:
+        """Send a request to every member except the current one.
 
-    async def state(self, member: Member, seconds: float) -> Any:
-        """What ``member`` says of itself, or the `Failure`.
-
-        With the token: from 3.5.28 on etcd tells users only, and up to 3.5.31 the user root only.
+        Returns:
+            (address, response) for each member that responded before ``deadline``.
         """
-        return await self._calls.call(member, STATUS, rpc.StatusRequest(), seconds, self._who())
+        current_index, responses = self._index, []
+        for index, member in enumerate(self.members):
+            per_member = max(deadline - self.world.monotonic(), _MIN_TIMEOUT) / len(self.members)
+            if index != current_index:
+                response = await self._calls.call(
+                    member, method, request, per_member, self._request_metadata()
+                )
+                if not isinstance(response, Failure):
+                    responses.append((member.name, response))
+        return responses
 
-    def leave(self, member: Member) -> None:
-        """``member`` did not answer: ask another first."""
-        member.trusted = False
-        if self.members[self._at] is member and len(self.members) > 1:
-            self._at = (self._at + 1) % len(self.members)
-            log.info("etcd at %s does not answer: going on with %s", member.name, self.name)
-            self.left(member)
+    async def status(self, member: Member, timeout: float) -> Any:
+        """Return the status response of ``member``, or a `Failure`.
+
+        The auth token is sent, because etcd 3.5.28 and later require a user for this call. Releases
+        3.5.28 to 3.5.31 require root.
+        """
+        return await self._calls.call(
+            member, STATUS, rpc.StatusRequest(), timeout, self._auth_metadata()
+        )
+
+    def fail_over(self, member: Member) -> None:
+        """Mark ``member`` as unresponsive. If it is the current member, switch to the next."""
+        member.responsive = False
+        if self.members[self._index] is member and len(self.members) > 1:
+            self._index = (self._index + 1) % len(self.members)
+            log.info("etcd at %s does not answer; switching to %s", member.name, self.name)
+            self.on_failover(member)
 
     async def close(self) -> None:
-        """End what is under way; our own channels are closed."""
+        """Close the channels that distjob created, which cancels their calls in flight."""
         await self._calls.close(self.members)
 
-    def _look_back(self, known: int, revision: int) -> None:
-        """An answer tells a ``revision``; at its sending one was ``known``, by another answer."""
+    def _check_revision(self, known: int, revision: int) -> None:
+        """Record the ``revision`` of a response, and detect a revision that went backwards.
+
+        ``known`` is the latest revision at the time the request was sent. Concurrent responses can
+        arrive out of order, so only a revision below that one counts as a drop.
+        """
         if revision >= min(known, self.revision):
             self.revision = max(self.revision, revision)
             return
         log.warning(
-            "etcd at %s has fallen back from revision %d to %d: was it restored from a backup "
-            "while controllers ran? All leases of before are lost",
+            "the revision of etcd at %s went back from %d to %d, so all leases are lost. Was it "
+            "restored from a backup while controllers were running?",
             self.name,
             known,
             revision,
         )
         self.revision = revision
-        self.fell()
+        self.on_revision_drop()
 
-    async def _look(self, member: Member, seconds: float) -> Failure | None:
-        """Why a member that has not answered yet should be given no change; None if it may.
+    async def _probe(self, member: Member, timeout: float) -> Failure | None:
+        """Check whether ``member`` can take a write. Return None if so, otherwise the `Failure`.
 
-        One that may not tell us its state has answered: without a leader it refuses the change.
+        A member that denies permission to read its status is reachable, which is enough: if it has
+        no leader, it rejects the write.
         """
-        answer = await self.state(member, seconds)
-        if isinstance(answer, Failure):
-            return answer if answer.elsewhere else None
-        return None if answer.leader else NO_LEADER
+        response = await self.status(member, timeout)
+        if isinstance(response, Failure):
+            return response if response.try_next_member else None
+        return None if response.leader else NO_LEADER
 
-    def _words(self) -> Metadata:
-        return (*_WITH_LEADER, *self._who())
+    def _request_metadata(self) -> Metadata:
+        """Return the metadata of a normal request: the leader requirement and the auth token."""
+        return (*_REQUIRE_LEADER, *self._auth_metadata())
 
-    def _who(self) -> Metadata:
-        return (("token", self._token),) if self._token else self._metadata()
+    def _auth_metadata(self) -> Metadata:
+        return (("token", self._token),) if self._token else self._user_metadata()

@@ -1,7 +1,7 @@
-"""The members of the cluster: their channels, of our own making or the user's.
+"""The members of an etcd cluster and their gRPC channels.
 
-Decides options of channels and what TLS needs. Sends nothing. Knows nothing of requests, failures
-and tokens, but where a user's client keeps its token.
+Channels are created here, with their options and TLS credentials, or taken from the user. This
+module sends no requests.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from distjob_etcd.settings import EtcdRecipe, EtcdSettings
 Metadata: TypeAlias = tuple[tuple[str, str], ...]
 
 _OPTIONS: tuple[tuple[str, Any], ...] = (
-    ("grpc.enable_retries", 0),  # gRPC would send again what may have been applied
-    ("grpc.enable_http_proxy", 0),  # http_proxy is for the web
+    ("grpc.enable_retries", 0),  # gRPC would resend writes that may have been applied
+    ("grpc.enable_http_proxy", 0),  # ignore http_proxy, which is meant for web traffic
     ("grpc.max_receive_message_length", -1),
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # A host that vanished is noticed; etcd refuses to be asked more often than each 5 seconds.
+    # Detect a host that has vanished. etcd rejects pings that are less than 5 seconds apart.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
-    # Each store has connections of its own: they are closed with it.
+    # Do not share connections between stores, so that closing a store closes its connections.
     ("grpc.use_local_subchannel_pool", 1),
 )
 _METHODS: dict[str, tuple[Any, Any]] = {
@@ -39,7 +39,7 @@ _METHODS: dict[str, tuple[Any, Any]] = {
     "/etcdserverpb.KV/Txn": (rpc.TxnRequest, rpc.TxnResponse),
     "/etcdserverpb.Lease/LeaseGrant": (rpc.LeaseGrantRequest, rpc.LeaseGrantResponse),
     "/etcdserverpb.Lease/LeaseRevoke": (rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse),
-    # A stream, of which we use one request and one answer: on the wire a plain call is just that.
+    # A streaming method. With one request and one response it is identical to a unary call.
     "/etcdserverpb.Lease/LeaseKeepAlive": (rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse),
     "/etcdserverpb.Auth/Authenticate": (rpc.AuthenticateRequest, rpc.AuthenticateResponse),
     "/etcdserverpb.Cluster/MemberList": (rpc.MemberListRequest, rpc.MemberListResponse),
@@ -47,26 +47,26 @@ _METHODS: dict[str, tuple[Any, Any]] = {
     "/etcdserverpb.Maintenance/Status": (rpc.StatusRequest, rpc.StatusResponse),
 }
 RANGE, TXN, GRANT, REVOKE, KEEP_ALIVE, AUTHENTICATE, MEMBERS, ALARM, STATUS = _METHODS
-"""Methods of etcd that are asked and answered once."""
+"""Paths of the etcd methods that are called with one request and one response."""
 _WATCH = "/etcdserverpb.Watch/Watch"
 
 
 class Member:
-    """One address, its channel, and whether it answered when it was last asked."""
+    """One etcd endpoint: its address, its channel and the stubs of its methods."""
 
     def __init__(self, name: str, channel: Any) -> None:
         self.name = name
         self.channel = channel
-        """The channel for calls and the watch: one of `grpc`, or of `grpc.aio`."""
-        self.trusted = False
-        """Whether it has answered, and has not failed since."""
+        """A `grpc` or `grpc.aio` channel, used for both calls and the watch stream."""
+        self.responsive = False
+        """Whether the member has responded and has not failed since."""
         self.calls: dict[str, Any] = {
             path: channel.unary_unary(
                 path,
-                request_serializer=asked.SerializeToString,
-                response_deserializer=answered.FromString,
+                request_serializer=request_type.SerializeToString,
+                response_deserializer=response_type.FromString,
             )
-            for path, (asked, answered) in _METHODS.items()
+            for path, (request_type, response_type) in _METHODS.items()
         }
         self.watch: Callable[..., Any] = channel.stream_stream(
             _WATCH,
@@ -75,75 +75,88 @@ class Member:
         )
 
 
-def members_of(settings: EtcdSettings, channels: Any) -> list[Member]:
-    """A member for each endpoint, by channels of the module ``channels``: `grpc` or `grpc.aio`.
+def create_members(settings: EtcdSettings, grpc_module: Any) -> list[Member]:
+    """Create a member for each endpoint, without sending anything.
 
-    In an order of this client's own, so that clients spread. Nothing is sent yet. Raises
-    `ConfigError`.
+    The order is random, so that clients spread over the members.
+
+    Args:
+        settings: The endpoints and TLS settings.
+        grpc_module: `grpc` or `grpc.aio`.
+
+    Raises:
+        ConfigError: The TLS files are unusable, ``EtcdRecipe.make`` returned the wrong type, or the
+            process is patched by eventlet or gevent.
     """
     refuse("etcd", "eventlet", "gevent")
     if settings.ca_file or settings.cert_file:
-        tls_context(settings, "etcd")  # only to see that they can be used
-    recipe = settings.make if isinstance(settings, EtcdRecipe) else None
-    make = recipe or _maker(settings)
-    return [Member(name, _checked(make, channels, name)) for name in shuffled(settings.names)]
+        tls_context(settings, "etcd")  # only to validate the files
+    user_factory = settings.make if isinstance(settings, EtcdRecipe) else None
+    make = user_factory or _default_factory(settings)
+    return [
+        Member(name, _make_channel(make, grpc_module, name)) for name in shuffled(settings.names)
+    ]
 
 
-def _checked(make: Callable[[Any, str], Any], channels: Any, name: str) -> Any:
-    """What ``make`` returns, if that is a channel of the kind that was asked for."""
-    channel = make(channels, name)
-    if not isinstance(channel, channels.Channel):
+def _make_channel(make: Callable[[Any, str], Any], grpc_module: Any, name: str) -> Any:
+    """Call the channel factory ``make`` and check the type of its result."""
+    channel = make(grpc_module, name)
+    if not isinstance(channel, grpc_module.Channel):
         msg = (
-            f"EtcdRecipe.make has returned a {type(channel).__name__}, no {channels.__name__}."
-            "Channel: make channels by the module that it is given"
+            f"EtcdRecipe.make returned a {type(channel).__name__}, expected a "
+            f"{grpc_module.__name__}.Channel; create it with the module that is passed to make"
         )
         raise ConfigError(msg)
     return channel
 
 
 def shuffled(names: Sequence[str]) -> list[str]:
-    """``names`` in an order of chance, which no seed that a program sets makes equal for all."""
+    """Return ``names`` in random order, independent of any `random.seed` that the program set."""
     return random.SystemRandom().sample(names, len(names))
 
 
-def member_of(client: Any, world: World) -> tuple[Member, Callable[[], Metadata]]:
-    """The user's `grpc.Channel` or etcd3 client, and how to ask for its token. Never closed.
+def wrap_user_client(client: Any, world: World) -> tuple[Member, Callable[[], Metadata]]:
+    """Wrap the user's `grpc.Channel` or etcd3 client, which distjob never closes.
 
-    Raises `ConfigError` if it is neither, or can't be waited for in ``world``.
+    Returns:
+        The member, and a function that returns the client's current auth metadata.
+
+    Raises:
+        ConfigError: ``client`` has another type, or ``world`` is an asyncio runtime.
     """
     refuse("etcd", "eventlet", "gevent")
     channel = client if isinstance(client, grpc.Channel) else getattr(client, "channel", None)
     if not isinstance(channel, grpc.Channel):
         msg = (
-            f"EtcdRecipe.client: a {type(client).__name__} is no etcd client: pass a grpc.Channel, "
-            "or a blocking client of etcd3 that keeps one as `channel`"
+            "EtcdRecipe.client must be a grpc.Channel or a blocking etcd3 client with a `channel` "
+            f"attribute, got {type(client).__name__}"
         )
         raise ConfigError(msg)
     if world.kind == "tasks":
-        raise ConfigError("EtcdRecipe.client would block the event loop: give EtcdRecipe.make")
+        raise ConfigError("EtcdRecipe.client would block the event loop; use EtcdRecipe.make")
 
     def metadata() -> Metadata:
-        found: Sequence[tuple[str, str]] | None = getattr(client, "metadata", None)
-        return tuple(found or ())
+        pairs: Sequence[tuple[str, str]] | None = getattr(client, "metadata", None)
+        return tuple(pairs or ())
 
     name = getattr(client, "_url", None) or getattr(client, "_current_endpoint_label", None)
-    return Member(str(name or "the channel given"), channel), metadata
+    return Member(str(name or "the supplied channel"), channel), metadata
 
 
-def _maker(settings: EtcdSettings) -> Callable[[Any, str], Any]:
-    """What makes our own channels."""
+def _default_factory(settings: EtcdSettings) -> Callable[[Any, str], Any]:
+    """Return the function that creates channels if the user supplies none."""
     options = list(_OPTIONS)
-    # How long a connection may take to be made.
+    # Despite its name, this option is the timeout of a connection attempt.
     options.append(("grpc.min_reconnect_backoff_ms", max(1000, round(settings.timeout * 1000))))
     if settings.server_name:
         options.append(("grpc.ssl_target_name_override", settings.server_name))
     credentials = _credentials(settings) if settings.secure else None
 
-    def make(channels: Any, name: str) -> Any:
+    def make(grpc_module: Any, name: str) -> Any:
         target = f"dns:///{name}"
         if credentials is None:
-            return channels.insecure_channel(target, options)
-        return channels.secure_channel(target, credentials, options)
+            return grpc_module.insecure_channel(target, options)
+        return grpc_module.secure_channel(target, credentials, options)
 
     return make
 

@@ -1,7 +1,8 @@
-"""One watch stream at one member, and who reads it: a thread, or a task.
+"""A watch stream to one etcd member, read by a thread or an asyncio task.
 
-A thread would do for both. But gRPC adds two more to it, and wakes them fifteen times a second to
-look for signals (`grpc._common.wait`): that is most of what an idle client costs.
+A thread would also work for asyncio clients. But gRPC then starts two more threads and wakes them
+fifteen times a second to check for signals (`grpc._common.wait`), which is most of the CPU time of
+an idle client.
 """
 
 from __future__ import annotations
@@ -21,17 +22,20 @@ from distjob.backend.source import Fault
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.calls import drain
 from distjob_etcd.client.members import Member, Metadata
-from distjob_etcd.faults import CUT, ENDED, Failure, channel_closed
+from distjob_etcd.faults import CANCELLED, ENDED, Failure, channel_closed
 
-Hear: TypeAlias = Callable[["Stream", rpc.WatchResponse | None], None]
-"""Called by the reader with each answer, and with None at the end."""
+ResponseHandler: TypeAlias = Callable[["Stream", rpc.WatchResponse | None], None]
+"""Called by the stream's reader with each response, and with None when the stream ends."""
 
-_NAME = "distjob-etcd-watch"
-_DIED = Failure(grpc.StatusCode.UNKNOWN, "what reads the watch has died")
+_READER_NAME = "distjob-etcd-watch"
+_READER_CRASHED = Failure(grpc.StatusCode.UNKNOWN, "the reader of the watch stream crashed")
 
 
-class _Requests(asyncio.Queue[rpc.WatchRequest | None]):
-    """A queue that gRPC can iterate. A generator that it leaves unfinished would need a task."""
+class _RequestQueue(asyncio.Queue[rpc.WatchRequest | None]):
+    """A request queue that gRPC can iterate over.
+
+    An async generator would need an extra task to finalize it if gRPC left it unfinished.
+    """
 
     def __aiter__(self) -> Self:
         return self
@@ -43,114 +47,116 @@ class _Requests(asyncio.Queue[rpc.WatchRequest | None]):
 
 
 class Stream(ABC):
-    """A watch stream: its requests, its call and its end. A subclass adds the reader."""
+    """A watch stream with its queue of outgoing requests. Subclasses provide the reader."""
 
-    _queue: Callable[[], Any]
+    _queue_class: Callable[[], Any]
 
-    def __init__(self, member: Member, metadata: Metadata, hear: Hear) -> None:
+    def __init__(self, member: Member, metadata: Metadata, on_response: ResponseHandler) -> None:
         self.member = member
-        self.ending: Failure | Fault | None = None
-        """Why nothing comes any more."""
-        self._requests = self._queue()
-        """To be sent, in their order; None is the last one."""
+        self.end_reason: Failure | Fault | None = None
+        """The reason why the stream ended; None while it is open."""
+        self._requests = self._queue_class()
+        """Requests to send, in order. None ends the stream."""
         self._watch = partial(member.watch, metadata=metadata)
-        self._hear = hear
+        self._on_response = on_response
         self._call: Any = None
-        self._cut = False
-        self._over = threading.Event()
-        self._when_over: Callable[[], object] = self._over.is_set
+        self._cancelled = False
+        self._finished = threading.Event()
+        self._on_finished: Callable[[], object] = self._finished.is_set
 
     @abstractmethod
     def start(self) -> None:
-        """Begin to send and to read. Raises nothing: what fails is its `ending`."""
+        """Start sending and reading. Never raises: a failure is stored in `end_reason`."""
 
     def send(self, request: rpc.WatchRequest) -> None:
-        """Queue a request, also before the start."""
+        """Queue a request. May be called before `start`."""
         self._requests.put_nowait(request)
 
-    def cut(self) -> None:
-        """Have it end soon."""
-        self._cut = True
+    def cancel(self) -> None:
+        """Cancel the stream without waiting for its reader to finish."""
+        self._cancelled = True
         self._requests.put_nowait(None)
         if (call := self._call) is not None:
             call.cancel()
 
-    def when_over(self, done: Callable[[], None]) -> None:
-        """``done`` is called when its reader has ended, or at once."""
-        self._when_over = done
-        if self._over.is_set():
-            done()
+    def on_finished(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` when the reader has finished, or at once if it already has."""
+        self._on_finished = callback
+        if self._finished.is_set():
+            callback()
 
-    def _answers(self, requests: object) -> Any:
-        """Make the call; it gives the answers. None if the channel is closed."""
+    def _start_call(self, requests: object) -> Any:
+        """Start the gRPC call and return its responses; None if the channel is closed."""
         try:
             self._call = self._watch(requests)
         except (ValueError, grpc.aio.UsageError) as error:
-            self.ending = channel_closed(self.member.name, error)
+            self.end_reason = channel_closed(self.member.name, error)
             return None
-        if self._cut:  # before there was anything to cancel
+        if self._cancelled:  # `cancel` ran before the call existed
             self._call.cancel()
         return self._call
 
-    def _end(self, ending: Failure | Fault) -> None:
-        self.ending = self.ending or ending
-        # Nothing of the call stays: if the interpreter ends it, gRPC may wait there for ever.
-        self.cut()
+    def _end(self, reason: Failure | Fault) -> None:
+        self.end_reason = self.end_reason or reason
+        # Drop the call now. If it is finalized at interpreter exit, gRPC may hang forever.
+        self.cancel()
         self._call = None
-        self._hear(self, None)
-        self._over.set()
-        self._when_over()
+        self._on_response(self, None)
+        self._finished.set()
+        self._on_finished()
 
 
 class ThreadStream(Stream):
-    """A stream of `grpc` that a thread reads; callable from any thread."""
+    """A `grpc` stream that is read by a thread. Its methods can be called from any thread."""
 
-    _queue = SimpleQueue
+    _queue_class = SimpleQueue
 
     def start(self) -> None:
         try:
-            threading.Thread(target=self._run, name=_NAME, daemon=True).start()
+            threading.Thread(target=self._run, name=_READER_NAME, daemon=True).start()
         except RuntimeError as error:
-            self._end(Fault(f"etcd at {self.member.name}: no thread for the watch: {error}"))
+            self._end(Fault(f"etcd at {self.member.name}: cannot start the watch thread: {error}"))
 
     def _run(self) -> None:
-        ending = _DIED
+        reason = _READER_CRASHED
         try:
-            for answer in self._answers(iter(self._requests.get, None)) or ():
-                self._hear(self, answer)
-            ending = ENDED
+            for response in self._start_call(iter(self._requests.get, None)) or ():
+                self._on_response(self, response)
+            reason = ENDED
         except grpc.RpcError as error:
-            ending = Failure.of(error)
+            reason = Failure.from_error(error)
         finally:
-            self._end(ending)
+            self._end(reason)
 
 
 class TaskStream(Stream):
-    """A stream of `grpc.aio` that a task reads; callable in its event loop."""
+    """A `grpc.aio` stream that is read by a task. Use it only from that task's event loop."""
 
-    _queue = _Requests
+    _queue_class = _RequestQueue
 
     def start(self) -> None:
-        self._reader = asyncio.create_task(self._read(), name=_NAME)
-        self._reader.add_done_callback(self._done)  # called, too, if it is cancelled before it runs
+        self._reader = asyncio.create_task(self._read(), name=_READER_NAME)
+        self._reader.add_done_callback(
+            self._on_reader_done
+        )  # also runs if cancelled before it starts
 
     async def _read(self) -> Failure:
         try:
-            if answers := self._answers(self._requests):
-                async for answer in answers:
-                    self._hear(self, answer)
+            if responses := self._start_call(self._requests):
+                async for response in responses:
+                    self._on_response(self, response)
         except grpc.RpcError as error:
-            return Failure.of(error)
+            return Failure.from_error(error)
         except asyncio.CancelledError:
-            if not self._cut:  # as `asyncio.run` does at its end, where nobody has closed the store
-                self.cut()
+            if not self._cancelled:  # `asyncio.run` is exiting and the store was not closed
+                self.cancel()
                 await drain(self.member)
             raise
         return ENDED
 
-    def _done(self, reader: asyncio.Task[Failure]) -> None:
-        ending = _DIED
+    def _on_reader_done(self, reader: asyncio.Task[Failure]) -> None:
+        reason = _READER_CRASHED
         try:
-            ending = CUT if reader.cancelled() else reader.result()
+            reason = CANCELLED if reader.cancelled() else reader.result()
         finally:
-            self._end(ending)
+            self._end(reason)

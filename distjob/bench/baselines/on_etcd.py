@@ -8,7 +8,7 @@ from distjob.bench.baselines import VALUE
 from distjob.config import Settings
 from distjob_etcd import EtcdSettings
 from distjob_etcd import rpc_pb2 as rpc
-from distjob_etcd.client.members import AUTHENTICATE, STATUS, TXN, members_of
+from distjob_etcd.client.members import AUTHENTICATE, STATUS, TXN, create_members
 
 _PREFIXES = ("", "/", "distjob/", "/locks/", "/tooz/locks")
 """The key prefixes that distjob and the other libraries put before the namespace."""
@@ -21,7 +21,7 @@ class EtcdBaseline:
 
     def __init__(self, settings: Settings) -> None:
         section: EtcdSettings = settings.section
-        self._member, *others = members_of(section, grpc)
+        self._member, *others = create_members(section, grpc)
         for member in others:
             member.channel.close()
         self._namespace = settings.namespace

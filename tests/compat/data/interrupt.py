@@ -54,7 +54,8 @@ def after_migration_write(
                 count_write()
 
     patch.setattr(Router, "execute", counting(Router.execute))
-    for client in (Cluster, Connection):
+    patch.setattr(Cluster, "request", counting(Cluster.request))
+    for client in (Connection,):
         patch.setattr(client, "ask", counting(client.ask))
     sqlite = distjob_sqlite.migration
     patch.setattr(sqlite, "_LOCK_OUT", Statements(sqlite._LOCK_OUT))

@@ -176,7 +176,7 @@ def test_a_reader_that_dies_is_told_and_another_reads(
         async with connected(etcd_server.address, fresh_namespace) as store:
             me = await store.open_session(TTL, "me")
             with monkeypatch.context() as broken:
-                broken.setattr("distjob_etcd.watches.Watches.hear", lambda *_: 1 / 0)
+                broken.setattr("distjob_etcd.watches.Watches.handle_response", lambda *_: 1 / 0)
                 version = await committed(store, "vm", b"x", me, me)
                 assert isinstance((await complaints.get())["exception"], ZeroDivisionError)
             await received(store, me, Woken("vm", version, b"x"))

@@ -47,7 +47,7 @@ def test_sessions_of_before_a_restored_backup_are_lost(
     node.start()
     given_up = try_until(lambda: store.keep_alive(me))
     assert isinstance(given_up, Void)
-    assert "revision has fallen" in given_up.why
+    assert "revision went back" in given_up.why
     assert store.commit("vm", ABSENT, b"z", you, ()) == Gone(frozenset({you}))
     received(store, you, Ended(you))
     again = store.open_session(TTL, "again")
@@ -95,5 +95,5 @@ def test_a_namespace_that_was_removed_under_a_store(
     etcd_server.cli("del", "--prefix", f"distjob/{fresh_namespace}/")
     assert committed(store, "vm", b"z", open_after_data_loss(store, TTL, "first again")) > last
     etcd_server.cli("put", f"distjob/{fresh_namespace}/format", "99 1")
-    with pytest.raises(BackendUnavailable, match="kept in format 99 1"):
+    with pytest.raises(BackendUnavailable, match="stored in format 99 1"):
         store.open_session(TTL, "another's")

@@ -248,7 +248,7 @@ def test_a_leader_change_in_the_midst_of_a_renewal(
     """The lease may have been renewed by one who led no more: it is renewed again."""
     store = connect(timeout=10.0)
     me = store.open_session(TTL, "me")
-    ask, renewals = source_of(store).cluster.ask, []
+    ask, renewals = source_of(store).cluster.request, []
 
     async def changing(method: str, request: object, **how: object) -> object:
         answer = await ask(method, request, **how)  # type: ignore[arg-type]
@@ -258,7 +258,7 @@ def test_a_leader_change_in_the_midst_of_a_renewal(
                 etcd_cluster.fail_over()
         return answer
 
-    monkeypatch.setattr(source_of(store).cluster, "ask", changing)
+    monkeypatch.setattr(source_of(store).cluster, "request", changing)
     changes = 1
     assert store.keep_alive(me)
     assert len(renewals) == 2

@@ -74,8 +74,8 @@ def test_a_server_whose_shortest_ttl_is_longer(
         assert connect(slow.address, ttl=ttl, timeout=2.0).guarantees.shortest_ttl == 4.0
         warned = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
         assert len(warned) == told
-    assert "keeps sessions for 4 s at least" in warned[0]
-    assert "session.ttl=3 says" in warned[0]
+    assert "keeps sessions for at least 4 s" in warned[0]
+    assert "later than session.ttl=3;" in warned[0]
 
 
 @pytest.mark.parametrize("page", [1, 2, 3, 4])
@@ -114,7 +114,7 @@ def scan_between_changes(
     for vm in held:
         change(vm)
     cluster = source_of(store).cluster
-    ask = cluster.ask
+    ask = cluster.request
 
     async def then_others(*asked: Any, **how: Any) -> Any:
         answer = await ask(*asked, **how)
@@ -122,6 +122,6 @@ def scan_between_changes(
             change(vm)
         return answer
 
-    monkeypatch.setattr(cluster, "ask", then_others)
-    monkeypatch.setattr(source_of(store), "_page", page)
+    monkeypatch.setattr(cluster, "request", then_others)
+    monkeypatch.setattr(source_of(store), "_page_size", page)
     return list(store.scan()), held

@@ -26,7 +26,7 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend, quota
 from distjob_etcd.commit import Commit
-from distjob_etcd.connecting import version_of
+from distjob_etcd.connecting import parse_version
 from distjob_etcd.faults import EtcdFault, Failure
 from support.backends.etcd import opened, opened_async, source_of
 from support.servers import EtcdNode
@@ -60,7 +60,7 @@ def fill(store: Store, author: str, made: set[str]) -> None:
 
 def refuses_even_deletions(node: EtcdNode) -> bool:
     """These releases refuse every transaction when they are full."""
-    version = version_of(node.version)
+    version = parse_version(node.version)
     return version < (3, 4, 20) or (3, 5, 0) <= version < (3, 5, 7)
 
 
@@ -172,7 +172,7 @@ def told(store: Store, expected: int) -> Reply:
     source = source_of(store)
     refusal = Failure(StatusCode.RESOURCE_EXHAUSTED, NO_SPACE).fault("here:1", change=True)
     commit = Commit(source._layout, "vm", expected, MINE, "me", ())
-    return now(quota.seen(source.cluster, commit, refusal, source.cluster.until()))
+    return now(quota.resolve_commit(source.cluster, commit, refusal, source.cluster.deadline()))
 
 
 def untold(store: Store, expected: int) -> str:

@@ -107,7 +107,7 @@ def doctor(node: EtcdNode, user: str, password: str, folder: Path) -> dict[str, 
 
 
 def test_doctor_says_what_it_may_not_see(guarded: EtcdNode, tmp_path: Path) -> None:
-    hidden = f"the version, space and leader of etcd at {guarded.address} may be read by root only"
+    hidden = f"only root may read the version, space and leader of etcd at {guarded.address}"
     found = doctor(guarded, "distjob", SECRET, tmp_path)
     assert (found.get(hidden) == "warning") == (not tells_its_state(guarded))
     assert found["all 1 endpoints answer"] == "ok"
@@ -119,7 +119,7 @@ def test_doctor_says_what_it_may_not_see(guarded: EtcdNode, tmp_path: Path) -> N
 def test_doctor_of_roots_sees_it(guarded: EtcdNode, tmp_path: Path) -> None:
     found = doctor(guarded, "root", ROOT, tmp_path)
     assert found["all 1 endpoints answer"] == "ok"
-    assert not [what for what in found if "root only" in what or "does not answer" in what]
+    assert not [what for what in found if "only root may read" in what or "does not answer" in what]
 
 
 def test_a_release_that_tells_root_only_how_many_members_there_are(
@@ -147,11 +147,15 @@ def test_a_release_that_tells_root_only_how_many_members_there_are(
     store = opened(settings, fresh_namespace, 10.0)
     try:
         assert backend.examine is not None
-        found = [finding.what for finding in backend.examine(store) if "root only" in finding.what]
+        found = [
+            finding.what
+            for finding in backend.examine(store)
+            if "only root may read" in finding.what
+        ]
         assert store.guarantees.failover == "none"  # the least that can be promised
     finally:
         store.close()
     assert asked >= {STATUS, MEMBERS, ALARM}
     assert len(found) == len(etcd_cluster.nodes) + 2
-    for words in ("version, space and leader", "how many members", "alarms"):
+    for words in ("version, space and leader", "the member list", "alarms"):
         assert any(words in what for what in found)

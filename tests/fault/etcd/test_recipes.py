@@ -58,7 +58,7 @@ def test_channels_are_made_by_the_recipe(
 
 def test_a_recipe_that_makes_something_else(open_store: Open) -> None:
     section = EtcdRecipe(make=lambda _channels, name: name)
-    with pytest.raises(ConfigError, match=r"EtcdRecipe\.make.*a str, no grpc"):
+    with pytest.raises(ConfigError, match=r"EtcdRecipe\.make.*a str, expected a grpc"):
         open_store(section, "ns", TTL)
 
 

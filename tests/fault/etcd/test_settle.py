@@ -51,8 +51,8 @@ def by_proxy(store: Store, proxy: Proxy) -> None:
     """The proxy's is the member that answered last."""
     cluster = source_of(store).cluster
     names = [member.name for member in cluster.members]
-    cluster._at = names.index(proxy.address)
-    cluster.members[cluster._at].trusted = True
+    cluster._index = names.index(proxy.address)
+    cluster.members[cluster._index].responsive = True
 
 
 def hold_back(store: Store, proxy: Proxy, me: str) -> None:
@@ -178,7 +178,7 @@ def test_a_member_that_sleeps_with_a_commit_in_it(
     me = three.open_session(60.0, "me")
     for turn in range(3):
         vm = f"vm-{turn}"
-        cluster._at = [member.name for member in cluster.members].index(sleeper.address)
+        cluster._index = [member.name for member in cluster.members].index(sleeper.address)
         three.read(vm)  # by the sleeper, to which there is a connection then
         assert cluster.name == sleeper.address
         sleeper.pause()
@@ -207,6 +207,6 @@ def test_what_a_late_commit_is_answered(etcd_server: EtcdNode, fresh_namespace: 
     me = store.open_session(TTL, "me")
     early = Commit(source._layout, "vm", 77, b"x", me, ())
     store.settle(me)
-    answer = now(source.cluster.ask(TXN, early.request(), change=True))
+    answer = now(source.cluster.request(TXN, early.request(), change=True))
     assert early.reply(answer) == Settled()
     store.close()

@@ -20,7 +20,7 @@ def test_servers_that_know_nothing_of_each_other_are_refused(
     """Two controllers could use different servers, and both would be granted the same job."""
     endpoints = (etcd_server.address, spawn_etcd().address)
     for section in (EtcdSettings(endpoints=endpoints), EtcdSettings(endpoints=endpoints[::-1])):
-        with pytest.raises(ConfigError, match="no members of one cluster: name the members of one"):
+        with pytest.raises(ConfigError, match="not members of the same cluster: list the members"):
             opened(section, fresh_namespace)
 
 

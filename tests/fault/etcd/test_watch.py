@@ -49,7 +49,7 @@ def test_what_had_come_before_a_cut_is_received(
     version = commit_waking(direct, other, me)
     wait_for(lambda: bool(feed_of(through)._watches._events), "the wake-up to come")
     proxy.refuse()
-    wait_for(lambda: feed_of(through)._stream.ending is not None, "the end of the stream")  # type: ignore[union-attr]
+    wait_for(lambda: feed_of(through)._stream.end_reason is not None, "the end of the stream")  # type: ignore[union-attr]
     assert list(through.receive(me, 10.0)) == [Woken("vm", version, b"woken")]
     proxy.accept()
 
@@ -68,12 +68,12 @@ def test_a_cut_right_behind_something_is_noticed_at_once(
             asyncio.run_coroutine_threadsafe(feed.prod(), feed._world._loop).result()
         else:
             now(feed.prod())
-        wait_for(lambda: feed._heard, "the word to come")
+        wait_for(lambda: feed._received, "the word to come")
     else:
         with feed._lock:
             feed._watches._events.append(("nobody", Ended("x")))
     proxy.cut()
-    wait_for(lambda: feed._stream is not None and feed._stream.ending is not None, "its end")
+    wait_for(lambda: feed._stream is not None and feed._stream.end_reason is not None, "its end")
     feed._world.bell._rung.clear()  # type: ignore[attr-defined]
     version = commit_waking(direct, other, me)
     assert list(store.receive(me, 20.0)) == [Woken("vm", version, b"woken")]
@@ -131,8 +131,8 @@ def test_a_thread_that_cannot_be_had_is_told(
 
     with monkeypatch.context() as full:
         full.setattr("distjob_etcd.client.streams.threading.Thread", NoThread)
-        feed_of(store)._stream.cut()  # type: ignore[union-attr]
-        assert "no thread for the watch" in str(failed(lambda: store.receive(me, 10.0)))
+        feed_of(store)._stream.cancel()  # type: ignore[union-attr]
+        assert "cannot start the watch thread" in str(failed(lambda: store.receive(me, 10.0)))
     version = commit_waking(store, me)
     assert received(store, me, Woken("vm", version, b"woken"))
 
@@ -147,7 +147,7 @@ def test_a_reader_that_dies_is_told_and_another_reads(
     died: list[object] = []
     monkeypatch.setattr(threading, "excepthook", died.append)
     with monkeypatch.context() as broken:
-        broken.setattr(feed_of(store)._watches, "hear", lambda _: 1 / 0)
+        broken.setattr(feed_of(store)._watches, "handle_response", lambda _: 1 / 0)
         commit_waking(store, me)
         wait_for(lambda: bool(died), "the reader to die")
     assert received(store, me, Woken("vm", store.read("vm").version, b"woken"))
@@ -163,7 +163,7 @@ def test_what_is_watched_does_not_pile_up(connect: Connect) -> None:
         assert list(store.receive(me, 5.0)) == [Ended(session)]
     watches = feed_of(store)._watches
     assert watches._watched == set()
-    assert len(watches._both) == 2
+    assert len(watches._watches) == 2
 
 
 def test_a_server_that_has_lost_all_its_data(

@@ -23,17 +23,17 @@ def test_a_revision_that_falls_is_told_once(caplog: pytest.LogCaptureFixture) ->
     with grpc.insecure_channel("127.0.0.1:1") as channel, caplog.at_level(logging.WARNING):
         member = Member("here:1", channel)
         cluster = Cluster([member], BlockingCalls(), EtcdSettings(), Threads())
-        cluster.fell = lambda: fell.append(cluster.revision)
+        cluster.on_revision_drop = lambda: fell.append(cluster.revision)
         for known, told in ((0, 10), (10, 12), (10, 11), (12, 12)):
-            cluster._look_back(known, told)
+            cluster._check_revision(known, told)
         assert (cluster.revision, fell) == (12, [])
-        cluster._look_back(12, 5)
-        cluster._look_back(12, 6)  # was asked before that was known
-        cluster._look_back(5, 6)
+        cluster._check_revision(12, 5)
+        cluster._check_revision(12, 6)  # was asked before that was known
+        cluster._check_revision(5, 6)
     assert (cluster.revision, fell) == (6, [5])
     assert [record.getMessage() for record in caplog.records] == [
         (
-            "etcd at here:1 has fallen back from revision 12 to 5: was it restored from a backup "
-            "while controllers ran? All leases of before are lost"
+            "the revision of etcd at here:1 went back from 12 to 5, so all leases are lost. Was it "
+            "restored from a backup while controllers were running?"
         )
     ]

@@ -9,7 +9,7 @@ import pytest
 
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.members import Member
-from distjob_etcd.doctor import _version
+from distjob_etcd.doctor import _check_version
 
 
 @pytest.fixture
@@ -27,7 +27,9 @@ def member() -> Iterator[Member]:
     ],
 )
 def test_releases_that_let_anybody_in(member: Member, version: str, open_to_all: bool) -> None:
-    found = [finding.what for finding in _version(member, rpc.StatusResponse(version=version))]
+    found = [
+        finding.what for finding in _check_version(member, rpc.StatusResponse(version=version))
+    ]
     named = [what for what in found if "CVE-2026-33413" in what]
     assert bool(named) == open_to_all
     assert all(f"etcd at here:1 is version {version}" in what for what in named)
@@ -38,5 +40,5 @@ def test_releases_that_let_anybody_in(member: Member, version: str, open_to_all:
     [("3.4.19", True), ("3.4.20", False), ("3.5.0", True), ("3.5.6", True), ("3.5.7", False)],
 )
 def test_releases_on_which_jobs_cannot_end_when_full_are_named(member, version, affected):
-    findings = _version(member, rpc.StatusResponse(version=version))
+    findings = _check_version(member, rpc.StatusResponse(version=version))
     assert any("jobs cannot end" in finding.what for finding in findings) == affected

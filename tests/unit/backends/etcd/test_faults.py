@@ -63,10 +63,10 @@ def test_what_finds_the_server_full_may_have_been_made() -> None:
     assert full.fault("here:1", change=False).made == "no"
     assert "NOSPACE" in str(full.fault("here:1", change=True))
     assert not full.unchanged
-    assert not full.elsewhere
+    assert not full.try_next_member
 
 
-KINDS = ("auth_off", "lease_ended", "request_too_large", "answer_too_large", "untrusted")
+KINDS = ("auth_off", "lease_ended", "request_too_large", "response_too_large", "untrusted")
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ KINDS = ("auth_off", "lease_ended", "request_too_large", "answer_too_large", "un
         (
             Code.RESOURCE_EXHAUSTED,
             "Received message larger than max (5 vs. 4)",
-            "answer_too_large",
+            "response_too_large",
             False,
         ),
         (
@@ -112,8 +112,8 @@ def test_what_a_person_must_mend(code: Code, text: str, kind: str, unfit: bool) 
 
 def test_where_another_member_may_do_better() -> None:
     for code, text in MADE_PERHAPS:
-        assert Failure(code, text).elsewhere
-    better = [text for code, text in NOT_MADE if Failure(code, text).elsewhere]
+        assert Failure(code, text).try_next_member
+    better = [text for code, text in NOT_MADE if Failure(code, text).try_next_member]
     assert better == [NOT_MADE[0][1], NOT_MADE[1][1], NOT_MADE[2][1]]
 
 

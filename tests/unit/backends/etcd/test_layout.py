@@ -12,8 +12,8 @@ from distjob.backend.settling import Numbers
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Gone, Missed, Reply, Settled, Stale, Woken
 from distjob_etcd import rpc_pb2 as rpc
-from distjob_etcd.commit import Commit, settled, settling
-from distjob_etcd.guarantees import LARGEST
+from distjob_etcd.commit import Commit, number_after_settle, settle_request
+from distjob_etcd.guarantees import MAX_VALUE_BYTES
 from distjob_etcd.layout import Layout, lease_of, new_lease, seconds_left, session_id
 
 LAYOUT = Layout("ns")
@@ -29,7 +29,7 @@ def test_a_sessions_id_carries_its_lease_and_ttl() -> None:
         alive = rpc.RangeResponse(kvs=[rpc.KeyValue(lease=lease)])
         assert seconds_left(session, alive) == 1.2
         assert seconds_left(session, rpc.RangeResponse()) == 0.0
-    first, behind = LAYOUT.sessions_of("0" * 16)
+    first, behind = LAYOUT.client_sessions_range("0" * 16)
     assert first < LAYOUT.session_key(session) < behind
     assert not first <= LAYOUT.session_key("0" * 17) < behind
 
@@ -47,7 +47,7 @@ def test_other_ids_carry_none(garbage: str) -> None:
 @given(vm=st.text(min_size=1, max_size=80), value=st.none() | st.binary(max_size=100))
 def test_a_wake_up_is_read_as_it_was_written(vm: str, value: bytes | None) -> None:
     commit = Commit(LAYOUT, vm, 7, value, "me", ("you", "me", "you"))
-    assert commit.woken == ["me", "you"]
+    assert commit.sessions_to_wake == ["me", "you"]
     txn = commit.request()
     letters = {
         op.request_put.key: op.request_put.value
@@ -55,13 +55,15 @@ def test_a_wake_up_is_read_as_it_was_written(vm: str, value: bytes | None) -> No
         if op.request_put.key.startswith(LAYOUT.sessions)
     }
     assert set(letters) == {LAYOUT.session_key("me"), LAYOUT.session_key("you")}
-    for letter in letters.values():
-        assert LAYOUT.woken(rpc.KeyValue(value=letter, mod_revision=9)) == Woken(vm, 9, value)
+    for encode_wakeup in letters.values():
+        assert LAYOUT.decode_wakeup(rpc.KeyValue(value=encode_wakeup, mod_revision=9)) == Woken(
+            vm, 9, value
+        )
 
 
 @given(st.binary(min_size=1, max_size=60))
 def test_any_other_text_is_a_wake_up_or_missed(text: bytes) -> None:
-    found = LAYOUT.woken(rpc.KeyValue(value=text, mod_revision=9))
+    found = LAYOUT.decode_wakeup(rpc.KeyValue(value=text, mod_revision=9))
     assert isinstance(found, Woken | Missed)
 
 
@@ -90,9 +92,9 @@ def test_a_commit_writes_something_in_any_case() -> None:
 
 
 def test_a_value_that_is_too_large() -> None:
-    Commit(LAYOUT, "vm", 0, b"x" * LARGEST, "me", ()).request()
+    Commit(LAYOUT, "vm", 0, b"x" * MAX_VALUE_BYTES, "me", ()).request()
     with pytest.raises(RecordError, match=r"'vm'.*1000001.*1000000"):
-        Commit(LAYOUT, "vm", 0, b"x" * (LARGEST + 1), "me", ()).request()
+        Commit(LAYOUT, "vm", 0, b"x" * (MAX_VALUE_BYTES + 1), "me", ()).request()
 
 
 def refused(commit: Commit, version: int, number: int, **alive: bool) -> Reply:
@@ -105,7 +107,7 @@ def refused(commit: Commit, version: int, number: int, **alive: bool) -> Reply:
     answers = [
         found(version, mod_revision=version),
         found(number, version=number),
-        *(found(alive.get(session, False)) for session in commit.woken),
+        *(found(alive.get(session, False)) for session in commit.sessions_to_wake),
     ]
     return commit.reply(rpc.TxnResponse(succeeded=False, responses=answers))
 
@@ -119,7 +121,7 @@ def test_the_order_of_refusals() -> None:
     assert refused(commit, 8, 2) == Stale(8, b"x")
     assert refused(commit, 0, 2) == Stale(ABSENT, None)
     assert refused(commit, 7, 2) == Gone(frozenset({"you"}))
-    with pytest.raises(RecordError, match="no reason"):
+    with pytest.raises(RecordError, match="conditions appear to hold"):
         refused(commit, 7, 2, you=True)
 
 
@@ -137,14 +139,14 @@ def test_a_commit_names_its_authors_number() -> None:
 
 
 def test_a_settling_raises_the_number_once() -> None:
-    txn = settling(LAYOUT, "me", 5)
+    txn = settle_request(LAYOUT, "me", 5)
     assert [one.version for one in txn.compare] == [5]
     (put,) = [op.request_put for op in txn.success]
     assert (put.key, put.ignore_value, put.ignore_lease) == (LAYOUT.owner_key("me"), True, True)
-    assert settled(rpc.TxnResponse(succeeded=True), 5) == 6
+    assert number_after_settle(rpc.TxnResponse(succeeded=True), 5) == 6
     for there, number in ([rpc.KeyValue(version=6)], 6), ([], 0):  # another did it; it has ended
         op = rpc.ResponseOp(response_range=rpc.RangeResponse(kvs=there))
-        assert settled(rpc.TxnResponse(succeeded=False, responses=[op]), 5) == number
+        assert number_after_settle(rpc.TxnResponse(succeeded=False, responses=[op]), 5) == number
 
 
 def test_numbers_never_fall() -> None:

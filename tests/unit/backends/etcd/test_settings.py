@@ -13,7 +13,7 @@ import pytest
 from distjob.config import load
 from distjob.errors import ConfigError
 from distjob_etcd import EtcdRecipe, EtcdSettings
-from distjob_etcd.client.members import members_of
+from distjob_etcd.client.members import create_members
 from support.backends.etcd import opened
 
 SECRET = "s3cret-p@ss"
@@ -74,12 +74,16 @@ TLS = "requires TLS: all etcd.endpoints must begin with https://"
         ({"endpoints": [1]}, "endpoints[0]", f"{ENDPOINT}, got a whole number"),
         ({"endpoints": ["a:0"]}, "endpoints", "the port after ':' must be a number"),
         ({"endpoints": ["a:65536"]}, "endpoints", "the port after ':' must be a number"),
-        ({"endpoints": ["https://a:1", "b:1"]}, "endpoints", "all begin with https:// or none"),
+        (
+            {"endpoints": ["https://a:1", "b:1"]},
+            "endpoints",
+            "must all begin with https:// or none",
+        ),
         ({"ca_file": SECRET}, "ca_file", TLS),
         ({"server_name": SECRET}, "server_name", TLS),
-        ({"endpoints": ["https://a:1"], "cert_file": SECRET}, "cert_file", "goes with etcd.key_fi"),
+        ({"endpoints": ["https://a:1"], "cert_file": SECRET}, "cert_file", "requires etcd.key_fi"),
         ({"endpoints": ["https://a:1"], "key_file": SECRET}, "key_file", "requires etcd.cert_fi"),
-        ({"password": SECRET}, "password", "goes with etcd.user"),
+        ({"password": SECRET}, "password", "requires etcd.user"),
         ({"user": "a\0b"}, "user", "must be text of at most 4096 characters, none of them NUL"),
     ],
 )
@@ -111,7 +115,7 @@ def test_each_client_has_an_order_of_its_own() -> None:
     settings = read(endpoints=[*named, "http://h3:2379/"])
     orders = set()
     for _ in range(10):
-        members = members_of(settings, grpc)
+        members = create_members(settings, grpc)
         orders.add(tuple(member.name for member in members))
         for member in members:
             member.channel.close()

@@ -10,7 +10,7 @@ from distjob.backend.source import EVERYBODY
 from distjob.store import Ended, Event, Missed, Woken
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.layout import Layout
-from distjob_etcd.watches import Refused, Watches
+from distjob_etcd.watches import Watches, WatchRejected
 
 LAYOUT = Layout("ns")
 ENDS, MINE, ME = "", "me.", "me.1"
@@ -32,13 +32,13 @@ class Stream:
             self.starts[create.watch_id] = create.start_revision
 
     def open(self, latest: int) -> bool:
-        lost, requests = self.watches.begin(self.watches.seen(), latest)
+        lost, requests = self.watches.begin(self.watches.positions(), latest)
         self.note(requests)
         return lost
 
     def hear(self, watched: str, *events: rpc.Event, **more: object) -> None:
         answer = rpc.WatchResponse(watch_id=self.numbers[watched], events=events, **more)  # type: ignore[arg-type]
-        self.note(self.watches.hear(answer))
+        self.note(self.watches.handle_response(answer))
 
     def start(self, watched: str) -> int:
         return self.starts[self.numbers[watched]]
@@ -131,7 +131,7 @@ def test_a_session_of_ours_that_ends_is_told() -> None:
     stream.hear(ENDS, end(ME, 102), end("you.1", 103))
     told = [(ME, Woken("vm", 101, b"x")), ("me.2", Woken("x", 101, None)), (ME, Ended(ME))]
     assert stream.take() == told
-    stream.watches.tell([(ME, Ended(ME))])
+    stream.watches.add_events([(ME, Ended(ME))])
     assert stream.take() == mine(Ended(ME))
 
 
@@ -160,7 +160,7 @@ def test_a_server_that_counts_from_the_start_again() -> None:
 
 def test_what_was_seen_while_etcd_was_asked_is_no_falling_back() -> None:
     stream = opened()
-    seen = stream.watches.seen()
+    seen = stream.watches.positions()
     stream.hear(MINE, mail(ME, 105))
     lost, requests = stream.watches.begin(seen, 100)
     stream.note(requests)
@@ -179,8 +179,8 @@ def test_a_watch_that_is_refused(number: str) -> None:
     stream = opened()
     watch_id = stream.numbers[MINE] if number == "known" else -1
     refusal = rpc.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason="permission denied")
-    with pytest.raises(Refused, match="permission denied"):
-        stream.watches.hear(refusal)
+    with pytest.raises(WatchRejected, match="permission denied"):
+        stream.watches.handle_response(refusal)
 
 
 def test_answers_for_watches_that_are_gone() -> None:
@@ -194,5 +194,5 @@ def test_answers_for_watches_that_are_gone() -> None:
         rpc.WatchResponse(watch_id=number, events=[mail(ME, 151)]),
         rpc.WatchResponse(watch_id=number, canceled=True),
     ):
-        assert stream.watches.hear(answer) == []
+        assert stream.watches.handle_response(answer) == []
     assert stream.take() == []
