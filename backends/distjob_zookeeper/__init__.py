@@ -1,22 +1,11 @@
-"""distjob on ZooKeeper, 3.5 or later: ``pip install distjob-vm[zookeeper]``.
+"""The ZooKeeper backend, for ZooKeeper 3.5 or later: ``pip install distjob-vm[zookeeper]``.
 
-    settings.py    the keys of the ``zookeeper`` section; the recipe of a program's own clients
-    guarantees.py  what is promised, by topology, as data, and what the servers must grant for it
-    source.py      the verbs: values and commits; begin here
-    commit.py      what a commit writes, in one transaction; pure
-    sessions.py    sessions of ours: opened, renewed, settled, ended
-    witness.py     sessions of others: how long they live yet, and their end if they are dead
-    layout.py      the nodes, and how values, versions and wake-ups are written
-    beats.py       since when a session was not renewed, so that it may be ended
-    feed.py        what the servers tell: wake-ups, ends of sessions, beats
-    connecting.py  what all controllers agree on, and a rehearsal
-    restore.py     keeps versions rising after a backup was restored
-    faults.py      what errors mean
-    migration.py   migration of a namespace of distjob 0.1.0
-    doctor.py      what an operator should know of the servers
-    client/        kazoo, bounded in time, and never silent about what may have been done
+A commit is one ZooKeeper transaction (a "multi"). A distjob session is three ephemeral nodes, one
+of which is its heartbeat; other clients end the session when the heartbeat stops for a TTL.
+`distjob_zookeeper.layout` describes the nodes, and `distjob_zookeeper.source` implements the store
+operations.
 
-Held as long as a majority of the servers keeps its disks: what was acknowledged is never lost.
+No acknowledged write is lost as long as a majority of the servers keeps its disks.
 """
 
 from __future__ import annotations
@@ -31,11 +20,12 @@ from distjob_zookeeper.settings import ZookeeperRecipe, ZookeeperSettings
 __all__ = ["ZookeeperRecipe", "ZookeeperSettings", "backend"]
 
 
-def _section(url: str) -> Mapping[str, str]:
-    right = "zookeeper://host1,host2,host3/chroot, with :port where it is not 2181"
-    parts = url_parts(url, right)
+def _parse_url(url: str) -> Mapping[str, str]:
+    """Convert a ``zookeeper://`` URL to the keys of the ``zookeeper`` settings section."""
+    expected = "zookeeper://host1,host2,host3/chroot, with :port where it is not 2181"
+    parts = url_parts(url, expected)
     if not parts.hosts:
-        raise Mistake("", f"must be {right}")
+        raise Mistake("", f"must be {expected}")
     return {"hosts": ",".join(parts.hosts) + parts.path.rstrip("/"), **parts.login}
 
 
@@ -46,7 +36,7 @@ backend = Backend(
     extra="zookeeper",
     promises=PROMISES,
     examine=later("distjob_zookeeper.doctor:examine"),
-    urls={"zookeeper": _section},
+    urls={"zookeeper": _parse_url},
     identifies=True,
     pending_migration=later("distjob_zookeeper.migration:pending"),
 )

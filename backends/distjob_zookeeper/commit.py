@@ -1,19 +1,20 @@
-"""What is written into ZooKeeper, each in one multi. Does no IO.
+"""Builds the ZooKeeper transactions (multis) that write a VM's record. Does no I/O.
 
-All of a multi holds, or nothing does; all nodes that it writes carry its zxid, of which the new
-version is made.
+A multi is atomic, and all nodes that it writes get its zxid, from which the new version is derived.
+Each VM has a node for its record, a child that names the record's *incarnation*, and a child for
+each appended log entry; see `distjob_zookeeper.layout`. The multis are::
 
-    first value    check author   create VM, create life, set VM                        set wake-ups
-    next value     check author   check life, set VM, delete lines                      set wake-ups
-    removal        check author   set VM, delete lines, delete life, delete VM          set wake-ups
-    none to none   check author   create VM, set VM, delete VM                          set wake-ups
-    a line         check author   set life, create line
-    gathering                     check life, set VM, delete lines
+    create record   check author; create VM, create incarnation, set VM; set wake-ups
+    update record   check author; check incarnation, set VM, delete entries; set wake-ups
+    delete record   check author; set VM, delete entries, incarnation and VM; set wake-ups
+    stay absent     check author; create VM, set VM, delete VM; set wake-ups
+    append entry    check author; set incarnation, create entry
+    compact         check incarnation, set VM, delete entries
 
-"Set VM" compares the data version of the VM's node, "check" and "delete life" that of its life.
-Where a node is made or deleted one is set as well, since of these kazoo tells no zxid. What has to
-be compared is known from the version that was given out (`layout.Version`), so that no commit reads
-first. See `layout` for the nodes.
+"Set VM" compares the data version of the VM's node. Checking or deleting the incarnation compares
+that node's data version. A multi that creates or deletes the VM's node also sets it, because kazoo
+returns a zxid only for a set. The values to compare come from the expected `layout.Version`, so a
+commit needs no read first.
 """
 
 from __future__ import annotations
@@ -26,27 +27,38 @@ from kazoo.exceptions import NoNodeError, NotEmptyError
 from distjob.backend.source import Fault
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Versioned
-from distjob_zookeeper.client.requests import Refused
+from distjob_zookeeper.client.requests import MultiFailure
 from distjob_zookeeper.layout import (
-    LARGEST,
-    PACKET,
-    SENT_ALONG,
+    MAX_PACKET_BYTES,
+    MAX_VALUE_BYTES,
+    MAX_WAKEUP_BYTES,
     Layout,
     Version,
-    packed,
-    wakeup,
+    encode_record,
+    encode_wakeup,
 )
 
-GATHERED = 50
-"""So many lines are put into the value itself, by who has appended the last of them. A commit
-deletes the nodes of those that are left, whose names are the lines: a thousand may be more than a
-server takes at once, and then nobody could commit any more."""
+COMPACT_EVERY = 50
+"""After this many appends, the appending client merges the log entries into the VM's node.
+
+A commit deletes the remaining entries by name, and a node's name contains the whole entry. A
+thousand names could exceed the server's request limit, and then no commit would succeed.
+"""
 
 
 class Commit:
-    """What is to be committed, but for the author's check, which comes first.
+    """One compare-and-set with its wake-ups. The caller adds the author's check before it.
 
-    ``expected`` is `ABSENT` or a `Version`; ``life`` is for a VM that has none.
+    Args:
+        layout: The namespace's paths.
+        vm: The VM's name.
+        expected: `ABSENT` or a `Version`.
+        value: The new record; None deletes it.
+        wake: The sessions to wake.
+        incarnation: A unique name, used if this commit creates the record.
+
+    Raises:
+        RecordError: The commit would exceed the server's request limit.
     """
 
     def __init__(
@@ -57,135 +69,159 @@ class Commit:
         value: bytes | None,
         *,
         wake: Collection[str],
-        life: str,
+        incarnation: str,
     ) -> None:
         self.path = layout.vm(vm)
         self.wake = {layout.wake(session): session for session in wake}
-        self.wakes_at = 0
-        """The place of the first wake-up in the multi."""
-        self._set_at = 0
+        self.first_wakeup_index = 0
+        """The index of the first wake-up in the multi."""
+        self._set_index = 0
         self._layout = layout
         self._vm = vm
         self._value = value
         self._expected = expected if isinstance(expected, Version) else None
-        """None: the VM's node is not there, and has to be made."""
-        self._old = self._expected or Version(ABSENT, life, 0)
-        self._new = Version(ABSENT, self._old.life, self._old.number + 1, self._old.lines)
-        self._data = b"" if value is None else packed(self._old.life, value)
-        along = None if value is None or len(value) * len(self.wake) > SENT_ALONG else value
-        self._note = wakeup(vm, along, self._new, removed=value is None)
-        self._measure()
+        """None if the VM's node is expected to be absent."""
+        self._old = self._expected or Version(ABSENT, incarnation, 0)
+        self._new = Version(
+            ABSENT, self._old.incarnation, self._old.data_version + 1, self._old.entry_count
+        )
+        self._data = b"" if value is None else encode_record(self._old.incarnation, value)
+        included_value = (
+            None if value is None or len(value) * len(self.wake) > MAX_WAKEUP_BYTES else value
+        )
+        self._wakeup = encode_wakeup(vm, included_value, self._new, removed=value is None)
+        self._check_size()
 
-    def build(self, steps: Any) -> None:
-        """Add its operations to a multi."""
-        life, old = f"{self.path}/{self._old.life}", self._old
+    def build(self, txn: Any) -> None:
+        """Add this commit's operations to ``txn``."""
+        incarnation_path, old = f"{self.path}/{self._old.incarnation}", self._old
         if self._expected is None:
-            steps.create(self.path)
+            txn.create(self.path)
             if self._value is not None:
-                steps.create(life)
+                txn.create(incarnation_path)
         elif self._value is not None:
-            steps.check(life, old.lines)
-        self._set_at = len(steps.operations)
-        steps.set_data(self.path, self._data, old.number)
-        for node in old.behind:
-            steps.delete(f"{self.path}/{node}")
+            txn.check(incarnation_path, old.entry_count)
+        self._set_index = len(txn.operations)
+        txn.set_data(self.path, self._data, old.data_version)
+        for node in old.entry_nodes:
+            txn.delete(f"{self.path}/{node}")
         if self._value is None:
             if self._expected is not None:
-                steps.delete(life, old.lines)
-            steps.delete(self.path)
-        self.wakes_at = len(steps.operations)
+                txn.delete(incarnation_path, old.entry_count)
+            txn.delete(self.path)
+        self.first_wakeup_index = len(txn.operations)
         for path in self.wake:
-            steps.set_data(path, self._note)
+            txn.set_data(path, self._wakeup)
 
-    def done(self, results: list[Any]) -> Committed:
-        """The reply to a multi that was carried out."""
-        stat = results[self._set_at]
+    def reply(self, results: list[Any]) -> Committed:
+        """Return the reply for a multi that succeeded."""
+        stat = results[self._set_index]
         if self._value is None:
             return Committed(self._layout.base + stat.mzxid)
         new = self._new
-        return Committed(Version(self._layout.base + stat.mzxid, new.life, new.number, new.lines))
+        return Committed(
+            Version(
+                self._layout.base + stat.mzxid, new.incarnation, new.data_version, new.entry_count
+            )
+        )
 
-    def lacks_folder(self, refused: Refused) -> bool:
-        """Whether the multi failed because somebody has deleted the folder of all VMs."""
-        no_node = isinstance(refused.error, NoNodeError)
-        return no_node and self._expected is None and refused.place == 1
+    def parent_missing(self, failure: MultiFailure) -> bool:
+        """Return whether the multi failed because the parent node of all VMs was deleted."""
+        no_node = isinstance(failure.error, NoNodeError)
+        return no_node and self._expected is None and failure.op_index == 1
 
-    def judge(self, refused: Refused, found: Versioned) -> None:
-        """Raises `RecordError` if the VM's nodes are not as a commit leaves them.
+    def check_failure(self, failure: MultiFailure, current: Versioned) -> None:
+        """Raise an error if the multi failed for another reason than a stale version.
 
-        ``found``: what is there after the refusal. A zxid never comes back: so it can't be what
-        was expected, unless somebody else has deleted or made a node below the VM's.
+        ``current`` is the record as read after the failure. A zxid is never reused, so it can have
+        the expected version only if another program created or deleted a child of the VM's node.
+
+        Raises:
+            RecordError: The children of the VM's node were changed.
+            Fault: The parent node of all VMs is missing.
         """
-        if isinstance(refused.error, NotEmptyError) or found.version == self._expected:
+        if isinstance(failure.error, NotEmptyError) or current.version == self._expected:
             msg = (
-                f"VM {self._vm!r}: somebody has changed what is below the node {self.path} of "
-                "ZooKeeper: delete it, with all below it, when nobody works on the VM"
+                f"VM {self._vm!r}: another program changed the children of the ZooKeeper node "
+                f"{self.path}; delete that node recursively while no job runs on the VM"
             )
             raise RecordError(msg)
-        if self.lacks_folder(refused):
-            msg = f"VM {self._vm!r}: somebody deletes the folder of {self.path} of ZooKeeper"
+        if self.parent_missing(failure):
+            msg = f"VM {self._vm!r}: the parent of the ZooKeeper node {self.path} was deleted"
             raise Fault(msg)
 
-    def _measure(self) -> None:
-        """A server drops the connection, with all that is under way, at what is too long."""
-        value = len(self._value or b"")
-        size = value + 3 * len(self.path) + 1024
-        size += sum(len(path) + len(self._note) + 32 for path in self.wake)
-        size += _deleted(self.path, self._old)
-        if value > LARGEST or size > PACKET:
+    def _check_size(self) -> None:
+        """Raise `RecordError` if the multi is too large.
+
+        A server answers an oversized request by dropping the connection, with all requests in
+        flight.
+        """
+        value_size = len(self._value or b"")
+        size = value_size + 3 * len(self.path) + 1024
+        size += sum(len(path) + len(self._wakeup) + 32 for path in self.wake)
+        size += _deletion_size(self.path, self._old)
+        if value_size > MAX_VALUE_BYTES or size > MAX_PACKET_BYTES:
             msg = (
-                f"VM {self._vm!r}: a commit of {size} bytes: a value of {value}, with its "
-                f"{len(self.wake)} wake-ups; ZooKeeper takes {LARGEST}, and {PACKET} in all"
+                f"VM {self._vm!r}: a commit of {size} bytes (a value of {value_size} bytes and "
+                f"{len(self.wake)} wake-ups) is too large; the limits on ZooKeeper are "
+                f"{MAX_VALUE_BYTES} bytes per value and {MAX_PACKET_BYTES} per commit"
             )
             raise RecordError(msg, too_large=True)
 
 
-def gathering(layout: Layout, vm: str, found: Versioned) -> Callable[[Any], None] | None:
-    """What has the VM's node hold all that was ``found``, and leaves no node for a line of it.
+def compaction_multi(layout: Layout, vm: str, current: Versioned) -> Callable[[Any], None] | None:
+    """Return a multi that merges the log entries of ``current`` into the VM's node.
 
-    Lines that come meanwhile stand behind those. It does nothing if somebody has committed. None:
-    it is too long by now; or there is no such node any more, so that nothing would tell of which
-    version the last commit was.
+    Entries that are appended in the meantime are kept. The multi fails if there was a commit in the
+    meantime.
+
+    Returns:
+        None if the result would be too large, or if no entry nodes are left. In that case another
+        client has compacted them, and the version of the last commit is no longer known.
     """
-    path, old, value = layout.vm(vm), found.version, found.value
-    if value is None or not isinstance(old, Version) or not old.behind:
+    path, old, value = layout.vm(vm), current.version, current.value
+    if value is None or not isinstance(old, Version) or not old.entry_nodes:
         return None
-    if len(value) + _deleted(path, old) > PACKET:
+    if len(value) + _deletion_size(path, old) > MAX_PACKET_BYTES:
         return None
 
-    def build(steps: Any) -> None:
-        steps.check(f"{path}/{old.life}", -1)  # whatever its version
-        steps.set_data(path, packed(old.life, value), old.number)
-        for node in old.behind:
-            steps.delete(f"{path}/{node}")
+    def build(txn: Any) -> None:
+        txn.check(f"{path}/{old.incarnation}", -1)  # any data version
+        txn.set_data(path, encode_record(old.incarnation, value), old.data_version)
+        for node in old.entry_nodes:
+            txn.delete(f"{path}/{node}")
 
     return build
 
 
-def trimming(layout: Layout, vm: str, version: int) -> Callable[[Any], None] | None:
-    """Return a multi that deletes the newest lines if they take over half a packet, else None.
+def trim_multi(layout: Layout, vm: str, version: int) -> Callable[[Any], None] | None:
+    """Return a multi that deletes the newest log entries if they take over half a packet, else
+    None.
 
-    A commit deletes all lines in one request. If they do not fit, no commit can succeed, however
-    small its value. The lines are then lost, as after a fail-over of a replicated store: clients
+    A commit deletes all entries in one request. If they do not fit, no commit can succeed, however
+    small its value. The entries are then lost, as after a failover of a replicated store: clients
     request their jobs again, and remove tickets that came back.
     """
     path = layout.vm(vm)
-    if not isinstance(version, Version) or (excess := _deleted(path, version) - PACKET // 2) <= 0:
+    if (
+        not isinstance(version, Version)
+        or (excess := _deletion_size(path, version) - MAX_PACKET_BYTES // 2) <= 0
+    ):
         return None
 
-    def build(steps: Any) -> None:
-        steps.check(f"{path}/{version.life}", -1)
-        steps.check(path, version.number)
+    def build(txn: Any) -> None:
+        txn.check(f"{path}/{version.incarnation}", -1)
+        txn.check(path, version.data_version)
         size = 0
-        for node in reversed(version.behind):
-            steps.delete(f"{path}/{node}")
+        for node in reversed(version.entry_nodes):
+            txn.delete(f"{path}/{node}")
             size += len(path) + len(node) + 32
-            if size >= min(excess, PACKET // 2):
+            if size >= min(excess, MAX_PACKET_BYTES // 2):
                 return
 
     return build
 
 
-def _deleted(path: str, version: Version) -> int:
-    """Bytes that it takes to delete the lines of this version."""
-    return sum(len(path) + len(node) + 32 for node in version.behind)
+def _deletion_size(path: str, version: Version) -> int:
+    """Return the size in bytes of the operations that delete the log entries of ``version``."""
+    return sum(len(path) + len(node) + 32 for node in version.entry_nodes)

@@ -1,7 +1,7 @@
-"""Connecting: what all controllers of a namespace need and agree on, made, read and rehearsed.
+"""Connect-time checks, and the creation of the nodes that all controllers of a namespace share.
 
-Everything that can be wrong is found out here, as a mistake in the settings, rather than with a
-job held.
+Problems with permissions, the format or the servers are found here and reported as configuration
+errors, not later while a job is held.
 """
 
 from __future__ import annotations
@@ -18,184 +18,219 @@ from distjob.backend.migration import OldLayout
 from distjob.backend.source import Fault
 from distjob.clock import wall
 from distjob_zookeeper.client.connection import Connection
-from distjob_zookeeper.client.requests import Refused, children, data, exists, multi, sync
-from distjob_zookeeper.layout import FORMAT, LAYOUT_1, PACKET, Layout, agreement
+from distjob_zookeeper.client.requests import (
+    MultiFailure,
+    exists,
+    get_children,
+    get_data,
+    multi,
+    sync,
+)
+from distjob_zookeeper.layout import FORMAT, LAYOUT_1, MAX_PACKET_BYTES, Layout, format_data
 
-_MEMBERS = "/zookeeper/config"
-"""Where a member of an ensemble names them all."""
-TRIES = 3
-"""So often a large request is cut off before it is taken for too large."""
+_ENSEMBLE_CONFIG = "/zookeeper/config"
+"""The node in which each server of an ensemble lists all members."""
+SIZE_CHECK_ATTEMPTS = 3
+"""A large request counts as too large after it has failed this many times."""
 
 
 async def prepare(connection: Connection, layout: Layout, identity: Identity, name: str) -> float:
-    """Make what nodes are missing, and find out that we may do all that we will have to.
+    """Create the missing nodes, check the identity and format, and test the user's permissions.
 
-    ``name``: of nodes that nobody else makes. Returns the leader's time, in seconds since 1970.
-    Raises `Fault`.
+    ``name`` must be unique to this client; it names the temporary nodes of the permission test.
+
+    Returns:
+        The leader's time, in seconds since the Unix epoch.
+
+    Raises:
+        Fault: A check failed, or ZooKeeper cannot be reached.
     """
     try:
-        await identify(connection, layout, identity)
-        await _make(connection, layout)
-        told, *rehearsed = await connection.ask(
-            data(layout.format),
-            children(layout.vms),
+        await ensure_identity(connection, layout, identity)
+        await _create_missing_nodes(connection, layout)
+        stored_node, *checks = await connection.request(
+            get_data(layout.format),
+            get_children(layout.vms),
             sync(layout.root),
-            multi(partial(_rehearse, layout, name)),
+            multi(partial(_build_permission_test, layout, name)),
             change=True,
         )
     except Fault as fault:
-        if (why := connection.why()).unfit:  # the login was refused, which kazoo tells late
-            raise why from fault
+        if (cause := connection.connect_fault()).unfit:  # kazoo reports a rejected login late
+            raise cause from fault
         raise
-    if any(isinstance(answer, NoNodeError | Refused) for answer in (told, *rehearsed)):
-        raise Fault(f"{connection.where}: somebody deletes the nodes in {layout.root}")
-    agree(connection, layout, told)
-    return next(float(one.last_modified) for one in rehearsed[-1] if isinstance(one, ZnodeStat))
+    if any(isinstance(result, NoNodeError | MultiFailure) for result in (stored_node, *checks)):
+        raise Fault(f"{connection.where}: another client is deleting the nodes in {layout.root}")
+    check_format(connection, layout, stored_node)
+    return next(float(op.last_modified) for op in checks[-1] if isinstance(op, ZnodeStat))
 
 
-async def identify(
+async def ensure_identity(
     connection: Connection, layout: Layout, identity: Identity, *, urgent: bool = False
 ) -> None:
     """Check the namespace's identity, after writing it if that is allowed. Raises `Fault`."""
-    read = data(layout.identity)
-    _, found = await connection.ask(sync(layout.root), read, urgent=urgent)
+    read = get_data(layout.identity)
+    _, fetched = await connection.request(sync(layout.root), read, urgent=urgent)
     if proposal := identity.proposal().encode():
-        if isinstance(found, NoNodeError):
-            await _make(connection, layout)
-            create = multi(lambda steps: steps.create(layout.identity, proposal))
-            _, found = await connection.ask(create, read, change=True)
+        if isinstance(fetched, NoNodeError):
+            await _create_missing_nodes(connection, layout)
+            create = multi(lambda txn: txn.create(layout.identity, proposal))
+            _, fetched = await connection.request(create, read, change=True)
         if identity.overwrites:
-            replace = multi(lambda steps: steps.set_data(layout.identity, proposal))
-            _, found = await connection.ask(replace, read, change=True)
-    check_identity(connection, identity, found)
+            replace = multi(lambda txn: txn.set_data(layout.identity, proposal))
+            _, fetched = await connection.request(replace, read, change=True)
+    check_identity(connection, identity, fetched)
 
 
-def check_identity(connection: Connection, identity: Identity, found: Any) -> None:
-    """Check the answer to a read of the identity. Raises `Fault`."""
-    identity.check(None if isinstance(found, NoNodeError) else found[0], connection.where)
+def check_identity(connection: Connection, identity: Identity, fetched: Any) -> None:
+    """Check the result of reading the identity node. Raises `Fault`."""
+    identity.check(None if isinstance(fetched, NoNodeError) else fetched[0], connection.where)
 
 
-def agree(connection: Connection, layout: Layout, told: Any) -> None:
-    """Keep what ``format`` was ``told`` to hold. Raises `Fault` where that is nothing for us."""
-    if isinstance(told, NoNodeError):
-        raise Fault(f"{connection.where}: somebody deletes {layout.format}")
-    found = told[0] or b""
-    if found == LAYOUT_1:
+def check_format(connection: Connection, layout: Layout, stored_node: Any) -> None:
+    """Load the version base from the result of reading the format node.
+
+    Raises:
+        OldLayout: The namespace belongs to distjob 0.1.0.
+        Fault: The node is missing, or its format is not supported.
+    """
+    if isinstance(stored_node, NoNodeError):
+        raise Fault(f"{connection.where}: another client has deleted {layout.format}")
+    stored = stored_node[0] or b""
+    if stored == LAYOUT_1:
         raise OldLayout(connection.where)
-    if not layout.agreed(found):
+    if not layout.load_format(stored):
         msg = (
-            f"{connection.where}: this namespace is kept in format "
-            f"{found[:40].decode(errors='replace')}, this distjob reads format {FORMAT}"
+            f"{connection.where}: the namespace is stored in format "
+            f"{stored[:40].decode(errors='replace')}, but this version of distjob reads format "
+            f"{FORMAT}"
         )
         raise Fault(msg, "run the same version on every controller", unfit=True)
 
 
-async def rise(connection: Connection, layout: Layout, known: int) -> None:
-    """Have versions go on above ``known``, and end all sessions, unless somebody has.
+async def rebase(connection: Connection, layout: Layout, known_version: int) -> None:
+    """Raise the version base above ``known_version`` and end all sessions, after a restore.
 
-    Else tokens would repeat, and a guard take the old holder for the new one. Raises `Fault`.
+    Otherwise fencing tokens would repeat, and a guard could accept the old holder of a job. Does
+    nothing if another client has already raised the base. Raises `Fault`.
     """
-    found = await connection.ask(data(layout.format), children(layout.sessions))
-    if not any(isinstance(answer, NoNodeError) for answer in found):
-        told, sessions = found
-        agree(connection, layout, told)
-        if layout.base > known:
+    fetched = await connection.request(get_data(layout.format), get_children(layout.sessions))
+    if not any(isinstance(result, NoNodeError) for result in fetched):
+        stored_node, sessions = fetched
+        check_format(connection, layout, stored_node)
+        if layout.base > known_version:
             return
-        raising = multi(partial(_raise, layout, known, told[1].version, sessions))
-        (raised,) = await connection.ask(raising, change=True)
-        if not isinstance(raised, Refused):
+        rebase_multi = multi(
+            partial(_build_rebase, layout, known_version, stored_node[1].version, sessions)
+        )
+        (outcome,) = await connection.request(rebase_multi, change=True)
+        if not isinstance(outcome, MultiFailure):
             return
-    msg = f"{connection.where}: a backup was restored, and all sessions have to end, but some begin"
+    msg = f"{connection.where}: cannot end all sessions after a restore while new ones are opened"
     raise Fault(msg, "try again")
 
 
-async def compare(connection: Connection, layout: Layout) -> None:
-    """Refuse servers that are no ensemble, by the creation of ``format`` on each. Raises `Fault`.
+async def check_same_ensemble(connection: Connection, layout: Layout) -> None:
+    """Raise `Fault` if the configured servers are not one ensemble.
 
-    kazoo goes to any of those that are named: clients of different ones would all be granted the
-    same job. A member of an ensemble names the others; then nobody else is asked.
+    kazoo connects to any of them, so clients of unrelated servers would all be granted the same
+    job. If the current server lists the members of an ensemble, that is enough. Otherwise the
+    creation zxid and time of the format node are compared on every server.
     """
     hosts = connection.client.hosts
     if len(hosts) == 1:
         return
-    with suppress(Fault):  # we may not read it
-        (told,) = await connection.ask(data(_MEMBERS))
-        if not isinstance(told, NoNodeError) and b"server." in told[0]:
+    with suppress(Fault):  # the user may lack permission to read it
+        (stored_node,) = await connection.request(get_data(_ENSEMBLE_CONFIG))
+        if not isinstance(stored_node, NoNodeError) and b"server." in stored_node[0]:
             return
-    (ours,) = await connection.ask(exists(layout.format))
+    (reference,) = await connection.request(exists(layout.format))
     for host, port in hosts:
-        with suppress(Fault):  # it is down, perhaps for a long time
-            found = await connection.ask_one(host, port, exists(layout.format))
-            if not found or not ours or (found.czxid, found.ctime) != (ours.czxid, ours.ctime):
+        with suppress(Fault):  # skip a server that is down
+            fetched = await connection.request_from(host, port, exists(layout.format))
+            if (
+                not fetched
+                or not reference
+                or (fetched.czxid, fetched.ctime) != (reference.czxid, reference.ctime)
+            ):
                 break
     else:
         return
-    msg = f"{connection.where}: these servers are no ensemble: {host}:{port} has jobs of its own"
-    raise Fault(msg, "make them one (server.1=..., server.2=...), or name one", unfit=True)
+    msg = f"{connection.where}: these servers are not one ensemble: {host}:{port} has separate data"
+    advice = "join them (server.1=..., server.2=...), or list only one in zookeeper.hosts"
+    raise Fault(msg, advice, unfit=True)
 
 
-async def try_size(connection: Connection) -> None:
-    """Find out that as much as a commit may need is taken at once. Raises `Fault`.
+async def check_request_size(connection: Connection) -> None:
+    """Raise `Fault` if the server rejects requests as large as the largest commit.
 
-    A server cuts off who sends more than its jute.maxbuffer, each time: a connection may also be
-    lost by chance just then. This asks for a node that nobody has.
+    A server drops the connection at every request above its jute.maxbuffer. The test is an
+    existence check of a very long path. It is repeated, because a connection may also be lost by
+    chance.
     """
-    for _ in range(TRIES):
+    for _ in range(SIZE_CHECK_ATTEMPTS):
         try:
-            await connection.ask(exists("/" + "x" * PACKET))
+            await connection.request(exists("/" + "x" * MAX_PACKET_BYTES))
         except Fault as fault:
-            cut = fault
-            await connection.until_connected()
-            await connection.ask(exists("/"))  # else it is another matter
+            last_fault = fault
+            await connection.wait_connected()
+            await connection.request(exists("/"))  # if this fails too, the size is not the cause
         else:
             return
     msg = (
-        f"{connection.where}: a request of {PACKET} bytes is not taken: jobs of a VM in whose "
-        "line many wait could not begin, nor end"
+        f"{connection.where}: the server rejects a request of {MAX_PACKET_BYTES} bytes, so jobs "
+        "could not begin or end on a VM with a long queue"
     )
     advice = "set the servers' jute.maxbuffer to 1048575, its default, or more"
-    raise Fault(msg, advice, unfit=True) from cut
+    raise Fault(msg, advice, unfit=True) from last_fault
 
 
-async def _make(connection: Connection, layout: Layout) -> None:
+async def _create_missing_nodes(connection: Connection, layout: Layout) -> None:
+    """Create the namespace's nodes and their ancestors, where missing."""
     parts = layout.root.split("/")[1:]
-    above = ["/" + "/".join(parts[: n + 1]) for n in range(len(parts))]
-    folders = (layout.vms, layout.sessions, layout.beats, layout.wakes)
-    paths = [*above, *folders, layout.format]
-    found = await connection.ask(*map(exists, paths))
-    missing = [path for path, stat in zip(paths, found, strict=True) if stat is None]
+    ancestors = ["/" + "/".join(parts[: n + 1]) for n in range(len(parts))]
+    folders = (layout.vms, layout.sessions, layout.heartbeats, layout.wakes)
+    paths = [*ancestors, *folders, layout.format]
+    fetched = await connection.request(*map(exists, paths))
+    missing = [path for path, stat in zip(paths, fetched, strict=True) if stat is None]
     if missing:
-        creating = [multi(partial(_create, layout, path)) for path in missing]
-        await connection.ask(*creating, change=True)
+        creates = [multi(partial(_build_create, layout, path)) for path in missing]
+        await connection.request(*creates, change=True)
 
 
-def _rehearse(layout: Layout, name: str, steps: Any) -> None:
-    """Make, change and delete all that we ever will, in one step."""
-    vm = f"{layout.vms}/~{name}"  # `layout.encoded` makes no such name
+def _build_permission_test(layout: Layout, name: str, txn: Any) -> None:
+    """Build a multi that tries every kind of write that distjob needs and leaves nothing behind."""
+    vm = f"{layout.vms}/~{name}"  # `layout.encode_name` never returns such a name
     for node in (vm, f"{vm}/life"):
-        steps.create(node)
-    steps.set_data(vm, b"", 0)
-    steps.check(vm, 1)
+        txn.create(node)
+    txn.set_data(vm, b"", 0)
+    txn.check(vm, 1)
     for node in (f"{vm}/life", vm):
-        steps.delete(node)
-    for folder in (layout.sessions, layout.beats, layout.wakes):
-        steps.create(f"{folder}/~{name}", ephemeral=True)
-        steps.set_data(f"{folder}/~{name}", b"")
-        steps.delete(f"{folder}/~{name}")
+        txn.delete(node)
+    for folder in (layout.sessions, layout.heartbeats, layout.wakes):
+        txn.create(f"{folder}/~{name}", ephemeral=True)
+        txn.set_data(f"{folder}/~{name}", b"")
+        txn.delete(f"{folder}/~{name}")
 
 
-def _raise(layout: Layout, known: int, version: int, sessions: list[str], steps: Any) -> None:
-    """Only an empty folder can be deleted: no session is left that is none of ``sessions``."""
+def _build_rebase(
+    layout: Layout, known_version: int, version: int, sessions: list[str], txn: Any
+) -> None:
+    """Build a multi that deletes all sessions and writes a new version base.
+
+    Deleting their parent fails unless it is empty, which detects a session that is not in
+    ``sessions``.
+    """
     for session in sessions:
-        steps.delete(f"{layout.sessions}/{session}")
-    steps.delete(layout.sessions)
-    steps.create(layout.sessions)
-    steps.set_data(layout.format, agreement(_now(), known), version)
+        txn.delete(f"{layout.sessions}/{session}")
+    txn.delete(layout.sessions)
+    txn.create(layout.sessions)
+    txn.set_data(layout.format, format_data(_now_microseconds(), known_version), version)
 
 
-def _now() -> int:
+def _now_microseconds() -> int:
     return round(wall() * 1e6)
 
 
-def _create(layout: Layout, path: str, steps: Any) -> None:
-    steps.create(path, agreement(_now()) if path == layout.format else b"")
+def _build_create(layout: Layout, path: str, txn: Any) -> None:
+    txn.create(path, format_data(_now_microseconds()) if path == layout.format else b"")

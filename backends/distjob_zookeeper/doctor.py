@@ -1,7 +1,7 @@
-"""What an operator should know of the servers of a store. Changes nothing that stays.
+"""The checks of ``distjob doctor`` for ZooKeeper. They change nothing.
 
-Each server named in ``hosts`` is asked by itself, by a four-letter word; what every client meets
-alike was found out in connecting. Decides what is dangerous, and what to do.
+Each server in ``hosts`` is queried with the four-letter command ``srvr``. Problems that affect
+every client are already detected at connect.
 """
 
 from __future__ import annotations
@@ -14,61 +14,61 @@ from kazoo.exceptions import NoNodeError
 
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.world import now
-from distjob_zookeeper.client.requests import acls
-from distjob_zookeeper.faults import SHUT_OUT
+from distjob_zookeeper.client.requests import get_acls
+from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
 
     from distjob_zookeeper.source import ZookeeperSource
 
-OLDEST = (3, 5)
+MIN_VERSION = (3, 5)
 
 
 def examine(store: Any) -> Iterator[Finding]:
-    """Findings about the servers and our way to them."""
+    """Yield findings about the servers, the ensemble, TLS and ACLs."""
     source: ZookeeperSource = store.verbs.source
     client = source.connection.client
     modes: list[str] = []
     for host in client.hosts:
-        yield from _server(client, host, source.settings.timeout, modes)
-    yield from _topology(modes, len(client.hosts))
-    away = not source.connection.near
-    if away and not source.settings.tls:
-        what = "no TLS: what goes over the network can be read and changed"
-        yield warning(what, "set tls")
+        yield from _check_server(client, host, source.settings.timeout, modes)
+    yield from _check_topology(modes, len(client.hosts))
+    remote = not source.connection.is_local
+    if remote and not source.settings.tls:
+        message = "no TLS: traffic can be read and changed on the network"
+        yield warning(message, "set zookeeper.tls")
     if not source.settings.user:
-        what = "open ACLs: whoever reaches the servers can change jobs"
-        yield Finding("warning" if away else "ok", what, "set user and password")
+        message = "open ACLs: any client that can connect may change jobs"
+        yield Finding("warning" if remote else "ok", message, "set zookeeper.user and password")
         return
     folder = source.layout.vms
-    (found,) = now(source.connection.ask(acls(folder)))
-    if not isinstance(found, NoNodeError) and any(
-        acl.id.scheme == "world" and acl.perms & ~1 for acl in found[0]
+    (result,) = now(source.connection.request(get_acls(folder)))
+    if not isinstance(result, NoNodeError) and any(
+        acl.id.scheme == "world" and acl.perms & ~1 for acl in result[0]
     ):
-        what = f"{folder} was made before user was set: whoever reaches the servers can change it"
-        yield warning(what, "set its ACL, and that of all below it")
+        message = f"{folder} was created before zookeeper.user was set: any client may change it"
+        yield warning(message, "set the ACL of this node and all its descendants")
 
 
-def _server(
-    client: KazooClient, host: tuple[str, int], wait: float, modes: list[str]
+def _check_server(
+    client: KazooClient, host: tuple[str, int], timeout: float, modes: list[str]
 ) -> Iterator[Finding]:
-    """Of one of them, whose mode is added to ``modes``."""
+    """Check one server, and append its mode (leader, follower or standalone) to ``modes``."""
     where = f"ZooKeeper at {host[0]}:{host[1]}"
     try:
-        said = _command(client, host, "srvr", wait)
+        response = _send_command(client, host, "srvr", timeout)
     except OSError as error:
-        yield warning(f"{where} can't be asked: {error}", "start it")
+        yield warning(f"{where} cannot be reached: {error}", "start it")
         return
-    version = re.search(r"version: (\d+)\.(\d+)\.?(\d*)", said)
-    mode = re.search(r"Mode: (\S+)", said)
-    if not said:
-        yield warning(f"{where} says nothing", SHUT_OUT)
+    version = re.search(r"version: (\d+)\.(\d+)\.?(\d*)", response)
+    mode = re.search(r"Mode: (\S+)", response)
+    if not response:
+        yield warning(f"{where} closed the connection without a response", CLOSED_BY_SERVER_ADVICE)
     elif version is None:
-        what = f"{where} does not tell how it is: {said.strip()[:80]!r}"
-        yield warning(what, "allow it: 4lw.commands.whitelist=srvr,mntr")
+        message = f"{where} does not report its status: {response.strip()[:80]!r}"
+        yield warning(message, "allow the command: 4lw.commands.whitelist=srvr,mntr")
     elif mode is None:
-        yield danger(f"{where} does not serve", "see its log: has it a majority?")
+        yield danger(f"{where} is not serving", "check its log, and that a majority is running")
     else:
         modes.append(mode[1])
         yield ok(f"{where}: {version[0]}, {mode[1]}")
@@ -77,8 +77,8 @@ def _server(
                 f"{where} can leave a request unanswered while it is idle (ZOOKEEPER-4537)",
                 "upgrade to 3.6.4, 3.7.2, 3.8.1 or later, or expect an occasional timeout",
             )
-    if version is not None and (int(version[1]), int(version[2])) < OLDEST:
-        yield danger(f"{where} is {version[0]}", "use 3.5 or later, best 3.8")
+    if version is not None and (int(version[1]), int(version[2])) < MIN_VERSION:
+        yield danger(f"{where} is {version[0]}", "use 3.5 or later, preferably 3.8")
 
 
 def can_stall(version: tuple[int, ...]) -> bool:
@@ -87,36 +87,37 @@ def can_stall(version: tuple[int, ...]) -> bool:
     return version[2] < first_fixed.get((version[0], version[1]), 0)
 
 
-def _topology(modes: list[str], named: int) -> Iterator[Finding]:
-    if "standalone" in modes and named > 1:
+def _check_topology(modes: list[str], configured: int) -> Iterator[Finding]:
+    """Check the modes of the reachable servers against the number of configured servers."""
+    if "standalone" in modes and configured > 1:
         yield danger(
-            "one of several servers is alone: controllers that use different ones lock each "
-            "other out of nothing",
-            "make them one ensemble (server.1=..., server.2=...), or name one in hosts",
+            "one of several servers is standalone: controllers that use different servers can "
+            "hold the same job",
+            "join them (server.1=..., server.2=...), or list only one in zookeeper.hosts",
         )
     elif "standalone" in modes:
         yield warning(
-            "one server alone: while it is down no job can begin, and its disk holds all",
+            "only one server: while it is down no job can begin, and its disk holds the only copy",
             "use an ensemble of three",
         )
-    elif modes and named == 1:
+    elif modes and configured == 1:
         yield warning(
-            "an ensemble, of which hosts names one server: when that is down, so are we",
-            "name them all in hosts",
+            "zookeeper.hosts lists only one server of an ensemble, so distjob cannot fail over",
+            "list all servers in zookeeper.hosts",
         )
     elif modes.count("leader") > 1:
-        yield danger("two leaders: these are two ensembles", "mend hosts")
-    elif modes and len(modes) < named:
-        yield warning(f"{len(modes)} of {named} servers serve", "start the others")
+        yield danger("two leaders: these are two ensembles", "correct zookeeper.hosts")
+    elif modes and len(modes) < configured:
+        yield warning(f"only {len(modes)} of {configured} servers are serving", "start the others")
 
 
-def _command(client: KazooClient, host: tuple[str, int], word: str, seconds: float) -> str:
-    """What a server answers to a four-letter word, within ``seconds``. Raises OSError."""
+def _send_command(client: KazooClient, host: tuple[str, int], command: str, timeout: float) -> str:
+    """Send a four-letter command to a server and return its response. Raises OSError."""
     names = ("use_ssl", "ca", "certfile", "keyfile", "keyfile_password")
     tls = {name: getattr(client, name) for name in (*names, "verify_certs", "check_hostname")}
-    with client.handler.connect(host, hostname=host[0], timeout=seconds, **tls) as sock:
-        sock.settimeout(seconds)
-        sock.sendall(word.encode())
+    with client.handler.connect(host, hostname=host[0], timeout=timeout, **tls) as sock:
+        sock.settimeout(timeout)
+        sock.sendall(command.encode())
         parts = []
         while part := sock.recv(65536):
             parts.append(part)

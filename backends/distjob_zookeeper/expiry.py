@@ -1,12 +1,14 @@
-"""Whoever waits for a session ends it, when it was not renewed for its TTL. What closes each race:
+"""Ends the sessions of other clients whose heartbeat has stopped for a TTL.
 
-- *A session that is ended while it is renewed.* Its end checks the version of the beat that stood
-  still for a TTL (see `beats`), in one step with the deletion.
-- *A server that answers from the past.* Whether a session's node is there is read after a sync. If
-  it is not, that is believed only when a majority has refused to check it: a leader that was
-  deposed and does not know it can answer a sync, but not what has to be written. Whoever reads an
-  old beat waits for longer.
-- *Two witnesses.* One of them ends the session, the other finds it gone.
+ZooKeeper's own session timeout is longer than distjob's TTL, so a client that waits for a session
+ends that session itself. These races are closed:
+
+- *The session is renewed while it is being ended.* The multi that deletes its nodes also checks
+  that the heartbeat still has the version that was seen a TTL ago (see `heartbeats`).
+- *A server returns stale data.* The session's node is read after a sync. A missing node is believed
+  only after a check in a multi, which needs a quorum, has failed too: a deposed leader can still
+  answer a sync, but cannot commit. A stale heartbeat only makes the client wait longer.
+- *Two clients end the same session.* One succeeds, and the other finds it gone.
 """
 
 from __future__ import annotations
@@ -18,108 +20,128 @@ from typing import Any
 
 from kazoo.exceptions import BadVersionError, NoNodeError
 
-from distjob_zookeeper.client.requests import Refused, exists, multi, sync
+from distjob_zookeeper.client.requests import MultiFailure, exists, multi, sync
 from distjob_zookeeper.layout import ttl_of
-from distjob_zookeeper.sessions import ANY, Sessions
+from distjob_zookeeper.sessions import ANY_VERSION, Sessions
 
-AT_ONCE = 250
-"""Requests in one batch: enough to hide the round trips, few enough for the servers' queues."""
-SOON = 0.001
-"""Seconds that are left at least of a session of ours that is not over."""
-FEW = 8
-"""Who asks for so few sessions waits for them, and follows their beats; the others look around."""
+BATCH_SIZE = 250
+"""Requests per batch: enough to hide the round trips, few enough for the servers' queues."""
+MIN_REMAINING = 0.001
+"""Seconds. The least remaining time that is reported for a live session of this client."""
+MAX_FOLLOWED = 8
+"""A query for at most this many sessions comes from a waiter, so their heartbeats are watched.
+
+A larger query is treated as a one-off listing.
+"""
 
 
-class Witness:
-    """Finds out for one client which sessions of others have ended; ``sessions`` are its own."""
+class SessionExpirer:
+    """Reports how long sessions have left, and ends those that have expired.
+
+    ``sessions`` are this client's own sessions.
+    """
 
     def __init__(self, sessions: Sessions) -> None:
         self._connection = sessions.connection
         self._layout = sessions.layout
         self._world = sessions.world
         self._sessions = sessions
-        self._beats = sessions.beats
+        self._heartbeats = sessions.heartbeats
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
-        """A session whose beat stood still for a TTL is ended here and now."""
-        asked = list(dict.fromkeys(sessions))
-        await self._sessions.meet()
-        await self._sessions.end_over(asked)
-        left: dict[str, float] = {}
+        """Return the seconds left for each session; 0.0 if it has ended.
+
+        A session whose heartbeat has not changed for a TTL is ended by this call.
+        """
+        unique = list(dict.fromkeys(sessions))
+        await self._sessions.verify_connection()
+        await self._sessions.end_own_expired(unique)
+        remaining: dict[str, float] = {}
         due: dict[str, int] = {}
-        for some in chunks(asked, AT_ONCE // 2):
+        for batch in chunks(unique, BATCH_SIZE // 2):
             for session, (seconds, version) in (
-                await self._look(some, follow=len(asked) <= FEW)
+                await self._read_sessions(batch, follow=len(unique) <= MAX_FOLLOWED)
             ).items():
                 if seconds > 0:
-                    left[session] = seconds
+                    remaining[session] = seconds
                 elif version is not None:
                     due[session] = version
-        for some in chunks(list(due), AT_ONCE):
-            left |= await self._end_dead({session: due[session] for session in some})
-        for some in chunks([session for session in asked if session not in left], AT_ONCE):
-            left |= await self._prove(some)
-        return left
+        for batch in chunks(list(due), BATCH_SIZE):
+            remaining |= await self._end_expired({session: due[session] for session in batch})
+        for batch in chunks(
+            [session for session in unique if session not in remaining], BATCH_SIZE
+        ):
+            remaining |= await self._confirm_gone(batch)
+        return remaining
 
-    async def _look(
+    async def _read_sessions(
         self, sessions: Sequence[str], *, follow: bool
     ) -> dict[str, tuple[float, int | None]]:
-        """By `Beats.left`, for sessions of each of which this server says that it is there."""
-        mine = [session for session in sessions if session in self._sessions.own]
+        """Read the sessions and their heartbeats; with ``follow``, also watch the heartbeats.
+
+        Returns:
+            (seconds left, heartbeat version) for each session that the current server knows; see
+            `HeartbeatTracker.remaining`.
+        """
+        own_sessions = [session for session in sessions if session in self._sessions.own]
         others = [session for session in sessions if session not in self._sessions.own]
         now = self._world.monotonic()
         for session in others:
-            self._beats.ask(session, self._ttl_of(session), now)
-        asks = [
-            ask for session in others for ask in self._sessions.feed.following(session, beat=follow)
+            self._heartbeats.track(session, self._ttl_of(session), now)
+        requests = [
+            request
+            for session in others
+            for request in self._sessions.feed.watch_other(session, heartbeat=follow)
         ]
-        asks += [exists(self._layout.session(session)) for session in mine]
-        _, *answers = await self._connection.ask(sync(self._layout.sessions), *asks)
+        requests += [exists(self._layout.session(session)) for session in own_sessions]
+        _, *results = await self._connection.request(sync(self._layout.sessions), *requests)
         now = self._world.monotonic()
-        left: dict[str, tuple[float, int | None]] = {}
+        remaining: dict[str, tuple[float, int | None]] = {}
         for session in others:
-            there, beat, *answers = answers
-            if isinstance(there, NoNodeError):
+            session_node, heartbeat, *results = results
+            if isinstance(session_node, NoNodeError):
                 continue
-            if not isinstance(beat, NoNodeError):
-                self._beats.saw(session, beat[1].version, beat[1].mzxid, now)
-            left[session] = self._beats.left(session, now)
-        for session, stat in zip(mine, answers, strict=True):
+            if not isinstance(heartbeat, NoNodeError):
+                self._heartbeats.observe(session, heartbeat[1].version, heartbeat[1].mzxid, now)
+            remaining[session] = self._heartbeats.remaining(session, now)
+        for session, stat in zip(own_sessions, results, strict=True):
             if stat is not None and (own := self._sessions.own.get(session)) is not None:
-                left[session] = max(own.sent + own.ttl - now, SOON), None
-        return left
+                remaining[session] = max(own.renewed_at + own.ttl - now, MIN_REMAINING), None
+        return remaining
 
-    async def _end_dead(self, due: Mapping[str, int]) -> dict[str, float]:
-        """End those whose beats have stood still at these versions.
+    async def _end_expired(self, due: Mapping[str, int]) -> dict[str, float]:
+        """End each session in ``due`` if its heartbeat still has the given version.
 
-        What seems to be gone already is left to be proved.
+        Returns:
+            The seconds left per session. A session that seems to be gone already is left out, so
+            that the caller confirms it with `_confirm_gone`.
         """
 
-        def build(session: str, steps: Any) -> None:
-            steps.check(self._layout.beat(session), due[session])
-            for node in self._layout.nodes(session):
-                steps.delete(node)
+        def build(session: str, txn: Any) -> None:
+            txn.check(self._layout.heartbeat(session), due[session])
+            for node in self._layout.session_nodes(session):
+                txn.delete(node)
 
-        asks = (multi(partial(build, session)) for session in due)
-        results = await self._connection.ask(*asks, change=True, urgent=True)
-        found: dict[str, float] = {}
+        requests = (multi(partial(build, session)) for session in due)
+        results = await self._connection.request(*requests, change=True, urgent=True)
+        remaining: dict[str, float] = {}
         for session, result in zip(due, results, strict=True):
-            if not isinstance(result, Refused):
-                found[session] = 0.0
+            if not isinstance(result, MultiFailure):
+                remaining[session] = 0.0
             elif isinstance(result.error, BadVersionError):
-                found[session] = self._ttl_of(session)  # it was renewed just now
-        return found
+                remaining[session] = self._ttl_of(session)  # it has just been renewed
+        return remaining
 
-    async def _prove(self, sessions: Sequence[str]) -> dict[str, float]:
-        """Whether those that seem to be gone are gone, as a majority knows."""
+    async def _confirm_gone(self, sessions: Sequence[str]) -> dict[str, float]:
+        """Check with a quorum whether ``sessions`` have ended. Return 0.0 or the TTL for each."""
 
-        def build(session: str, steps: Any) -> None:
-            steps.check(self._layout.session(session), ANY)
+        def build(session: str, txn: Any) -> None:
+            txn.check(self._layout.session(session), ANY_VERSION)
 
-        asks = (multi(partial(build, session)) for session in sessions)
-        results = await self._connection.ask(*asks, urgent=True)
+        requests = (multi(partial(build, session)) for session in sessions)
+        results = await self._connection.request(*requests, urgent=True)
         return {
-            session: 0.0 if isinstance(result, Refused) else self._ttl_of(session)
+            session: 0.0 if isinstance(result, MultiFailure) else self._ttl_of(session)
             for session, result in zip(sessions, results, strict=True)
         }
 
@@ -128,7 +150,7 @@ class Witness:
 
 
 def chunks(items: Sequence[str], size: int) -> Iterator[list[str]]:
-    """``items``, at most ``size`` at a time."""
+    """Yield ``items`` in lists of at most ``size``."""
     rest = iter(items)
-    while some := list(islice(rest, size)):
-        yield some
+    while batch := list(islice(rest, size)):
+        yield batch

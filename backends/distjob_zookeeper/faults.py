@@ -1,7 +1,4 @@
-"""What kazoo's and the servers' errors mean: whether a change may have been made, and the advice.
-
-Knows neither connections nor nodes.
-"""
+"""Converts kazoo's errors to a `Fault`: whether a write may have been applied, and what to do."""
 
 from __future__ import annotations
 
@@ -31,46 +28,62 @@ from kazoo.handlers.threading import KazooTimeoutError
 
 from distjob.backend.source import Fault
 
-ANSWERS = (NoNodeError, NodeExistsError, BadVersionError, NotEmptyError)
-"""Errors that are an answer, to be judged by who has asked."""
+EXPECTED_ERRORS = (NoNodeError, NodeExistsError, BadVersionError, NotEmptyError)
+"""Errors that are normal results of a request. They are returned to the caller, not raised."""
 ERRORS = (KazooException, KazooTimeoutError, RuntimeError, struct.error)
-"""All that a request of kazoo's may raise; the last two if it can't read an answer."""
+"""All errors that a kazoo request can raise. The last two come from a malformed response."""
 _DENIED = (NoAuthError, AuthFailedError, InvalidACLError)
 _UNCHANGED = (
-    # Certainly nothing was carried out.
-    *_DENIED, *ANSWERS, BadArgumentsError, NotReadOnlyCallError, QuotaExceededError,
-    RolledBackError, SessionExpiredError, SessionMovedError, ThrottledOpError, UnimplementedError,
-)  # fmt: skip
-SHUT_OUT = (
-    "has this host more connections to it than its maxClientCnxns allows (60 unless set)? Raise "
-    "that, or close some; a server without a majority lets nobody in either, nor does a port for "
-    "TLS without zookeeper.tls"
+    # Errors after which the request was certainly not applied.
+    *_DENIED,
+    *EXPECTED_ERRORS,
+    BadArgumentsError,
+    NotReadOnlyCallError,
+    QuotaExceededError,
+    RolledBackError,
+    SessionExpiredError,
+    SessionMovedError,
+    ThrottledOpError,
+    UnimplementedError,
 )
-"""What to do where a server closes connections without a word."""
+CLOSED_BY_SERVER_ADVICE = (
+    "this host may have more connections to the server than maxClientCnxns allows (default: 60); "
+    "raise that limit or close some. A server also closes connections if it has no majority, or "
+    "if its TLS port is used without zookeeper.tls"
+)
+"""The advice for a server that closes connections without a response."""
 
 
-def meaning(
+def to_fault(
     error: BaseException, where: str, reason: str, timeout: float, *, change: bool
 ) -> Fault:
-    """What ``error`` means; ``change`` if a change had been asked for when it came.
+    """Convert a kazoo error to a `Fault`.
 
-    Our credentials refused, or lacking a permission, is in connecting a mistake in the settings.
+    Rejected credentials and missing permissions are marked ``unfit``, which makes them a
+    configuration error at connect.
+
+    Args:
+        error: The error that a request raised.
+        where: The servers, for the message.
+        reason: A suffix for the message, such as kazoo's last warning.
+        timeout: The request's timeout in seconds, for the message.
+        change: Whether the request was a write.
     """
-    said, advice = f"{where}: {type(error).__name__} {error}".rstrip() + reason, ""
+    message, advice = f"{where}: {type(error).__name__} {error}".rstrip() + reason, ""
     if isinstance(error, KazooTimeoutError):
-        said = f"{where} did not answer within {timeout:g} s{reason}"
+        message = f"{where} did not answer within {timeout:g} s{reason}"
     elif isinstance(error, AuthFailedError):
-        said = f"{where}: the user or password was refused"
+        message = f"{where}: the user or password was refused"
     elif isinstance(error, _DENIED):
-        said = f"{where}: the user may not do this ({type(error).__name__})"
+        message = f"{where}: permission denied ({type(error).__name__})"
         advice = (
-            "set user and password as for the other controllers of this namespace, or mend the "
-            "nodes' ACL"
+            "use the same user and password as the other controllers of this namespace, or "
+            "correct the nodes' ACL"
         )
     elif isinstance(error, QuotaExceededError):
-        said = f"{where}: a quota is used up"
-        advice = "see zkCli.sh: listquota on /distjob, and on what is above and below it"
-    # A request that kazoo had queued may be sent yet, although it is closed.
+        message = f"{where}: a quota is exceeded"
+        advice = "run listquota in zkCli.sh on /distjob, its ancestors and its descendants"
+    # After ConnectionClosedError, kazoo may still send a request that it had queued.
     unchanged = isinstance(error, _UNCHANGED) and not isinstance(error, ConnectionClosedError)
     made: Literal["no", "unknown"] = "unknown" if change and not unchanged else "no"
-    return Fault(said, advice, made=made, unfit=isinstance(error, _DENIED))
+    return Fault(message, advice, made=made, unfit=isinstance(error, _DENIED))

@@ -1,11 +1,14 @@
-"""What the servers tell by themselves: wake-ups, ends of sessions, beats.
+"""The ZooKeeper watches that deliver wake-ups, session ends and heartbeats to one store.
 
-Each session of ours has one watch on its wake-ups, and one on its end. When a wake-up comes, it is
-read and watched again in one request; a version that jumped tells of others that it has covered.
-Sessions that were asked about have a watch on their end, too, and those that are waited for one on
-their beat. A lost connection takes all watches with it: the feed is opened anew then.
+Each of this client's sessions has one watch on its wake-up node and one on its session node. When
+the wake-up node changes, one request reads it and sets the watch again. If its data version rose by
+more than one, wake-ups were overwritten and `Missed` is reported.
 
-kazoo calls back in threads of its own, where nothing here blocks. Knows nothing of commits.
+Another client's session is watched for its end once it has been queried, and its heartbeat is
+watched while a caller waits for it. A lost connection drops all watches, and the feed must then be
+opened again.
+
+kazoo calls the watch callbacks in its own threads, so they must not block.
 """
 
 from __future__ import annotations
@@ -24,190 +27,224 @@ from distjob.clock import monotonic
 from distjob.store import Ended, Event, Missed
 from distjob_zookeeper import faults
 from distjob_zookeeper.client.connection import Connection
-from distjob_zookeeper.client.requests import Answer, Ask, children, data, exists
-from distjob_zookeeper.heartbeats import Beats
-from distjob_zookeeper.layout import Layout, decoded
+from distjob_zookeeper.client.requests import Request, RequestResult, exists, get_children, get_data
+from distjob_zookeeper.heartbeats import HeartbeatTracker
+from distjob_zookeeper.layout import Layout, decode_name
 
 
-class Own(msgspec.Struct):
-    """A session that was opened here.
+class OwnSession(msgspec.Struct):
+    """The local state of a session that this client opened.
 
-    =========  =================================  =============================================
-    field      written by                         closes
-    =========  =================================  =============================================
-    sent       `Sessions.renew`, once answered    a renewal of what others may have ended
-    beat       `Sessions.renew`, once answered    a use of it after a backup was restored
-    number     `Sessions.settle`, once answered   a commit of before a settling that comes after
-    heard      the feed                           a wake-up told twice, or not at all
-    lost       whoever finds its node gone        a use of it before the next renewal tells
-    =========  =================================  =============================================
+    ==================  ===================  ===============================================
+    field               written by           prevents
+    ==================  ===================  ===============================================
+    renewed_at          `Sessions.renew`     renewing a session that others may have ended
+    heartbeat_version   `Sessions.renew`     using the session after a restore from backup
+    settle_number       `Sessions.settle`    applying a commit that was sent before a settle
+    wakeup_version      the feed             reporting a wake-up twice or not at all
+    lost                any caller           using the session after its node is gone
+    ==================  ===================  ===============================================
+
+    The first three change only after the server has confirmed the write.
     """
 
     ttl: float
     owner: str
-    sent: float
-    """Before the last renewal that was answered was sent."""
-    beat: int = 0
-    """The data version of its beat, as answered last: how often it was renewed."""
-    number: int = 0
-    """The data version of its node: how often it was settled."""
-    heard: int = 0
-    """The data version of its wake-ups, as received last."""
+    renewed_at: float
+    """A monotonic time just before the last confirmed renewal was sent."""
+    heartbeat_version: int = 0
+    """The last confirmed data version of the heartbeat node, which counts renewals."""
+    settle_number: int = 0
+    """The data version of the session node, which counts how often it was settled."""
+    wakeup_version: int = 0
+    """The data version of the last wake-up that was received."""
     lost: bool = False
-    """The session has ended: its node is gone, or goes with the ZooKeeper session."""
+    """Whether the session has ended: its node is gone, or will go with the ZooKeeper session."""
 
-    def over(self, now: float) -> bool:
-        """Whether it is not to be used any more; its node may be there yet."""
-        return self.lost or now >= self.sent + self.ttl
+    def expired(self, now: float) -> bool:
+        """Return whether the session must no longer be used. Its nodes may still exist."""
+        return self.lost or now >= self.renewed_at + self.ttl
 
 
-class Watches(Feed):
-    """For ``own``, the sessions of one source, by their ids."""
+class ZookeeperFeed(Feed):
+    """Collects the events of one source. ``own`` maps the ids of its sessions to their state."""
 
     def __init__(
-        self, connection: Connection, layout: Layout, own: dict[str, Own], beats: Beats
+        self,
+        connection: Connection,
+        layout: Layout,
+        own: dict[str, OwnSession],
+        heartbeats: HeartbeatTracker,
     ) -> None:
         self._connection = connection
         self._layout = layout
         self._own = own
-        self._beats = beats
-        self._ring = connection.world.bell.ring
+        self._heartbeats = heartbeats
+        self._wake_receiver = connection.world.bell.ring
         self._lock = threading.Lock()
-        """Guards what has come. Held for moments, never over an await."""
-        self._come: list[tuple[str, Event]] = []
+        """Guards the event queue. It is held briefly and never across an await."""
+        self._events: list[tuple[str, Event]] = []
         self._generation = -1
-        """Of the connection on which all is watched."""
-        self._heard = 0.0
-        """When something had come last, as was told by `take`."""
-        self._asked = 0.0
-        """When `prod` was called last."""
+        """The connection generation on which all watches are set; -1 if they are not."""
+        self._last_read_at = 0.0
+        """The time of the connection's last read, as of the previous `take`."""
+        self._pinged_at = 0.0
+        """The time of the last `prod`."""
 
-    # -- Feed ------------------------------------------------------------------------------------
+    # -- The `Feed` interface --------------------------------------------------------------------
 
     async def open(self) -> bool:
-        await self._connection.until_connected()
+        """Set the watches of all live sessions. Return whether events may have been missed."""
+        await self._connection.wait_connected()
         generation = self._connection.generation
         sessions = [session for session, own in list(self._own.items()) if not own.lost]
         if sessions:
-            asks = [ask for session in sessions for ask in self.watching(session)]
-            answers = await self._connection.ask(*asks, urgent=True)
-            for session, there, wake in zip(sessions, answers[::2], answers[1::2], strict=True):
-                self.arrived(session, there)
-                self.arrived(session, wake)
+            requests = [request for session in sessions for request in self.watch_own(session)]
+            results = await self._connection.request(*requests, urgent=True)
+            for session, session_node, wakeup_node in zip(
+                sessions, results[::2], results[1::2], strict=True
+            ):
+                self.handle_watch_result(session, session_node)
+                self.handle_watch_result(session, wakeup_node)
         self._generation = generation
         return bool(sessions)
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
-        """What comes by the connection for others shows that it lives, too: renewals mostly."""
+        """Return the queued events, or None if nothing has arrived from the server.
+
+        Any other traffic, such as renewals, gives an empty result: it shows that the connection
+        works.
+        """
         with self._lock:
-            come, self._come = self._come, []
-        if come:
-            return come
-        if not self._live():
+            events, self._events = self._events, []
+        if events:
+            return events
+        if not self._is_watching():
             raise Fault(f"{self._connection.where}: the connection was lost")
-        heard, self._heard = self._heard, self._connection.heard
-        return () if self._heard > heard else None
+        previous, self._last_read_at = self._last_read_at, self._connection.last_read_at
+        return () if self._last_read_at > previous else None
 
     async def prod(self) -> None:
-        self._asked = monotonic()
+        """Ping the server with a cheap read."""
+        self._pinged_at = monotonic()
         self._connection.send(exists(self._layout.root), lambda _: None)
 
     async def close(self) -> None:
-        if self._live() and self._connection.heard < self._asked:
-            self._connection.cut()  # it is silent: kazoo would wait for longer
+        """Mark the watches as lost, and reconnect if the last ping was not answered."""
+        if self._is_watching() and self._connection.last_read_at < self._pinged_at:
+            self._connection.reconnect()  # kazoo would take longer to give up on a silent server
         self._generation = -1
 
-    # -- for the source --------------------------------------------------------------------------
+    # -- Called by the source --------------------------------------------------------------------
 
-    def watching(self, session: str) -> tuple[Ask, Ask]:
-        """Requests that set the watches of a session of ours; `arrived` takes both answers.
+    def watch_own(self, session: str) -> tuple[Request, Request]:
+        """Return the requests that watch one of this client's sessions.
 
-        Its node never has children: to watch them is to be told of its end only.
+        Pass both results to `handle_watch_result`. The session node never has children, so a watch
+        on its children fires only when it is deleted.
         """
-        there, wake = self._layout.session(session), self._layout.wake(session)
-        return children(there, self._told), data(wake, self._told)
+        session_node, wakeup_node = self._layout.session(session), self._layout.wake(session)
+        return get_children(session_node, self._on_session_event), get_data(
+            wakeup_node, self._on_session_event
+        )
 
-    def arrived(self, session: str, answer: Any) -> None:
-        """A request of `watching` was answered."""
-        if isinstance(answer, NoNodeError):
-            self.gone(session)
-        elif answer:  # not of the children, of which there are none
-            self._woken(session, *answer)
+    def handle_watch_result(self, session: str, result: Any) -> None:
+        """Process the result of one of the requests from `watch_own`."""
+        if isinstance(result, NoNodeError):
+            self.mark_lost(session)
+        elif result:  # the wake-up node; the list of children is always empty
+            self._queue_wakeup(session, *result)
 
-    def live(self, generation: int) -> None:
-        """All that is to be watched is, on the connection of that generation."""
+    def mark_watching(self, generation: int) -> None:
+        """Record that all needed watches are set on the connection of ``generation``."""
         self._generation = generation
 
-    def gone(self, session: str) -> None:
-        """A session of ours has ended."""
+    def mark_lost(self, session: str) -> None:
+        """Mark one of this client's sessions as lost, and report `Ended` once."""
         own = self._own.get(session)
         if own is not None and not own.lost:
             own.lost = True
-            self._put(session, Ended(session))
+            self._queue_event(session, Ended(session))
 
-    def following(self, session: str, *, beat: bool) -> tuple[Ask, Ask]:
-        """Requests that watch the end of a session, and tell its beat; watch that, too, if so."""
-        there, beats = self._layout.session(session), self._layout.beat(session)
-        return children(there, self._told), data(beats, self._moved if beat else None)
+    def watch_other(self, session: str, *, heartbeat: bool) -> tuple[Request, Request]:
+        """Return the requests that watch another client's session and read its heartbeat.
 
-    # -- from kazoo's threads --------------------------------------------------------------------
+        With ``heartbeat``, the heartbeat node is watched too.
+        """
+        session_node, heartbeat_node = (
+            self._layout.session(session),
+            self._layout.heartbeat(session),
+        )
+        return get_children(session_node, self._on_session_event), get_data(
+            heartbeat_node, self._on_heartbeat_event if heartbeat else None
+        )
 
-    def _told(self, event: WatchedEvent) -> None:
-        """Of a session that has ended, or of a wake-up. kazoo keeps one of each callable."""
+    # -- Called from kazoo's threads -------------------------------------------------------------
+
+    def _on_session_event(self, event: WatchedEvent) -> None:
+        """Handle the deletion of a session's node, or a change of a wake-up node.
+
+        All these watches use this one callback, so that kazoo registers it only once per node.
+        """
         if event.type == EventType.DELETED:
-            session = decoded(event.path)
-            self.gone(session)
-            if event.path == self._layout.session(session) and self._beats.ended(session):
-                self._put(EVERYBODY, Ended(session))
+            session = decode_name(event.path)
+            self.mark_lost(session)
+            if event.path == self._layout.session(session) and self._heartbeats.forget(session):
+                self._queue_event(EVERYBODY, Ended(session))
         elif event.type == EventType.CHANGED:
-            again = data(event.path, self._told)
-            self._connection.send(again, partial(self._read, decoded(event.path)))
+            request = get_data(event.path, self._on_session_event)
+            self._connection.send(request, partial(self._on_wakeup_read, decode_name(event.path)))
 
-    def _read(self, session: str, answer: Answer) -> None:
+    def _on_wakeup_read(self, session: str, result: RequestResult) -> None:
+        """Handle the result of reading a wake-up node."""
         try:
-            found = answer.get_nowait()
+            node = result.get_nowait()
         except NoNodeError:
-            self.gone(session)
-        except faults.ERRORS:  # not watched any more: a new `open` finds out what was missed
+            self.mark_lost(session)
+        except faults.ERRORS:  # the watch is lost; the next `open` catches up
             self._generation = -1
-            self._ring()
+            self._wake_receiver()
         else:
-            self._woken(session, *found)
+            self._queue_wakeup(session, *node)
 
-    def _woken(self, session: str, data: bytes, stat: Any) -> None:
+    def _queue_wakeup(self, session: str, data: bytes, stat: Any) -> None:
+        """Queue the wake-up in ``data`` if it is new, after `Missed` if others were skipped."""
         with self._lock:
             own = self._own.get(session)
-            if own is None or own.lost or stat.version <= own.heard:
+            if own is None or own.lost or stat.version <= own.wakeup_version:
                 return
-            covered = stat.version - own.heard > 1
-            own.heard = stat.version
-            event = self._layout.woken(data, stat.mzxid)
-            if covered or event is None:
-                self._come.append((session, Missed()))
+            skipped = stat.version - own.wakeup_version > 1
+            own.wakeup_version = stat.version
+            event = self._layout.decode_wakeup(data, stat.mzxid)
+            if skipped or event is None:
+                self._events.append((session, Missed()))
             if event is not None:
-                self._come.append((session, event))
-        self._ring()
+                self._events.append((session, event))
+        self._wake_receiver()
 
-    def _moved(self, event: WatchedEvent) -> None:
-        """kazoo calls this when a beat has changed; without a path, if the connection was lost."""
+    def _on_heartbeat_event(self, event: WatchedEvent) -> None:
+        """Read a changed heartbeat and watch it again, if a caller is still waiting for it.
+
+        kazoo also calls this, without a path, when the connection is lost.
+        """
         if event.type != EventType.CHANGED:
             return
-        session = decoded(event.path)
-        if self._beats.wanted(session, monotonic()):
-            again = data(event.path, self._moved)
-            self._connection.send(again, partial(self._beaten, session))
+        session = decode_name(event.path)
+        if self._heartbeats.is_followed(session, monotonic()):
+            request = get_data(event.path, self._on_heartbeat_event)
+            self._connection.send(request, partial(self._on_heartbeat_read, session))
 
-    def _beaten(self, session: str, answer: Answer) -> None:
+    def _on_heartbeat_read(self, session: str, result: RequestResult) -> None:
         try:
-            _, stat = answer.get_nowait()
+            _, stat = result.get_nowait()
         except faults.ERRORS:
-            return  # who asks next looks by itself
-        self._beats.saw(session, stat.version, stat.mzxid, monotonic())
+            return  # the next query reads the heartbeat itself
+        self._heartbeats.observe(session, stat.version, stat.mzxid, monotonic())
 
-    def _put(self, session: str, event: Event) -> None:
+    def _queue_event(self, session: str, event: Event) -> None:
         with self._lock:
-            self._come.append((session, event))
-        self._ring()
+            self._events.append((session, event))
+        self._wake_receiver()
 
-    def _live(self) -> bool:
+    def _is_watching(self) -> bool:
         return self._generation == self._connection.generation

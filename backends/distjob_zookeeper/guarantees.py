@@ -1,8 +1,8 @@
-"""What ZooKeeper promises, by topology, and how long its own sessions must be for that.
+"""The guarantees of the ZooKeeper backend, and the ZooKeeper session timeout that they require.
 
-A session of ours is ended by whoever watches it, a TTL after it was seen to be renewed last (see
-`beats`). The ZooKeeper session that bears its nodes only has to outlive it, and to take away at
-some time what nobody has watched.
+A distjob session is ended by another client, one TTL after its last observed renewal (see
+`heartbeats`). The ZooKeeper session that owns its ephemeral nodes only has to outlive it, and
+eventually removes the nodes of sessions that no client waits for.
 """
 
 from __future__ import annotations
@@ -10,30 +10,31 @@ from __future__ import annotations
 import math
 
 from distjob.store import Guarantees
-from distjob_zookeeper.layout import LARGEST
+from distjob_zookeeper.layout import MAX_VALUE_BYTES
 
-SHARE, LAG = 1.8, 2.0
-"""How long a ZooKeeper session must last: `SHARE` TTLs and `LAG` seconds.
+TTL_FACTOR, LAG = 1.8, 2.0
+"""A ZooKeeper session timeout must be `TTL_FACTOR` times the TTL plus `LAG` seconds.
 
-Its nodes must not go while a holder counts on them, 0.9 TTL from the sending of a renewal. The
-leader ends a ZooKeeper session so long after it heard of it last. It hears of a client from that
-client's server, up to half a tick late, and never if that server dies first: then what the leader
-knows is the message before, up to another 0.9 TTL older, as a session that was not renewed for
-longer is given up by its owner. Half a tick is 1.5 s in a server whose tickTime is not set.
-Nothing older counts: a session that is opened is made on a connection that is fresh.
+The ephemeral nodes must exist as long as a holder relies on them: 0.9 TTL from sending a renewal.
+The leader expires a ZooKeeper session one timeout after it last heard of the client. It hears
+through the client's server, up to half a tick late (1.5 s with the default tickTime), or never if
+that server dies first. The leader then knows only the previous renewal, which is up to another 0.9
+TTL older, because an owner gives up a session after a longer gap. No older message matters, because
+a new session is opened on a recent connection.
 """
 
 
-def needed(ttl: float) -> float:
-    """Seconds that a ZooKeeper session must last for sessions of ``ttl`` seconds."""
-    return SHARE * ttl + LAG
+def full_timeout(ttl: float) -> float:
+    """Return the ZooKeeper session timeout to request for ``ttl``, in seconds."""
+    return TTL_FACTOR * ttl + LAG
 
 
 def shortest_timeout(ttl: float) -> float:
     """Return the shortest ZooKeeper session timeout that is safe for ``ttl``, in seconds.
 
-    Below `needed`, the message before a renewal must be more recent than 0.9 TTL, which
-    `longest_renewal_gap` enforces. Before the first one, the connection is half a TTL old at most.
+    Below `full_timeout`, the message before a renewal must be more recent than 0.9 TTL, which
+    `longest_renewal_gap` enforces. Before the first renewal, the connection is at most half a TTL
+    old.
     """
     return (0.9 + 0.5) * ttl + LAG
 
@@ -44,21 +45,22 @@ def longest_renewal_gap(ttl: float, granted: float) -> float:
     The leader may only know of the earlier renewal, and ends the ZooKeeper session ``granted``
     seconds after that. The lease from the later renewal, 0.9 TTL, must be over by then.
     """
-    return math.inf if granted >= needed(ttl) * 0.999 else granted - 0.9 * ttl - LAG
+    return math.inf if granted >= full_timeout(ttl) * 0.999 else granted - 0.9 * ttl - LAG
 
 
-def of(*, ensemble: bool) -> Guarantees:
-    """``ensemble``: several servers."""
+def for_topology(*, ensemble: bool) -> Guarantees:
+    """Return the guarantees of an ensemble, or of a single server."""
     return Guarantees(
         reach="network",
         wakes="push",
         ends="told",
         durable=True,
-        versions_survive_loss=not ensemble,  # where each election takes 72 minutes of the clock
+        # Each election raises the zxid by 2**32, which puts versions 72 minutes ahead of the clock.
+        versions_survive_loss=not ensemble,
         failover="quorum" if ensemble else "none",
         grace=1.0,
-        largest_value=LARGEST,
+        largest_value=MAX_VALUE_BYTES,
     )
 
 
-PROMISES = {"single": of(ensemble=False), "ensemble": of(ensemble=True)}
+PROMISES = {"single": for_topology(ensemble=False), "ensemble": for_topology(ensemble=True)}

@@ -1,24 +1,23 @@
-"""What was seen of other sessions' beats, and so since when each was not renewed.
+"""Tracks the heartbeats of other clients' sessions, to decide when a session may be ended.
 
-A session's owner renews it by raising the data version of its beat, a node of its own. Whoever
-watches it remembers the version, and on its own clock a moment before which that was written. If
-the version is still the same a TTL later, the session is ended, in one step with a check of that
-version. So a session that was renewed is never ended, whatever the witness has read, and however
-old that was: a stale read makes it wait for longer, and the check compares what a majority of the
-servers knows.
+An owner renews its session by incrementing the data version of the session's heartbeat node. An
+observer remembers that version, and a time on its own clock by which it had been written. If the
+version is unchanged one TTL after that time, the observer ends the session, in a multi that checks
+the version. So a renewed session is never ended, however stale the observer's read was: a stale
+read only makes it wait longer, and the check is decided by a quorum.
 
-A moment before which a beat was written is
+A heartbeat had certainly been written by the earlier of these times:
 
-- when it was read, since it had been written before; or
-- when a write of our own was answered that has a larger zxid: ZooKeeper carries out all writes in
-  the order of their zxids, so that the beat came before it. That is what a witness knows of a
-  session that it has not watched yet: of one that has died long ago it need not wait for a TTL.
+- The time at which the observer read it.
+- The time at which one of the observer's own writes with a larger zxid was confirmed, because
+  ZooKeeper applies writes in zxid order. So an observer need not wait a full TTL for a session that
+  died long before it first looked.
 
-The owner counts its session from *before* it sent the renewal, and gives it up after 0.9 TTL; all
-renewals that it was answered were sent before that moment. So it has given up before the witness
-acts, as long as both clocks run at the same rate, to a tenth.
+The owner counts from *before* it sent a renewal, and gives up its session after 0.9 TTL. Every
+confirmed renewal was sent before the observer's time. So the owner gives up before the observer
+acts, as long as the rates of their clocks differ by less than a tenth.
 
-Pure: it is told the time. Callable from any thread.
+This module does no I/O and reads no clock. It is thread-safe.
 """
 
 from __future__ import annotations
@@ -29,95 +28,108 @@ from collections import deque
 
 import msgspec
 
-MEMORY = 64
-"""Writes of our own that are remembered: renewals, three in a TTL."""
-PATIENCE = 1.5
-"""TTLs for which a beat is followed after it was asked for. A waiter asks once in a TTL."""
+MAX_OWN_WRITES = 64
+"""How many of this client's own writes (renewals, three per TTL) are remembered."""
+FOLLOW_TTLS = 1.5
+"""TTLs for which a heartbeat is watched after a query. A waiter queries once per TTL."""
 
 
-class _Seen(msgspec.Struct):
-    """One session that somebody has asked for."""
+class _Observation(msgspec.Struct):
+    """The last observed heartbeat of one queried session."""
 
     version: int | None = None
-    """The version of the session's beat; None: it was not read yet."""
-    since: float = 0.0
-    """On our clock: that was written before."""
-    asked: float = 0.0
+    """The data version of the heartbeat node; None until it has been read."""
+    written_by: float = 0.0
+    """A local monotonic time by which that version had been written."""
+    queried_at: float = 0.0
     ttl: float = 0.0
 
 
-class Beats:
-    """What one client has seen."""
+class HeartbeatTracker:
+    """One client's observations of heartbeats. All times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._seen: dict[str, _Seen] = {}
-        self._wrote: deque[tuple[int, float]] = deque(maxlen=MEMORY)
-        """Writes of our own: zxid, and when it was answered. Both rise."""
-        self.era = 0
-        """Counts ZooKeeper sessions: servers that were restored may count zxids anew in another."""
-        self._most = 1000
+        self._observations: dict[str, _Observation] = {}
+        self._own_writes: deque[tuple[int, float]] = deque(maxlen=MAX_OWN_WRITES)
+        """This client's writes as (zxid, time of confirmation). Both values increase."""
+        self.zxid_epoch = 0
+        """Incremented when earlier zxids may no longer be comparable, as after a restore."""
+        self._prune_threshold = 1000
 
-    def wrote(self, era: int, zxid: int, now: float) -> None:
-        """A write of our own, sent in ``era``, was answered just now."""
+    def record_own_write(self, zxid_epoch: int, zxid: int, now: float) -> None:
+        """Record that a write, which was sent during ``zxid_epoch``, was confirmed at ``now``."""
         with self._lock:
-            if era == self.era and (not self._wrote or self._wrote[-1][0] < zxid):
-                self._wrote.append((zxid, now))
+            if zxid_epoch == self.zxid_epoch and (
+                not self._own_writes or self._own_writes[-1][0] < zxid
+            ):
+                self._own_writes.append((zxid, now))
 
-    def begin_era(self) -> None:
-        """The ZooKeeper session has ended: what was written in it tells nothing of other zxids."""
-        with self._lock:
-            self.era += 1
-            self._wrote.clear()
+    def new_zxid_epoch(self) -> None:
+        """Forget this client's writes, for example when its ZooKeeper session has ended.
 
-    def ask(self, session: str, ttl: float, now: float) -> None:
-        """Somebody asks for ``session``: before it is read, so that its end is not missed."""
-        with self._lock:
-            if len(self._seen) > self._most:
-                self._tidy(now)
-            seen = self._seen.setdefault(session, _Seen())
-            seen.asked, seen.ttl = now, ttl
-
-    def saw(self, session: str, version: int, zxid: int, now: float) -> None:
-        """The beat of ``session`` has ``version``, written at ``zxid``, as was answered by now."""
-        with self._lock:
-            if (seen := self._seen.get(session)) is None:
-                return
-            place = bisect_right(self._wrote, zxid, key=lambda written: written[0])
-            since = self._wrote[place][1] if place < len(self._wrote) else now
-            if seen.version != version:
-                seen.version, seen.since = version, since
-            seen.since = min(seen.since, since)
-
-    def left(self, session: str, now: float) -> tuple[float, int | None]:
-        """Seconds until it may be ended, and the version that its beat must have then.
-
-        Both of one moment: a renewal may be heard of at any other. None: it was told that the
-        session has ended, or its beat was not read yet.
+        Servers that were restored from a backup reuse zxids, so the old ones would mislead.
         """
         with self._lock:
-            if (seen := self._seen.get(session)) is None:
+            self.zxid_epoch += 1
+            self._own_writes.clear()
+
+    def track(self, session: str, ttl: float, now: float) -> None:
+        """Start or keep tracking ``session``. Call this before reading it, or its end may be
+        missed.
+        """
+        with self._lock:
+            if len(self._observations) > self._prune_threshold:
+                self._prune(now)
+            observation = self._observations.setdefault(session, _Observation())
+            observation.queried_at, observation.ttl = now, ttl
+
+    def observe(self, session: str, version: int, zxid: int, now: float) -> None:
+        """Record a heartbeat with ``version``, written at ``zxid`` and read by ``now``."""
+        with self._lock:
+            if (observation := self._observations.get(session)) is None:
+                return
+            index = bisect_right(self._own_writes, zxid, key=lambda write: write[0])
+            written_by = self._own_writes[index][1] if index < len(self._own_writes) else now
+            if observation.version != version:
+                observation.version, observation.written_by = version, written_by
+            observation.written_by = min(observation.written_by, written_by)
+
+    def remaining(self, session: str, now: float) -> tuple[float, int | None]:
+        """Return the seconds until ``session`` may be ended, and the heartbeat version to check.
+
+        Both are returned together, because a renewal could be observed between two separate calls.
+        The version is None if the session is known to have ended or its heartbeat has not been
+        read.
+        """
+        with self._lock:
+            if (observation := self._observations.get(session)) is None:
                 return 0.0, None
-            if seen.version is None:
-                return seen.ttl, None
-            return min(seen.ttl, seen.ttl - (now - seen.since)), seen.version
+            if observation.version is None:
+                return observation.ttl, None
+            return min(
+                observation.ttl, observation.ttl - (now - observation.written_by)
+            ), observation.version
 
-    def wanted(self, session: str, now: float) -> bool:
-        """Whether somebody has asked for it lately, so that its beat is to be followed."""
+    def is_followed(self, session: str, now: float) -> bool:
+        """Return whether ``session`` was queried recently enough to keep watching its heartbeat."""
         with self._lock:
-            seen = self._seen.get(session)
-            return seen is not None and now - seen.asked <= PATIENCE * seen.ttl
+            observation = self._observations.get(session)
+            return (
+                observation is not None
+                and now - observation.queried_at <= FOLLOW_TTLS * observation.ttl
+            )
 
-    def ended(self, session: str) -> bool:
-        """The servers told that it has ended; whether anybody had asked for it."""
+    def forget(self, session: str) -> bool:
+        """Stop tracking a session that has ended. Return whether it was being tracked."""
         with self._lock:
-            return self._seen.pop(session, None) is not None
+            return self._observations.pop(session, None) is not None
 
-    def _tidy(self, now: float) -> None:
-        """Forget those that nobody has asked for in a long time."""
-        self._seen = {
-            name: seen
-            for name, seen in self._seen.items()
-            if now - seen.asked <= 2 * PATIENCE * seen.ttl
+    def _prune(self, now: float) -> None:
+        """Stop tracking the sessions that have not been queried for a long time."""
+        self._observations = {
+            name: observation
+            for name, observation in self._observations.items()
+            if now - observation.queried_at <= 2 * FOLLOW_TTLS * observation.ttl
         }
-        self._most = max(1000, 2 * len(self._seen))
+        self._prune_threshold = max(1000, 2 * len(self._observations))

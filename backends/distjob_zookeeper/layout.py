@@ -1,34 +1,37 @@
-"""The nodes: where everything stands, and how values and wake-ups are written in them.
+"""The nodes of a namespace in ZooKeeper, and the encoding of values, versions and wake-ups.
 
-    distjob/<namespace>/format            the number of this layout, and the base of all versions
-    distjob/<namespace>/identity          a random UUID, see `distjob.backend.identity`
-    distjob/<namespace>/vm/<name>         <life>=<value>, with lines that were gathered behind it
-    distjob/<namespace>/vm/<name>/<life>  empty; made and deleted with the node above it. Its data
-                                          version counts the lines that were put behind the value
-    distjob/<namespace>/vm/<name>/+<line><number>  the latest of these lines
-    distjob/<namespace>/session/<id>      its owner's name; its data version counts settlings
-    distjob/<namespace>/beat/<id>         empty; its data version counts renewals
-    distjob/<namespace>/wake/<id>         the last wake-up; its data version counts wake-ups
+All paths start with ``distjob/<namespace>/``::
 
-**A VM without a value has no node.** ZooKeeper counts the versions of a node that was deleted and
-made again from 0, so that a version alone could match by chance what another has written since.
-Therefore each life of a VM, from its making to its removal, has a name that is never used twice:
-a child of the VM's node bears it, and a commit checks that child beside the version. How many
-lines there ever were in this life it checks in the same step, so that it misses none.
+    format                    the layout's number and the version base
+    identity                  a random UUID; see `distjob.backend.identity`
+    vm/<name>                 <incarnation>=<record>, including compacted log entries
+    vm/<name>/<incarnation>   empty; its data version counts the appended log entries
+    vm/<name>/+<entry><seq>   a log entry that has not been compacted yet
+    session/<id>              the owner's name; its data version is the settle number
+    beat/<id>                 the heartbeat: empty; its data version counts renewals
+    wake/<id>                 the latest wake-up; its data version counts wake-ups
 
-**A session is three ephemeral nodes**, made and deleted in one step, since each is compared by a
-version of its own: who commits must be alive and not settled, who renews must not disturb who
-commits, and who wakes neither. ``session/<id>`` is the session: while it is there, it lives.
+**A VM without a record has no node.** ZooKeeper restarts the data version at 0 when a node is
+deleted and created again, so a data version alone could match another client's write by chance.
+Therefore each *incarnation* of a record, from its creation to its deletion, has a unique name. A
+child node with that name is created and deleted with the VM's node, and every commit checks it.
+That check also compares the number of log entries ever appended, so a commit cannot overlook one.
 
-**A version is the base and the zxid of the write.** The base is what the clock showed, in
-microseconds, when the namespace was made: servers that were wiped count zxids from the start, but
-versions go on rising. An election raises the zxid by 2**32, which is 72 minutes of the clock. No
-session outlives the base that it began with: if the base is lost, so are its nodes. Where a backup
-was restored, whoever knows later versions makes a new base, and ends all sessions in the same step.
-A client that opens the only session raises the base, so that versions catch up with the clock.
+**A session is three ephemeral nodes**, created and deleted in one multi. Each needs its own data
+version, so that renewals and wake-ups do not disturb commits or each other. The session is alive
+while ``session/<id>`` exists. A commit checks that node's data version, the *settle number*;
+settling increments it and thereby rejects the session's commits that are still in flight.
 
-Names are percent-encoded, "." too, which ZooKeeper would read as a relative path. Knows nothing
-of kazoo, and does no IO.
+**A record's version is the version base plus the zxid of the write.** The base is the wall-clock
+time in microseconds at which the namespace was created. Wiped servers restart their zxids, but the
+namespace then gets a larger base, so versions keep increasing. An election raises the zxid by
+2**32, which equals 72 minutes of that clock. No session outlives its base: if the base is lost, so
+are the session's nodes. After a restore from backup, a client that has seen later versions writes a
+new base and ends all sessions in the same multi. A client that opens the only session also raises
+the base, so that versions catch up with the clock.
+
+Names are percent-encoded, including ".", which ZooKeeper would take for a relative path. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -43,185 +46,215 @@ from distjob.errors import RecordError
 from distjob.store import ABSENT, Versioned, Woken
 
 FORMAT = 4
-"""Number of this layout; raised when an older distjob could not read a newer one's nodes."""
+"""The layout's number. Increment it when an older distjob cannot read the new nodes."""
 LAYOUT_1 = b"1"
 """The data of the node ``format`` in a namespace of distjob 0.1.0: see migration.py."""
-LARGEST = 1_000_000
-"""Bytes of a value. A server drops a connection that sends more than its jute.maxbuffer, 1 MiB."""
-PACKET = 1_040_000
-"""Bytes of a whole commit, with its wake-ups."""
-SENT_ALONG = 65536
-"""Bytes of wake-ups in one commit: beyond this the value is left out, and read by who is woken."""
-ELECTION = 2**32
-"""By so much, at most, an election raises the zxid."""
-NOTHING = Versioned(ABSENT, None)
-_DIGITS = 10
-"""ZooKeeper puts a number with so many digits behind the name of a node, if asked to."""
-_PLAIN = " !\"#$&'()*+,:;<=>?@[]^`{|}"
-"""Besides letters and digits, what may stand in a node's name as it is."""
+MAX_VALUE_BYTES = 1_000_000
+"""The size limit of a record. A server drops a connection that exceeds jute.maxbuffer, 1 MiB."""
+MAX_PACKET_BYTES = 1_040_000
+"""The size limit of a whole commit, including its wake-ups."""
+MAX_WAKEUP_BYTES = 65536
+"""Above this total for one commit, wake-ups omit the value and their recipients read it."""
+ELECTION_ZXID_STEP = 2**32
+"""The most by which one leader election raises the zxid."""
+NO_RECORD = Versioned(ABSENT, None)
+_SEQUENCE_DIGITS = 10
+"""The length of the sequence number that ZooKeeper appends to a sequential node's name."""
+_UNQUOTED = " !\"#$&'()*+,:;<=>?@[]^`{|}"
+"""The punctuation that needs no percent-encoding in the name of a log entry's node."""
 
 
 class Version(int):
-    """What is told of a value as its version, and what a commit compares."""
+    """A record's version, together with the node state that a commit must compare."""
 
-    life: str
-    """The VM's, in which it was written."""
-    number: int
+    incarnation: str
+    """The unique name that the record got when it was created."""
+    data_version: int
     """The data version of the VM's node."""
-    lines: int
-    """How many lines there were in this life."""
-    behind: tuple[str, ...]
-    """The nodes of those that stand behind the value."""
+    entry_count: int
+    """The number of log entries ever appended in this incarnation."""
+    entry_nodes: tuple[str, ...]
+    """The names of the log entry nodes that currently exist."""
 
     def __new__(
-        cls, version: int, life: str, number: int, lines: int = 0, behind: tuple[str, ...] = ()
+        cls,
+        version: int,
+        incarnation: str,
+        data_version: int,
+        entry_count: int = 0,
+        entry_nodes: tuple[str, ...] = (),
     ) -> Self:
-        made = super().__new__(cls, version)
-        made.life, made.number, made.lines, made.behind = life, number, lines, behind
-        return made
+        instance = super().__new__(cls, version)
+        instance.incarnation, instance.data_version, instance.entry_count, instance.entry_nodes = (
+            incarnation,
+            data_version,
+            entry_count,
+            entry_nodes,
+        )
+        return instance
 
 
-class Found(NamedTuple):
-    """What a VM's nodes hold."""
+class StoredRecord(NamedTuple):
+    """A VM's record as decoded from its nodes, with its log entries applied."""
 
     version: Version
     value: bytes
 
 
-NEVER = Version(-1, "~", 0)
-"""The version of no value."""
+UNMATCHED_VERSION = Version(-1, "~", 0)
+"""A version that no record has, so a commit that expects it always fails."""
 
 
 class Layout:
-    """The paths of one namespace below ``chroot``, and what is read there."""
+    """Builds the paths of one namespace below ``chroot``, and decodes the data of its nodes."""
 
     def __init__(self, namespace: str, chroot: str = "") -> None:
-        self.root = f"{chroot}/distjob/{encoded(namespace)}"
+        self.root = f"{chroot}/distjob/{encode_name(namespace)}"
         self.format = f"{self.root}/format"
         self.identity = f"{self.root}/identity"
         self.vms = f"{self.root}/vm"
         self.sessions = f"{self.root}/session"
-        self.beats = f"{self.root}/beat"
+        self.heartbeats = f"{self.root}/beat"
         self.wakes = f"{self.root}/wake"
         self.base = 0
-        """The base of all versions, as it was read when a session began."""
+        """The version base, read at connect and whenever a session is opened."""
 
     def vm(self, vm: str) -> str:
-        return f"{self.vms}/{encoded(vm)}"
+        """Return the path of a VM's record."""
+        return f"{self.vms}/{encode_name(vm)}"
 
     def session(self, session: str) -> str:
-        return f"{self.sessions}/{encoded(session)}"
+        """Return the path of the node that exists while ``session`` is alive."""
+        return f"{self.sessions}/{encode_name(session)}"
 
-    def beat(self, session: str) -> str:
-        return f"{self.beats}/{encoded(session)}"
+    def heartbeat(self, session: str) -> str:
+        """Return the path of the node whose data version counts the session's renewals."""
+        return f"{self.heartbeats}/{encode_name(session)}"
 
     def wake(self, session: str) -> str:
-        return f"{self.wakes}/{encoded(session)}"
+        """Return the path of the node that holds the session's latest wake-up."""
+        return f"{self.wakes}/{encode_name(session)}"
 
-    def nodes(self, session: str) -> tuple[str, str, str]:
-        """All of a session's; the first is the session."""
-        return self.session(session), self.beat(session), self.wake(session)
+    def session_nodes(self, session: str) -> tuple[str, str, str]:
+        """Return the paths of the session node, the heartbeat node and the wake-up node."""
+        return self.session(session), self.heartbeat(session), self.wake(session)
 
-    def agreed(self, data: bytes) -> bool:
-        """Whether ``format`` holds the number of this layout; if so the base is kept."""
-        if (base := _base(data)) is not None:
+    def load_format(self, data: bytes) -> bool:
+        """Adopt the base in the format node's ``data``. Return False for another format."""
+        if (base := _parse_base(data)) is not None:
             self.base = base
         return base is not None
 
-    def advance(self, data: bytes) -> None:
-        """Keep the base in ``format`` if it is higher than the known one."""
-        self.base = max(self.base, _base(data) or 0)
+    def advance_base(self, data: bytes) -> None:
+        """Adopt the base in the format node's ``data`` if it is higher than the current one."""
+        self.base = max(self.base, _parse_base(data) or 0)
 
-    def line(self, vm: str, text: bytes) -> str:
-        """Where this line stands; ZooKeeper puts a number behind it, which rises."""
-        return f"{self.vm(vm)}/+{quote(text, safe=_PLAIN)}"
+    def entry_path(self, vm: str, entry: bytes) -> str:
+        """Return the path for a log entry. ZooKeeper appends an increasing sequence number."""
+        return f"{self.vm(vm)}/+{quote(entry, safe=_UNQUOTED)}"
 
-    def found(self, vm: str, data: bytes, stat: Any, nodes: Collection[str] = ()) -> Found:
-        """What a VM's node holds, with the ``nodes`` below it, if there is more than its life.
+    def decode_record(
+        self, vm: str, data: bytes, stat: Any, children: Collection[str] = ()
+    ) -> StoredRecord:
+        """Decode a VM's record from the ``data`` and ``stat`` of its node and its ``children``.
 
-        All of it is of the moment of ``stat``. Raises `RecordError` if the value was not `packed`.
+        All three must be from the same moment. ``children`` may be omitted if there are no log
+        entries.
+
+        Raises:
+            RecordError: ``data`` was not written by `encode_record`.
         """
-        life, equals, value = data.partition(b"=")
-        if not life or not equals or not life.isascii():
+        incarnation, equals, value = data.partition(b"=")
+        if not incarnation or not equals or not incarnation.isascii():
             msg = (
-                f"ZooKeeper holds something else than a record for VM {vm!r}: {data[:40]!r}: "
-                "delete its node, with all below it, when nobody works on the VM"
+                f"the ZooKeeper node of VM {vm!r} does not contain a record: {data[:40]!r}; "
+                "delete the node recursively while no job runs on the VM"
             )
             raise RecordError(msg)
-        # cversion counts the children that were made and those that were deleted.
-        lines = (stat.cversion + stat.numChildren) // 2 - 1
+        # cversion counts both the creations and the deletions of children.
+        entry_count = (stat.cversion + stat.numChildren) // 2 - 1
         committed = self.base + stat.mzxid
-        behind = [node for node in nodes if node.startswith("+")]
-        behind.sort(key=lambda node: node[-_DIGITS:])
-        value = appended(value, committed, *(unquote_to_bytes(node[1:-_DIGITS]) for node in behind))
+        entry_nodes = [node for node in children if node.startswith("+")]
+        entry_nodes.sort(key=lambda node: node[-_SEQUENCE_DIGITS:])
+        value = appended(
+            value, committed, *(unquote_to_bytes(node[1:-_SEQUENCE_DIGITS]) for node in entry_nodes)
+        )
         last = self.base + max(stat.mzxid, stat.pzxid)
-        version = Version(last, life.decode(), stat.version, lines, tuple(behind))
-        return Found(version, value)
+        version = Version(last, incarnation.decode(), stat.version, entry_count, tuple(entry_nodes))
+        return StoredRecord(version, value)
 
-    def woken(self, data: bytes, zxid: int) -> Woken | None:
-        """The `wakeup` in a session's node; None if something else is."""
+    def decode_wakeup(self, data: bytes, zxid: int) -> Woken | None:
+        """Decode data that `encode_wakeup` wrote; None if it is malformed."""
         try:
-            life, number, lines, name, written = data.split(b" ", 4)
-            version = Version(self.base + zxid, life.decode("ascii"), int(number), int(lines))
+            incarnation, data_version, entry_count, name, payload = data.split(b" ", 4)
+            version = Version(
+                self.base + zxid, incarnation.decode("ascii"), int(data_version), int(entry_count)
+            )
         except ValueError:
             return None
-        if written[:1] not in (b"", b"-", b"="):
+        if payload[:1] not in (b"", b"-", b"="):
             return None
-        vm = decoded(name.decode(errors="replace"))
-        if written == b"-":
+        vm = decode_name(name.decode(errors="replace"))
+        if payload == b"-":
             return Woken(vm, int(version), None)
-        return Woken(vm, version, written[1:] if written else None)
+        return Woken(vm, version, payload[1:] if payload else None)
 
 
-def _base(data: bytes) -> int | None:
+def _parse_base(data: bytes) -> int | None:
     """Return the base in the data of ``format``; None if it belongs to another layout."""
     number, _, base = data.partition(b" ")
     return int(base) if number == b"%d" % FORMAT and base.isdigit() else None
 
 
-def agreement(now: int, known: int = 0) -> bytes:
-    """What ``format`` is to hold, with a base above all versions.
+def format_data(now: int, known_version: int = 0) -> bytes:
+    """Return the data of the format node, with a base above all earlier versions.
 
-    ``now``: what the clock shows; ``known``: the latest version that was given out and forgotten.
-    After many elections that is ahead of the clock, and others may know a later one.
+    Args:
+        now: The wall-clock time in microseconds.
+        known_version: The latest version that this client saw before the servers lost it. After
+            many elections it can be ahead of the clock. A margin is then added, because other
+            clients may have seen a later one.
     """
-    return b"%d %d" % (FORMAT, now if now > known else known + ELECTION)
+    return b"%d %d" % (FORMAT, now if now > known_version else known_version + ELECTION_ZXID_STEP)
 
 
-def packed(life: str, value: bytes) -> bytes:
-    """``value`` as a VM's node holds it."""
-    return life.encode() + b"=" + value
+def encode_record(incarnation: str, value: bytes) -> bytes:
+    """Return the data of a VM's node for the record ``value``."""
+    return incarnation.encode() + b"=" + value
 
 
-def wakeup(vm: str, value: bytes | None, written: Version, *, removed: bool = False) -> bytes:
-    """What a commit writes into the node of each session that it wakes.
+def encode_wakeup(
+    vm: str, value: bytes | None, version: Version, *, removed: bool = False
+) -> bytes:
+    """Return the data that a commit writes to the wake-up node of each session that it wakes.
 
-    ``value``: None if there is none, which is ``removed``, or if it is left out. What is known of
-    the version that is ``written`` goes with it, so that who is woken can commit without a read.
+    ``value`` is None if the record was ``removed`` or is too large to include. The fields of
+    ``version`` are included, so that the recipient can commit without a read.
     """
-    held = b"-" if removed else b"" if value is None else b"=" + value
-    return f"{written.life} {written.number} {written.lines} {encoded(vm)} ".encode() + held
+    payload = b"-" if removed else b"" if value is None else b"=" + value
+    fields = f"{version.incarnation} {version.data_version} {version.entry_count}"
+    return f"{fields} {encode_name(vm)} ".encode() + payload
 
 
-@lru_cache(maxsize=256)  # each commit names its VM and its author, most often those of the last
-def encoded(name: str) -> str:
-    """``name`` as the name of a node; any text, each another node, none of them ``~...``."""
+@lru_cache(maxsize=256)  # consecutive commits usually have the same VM and author
+def encode_name(name: str) -> str:
+    """Encode any text as a unique node name. The result never starts with "~"."""
     if not name:
         return "%"
     return quote(name, safe="").replace(".", "%2E").replace("~", "%7E")
 
 
-def decoded(node: str) -> str:
-    """The name that `encoded` made ``node`` of; its folder may stand before it."""
+def decode_name(node: str) -> str:
+    """Reverse `encode_name`. ``node`` may be a name or a full path."""
     return unquote(node.rpartition("/")[2], errors="replace")
 
 
-def session_id(client: str, number: int, ttl: float) -> str:
-    """An id that tells everybody its TTL."""
-    return f"{client}-{number}-{round(ttl * 1000)}"
+def session_id(client: str, serial: int, ttl: float) -> str:
+    """Return a session id that encodes the TTL, so that other clients can read it."""
+    return f"{client}-{serial}-{round(ttl * 1000)}"
 
 
 def ttl_of(session: str) -> float:
-    """Seconds; what `session_id` wrote, 0.0 if it is no id of ours."""
+    """Return the TTL in seconds that a session id encodes; 0.0 if the id has another format."""
     ttl_ms = session.rpartition("-")[2]
     return int(ttl_ms) / 1000 if ttl_ms.isascii() and ttl_ms.isdecimal() else 0.0

@@ -30,9 +30,17 @@ from distjob.backend.source import Fault
 from distjob.backend.world import World
 from distjob.clock import wall
 from distjob_zookeeper.client.connection import Connection
-from distjob_zookeeper.client.factory import recipe
-from distjob_zookeeper.client.requests import Refused, below, children, data, exists, multi, sync
-from distjob_zookeeper.layout import LAYOUT_1, Layout, agreement, packed
+from distjob_zookeeper.client.factory import client_factory
+from distjob_zookeeper.client.requests import (
+    MultiFailure,
+    exists,
+    get_children,
+    get_children_and_stat,
+    get_data,
+    multi,
+    sync,
+)
+from distjob_zookeeper.layout import LAYOUT_1, Layout, encode_record, format_data
 from distjob_zookeeper.settings import ZookeeperSettings
 
 log = logging.getLogger("distjob.zookeeper")
@@ -69,9 +77,9 @@ async def migrate(connection: Connection, layout: Layout) -> None:
                 return
             check_no_old_controllers(connection.where, owners)
             begin = partial(_begin, layout, state, sessions_created)
-            await connection.ask(multi(begin), change=True)
+            await connection.request(multi(begin), change=True)
         elif await _convert_all(connection, layout):
-            await connection.ask(multi(partial(_finish, layout, state)), change=True)
+            await connection.request(multi(partial(_finish, layout, state)), change=True)
     raise Fault(f"{connection.where}: {layout.root} changes too often to migrate it", "try again")
 
 
@@ -79,7 +87,7 @@ async def pending(
     settings: ZookeeperSettings, namespace: str, world: World
 ) -> PendingMigration | None:
     """Return what has to be migrated, without changing anything. Raises `Fault`."""
-    make_client, chroot = recipe(settings, _SESSION_TIMEOUT)
+    make_client, chroot = client_factory(settings, _SESSION_TIMEOUT)
     connection, layout = Connection(make_client, world, settings.timeout), Layout(namespace, chroot)
     try:
         await connection.start()
@@ -88,11 +96,11 @@ async def pending(
         owners, _ = await _old_owners(connection, layout)
         records = 0
         for paths in await _vm_batches(connection, layout):
-            stats = await connection.ask(*map(exists, paths))
+            stats = await connection.request(*map(exists, paths))
             records += sum(1 for stat in stats if stat and stat.dataLength)
         return PendingMigration(connection.where, records, owners)
     finally:
-        await connection.stop(goodbye=True)
+        await connection.stop(end_session=True)
 
 
 def _epoch(layout: Layout) -> str:
@@ -104,8 +112,11 @@ def _migrating(layout: Layout) -> str:
 
 
 async def _read_state(connection: Connection, layout: Layout) -> _State:
-    _, stored, epoch, migrating = await connection.ask(
-        sync(layout.root), data(layout.format), exists(_epoch(layout)), exists(_migrating(layout))
+    _, stored, epoch, migrating = await connection.request(
+        sync(layout.root),
+        get_data(layout.format),
+        exists(_epoch(layout)),
+        exists(_migrating(layout)),
     )
     is_old = not isinstance(stored, NoNodeError) and stored[0] == LAYOUT_1
     return _State(stored[1] if is_old else None, epoch, migrating)
@@ -116,13 +127,17 @@ async def _old_owners(connection: Connection, layout: Layout) -> tuple[tuple[str
 
     Newer sessions have a heartbeat node, which is created and deleted together with them.
     """
-    listing, beats = await connection.ask(below(layout.sessions), children(layout.beats))
+    listing, heartbeats = await connection.request(
+        get_children_and_stat(layout.sessions), get_children(layout.heartbeats)
+    )
     if isinstance(listing, NoNodeError):
         return (), 0
     sessions, stat = listing
     owners = set()
-    for session in set(sessions).difference(() if isinstance(beats, NoNodeError) else beats):
-        (node,) = await connection.ask(data(f"{layout.sessions}/{session}"))
+    for session in set(sessions).difference(
+        () if isinstance(heartbeats, NoNodeError) else heartbeats
+    ):
+        (node,) = await connection.request(get_data(f"{layout.sessions}/{session}"))
         if not isinstance(node, NoNodeError):
             # A wake-up replaces the owner's name in the node.
             owner = (
@@ -144,7 +159,7 @@ def _begin(layout: Layout, state: _State, sessions_created: int, transaction: An
     transaction.create(f"{layout.sessions}/~", sequence=True)
     transaction.delete(f"{layout.sessions}/~{sessions_created:010d}")
     if state.old_format:
-        new_format = agreement(round(wall() * 1e6))
+        new_format = format_data(round(wall() * 1e6))
         transaction.set_data(layout.format, new_format, state.old_format.version)
     if state.epoch:
         transaction.delete(_epoch(layout))
@@ -160,7 +175,7 @@ def _finish(layout: Layout, state: _State, transaction: Any) -> None:
 
 async def _vm_batches(connection: Connection, layout: Layout) -> list[list[str]]:
     """Return the paths of all VM nodes, in batches."""
-    (names,) = await connection.ask(children(layout.vms))
+    (names,) = await connection.request(get_children(layout.vms))
     paths = [] if isinstance(names, NoNodeError) else [f"{layout.vms}/{name}" for name in names]
     return [paths[start : start + _BATCH] for start in range(0, len(paths), _BATCH)]
 
@@ -168,15 +183,15 @@ async def _vm_batches(connection: Connection, layout: Layout) -> list[list[str]]
 async def _convert_all(connection: Connection, layout: Layout) -> bool:
     """Convert all VM nodes of layout 1. Return False if ``epoch`` has been recreated meanwhile."""
     for paths in await _vm_batches(connection, layout):
-        nodes = await connection.ask(*map(data, paths))
+        nodes = await connection.request(*map(get_data, paths))
         conversions = [
             multi(partial(_convert, layout, path, node[0] or b"", node[1]))
             for path, node in zip(paths, nodes, strict=True)
             if not isinstance(node, NoNodeError) and (node[0] or b"=").startswith(b"=")
         ]
-        results = await connection.ask(*conversions, change=True) if conversions else []
+        results = await connection.request(*conversions, change=True) if conversions else []
         # Any other refusal means that another client has converted the node.
-        if any(isinstance(result, Refused) and result.place == 0 for result in results):
+        if any(isinstance(result, MultiFailure) and result.op_index == 0 for result in results):
             return False
     return True
 
@@ -191,7 +206,7 @@ def _convert(layout: Layout, path: str, old_data: bytes, stat: Any, transaction:
     transaction.delete(_epoch(layout))
     transaction.delete(path, stat.version)
     if old_data:
-        # The empty line preserves the record's version, which its tokens are derived from.
+        # The empty log entry preserves the record's version, from which its tokens are derived.
         child, value = secrets.token_hex(12), appended(old_data[1:], stat.mzxid, b"")
-        transaction.create(path, packed(child, value))
+        transaction.create(path, encode_record(child, value))
         transaction.create(f"{path}/{child}")

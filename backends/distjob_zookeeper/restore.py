@@ -1,8 +1,9 @@
-"""Keeps versions rising after a backup was restored while no controller ran.
+"""Keeps versions increasing after a backup was restored while no controller was running.
 
-Such a restore leaves no trace: the zxids simply continue from the backup. So a client that opens
-the only session of a namespace first raises the base until versions equal its wall clock in
-microseconds. They are then above all forgotten versions, unless those were ahead of that clock.
+Such a restore leaves no trace: the zxids simply continue from the backup. A record's version is the
+namespace's version base plus a zxid, so a client that opens the only session first raises the base
+until versions equal its wall clock in microseconds. They are then above all lost versions, unless
+those were ahead of that clock.
 
 Each session computes versions with the base that it read when it opened. The base may therefore
 change only while there is no session, and the sessions inside a backup have to end first.
@@ -19,61 +20,71 @@ from kazoo.exceptions import NoNodeError
 from distjob.backend.source import Fault
 from distjob.clock import wall
 from distjob_zookeeper.client.connection import Connection
-from distjob_zookeeper.client.requests import Refused, children, data, exists, multi
-from distjob_zookeeper.connecting import agree
-from distjob_zookeeper.guarantees import needed
-from distjob_zookeeper.layout import Layout, agreement, decoded, ttl_of
+from distjob_zookeeper.client.requests import MultiFailure, exists, get_children, get_data, multi
+from distjob_zookeeper.connecting import check_format
+from distjob_zookeeper.guarantees import full_timeout
+from distjob_zookeeper.layout import Layout, decode_name, format_data, ttl_of
 
 if TYPE_CHECKING:
-    from distjob_zookeeper.expiry import Witness
+    from distjob_zookeeper.expiry import SessionExpirer
 
 log = logging.getLogger("distjob.zookeeper")
 
-_TRIES = 10
+_MAX_ATTEMPTS = 10
 _BATCH = 16
-"""Beats that are read at a time. The first recent one ends the search."""
-_POLL = 1.0
+"""Heartbeats to read at a time. The first recent one ends the search."""
+_POLL_INTERVAL = 1.0
 """Seconds between two checks of the sessions that a backup may have brought back."""
 
 
 async def catch_up(connection: Connection, layout: Layout) -> None:
     """Raise the base to the wall clock if the namespace has no session. Raises `Fault`."""
-    first = None
-    for _ in range(_TRIES):
-        told, folder = await connection.ask(data(layout.format), exists(layout.sessions))
-        if isinstance(told, NoNodeError) or folder is None or folder.numChildren:
+    first_read = None
+    for _ in range(_MAX_ATTEMPTS):
+        format_node, sessions_stat = await connection.request(
+            get_data(layout.format), exists(layout.sessions)
+        )
+        if (
+            isinstance(format_node, NoNodeError)
+            or sessions_stat is None
+            or sessions_stat.numChildren
+        ):
             return
-        agree(connection, layout, told)
-        first = first or told
+        check_format(connection, layout, format_node)
+        first_read = first_read or format_node
         base = round(wall() * 1e6) - connection.client.last_zxid
-        if base <= layout.base or told[0] != first[0]:  # or another client has just raised it
+        if (
+            base <= layout.base or format_node[0] != first_read[0]
+        ):  # or another client has just raised it
             return
-        raising = multi(partial(_raise_base, layout, base, told[1].version, folder.cversion))
-        (results,) = await connection.ask(raising, change=True)
-        if not isinstance(results, Refused):
+        request = multi(
+            partial(_raise_base, layout, base, format_node[1].version, sessions_stat.cversion)
+        )
+        (results,) = await connection.request(request, change=True)
+        if not isinstance(results, MultiFailure):
             return
     raise Fault(f"{connection.where}: {layout.sessions} changes too often", "try again")
 
 
-def _raise_base(layout: Layout, base: int, version: int, cversion: int, steps: Any) -> None:
+def _raise_base(layout: Layout, base: int, version: int, cversion: int, txn: Any) -> None:
     """Write ``base``, provided that no session was created since the folder was seen empty.
 
     A multi cannot compare the children of a node. But a sequential node is named after the number
     of children ever created, so deleting it by its expected name fails if there was another one.
     In an empty folder, ``cversion`` has counted each child twice; it is a signed 32-bit number.
     """
-    steps.create(f"{layout.sessions}/~", sequence=True)
-    steps.delete(f"{layout.sessions}/~{cversion % 2**32 // 2:010d}")
-    steps.set_data(layout.format, agreement(base), version)
+    txn.create(f"{layout.sessions}/~", sequence=True)
+    txn.delete(f"{layout.sessions}/~{cversion % 2**32 // 2:010d}")
+    txn.set_data(layout.format, format_data(base), version)
 
 
 async def end_restored_sessions(
-    connection: Connection, layout: Layout, witness: Witness, now: float
+    connection: Connection, layout: Layout, expirer: SessionExpirer, now: float
 ) -> None:
     """If all sessions look as if they came from a backup, wait until they end or one is renewed.
 
-    ``now`` is the leader's time in seconds. It only decides whether to wait: a session is ended by
-    the ``witness``, after a TTL without a renewal. Raises `Fault`.
+    ``now`` is the leader's time in seconds. It only decides whether to wait: ``expirer`` ends a
+    session after a TTL without a renewal. Raises `Fault`.
     """
     world = connection.world
     sessions = await _all_overdue(connection, layout, now)
@@ -82,23 +93,33 @@ async def end_restored_sessions(
     longest = max(map(ttl_of, sessions))
     log.warning(
         "%s: the servers were down or restored; waiting up to %g s for their old sessions to end",
-        *(connection.where, longest),
+        connection.where,
+        longest,
     )
-    deadline = world.monotonic() + 2 * longest + _POLL  # a clock that was set back hides renewals
+    deadline = (
+        world.monotonic() + 2 * longest + _POLL_INTERVAL
+    )  # a clock that was set back hides renewals
     while sessions and world.monotonic() < deadline:
-        left = await witness.remaining(sessions)
-        await world.bell.wait(min(_POLL, max(left.values())))
+        remaining = await expirer.remaining(sessions)
+        await world.bell.wait(min(_POLL_INTERVAL, max(remaining.values())))
         sessions = await _all_overdue(connection, layout, now)
 
 
 async def _all_overdue(connection: Connection, layout: Layout, now: float) -> list[str]:
-    """Return all sessions if servers that had been running would have expired each; else none."""
-    (nodes,) = await connection.ask(children(layout.sessions))
-    sessions = [] if isinstance(nodes, NoNodeError) else [decoded(node) for node in nodes]
+    """Return all sessions if every heartbeat is older than its ZooKeeper session timeout, else [].
+
+    Servers that had been running would have expired such sessions.
+    """
+    (nodes,) = await connection.request(get_children(layout.sessions))
+    sessions = [] if isinstance(nodes, NoNodeError) else [decode_name(node) for node in nodes]
     for start in range(0, len(sessions), _BATCH):
         batch = sessions[start : start + _BATCH]
-        beats = await connection.ask(*(exists(layout.beat(session)) for session in batch))
-        for session, beat in zip(batch, beats, strict=True):
-            if beat is not None and now - beat.last_modified <= needed(ttl_of(session)):
+        heartbeats = await connection.request(
+            *(exists(layout.heartbeat(session)) for session in batch)
+        )
+        for session, heartbeat in zip(batch, heartbeats, strict=True):
+            if heartbeat is not None and now - heartbeat.last_modified <= full_timeout(
+                ttl_of(session)
+            ):
                 return []
     return sessions

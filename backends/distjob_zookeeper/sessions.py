@@ -1,22 +1,29 @@
-"""Sessions of ours: opened, renewed, settled and ended. What closes each race:
+"""Opens, renews, settles and ends this client's sessions.
 
-- *A session that is revived.* A renewal checks the node, whose name is never used again.
-- *A commit that arrives late.* It checks the data version of its author's node, which a settling
-  raises. ZooKeeper's own order of a session's requests is not enough. It refuses what comes by a
-  connection to another server than the session's last (SessionMoved), but not what the same
-  server reads from the session's former connection a moment late; and it knows nothing of the
-  ZooKeeper session that a new client of kazoo's has begun.
-- *A session that goes although it was renewed*, since the leader of the servers has not heard of
-  its client. ZooKeeper's sessions last for long enough (see `guarantees.needed`), counted from a
-  connection that is half a TTL old at most when a session is opened.
+A distjob session is three ephemeral nodes inside a longer ZooKeeper session; see
+`distjob_zookeeper.layout`. These races are closed:
 
-**Neither zxids nor beats ever fall**, unless the servers were restored from a backup, or wiped,
-under living controllers: then what was granted since is forgotten. A client of kazoo's that has
-seen a later zxid is not let in; the first answers to its successor show the fall. An ensemble may
-let it in, since elections raise the zxid: then the session's beat shows it. Whoever notices takes
-its sessions for lost, though their nodes may be in the backup. Before it opens another, it ends all
-others, too, and has versions go on above all that it was told. What stays unnoticed is a backup
-that was made after the last renewal, and restored before the session was over.
+- *A renewal revives an ended session.* A renewal checks the session's node, whose name is never
+  reused.
+- *A commit arrives late.* It checks the data version of its author's node, which settling
+  increments. ZooKeeper's ordering of requests is not enough. ZooKeeper rejects a request that comes
+  through another server than the session's latest (SessionMoved), but not one that the same server
+  reads late from the session's previous connection. And it cannot order requests across the
+  ZooKeeper sessions of two kazoo clients.
+- *A renewed session disappears*, because the leader has not heard of its client. The ZooKeeper
+  session timeout is long enough (see `guarantees.full_timeout`), given that the connection is at
+  most half a TTL old when a session is opened.
+
+**Zxids and heartbeat versions never decrease**, unless the servers are restored from a backup or
+wiped while controllers are running. After such a *rollback*, the servers have forgotten later
+grants. They reject a kazoo client that has seen a later zxid, and the first responses to its
+replacement reveal the rollback. An ensemble may accept the old client, because elections raise the
+zxid; the session's heartbeat version then reveals it.
+
+A client that detects a rollback treats its sessions as lost, even if their nodes are in the backup.
+Before it opens a new one, it ends all other sessions too and raises versions above all that it has
+seen. One case is not detected: a backup that is made after the last renewal and restored before the
+session expires.
 """
 
 from __future__ import annotations
@@ -33,283 +40,336 @@ from distjob.backend.identity import Identity
 from distjob.backend.source import Fault
 from distjob.store import Void
 from distjob_zookeeper.client.connection import Connection
-from distjob_zookeeper.client.requests import Ask, Refused, data, multi, sync
-from distjob_zookeeper.connecting import agree, check_identity, identify, prepare, rise
-from distjob_zookeeper.feed import Own, Watches
-from distjob_zookeeper.guarantees import longest_renewal_gap, needed
-from distjob_zookeeper.heartbeats import Beats
+from distjob_zookeeper.client.requests import MultiFailure, Request, get_data, multi, sync
+from distjob_zookeeper.connecting import (
+    check_format,
+    check_identity,
+    ensure_identity,
+    prepare,
+    rebase,
+)
+from distjob_zookeeper.feed import OwnSession, ZookeeperFeed
+from distjob_zookeeper.guarantees import full_timeout, longest_renewal_gap
+from distjob_zookeeper.heartbeats import HeartbeatTracker
 from distjob_zookeeper.layout import Layout, session_id
 from distjob_zookeeper.restore import catch_up
 
 log = logging.getLogger("distjob.zookeeper")
 
-ANY = -1
-"""The version that matches every node's."""
-FALLEN = "the servers know less than before, as when a backup is restored"
+ANY_VERSION = -1
+"""The expected version that matches any data version."""
+ROLLED_BACK = "the servers have lost recent writes, as they do when a backup is restored"
 
 
 class Sessions:
-    """Those of one source, ``ttl`` seconds long unless they are opened with another TTL."""
+    """The sessions of one source.
+
+    ``ttl`` is the TTL in seconds that was configured at connect. ``name`` is the client's unique
+    id.
+    """
 
     def __init__(
         self, connection: Connection, layout: Layout, identity: Identity, ttl: float, name: str
     ) -> None:
         self._identity = identity
-        self.own: dict[str, Own] = {}
-        """Sessions that were opened here, and whose nodes may be there."""
-        self.beats = Beats()
-        self.feed = Watches(connection, layout, self.own, self.beats)
+        self.own: dict[str, OwnSession] = {}
+        """The sessions that this client opened and whose nodes may still exist."""
+        self.heartbeats = HeartbeatTracker()
+        self.feed = ZookeeperFeed(connection, layout, self.own, self.heartbeats)
         self.connection = connection
         self.layout = layout
         self.ttl = ttl
         self.world = connection.world
         self._name = name
-        self._numbers = itertools.count(1)
-        self._opening = self.world.lock()
-        self._known = 0
-        """The latest version that former clients of kazoo's were told."""
-        self._fallen = False
-        """Versions have to rise above that before a session is opened."""
-        self._met = -1
-        """The generation of the connection that was looked at by `meet`."""
+        self._serials = itertools.count(1)
+        self._open_lock = self.world.lock()
+        self._known_version = 0
+        """The latest version that earlier kazoo clients have seen."""
+        self._rolled_back = False
+        """Whether a rollback was detected. The base must be raised before a session is opened."""
+        self._verified_generation = -1
+        """The last connection generation that `verify_connection` has checked."""
 
     async def open(self, ttl: float, owner: str) -> str:
-        """A ``ttl`` above that of connecting needs a connection that lasts."""
-        async with self._opening:
-            await self._freshen(ttl)
-            if self.all_over():
-                self._met = -1  # the namespace may have been deleted without a new connection
-            await self.meet()
-            if self._fallen:
+        """Open a session and return its id. Raises `Fault`.
+
+        The ZooKeeper session timeout is chosen for the configured TTL. A longer ``ttl`` is safe
+        only while the connection stays up.
+        """
+        async with self._open_lock:
+            await self._refresh_connection(ttl)
+            if self.all_expired():
+                self._verified_generation = (
+                    -1
+                )  # the namespace may have been deleted without a new connection
+            await self.verify_connection()
+            if self._rolled_back:
                 await self.prepare()
-                await rise(self.connection, self.layout, self._known)
-                self._fallen = False
-            if self.all_over():
+                await rebase(self.connection, self.layout, self._known_version)
+                self._rolled_back = False
+            if self.all_expired():
                 await catch_up(self.connection, self.layout)
-            name = session_id(self._name, next(self._numbers), ttl)
-            if not await self._open(name, ttl, owner):
-                # All was deleted since we connected.
+            name = session_id(self._name, next(self._serials), ttl)
+            if not await self._create_nodes(name, ttl, owner):
+                # The namespace was deleted after this client connected.
                 await self.prepare()
-                if not await self._open(name, ttl, owner):
-                    msg = f"{self.connection.where}: somebody deletes {self.layout.root}"
+                if not await self._create_nodes(name, ttl, owner):
+                    msg = f"{self.connection.where}: another client is deleting {self.layout.root}"
                     raise Fault(msg)
-            if self._fallen:  # as was told just now: the next session has versions that rise
+            if self._rolled_back:  # detected during this call; the next attempt raises the base
                 await self.end(name)
-                raise Fault(f"{self.connection.where}: {FALLEN}", "try again")
+                raise Fault(f"{self.connection.where}: {ROLLED_BACK}", "try again")
             return name
 
     async def prepare(self) -> float:
         """Create the nodes that are missing: see `distjob_zookeeper.connecting.prepare`."""
         return await prepare(self.connection, self.layout, self._identity, self._name)
 
-    async def read(self, *asks: Ask) -> list[Any]:
-        """Return the answers to reads whose zxids become versions. Raises `Fault`.
+    async def read(self, *requests: Request) -> list[Any]:
+        """Send reads whose zxids become versions, and return their results. Raises `Fault`.
 
-        Without a session, the base is read as well: another client may have raised it.
+        Without a session, the version base is read as well: another client may have raised it.
         """
-        await self.meet()
-        if not self.all_over():
-            return await self.connection.ask(*asks)
-        *answers, told = await self.connection.ask(*asks, data(self.layout.format))
-        if not isinstance(told, NoNodeError) and await self._opening.take(0.0):
+        await self.verify_connection()
+        if not self.all_expired():
+            return await self.connection.request(*requests)
+        *results, format_node = await self.connection.request(
+            *requests, get_data(self.layout.format)
+        )
+        if not isinstance(format_node, NoNodeError) and await self._open_lock.take(0.0):
             try:
-                self.layout.advance(told[0] or b"")
+                self.layout.advance_base(format_node[0] or b"")
             finally:
-                self._opening.leave()
-        return answers
+                self._open_lock.leave()
+        return results
 
-    async def meet(self, *, urgent: bool = False) -> None:
-        """On a new connection, first check the identity, and that our beats have not fallen.
+    async def verify_connection(self, *, urgent: bool = False) -> None:
+        """On a new connection, check the store's identity and look for a rollback.
 
-        Servers that were restored may know our sessions, but hold something else under a version
-        that is compared, and count zxids anew.
+        Restored servers may know this client's sessions, but hold other data under the same data
+        versions, and they reuse zxids. A heartbeat version below the last confirmed one reveals
+        that.
         """
         generation, now = self.connection.generation, self.world.monotonic()
-        if self._met == generation:
+        if self._verified_generation == generation:
             return
-        await identify(self.connection, self.layout, self._identity, urgent=urgent)
-        known = {name: own.beat for name, own in list(self.own.items()) if not own.over(now)}
-        if known:
-            asks = (data(self.layout.beat(session)) for session in known)
-            _, *found = await self.connection.ask(sync(self.layout.beats), *asks, urgent=urgent)
-            if any(map(_below, found, known.values())):
-                self._fall()
+        await ensure_identity(self.connection, self.layout, self._identity, urgent=urgent)
+        confirmed = {
+            name: own.heartbeat_version
+            for name, own in list(self.own.items())
+            if not own.expired(now)
+        }
+        if confirmed:
+            requests = (get_data(self.layout.heartbeat(session)) for session in confirmed)
+            _, *results = await self.connection.request(
+                sync(self.layout.heartbeats), *requests, urgent=urgent
+            )
+            if any(map(_is_older, results, confirmed.values())):
+                self._on_rollback()
         else:
-            self.beats.begin_era()  # nothing of ours would show it
-        self._met = max(self._met, generation)
+            self.heartbeats.new_zxid_epoch()  # without a session, a rollback cannot be detected
+        self._verified_generation = max(self._verified_generation, generation)
 
-    async def revive(self) -> None:
-        """Go on with a new client, if none of ours lives and kazoo does not get on.
+    async def reconnect_if_idle(self) -> None:
+        """Replace the kazoo client if it cannot reconnect and this client has no live session.
 
-        Raises `Fault` if the new one does not connect, either.
+        Raises:
+            Fault: The new client cannot connect either.
         """
-        async with self._opening:
-            if not self.connection.connected and self.all_over():
-                await self._replace(0.0 if self.connection.given_up else self.ttl)
+        async with self._open_lock:
+            if not self.connection.connected and self.all_expired():
+                await self._replace_client(0.0 if self.connection.has_given_up else self.ttl)
 
-    def all_over(self) -> bool:
-        """Whether none of ours lives."""
+    def all_expired(self) -> bool:
+        """Return whether this client has no live session."""
         now = self.world.monotonic()
-        return all(own.over(now) for own in list(self.own.values()))
+        return all(own.expired(now) for own in list(self.own.values()))
 
-    async def _freshen(self, ttl: float) -> None:
-        """Have a connection that is fresh, unless a session lives on the present one.
+    async def _refresh_connection(self, ttl: float) -> None:
+        """Replace a connection that is older than half a TTL, unless a live session uses it.
 
-        A new ZooKeeper session also takes away what nodes were left of sessions that are over.
+        Ending the old ZooKeeper session also removes the leftover nodes of expired sessions.
         """
-        if self.all_over():
-            await self._replace(ttl / 2)
-        await self.end_over(list(self.own))
+        if self.all_expired():
+            await self._replace_client(ttl / 2)
+        await self.end_own_expired(list(self.own))
 
-    async def _replace(self, age: float) -> None:
-        """Go on with a new client, if the connection is older than that."""
-        if self.world.monotonic() - self.connection.since >= age:
-            self._known = max(self._known, self._latest)
+    async def _replace_client(self, age: float) -> None:
+        """Replace the kazoo client if its connection is at least ``age`` seconds old."""
+        if self.world.monotonic() - self.connection.connected_since >= age:
+            self._known_version = max(self._known_version, self._latest_version)
             await self.connection.replace()
-            self.feed.live(self.connection.generation)  # there is nothing to watch yet
+            self.feed.mark_watching(self.connection.generation)  # there is nothing to watch yet
 
-    async def _open(self, name: str, ttl: float, owner: str) -> bool:
-        """False if there is no place for it."""
-        own, era = Own(ttl, owner, self.world.monotonic()), self.beats.era
-        own.lost = True  # until it is known; where that stays open, the next `open` ends it
+    async def _create_nodes(self, name: str, ttl: float, owner: str) -> bool:
+        """Create and watch the session's nodes. Return False if the namespace is missing."""
+        own, zxid_epoch = OwnSession(ttl, owner, self.world.monotonic()), self.heartbeats.zxid_epoch
+        # Until the result is known. If it stays unknown, the next `open` ends the session.
+        own.lost = True
         self.own[name] = own
-        first, *others = self.layout.nodes(name)
+        session_node, *others = self.layout.session_nodes(name)
 
-        def build(steps: Any) -> None:
-            steps.check(self.layout.format, ANY)
-            steps.create(first, owner.encode(), ephemeral=True)
+        def build(txn: Any) -> None:
+            txn.check(self.layout.format, ANY_VERSION)
+            txn.create(session_node, owner.encode(), ephemeral=True)
             for node in others:
-                steps.create(node, ephemeral=True)
+                txn.create(node, ephemeral=True)
 
         try:
-            reads = data(self.layout.identity), data(self.layout.format), *self.feed.watching(name)
-            made, found, told, *answers = await self.connection.ask(
+            reads = (
+                get_data(self.layout.identity),
+                get_data(self.layout.format),
+                *self.feed.watch_own(name),
+            )
+            created, identity_node, format_node, *results = await self.connection.request(
                 multi(build), *reads, change=True
             )
         except Fault as fault:
             if fault.made == "no":
                 del self.own[name]
             raise
-        if isinstance(made, Refused):
+        if isinstance(created, MultiFailure):
             del self.own[name]
             return False
-        check_identity(self.connection, self._identity, found)
-        agree(self.connection, self.layout, told)
-        own.lost = False  # from here on `lost` tells it
-        if era != self.beats.era:  # its ZooKeeper session has ended meanwhile
+        check_identity(self.connection, self._identity, identity_node)
+        check_format(self.connection, self.layout, format_node)
+        own.lost = False  # from here on, `on_zookeeper_session_lost` reports a loss
+        if (
+            zxid_epoch != self.heartbeats.zxid_epoch
+        ):  # the ZooKeeper session ended during the request
             own.lost = True
-        for answer in answers:
-            self.feed.arrived(name, answer)
-        if self._latest <= self._known:  # though this was written after that
-            self._fall()
+        for result in results:
+            self.feed.handle_watch_result(name, result)
+        if self._latest_version <= self._known_version:  # a new write must have a later version
+            self._on_rollback()
         return True
 
     async def renew(self, session: str) -> bool | Void:
-        """One quorum write. Only what was opened here can be renewed."""
+        """Renew one of this client's sessions with one quorum write.
+
+        Returns:
+            True if renewed, False if the session has ended or belongs to another client, or `Void`
+            after a rollback.
+        """
         own = self.own.get(session)
-        if own is not None and not own.over(self.world.monotonic()):  # else no server is needed
-            await self.meet(urgent=True)
-        sent, era = self.world.monotonic(), self.beats.era
-        if own is not None and self._fallen:
+        # otherwise the result is known locally
+        if own is not None and not own.expired(self.world.monotonic()):
+            await self.verify_connection(urgent=True)
+        sent_at, zxid_epoch = self.world.monotonic(), self.heartbeats.zxid_epoch
+        if own is not None and self._rolled_back:
             await self.end(session)
-            return Void(FALLEN)
-        if own is None or own.over(sent):
+            return Void(ROLLED_BACK)
+        if own is None or own.expired(sent_at):
             return False
 
-        def build(steps: Any) -> None:
-            steps.check(self.layout.session(session), ANY)
-            steps.set_data(self.layout.beat(session), b"")
+        def build(txn: Any) -> None:
+            txn.check(self.layout.session(session), ANY_VERSION)
+            txn.set_data(self.layout.heartbeat(session), b"")
 
-        (results,) = await self.connection.ask(multi(build), change=True, urgent=True)
-        if isinstance(results, Refused):
-            self.feed.gone(session)
+        (results,) = await self.connection.request(multi(build), change=True, urgent=True)
+        if isinstance(results, MultiFailure):
+            self.feed.mark_lost(session)
         if own.lost:
             return False
-        granted = self.connection.sockets.granted
-        if sent - own.sent > longest_renewal_gap(self.ttl, granted):
+        granted = self.connection.sockets.granted_timeout
+        if sent_at - own.renewed_at > longest_renewal_gap(self.ttl, granted):
             # The session is not ended here: its leases are valid until their deadline.
             raise Fault(
-                f"{self.connection.where}: a renewal after {sent - own.sent:.1f} s is too late for"
-                f" the session timeout of {granted:g} s",
-                f"raise the servers' maxSessionTimeout to {needed(self.ttl):g} s",
+                f"{self.connection.where}: a renewal after {sent_at - own.renewed_at:.1f} s is too "
+                f"late for the session timeout of {granted:g} s",
+                f"raise the servers' maxSessionTimeout to {full_timeout(self.ttl):g} s",
             )
-        own.sent, own.beat = max(own.sent, sent), max(own.beat, results[1].version)
-        self.beats.wrote(era, results[1].mzxid, self.world.monotonic())
+        own.renewed_at = max(own.renewed_at, sent_at)
+        own.heartbeat_version = max(own.heartbeat_version, results[1].version)
+        self.heartbeats.record_own_write(zxid_epoch, results[1].mzxid, self.world.monotonic())
         return True
 
     async def end(self, session: str) -> None:
+        """Delete the session's nodes. It is no error if the session has already ended."""
         if (own := self.own.get(session)) is not None:
             own.lost = True
-        nodes = self.layout.nodes(session)
-        together = multi(lambda steps: [steps.delete(node) for node in nodes])
-        (results,) = await self.connection.ask(together, change=True, urgent=True)
-        if isinstance(results, Refused):  # it has ended; or somebody has deleted one of them
-            singly = (multi(partial(_delete, node)) for node in nodes)
-            await self.connection.ask(*singly, change=True, urgent=True)
+        nodes = self.layout.session_nodes(session)
+        delete_all = multi(lambda txn: [txn.delete(node) for node in nodes])
+        (results,) = await self.connection.request(delete_all, change=True, urgent=True)
+        if isinstance(results, MultiFailure):  # some or all of the nodes are already gone
+            delete_each = (multi(partial(_delete, node)) for node in nodes)
+            await self.connection.request(*delete_each, change=True, urgent=True)
         self.own.pop(session, None)
 
-    async def end_over(self, sessions: Collection[str]) -> None:
-        """End those of ``sessions`` that are ours and over: they would live as long as kazoo."""
+    async def end_own_expired(self, sessions: Collection[str]) -> None:
+        """End those of ``sessions`` that belong to this client and have expired.
+
+        Their nodes would otherwise exist as long as the ZooKeeper session.
+        """
         now = self.world.monotonic()
         for session in sessions:
-            if (own := self.own.get(session)) is not None and own.over(now):
+            if (own := self.own.get(session)) is not None and own.expired(now):
                 await self.end(session)
 
-    def over(self, session: str) -> bool:
-        """Whether it is ours, and not to be used any more."""
+    def expired(self, session: str) -> bool:
+        """Return whether ``session`` belongs to this client and must no longer be used."""
         own = self.own.get(session)
-        return own is not None and own.over(self.world.monotonic())
+        return own is not None and own.expired(self.world.monotonic())
 
-    def number(self, session: str) -> int:
-        """What its commits check: how often it was settled."""
+    def settle_number(self, session: str) -> int:
+        """Return the data version of the session's node that its commits must check."""
         own = self.own.get(session)
-        return own.number if own else ANY
+        return own.settle_number if own else ANY_VERSION
 
-    def settled(self, session: str, number: int) -> bool:
-        """It was settled so often, by a settling whose reply was lost perhaps; False: not ours."""
+    def update_settle_number(self, session: str, settle_number: int) -> bool:
+        """Adopt a settle number read from the server, in case the response to a settle was lost.
+
+        Return False if the session belongs to another client.
+        """
         own = self.own.get(session)
         if own is not None:
-            own.number = max(own.number, number)
+            own.settle_number = max(own.settle_number, settle_number)
         return own is not None
 
-    def lost(self) -> None:
-        """The ZooKeeper session has ended, and all nodes with it. In any thread."""
-        self.beats.begin_era()
+    def on_zookeeper_session_lost(self) -> None:
+        """Mark all sessions as lost, because their ephemeral nodes are gone. Thread-safe."""
+        self.heartbeats.new_zxid_epoch()
         for session in list(self.own):
-            self.feed.gone(session)
+            self.feed.mark_lost(session)
 
     @property
-    def _latest(self) -> int:
-        """The latest version that the present client of kazoo's was told."""
+    def _latest_version(self) -> int:
+        """The latest version that the current kazoo client has seen."""
         return self.layout.base + int(self.connection.client.last_zxid)
 
-    def _fall(self) -> None:
-        """Take all sessions for lost: what they hold may be forgotten, and granted again."""
-        if self._fallen:  # several have noticed
+    def _on_rollback(self) -> None:
+        """Mark all sessions as lost: the servers may have forgotten their jobs and grant them
+        again.
+        """
+        if self._rolled_back:  # already detected by another caller
             return
-        self._known, self._fallen = max(self._known, self._latest), True
-        self.lost()
-        log.warning("%s: %s. All leases of before are lost", self.connection.where, FALLEN)
+        self._known_version, self._rolled_back = (
+            max(self._known_version, self._latest_version),
+            True,
+        )
+        self.on_zookeeper_session_lost()
+        log.warning("%s: %s. All leases are lost", self.connection.where, ROLLED_BACK)
 
     async def settle(self, session: str) -> None:
-        """Raise the data version of its node, which its commits check.
+        """Increment the data version of the session's node, which its commits check.
 
-        A commit that is on its way, by whatever connection and of whatever ZooKeeper session,
-        either comes before in ZooKeeper's one order of writes, or fails that check.
+        A commit in flight, on any connection or ZooKeeper session, is then either ordered before
+        this write or fails its check.
         """
         own, node = self.own.get(session), self.layout.session(session)
         owner = own.owner.encode() if own else b""
-        (results,) = await self.connection.ask(
-            multi(lambda steps: steps.set_data(node, owner)), change=True, urgent=True
+        (results,) = await self.connection.request(
+            multi(lambda txn: txn.set_data(node, owner)), change=True, urgent=True
         )
-        if own is not None and not isinstance(results, Refused):  # else it has ended
-            own.number = max(own.number, results[0].version)
+        # a failure means that the session has ended
+        if own is not None and not isinstance(results, MultiFailure):
+            own.settle_number = max(own.settle_number, results[0].version)
 
 
-def _delete(node: str, steps: Any) -> None:
-    steps.delete(node)
+def _delete(node: str, txn: Any) -> None:
+    txn.delete(node)
 
 
-def _below(answer: Any, beat: int) -> bool:
-    """Whether a beat that was read is an earlier one; False if its session has ended."""
-    return not isinstance(answer, NoNodeError) and answer[1].version < beat
+def _is_older(result: Any, version: int) -> bool:
+    """Return whether the heartbeat in ``result`` is older than ``version``; False if it is gone."""
+    return not isinstance(result, NoNodeError) and result[1].version < version

@@ -1,6 +1,6 @@
-"""The keys of the ``zookeeper`` section, with their types, bounds and defaults.
+"""The keys of the ``zookeeper`` settings section, with their types, bounds and defaults.
 
-Knows nothing of kazoo: settings are checked, and their schema printed, where it is missing.
+This module does not import kazoo, so settings can be validated and their schema printed without it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from distjob.backend.transport import (
 
 
 class ZookeeperSettings(Private, frozen=True, kw_only=True):
-    """Where the ZooKeeper servers are (3.5 or later), and how to log in."""
+    """The addresses and credentials of ZooKeeper servers (3.5 or later)."""
 
     hosts: Annotated[
         str,
@@ -36,9 +36,9 @@ class ZookeeperSettings(Private, frozen=True, kw_only=True):
                 "joined": ",",
                 "also": "host port url server servers endpoints connect",
             },
-            description="`zk1:2181,zk2:2181,zk3:2181/chroot`: all servers of the ensemble, as one "
-            "text or as a list, the last with the chroot below which everything is kept, if any; "
-            "it is made if it is missing.",
+            description="All servers of the ensemble, as a list or as one string such as "
+            "`zk1:2181,zk2:2181,zk3:2181/chroot`. The last server may be followed by a chroot, "
+            "which holds all of distjob's nodes and is created if it is missing.",
         ),
     ] = "localhost:2181"
     timeout: Timeout = 2.0
@@ -48,65 +48,71 @@ class ZookeeperSettings(Private, frozen=True, kw_only=True):
             max_length=255,
             pattern=r"^[^\x00:]*\Z",
             extra={"right": "text of at most 255 characters, none of them ':' or NUL"},
-            description="If set, all nodes are made so that only this user may see or change "
-            "them: every controller of a namespace needs the same one.",
+            description="If set, only this user may read or change the nodes that distjob creates. "
+            "All controllers of a namespace must use the same user.",
         ),
     ] = ""
     password: Annotated[Word, msgspec.Meta(description="The password of `user`.")] = ""
     auth: Annotated[
         Literal["digest", "sasl"],
         msgspec.Meta(
-            description="How `user` is shown: `digest` needs nothing of the servers; `sasl` "
-            "(DIGEST-MD5) needs them to know the user by their JAAS configuration and, from 3.9 "
-            "on, to run with `-Dzookeeper.fips-mode=false`."
+            description="The authentication scheme. `digest` needs no server configuration. `sasl` "
+            "(DIGEST-MD5) needs the user in the servers' JAAS configuration and, from 3.9 on, "
+            "`-Dzookeeper.fips-mode=false`."
         ),
     ] = "digest"
-    tls: Annotated[bool, msgspec.Meta(description="TLS, on the servers' `secureClientPort`.")] = (
-        False
-    )
+    tls: Annotated[
+        bool,
+        msgspec.Meta(description="Use TLS. The ports must be the servers' `secureClientPort`."),
+    ] = False
     ca_file: CaFile = ""
     cert_file: Annotated[
         CertFile,
         msgspec.Meta(
-            description="TLS: this client's certificate (PEM). Servers ask for one unless "
+            description="TLS: this client's certificate (PEM). Servers require one unless "
             "`ssl.clientAuth=none`."
         ),
     ] = ""
     key_file: KeyFile = ""
 
     def __post_init__(self) -> None:
-        """Refuse keys that contradict each other."""
-        taken_apart(self.hosts)
+        """Reject keys that contradict each other."""
+        parse_hosts(self.hosts)
         if self.password and not self.user:
-            raise Mistake("password", "goes with zookeeper.user: set both or none")
+            raise Mistake("password", "requires zookeeper.user: set both or none")
         if self.auth == "sasl" and not self.user:
-            raise Mistake("auth", "sasl shows a user to the servers: set zookeeper.user, too")
+            raise Mistake("auth", "sasl requires a user: set zookeeper.user, too")
         check_tls_keys(self, "zookeeper", tls=self.tls, how="set zookeeper.tls to true as well")
 
 
 class ZookeeperRecipe(ZookeeperSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The same for a program that makes its clients itself: what no settings file can hold.
+    """`ZookeeperSettings` for a program that creates its own kazoo clients.
 
-    For credentials of another kind, such as Kerberos, a proxy, TLS of its own:
+    Use it for anything that a settings file cannot express, such as Kerberos, a proxy or custom
+    TLS::
 
         Settings(backend="zookeeper", section=ZookeeperRecipe(hosts=..., make=my_client))
     """
 
     make: Callable[..., Any] | None = None
-    """(keyword arguments of `kazoo.client.KazooClient`, as the settings give them) -> such a
-    client, not started, with what else it needs. Called again when a session was lost: a new one
-    each time."""
+    """A client factory. It is called with the keyword arguments for `kazoo.client.KazooClient` that
+    follow from the settings, may add its own, and must return a new client that has not been
+    started. It is called again after a session was lost.
+    """
 
 
-def taken_apart(hosts: str) -> tuple[list[tuple[str, int]], str]:
-    """Servers and chroot, the latter without an end; empty: none. Raises `Mistake`."""
-    servers, _, below = hosts.partition("/")
-    if "," in below or ";" in below:
-        right = "write the chroot once, after the last host (zk1:2181,zk2:2181/vms)"
-        raise Mistake("hosts", f"{right}: {STOP_ALL}")
-    check_stray_characters(below, "hosts")
-    parts = [part for part in below.split("/") if part]
+def parse_hosts(hosts: str) -> tuple[list[tuple[str, int]], str]:
+    """Split ``hosts`` into (host, port) pairs and the chroot. Raises `Mistake`.
+
+    The chroot has no trailing slash, and is empty if there is none.
+    """
+    servers, _, chroot = hosts.partition("/")
+    if "," in chroot or ";" in chroot:
+        advice = "write the chroot once, after the last host (zk1:2181,zk2:2181/vms)"
+        raise Mistake("hosts", f"{advice}: {STOP_ALL}")
+    check_stray_characters(chroot, "hosts")
+    parts = [part for part in chroot.split("/") if part]
     if not {".", ".."}.isdisjoint(parts):
-        raise Mistake("hosts", "the chroot, from the first '/' on, holds no '.' or '..'")
-    found = [host_and_port(server, 2181, "hosts") for server in servers.split(",")]
-    return found, "".join(f"/{part}" for part in parts)
+        raise Mistake("hosts", "the chroot (after the first '/') must not contain '.' or '..'")
+    addresses = [host_and_port(server, 2181, "hosts") for server in servers.split(",")]
+    return addresses, "".join(f"/{part}" for part in parts)

@@ -1,6 +1,8 @@
-"""The verbs on ZooKeeper: `distjob.backend.source.Source`. Sessions are in `sessions`, `witness`.
+"""The store operations on ZooKeeper; implements `distjob.backend.source.Source`.
 
-What is written, and how much in one step, is in `commit`; the nodes are in `layout`.
+This module reads and writes records. `sessions` manages this client's sessions, `expiry` ends those
+of other clients, `commit` builds the transactions (multis), and `layout` describes the nodes and
+defines the terms *incarnation* and *settle number*.
 """
 
 from __future__ import annotations
@@ -24,12 +26,20 @@ from distjob.errors import RecordError
 from distjob.store import ABSENT, Entry, Gone, Reply, Settled, Stale, Unreadable, Versioned
 from distjob_zookeeper import guarantees
 from distjob_zookeeper.client.connection import Connection
-from distjob_zookeeper.client.factory import recipe
-from distjob_zookeeper.client.requests import Refused, below, children, data, exists, multi, sync
-from distjob_zookeeper.commit import GATHERED, Commit, gathering, trimming
-from distjob_zookeeper.connecting import compare, try_size
-from distjob_zookeeper.expiry import AT_ONCE, Witness, chunks
-from distjob_zookeeper.layout import NEVER, NOTHING, Layout, Version, decoded
+from distjob_zookeeper.client.factory import client_factory
+from distjob_zookeeper.client.requests import (
+    MultiFailure,
+    exists,
+    get_children,
+    get_children_and_stat,
+    get_data,
+    multi,
+    sync,
+)
+from distjob_zookeeper.commit import COMPACT_EVERY, Commit, compaction_multi, trim_multi
+from distjob_zookeeper.connecting import check_request_size, check_same_ensemble
+from distjob_zookeeper.expiry import BATCH_SIZE, SessionExpirer, chunks
+from distjob_zookeeper.layout import NO_RECORD, UNMATCHED_VERSION, Layout, Version, decode_name
 from distjob_zookeeper.migration import migrate
 from distjob_zookeeper.restore import end_restored_sessions
 from distjob_zookeeper.sessions import Sessions
@@ -37,8 +47,8 @@ from distjob_zookeeper.settings import ZookeeperSettings
 
 log = logging.getLogger("distjob.zookeeper")
 
-REMEMBERED = 1000
-"""VMs whose version is remembered."""
+VERSION_CACHE_SIZE = 1000
+"""The number of VMs whose last read version is cached."""
 
 
 async def connected(
@@ -50,26 +60,31 @@ async def connected(
     *,
     identity: Identity | None = None,
 ) -> ZookeeperSource:
-    """See `distjob.store.Backend.source`."""
+    """Connect to the servers, check them, and return their source.
+
+    See `distjob.store.Backend.source`. After an error, the connection is closed.
+    """
     identity = identity or Identity(namespace, ttl)
-    made, chroot = recipe(settings, guarantees.needed(ttl), guarantees.shortest_timeout(ttl))
-    connection = Connection(made, world, settings.timeout)
+    make_client, chroot = client_factory(
+        settings, guarantees.full_timeout(ttl), guarantees.shortest_timeout(ttl)
+    )
+    connection = Connection(make_client, world, settings.timeout)
     source = ZookeeperSource(settings, connection, Layout(namespace, chroot), identity, ttl)
     try:
         await connection.start()
         await source.prepare()
-        await compare(connection, source.layout)
-        await try_size(connection)
+        await check_same_ensemble(connection, source.layout)
+        await check_request_size(connection)
     except BaseException:
-        await connection.stop(goodbye=True)
+        await connection.stop(end_session=True)
         raise
-    if settings.user and settings.auth == "digest" and not (settings.tls or connection.near):
+    if settings.user and settings.auth == "digest" and not (settings.tls or connection.is_local):
         log.warning(READABLE, connection.where, "set zookeeper.tls")
     return source
 
 
 class ZookeeperSource:
-    """One server, or one ensemble, for one client; see `distjob.backend.source.Source`."""
+    """One client's store operations on a ZooKeeper server or ensemble."""
 
     def __init__(
         self,
@@ -81,19 +96,21 @@ class ZookeeperSource:
     ) -> None:
         self.settings = settings
         self.connection = connection
-        self.guarantees = guarantees.of(ensemble=len(self.connection.client.hosts) > 1)
+        self.guarantees = guarantees.for_topology(ensemble=len(self.connection.client.hosts) > 1)
         self.layout = layout
-        self._name = secrets.token_hex(12)  # it stands in the record for each who waits
-        self._lives = itertools.count(1)
-        self._seen_last = OrderedDict[str, Version]()
-        """By VM, the versions that were read last: a line is put into the life that they tell.
-        Threads share it without a lock, so between two of its methods it may have changed."""
+        self._name = secrets.token_hex(12)  # kept short: it is in every ticket of a record
+        self._incarnation_serials = itertools.count(1)
+        self._last_versions = OrderedDict[str, Version]()
+        """The last version read of each VM. `append` takes the record's incarnation from it.
+
+        Threads share this cache without a lock, so it may change between any two accesses.
+        """
         self._sessions = Sessions(connection, layout, identity, ttl, self._name)
-        self.connection.lost = self._sessions.lost
-        self._witness = Witness(self._sessions)
+        self.connection.on_session_lost = self._sessions.on_zookeeper_session_lost
+        self._expirer = SessionExpirer(self._sessions)
         self.open, self.renew = self._sessions.open, self._sessions.renew
         self.end, self.settle = self._sessions.end, self._sessions.settle
-        self.remaining = self._witness.remaining
+        self.remaining = self._expirer.remaining
 
     async def prepare(self) -> None:
         """Create missing nodes, and end the sessions that a backup has brought back."""
@@ -104,178 +121,210 @@ class ZookeeperSource:
             now = await self._sessions.prepare()
         else:  # a migration may be unfinished
             await migrate(self.connection, self.layout)
-        await end_restored_sessions(self.connection, self.layout, self._witness, now)
+        await end_restored_sessions(self.connection, self.layout, self._expirer, now)
 
     async def feeds(self) -> Collection[Feed]:
-        await self._sessions.revive()
+        """Return the feed, after replacing a kazoo client that cannot reconnect."""
+        await self._sessions.reconnect_if_idle()
         return (self._sessions.feed,)
 
     async def let_go(self) -> None:
-        """The servers end what sessions are left."""
-        await self.connection.stop(goodbye=self._sessions.all_over())
+        """Close the connection. Sessions that are still alive are left to expire."""
+        await self.connection.stop(end_session=self._sessions.all_expired())
 
-    # -- values ----------------------------------------------------------------------------------
+    # -- Records ---------------------------------------------------------------------------------
 
     async def read(self, vm: str) -> Versioned:
+        """Read the VM's record. The sync first makes the server catch up with the leader."""
         path = self.layout.vm(vm)
-        _, answer = await self._sessions.read(sync(path), data(path))
-        return await self._seen(vm, answer)
+        _, data_result = await self._sessions.read(sync(path), get_data(path))
+        return await self._load_record(vm, data_result)
 
     async def commit(
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
     ) -> Reply:
-        await self._sessions.meet()
-        if self._sessions.over(author):
+        """Compare and set the VM's record; see `distjob.store.Store.commit`."""
+        await self._sessions.verify_connection()
+        if self._sessions.expired(author):
             return Gone(frozenset({author}))
-        await self._sessions.end_over(wake)
+        await self._sessions.end_own_expired(wake)
         if expected != ABSENT and not isinstance(expected, Version):
-            expected = NEVER  # a number says too little; the answer says all
-        life = f"{self._name[:16]}-{next(self._lives)}"
+            # A plain int lacks the node state to compare. Fail, so that the reply has a full
+            # version.
+            expected = UNMATCHED_VERSION
+        incarnation = f"{self._name[:16]}-{next(self._incarnation_serials)}"
         try:
-            commit = Commit(self.layout, vm, expected, value, wake=wake, life=life)
+            commit = Commit(self.layout, vm, expected, value, wake=wake, incarnation=incarnation)
         except RecordError as too_large:
             return await self._trim(vm, expected, too_large)
-        results = await self._try(commit, author)
-        if isinstance(results, Refused) and commit.lacks_folder(results):
-            await self._sessions.prepare()  # somebody has deleted it
-            results = await self._try(commit, author)
-        if not isinstance(results, Refused):
-            return commit.done(results)
-        if results.place == 0:
-            return await self._refuse_author(author)
-        if results.place >= commit.wakes_at:
-            return await self._refuse_woken(commit, results)
-        # Reads follow the changes of one connection in order: no sync is needed.
-        node, lines = data(commit.path), below(commit.path)
-        if isinstance(expected, Version) and not expected.behind:
-            found = await self._seen(vm, *await self.connection.ask(node))
-        else:  # it may be of a crowd, whose lines would take another round trip
-            found = await self._together(vm, *await self.connection.ask(node, lines))
-        commit.judge(results, found)
-        return Stale(found.version, found.value)
+        results = await self._send_commit(commit, author)
+        if isinstance(results, MultiFailure) and commit.parent_missing(results):
+            await self._sessions.prepare()  # recreate the deleted nodes
+            results = await self._send_commit(commit, author)
+        if not isinstance(results, MultiFailure):
+            return commit.reply(results)
+        if results.op_index == 0:
+            return await self._author_failure(author)
+        if results.op_index >= commit.first_wakeup_index:
+            return await self._wakeup_failure(commit, results)
+        # A read sees all earlier writes of the same connection, so no sync is needed.
+        read_data, read_children = get_data(commit.path), get_children_and_stat(commit.path)
+        if isinstance(expected, Version) and not expected.entry_nodes:
+            current = await self._load_record(vm, *await self.connection.request(read_data))
+        else:  # The VM may be contended. Read its log entries too, to save a round trip.
+            current = await self._load_with_entries(
+                vm, *await self.connection.request(read_data, read_children)
+            )
+        commit.check_failure(results, current)
+        return Stale(current.version, current.value)
 
     async def _trim(self, vm: str, expected: int, too_large: RecordError) -> Stale:
-        """Delete lines that keep every commit from fitting into a packet; else raise the error."""
-        if (build := trimming(self.layout, vm, expected)) is None:
+        """Delete log entries that make every commit too large, or else raise ``too_large``."""
+        if (build := trim_multi(self.layout, vm, expected)) is None:
             raise too_large
-        await self.connection.ask(multi(build), change=True)
-        found = await self.read(vm)
-        if found.version == expected:
+        await self.connection.request(multi(build), change=True)
+        current = await self.read(vm)
+        if current.version == expected:
             raise too_large
-        return Stale(found.version, found.value)
+        return Stale(current.version, current.value)
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
-        """One request, if the life of the VM is the one that was seen here last."""
-        await self._sessions.meet()
-        if self._sessions.over(author):
+        """Append the log entry ``line`` to the VM's record; see `distjob.store.Store.append`.
+
+        This takes one round trip if the cached incarnation of the record is still current.
+        """
+        await self._sessions.verify_connection()
+        if self._sessions.expired(author):
             return Gone(frozenset({author}))
         path = self.layout.vm(vm)
         for _ in range(2):
-            last = self._seen_last.get(vm) or (await self.read(vm)).version
+            last = self._last_versions.get(vm) or (await self.read(vm)).version
             if not isinstance(last, Version):
                 break
-            there = f"{path}/{last.life}"
-            asked = multi(partial(self._put, author, there, self.layout.line(vm, line)))
-            results, *found = await self.connection.ask(asked, data(path), below(path), change=True)
-            if not isinstance(results, Refused):
+            incarnation_path = f"{path}/{last.incarnation}"
+            request = multi(
+                partial(
+                    self._build_append, author, incarnation_path, self.layout.entry_path(vm, line)
+                )
+            )
+            results, *reads = await self.connection.request(
+                request, get_data(path), get_children_and_stat(path), change=True
+            )
+            if not isinstance(results, MultiFailure):
                 try:
-                    value = await self._together(vm, *found)
-                    if results[1].version % GATHERED:
+                    value = await self._load_with_entries(vm, *reads)
+                    if results[1].version % COMPACT_EVERY:
                         return value
-                    return await self._gathered(vm, value)
-                except Fault as fault:  # of what follows: the line stands there
+                    return await self._compact(vm, value)
+                except Fault as fault:  # a later request failed, but the entry was written
                     fault.made = "unknown"
                     raise
-            if results.place == 0:
-                return await self._refuse_author(author)
-            self._seen_last.pop(vm, None)  # that life is over
-        return NOTHING  # at some moment since this was called
+            if results.op_index == 0:
+                return await self._author_failure(author)
+            self._last_versions.pop(vm, None)  # that incarnation was deleted
+        return NO_RECORD  # the VM had no record at some moment during this call
 
-    def _put(self, author: str, life: str, line: str, steps: Any) -> None:
-        steps.check(self.layout.session(author), self._sessions.number(author))
-        steps.set_data(life, b"")
-        steps.create(line, sequence=True)
+    def _build_append(self, author: str, incarnation_path: str, entry_path: str, txn: Any) -> None:
+        """Build the multi that appends a log entry and counts it in the incarnation node."""
+        txn.check(self.layout.session(author), self._sessions.settle_number(author))
+        txn.set_data(incarnation_path, b"")
+        txn.create(entry_path, sequence=True)
 
-    async def _gathered(self, vm: str, found: Versioned) -> Versioned:
-        """The value after its node has taken up the lines that were ``found`` behind it."""
-        if (build := gathering(self.layout, vm, found)) is None:
-            return found
+    async def _compact(self, vm: str, current: Versioned) -> Versioned:
+        """Merge the log entries of ``current`` into the VM's node, and return the record
+        afterwards.
+        """
+        if (build := compaction_multi(self.layout, vm, current)) is None:
+            return current
         path = self.layout.vm(vm)
-        asked = multi(build), data(path), below(path)
-        _, *answers = await self.connection.ask(*asked, change=True)
-        return await self._together(vm, *answers)
+        requests = multi(build), get_data(path), get_children_and_stat(path)
+        _, *results = await self.connection.request(*requests, change=True)
+        return await self._load_with_entries(vm, *results)
 
-    async def _try(self, commit: Commit, author: str) -> Any:
+    async def _send_commit(self, commit: Commit, author: str) -> Any:
+        """Send ``commit`` after the check of its author. Return the results or a `MultiFailure`."""
         node = self.layout.session(author)
 
-        def build(steps: Any) -> None:  # at the moment of sending: a settling may be over by then
-            steps.check(node, self._sessions.number(author))
-            commit.build(steps)
+        # Runs at the moment of sending, so that it uses the latest settle number.
+        def build(txn: Any) -> None:
+            txn.check(node, self._sessions.settle_number(author))
+            commit.build(txn)
 
-        (results,) = await self.connection.ask(multi(build), change=True)
+        (results,) = await self.connection.request(multi(build), change=True)
         return results
 
-    async def _refuse_author(self, author: str) -> Gone | Settled:
-        """It has ended, or was settled since the commit was sent."""
-        (stat,) = await self.connection.ask(exists(self.layout.session(author)))
-        if stat is not None and self._sessions.settled(author, stat.version):
+    async def _author_failure(self, author: str) -> Gone | Settled:
+        """Find out whether the author's check failed because it has ended or has settled."""
+        (stat,) = await self.connection.request(exists(self.layout.session(author)))
+        if stat is not None and self._sessions.update_settle_number(author, stat.version):
             return Settled()
-        self._sessions.feed.gone(author)
+        self._sessions.feed.mark_lost(author)
         return Gone(frozenset({author}))
 
-    async def _refuse_woken(self, commit: Commit, refused: Refused) -> Gone:
-        """One of those to be woken has ended; and which of the others."""
-        there = await self.connection.ask(*map(exists, commit.wake))
-        ended = {node for node, stat in zip(commit.wake, there, strict=True) if stat is None}
-        ended.add(list(commit.wake)[refused.place - commit.wakes_at])
+    async def _wakeup_failure(self, commit: Commit, failure: MultiFailure) -> Gone:
+        """Return all sessions to wake that have ended, given that one wake-up failed."""
+        stats = await self.connection.request(*map(exists, commit.wake))
+        ended = {node for node, stat in zip(commit.wake, stats, strict=True) if stat is None}
+        ended.add(list(commit.wake)[failure.op_index - commit.first_wakeup_index])
         return Gone(frozenset(commit.wake[node] for node in ended))
 
     async def scan(self) -> AsyncIterator[Entry]:
+        """Yield each VM that has a record. Each record is read atomically; the scan is not."""
         folder = self.layout.vms
-        _, names = await self._sessions.read(sync(folder), children(folder))
+        _, names = await self._sessions.read(sync(folder), get_children(folder))
         if isinstance(names, NoNodeError):
             return
-        for some in chunks(names, AT_ONCE):
-            answers = await self._sessions.read(*(data(f"{folder}/{node}") for node in some))
-            for node, answer in zip(some, answers, strict=True):
-                vm = decoded(node)
+        for batch in chunks(names, BATCH_SIZE):
+            results = await self._sessions.read(*(get_data(f"{folder}/{node}") for node in batch))
+            for node, data_result in zip(batch, results, strict=True):
+                vm = decode_name(node)
                 try:
-                    found = await self._seen(vm, answer)
+                    current = await self._load_record(vm, data_result)
                 except RecordError as error:
                     yield vm, Unreadable(str(error))
                 else:
-                    if found.value is not None:
-                        yield vm, found
+                    if current.value is not None:
+                        yield vm, current
 
-    async def _seen(self, vm: str, answer: Any) -> Versioned:
-        """What a read of a VM's node was answered; if there are lines, these are read, too."""
-        if isinstance(answer, NoNodeError):
-            return NOTHING
-        value, stat = answer
+    async def _load_record(self, vm: str, data_result: Any) -> Versioned:
+        """Decode the result of reading a VM's node, and fetch its log entries if it has any."""
+        if isinstance(data_result, NoNodeError):
+            return NO_RECORD
+        value, stat = data_result
         if stat.numChildren <= 1:
-            return self._found(vm, value, stat)
+            return self._decode(vm, value, stat)
         path = self.layout.vm(vm)
-        return await self._together(vm, *await self.connection.ask(data(path), below(path)))
+        return await self._load_with_entries(
+            vm, *await self.connection.request(get_data(path), get_children_and_stat(path))
+        )
 
-    async def _together(self, vm: str, answer: Any, lines: Any) -> Versioned:
-        """The value and its lines, in two answers: read anew until no commit came between them.
+    async def _load_with_entries(
+        self, vm: str, data_result: Any, children_result: Any
+    ) -> Versioned:
+        """Combine the reads of a VM's data and children. Repeat them if a commit came in between.
 
-        What is told must be all that a commit compares, or that commit would drop a line unseen.
+        The version must describe exactly the entries in the value. Otherwise a commit based on it
+        could delete an entry that its author has not seen.
         """
         path = self.layout.vm(vm)
-        while not isinstance(answer, NoNodeError) and not isinstance(lines, NoNodeError):
-            (value, stat), (nodes, then) = answer, lines
-            if stat.mzxid == then.mzxid:
-                return self._found(vm, value, then, nodes)
-            answer, lines = await self.connection.ask(data(path), below(path))
-        return NOTHING
+        while not isinstance(data_result, NoNodeError) and not isinstance(
+            children_result, NoNodeError
+        ):
+            (value, stat), (child_names, later_stat) = data_result, children_result
+            if stat.mzxid == later_stat.mzxid:
+                return self._decode(vm, value, later_stat, child_names)
+            data_result, children_result = await self.connection.request(
+                get_data(path), get_children_and_stat(path)
+            )
+        return NO_RECORD
 
-    def _found(
-        self, vm: str, value: bytes | None, stat: Any, nodes: Collection[str] = ()
+    def _decode(
+        self, vm: str, value: bytes | None, stat: Any, child_names: Collection[str] = ()
     ) -> Versioned:
-        found = self.layout.found(vm, value or b"", stat, nodes)
-        self._seen_last.pop(vm, None)
-        self._seen_last[vm] = found.version
-        if len(self._seen_last) > REMEMBERED:
-            self._seen_last.popitem(last=False)
-        return Versioned(*found)
+        """Decode a record and cache its version."""
+        current = self.layout.decode_record(vm, value or b"", stat, child_names)
+        self._last_versions.pop(vm, None)
+        self._last_versions[vm] = current.version
+        if len(self._last_versions) > VERSION_CACHE_SIZE:
+            self._last_versions.popitem(last=False)
+        return Versioned(*current)

@@ -1,10 +1,10 @@
-"""A kazoo client that is bounded in time, tells at once what has failed, and can be let go of.
+"""A wrapper around kazoo that adds timeouts, fails fast when disconnected, and can always close.
 
-    connection.py  one client after the other, and how it is asked
-    asking.py      results that tell when they are there; room for so many requests at a time
-    sockets.py     kazoo's connections: bounded, cut from outside, heard; its log
-    making.py      how a client is made of the settings, or by the user's recipe
+- `connection`: starts, replaces and stops the kazoo client.
+- `requests`: sends requests, waits for their results and limits the number in flight.
+- `sockets`: kazoo's handler, sockets and logger.
+- `factory`: creates kazoo clients from the settings or with the user's factory.
 
-Only what kazoo documents is used: its client, its handler's interface, results and transactions.
-Nothing here knows our nodes.
+Only kazoo's documented interfaces are used: the client, the handler, results and transactions. This
+package knows nothing about distjob's nodes.
 """

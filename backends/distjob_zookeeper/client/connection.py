@@ -1,9 +1,9 @@
-"""One kazoo client after the other: how each begins, is watched, and ends.
+"""The connection to a ZooKeeper ensemble: starts, monitors, replaces and stops kazoo clients.
 
-kazoo reconnects by itself, to any of the servers: `Connection.generation` rises then. When no
-session of ours is left the client may be replaced by a new one: kazoo remembers the last zxid that
-it saw, and is never let in again by servers that were restored from a backup. Knows neither nodes
-nor sessions of ours.
+kazoo reconnects automatically to any of the servers, which increments `Connection.generation`. When
+no distjob session is left, the kazoo client may be replaced by a new one. That is necessary after a
+restore from backup: kazoo remembers the last zxid that it saw, and servers with an older zxid
+reject it forever.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from kazoo.protocol.states import KazooState, KeeperState
 from distjob.backend.source import Fault
 from distjob.backend.transport import stays_here
 from distjob.backend.world import World
-from distjob_zookeeper.client.requests import Ask, Asking, Room
-from distjob_zookeeper.client.sockets import Sockets
-from distjob_zookeeper.faults import SHUT_OUT
+from distjob_zookeeper.client.requests import InflightLimiter, Request, Requester
+from distjob_zookeeper.client.sockets import SocketHandler
+from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
@@ -30,184 +30,196 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("distjob.zookeeper")
 
-GLANCE = 1.0
-"""Seconds for a server that need not answer."""
+PROBE_TIMEOUT = 1.0
+"""Timeout in seconds for a request to one specific server, which may be down."""
 
 
-class Connection(Asking):
-    """To one ensemble, by the clients that ``made`` makes."""
+class Connection(Requester):
+    """A connection to one ensemble, through kazoo clients that ``make_client`` creates."""
 
-    def __init__(self, made: Callable[[], KazooClient], world: World, timeout: float) -> None:
-        super().__init__(made(), world, timeout)
-        self.lost: Callable[[], None] = lambda: None
-        """Called, in a thread of kazoo's, when a ZooKeeper session, and with it every ephemeral
-        node, is lost."""
+    def __init__(
+        self, make_client: Callable[[], KazooClient], world: World, timeout: float
+    ) -> None:
+        super().__init__(make_client(), world, timeout)
+        self.on_session_lost: Callable[[], None] = lambda: None
+        """Called in a kazoo thread when the ZooKeeper session and its ephemeral nodes are lost."""
         self.generation = 0
-        """Counts the times that the connection was lost, and all watches with it."""
-        self.since = world.monotonic()
-        """Before the present connection was made."""
-        self._made = made
-        self._session: int | None = None
-        """ZooKeeper's id of the session that bears our nodes."""
+        """Incremented whenever the connection, and with it every watch, is lost."""
+        self.connected_since = world.monotonic()
+        """A monotonic time just before the current connection was made."""
+        self._make_client = make_client
+        self._zk_session_id: int | None = None
+        """The id of the ZooKeeper session that owns this client's ephemeral nodes."""
         self._closed = False
         self._lock = threading.Lock()
-        """Held while the client is changed."""
-        self._stopping = threading.Lock()
-        self._rings: list[Callable[[], object]] = []
-        """Of those who wait for a connection."""
+        """Guards the replacement of the client, and the list of waiters."""
+        self._stop_lock = threading.Lock()
+        self._waiters: list[Callable[[], object]] = []
+        """Callbacks that wake the callers of `wait_connected` on the next state change."""
 
     @property
-    def sockets(self) -> Sockets:
-        handler: Sockets = self.client.handler
+    def sockets(self) -> SocketHandler:
+        """The kazoo handler of the current client."""
+        handler: SocketHandler = self.client.handler
         return handler
 
     @property
-    def near(self) -> bool:
-        """Whether all that is sent stays on this host."""
+    def is_local(self) -> bool:
+        """Whether all servers are on this host."""
         return all(stays_here(host) for host, _ in self.client.hosts)
 
     @property
-    def given_up(self) -> bool:
-        """Whether kazoo has done so for ever, as it does when a login is cut short."""
+    def has_given_up(self) -> bool:
+        """Whether kazoo has stopped reconnecting for good, as after an interrupted login."""
         return self.client.client_state in (KeeperState.CLOSED, KeeperState.AUTH_FAILED)
 
     @property
-    def heard(self) -> float:
-        """When something was read last on the present connection."""
-        wire = self.sockets.wire
-        return wire.heard if wire is not None else 0.0
+    def last_read_at(self) -> float:
+        """The monotonic time of the last read on the current connection; 0.0 if there was none."""
+        transport = self.sockets.transport
+        return transport.last_read_at if transport is not None else 0.0
 
-    def cut(self) -> None:
-        """Have kazoo make another connection."""
-        if (wire := self.sockets.wire) is not None:
-            wire.sever()
+    def reconnect(self) -> None:
+        """Abort the current socket, so that kazoo reconnects."""
+        if (transport := self.sockets.transport) is not None:
+            transport.abort()
 
     async def start(self) -> None:
-        """Connect, whichever of the servers it is that hangs.
+        """Connect, allowing one `timeout` per server in case some of them hang.
 
-        Raises `Fault`; it is to be stopped then, too.
+        Raises:
+            Fault: No connection was made. The caller must still call `stop`.
         """
-        self._begin(self.client)
-        await self.until_connected(self.timeout * len(self.client.hosts))
+        self._start_client(self.client)
+        await self.wait_connected(self.timeout * len(self.client.hosts))
 
-    async def ask_one(self, host: str, port: int, ask: Ask) -> Any:
-        """What this server answers, by a client of its own. Raises `Fault`, soon if it is down."""
+    async def request_from(self, host: str, port: int, request: Request) -> Any:
+        """Send a request to one specific server with a temporary client, and return the result.
 
-        def made() -> KazooClient:
-            client = self._made()
+        Raises:
+            Fault: The server did not respond within `PROBE_TIMEOUT`.
+        """
+
+        def make_client() -> KazooClient:
+            client = self._make_client()
             client.set_hosts(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
             return client
 
-        there = Connection(made, self.world, min(self.timeout, GLANCE))
+        temporary = Connection(make_client, self.world, min(self.timeout, PROBE_TIMEOUT))
         try:
-            await there.start()
-            (answer,) = await there.ask(ask)
-            return answer
+            await temporary.start()
+            (result,) = await temporary.request(request)
+            return result
         finally:
-            await there.stop(goodbye=True)
+            await temporary.stop(end_session=True)
 
     async def replace(self) -> None:
-        """Go on with a new client. Ends the session of the present one, if that can be told.
+        """Replace the kazoo client, and end the old one's ZooKeeper session if it is connected.
 
-        Raises `Fault` if it does not connect in time; it goes on trying.
+        Raises:
+            Fault: The new client did not connect in time. It keeps trying in the background.
         """
-        await self.world.aside(partial(self._stop, self.client, goodbye=True))
+        await self.world.aside(partial(self._stop_client, self.client, end_session=True))
         with self._lock:
             if self._closed:
                 raise Fault(f"{self.where}: this client was closed")
-            self._begin(self._made())
-        await self.until_connected()
+            self._start_client(self._make_client())
+        await self.wait_connected()
 
-    async def until_connected(self, seconds: float = 0.0) -> None:
-        """Wait for kazoo's connection, at most ``seconds``; 0: `timeout`. Raises `Fault`."""
+    async def wait_connected(self, seconds: float = 0.0) -> None:
+        """Wait up to ``seconds`` (default: `timeout`) for a connection. Raises `Fault`."""
         seconds = seconds or self.timeout
-        until = self.world.monotonic() + seconds
+        deadline = self.world.monotonic() + seconds
         while not self.connected:
-            left = until - self.world.monotonic()
-            if left <= 0:
-                raise self.why(seconds)
-            await self.world.answered(self._when_heard, left)
+            remaining = deadline - self.world.monotonic()
+            if remaining <= 0:
+                raise self.connect_fault(seconds)
+            await self.world.answered(self._add_waiter, remaining)
 
-    def why(self, seconds: float = 0.0) -> Fault:
-        """What keeps us from being connected, for as long as that."""
-        notes = self.client.logger
-        if notes.refused:
+    def connect_fault(self, seconds: float = 0.0) -> Fault:
+        """Return a fault that explains why there is no connection after ``seconds``."""
+        logger = self.client.logger
+        if logger.auth_error:
             advice = (
-                "set zookeeper.user and password. If zookeeper.auth is sasl, servers from 3.9 on "
+                "check zookeeper.user and zookeeper.password; with auth: sasl, servers from 3.9 on "
                 "need -Dzookeeper.fips-mode=false"
             )
             return Fault(f"{self.where}: the user or password was refused", advice, unfit=True)
-        if short := self.sockets.too_short():
-            return Fault(f"{self.where}: {short}", unfit=True)
-        if "CERTIFICATE_VERIFY_FAILED" in notes.last:
+        if problem := self.sockets.session_timeout_error():
+            return Fault(f"{self.where}: {problem}", unfit=True)
+        if "CERTIFICATE_VERIFY_FAILED" in logger.last_message:
             return Fault(
-                f"{self.where}: its certificate is not trusted",
-                "set zookeeper.ca_file, and use the host name that the certificate is for "
-                f"({notes.last})",
+                f"{self.where}: the server's certificate is not trusted",
+                "set zookeeper.ca_file, and use the host name that is in the certificate "
+                f"({logger.last_message})",
                 unfit=True,
             )
         advice = "check zookeeper.hosts, and that a majority of the servers is up"
-        # Before a word was said:
-        if notes.last.endswith(("socket connection broken", "reset by peer")):
-            advice = SHUT_OUT
-        advice = f"{advice} ({notes.last or 'no answer'})"
+        # The server closed the connection before the handshake.
+        if logger.last_message.endswith(("socket connection broken", "reset by peer")):
+            advice = CLOSED_BY_SERVER_ADVICE
+        advice = f"{advice} ({logger.last_message or 'no answer'})"
         return Fault(f"{self.where}: no connection within {seconds:g} s", advice)
 
-    async def stop(self, *, goodbye: bool) -> None:
-        """Let go of the client, for good; ``goodbye``: end its session at once."""
+    async def stop(self, *, end_session: bool) -> None:
+        """Stop the client for good.
+
+        With ``end_session``, its ZooKeeper session ends at once. Otherwise it is left to expire.
+        """
         with self._lock:
             self._closed = True
             client = self.client
-        await self.world.aside(partial(self._stop, client, goodbye=goodbye))
+        await self.world.aside(partial(self._stop_client, client, end_session=end_session))
 
-    def _begin(self, client: KazooClient) -> None:
+    def _start_client(self, client: KazooClient) -> None:
         self.client = client
-        self._session = None
-        self.room = Room(self.world)
-        self.since = self.world.monotonic()
+        self._zk_session_id = None
+        self.limiter = InflightLimiter(self.world)
+        self.connected_since = self.world.monotonic()
         self.generation += 1
-        client.add_listener(partial(self._heard, client))
+        client.add_listener(partial(self._on_state_change, client))
         client.start_async()
 
-    def _stop(self, client: KazooClient, *, goodbye: bool) -> None:
-        if not goodbye or not client.connected:
-            client.handler.sever()
-        # A server that is silent must not keep us: kazoo would wait for its goodbye.
-        silent = threading.Timer(self.timeout, client.handler.sever)
-        silent.daemon = True
-        silent.start()
+    def _stop_client(self, client: KazooClient, *, end_session: bool) -> None:
+        if not end_session or not client.connected:
+            client.handler.abort()
+        # kazoo waits for the server to confirm the close. Abort the socket if the server is silent.
+        abort_timer = threading.Timer(self.timeout, client.handler.abort)
+        abort_timer.daemon = True
+        abort_timer.start()
         try:
-            with self._stopping:
+            with self._stop_lock:
                 client.stop()
                 client.close()
         except WriterNotClosedException:
-            log.warning("%s: a thread of kazoo's hangs in a name look-up", self.where)
+            log.warning("%s: cannot stop a kazoo thread that hangs in a name lookup", self.where)
         finally:
-            silent.cancel()
+            abort_timer.cancel()
 
-    def _heard(self, client: KazooClient, state: str) -> None:
-        """The connection has changed. In kazoo's thread."""
+    def _on_state_change(self, client: KazooClient, state: str) -> None:
+        """Handle a change of kazoo's connection state. Runs in kazoo's thread."""
         if client is not self.client:
             return
         if state == KazooState.CONNECTED:
-            session = client.client_id[0]
-            if self._session not in (None, session):  # none of ours is in the new one
-                self.lost()
-            self._session = session
-            self.since = client.handler.wire.begun
+            session_id = client.client_id[0]
+            if self._zk_session_id not in (None, session_id):  # the old session's nodes are gone
+                self.on_session_lost()
+            self._zk_session_id = session_id
+            self.connected_since = client.handler.transport.started_at
         else:
             self.generation += 1
             if state == KazooState.LOST:
-                self._session = None
-                self.lost()
+                self._zk_session_id = None
+                self.on_session_lost()
         with self._lock:
-            rings, self._rings = self._rings, []
-        for ring in rings:
-            ring()
+            waiters, self._waiters = self._waiters, []
+        for wake in waiters:
+            wake()
         self.world.bell.ring()
 
-    def _when_heard(self, ring: Callable[[], object]) -> None:
+    def _add_waiter(self, wake: Callable[[], object]) -> None:
+        """Call ``wake`` at the next state change, and also now if already connected."""
         with self._lock:
-            self._rings.append(ring)
+            self._waiters.append(wake)
         if self.connected:
-            ring()
+            wake()

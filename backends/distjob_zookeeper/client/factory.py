@@ -1,4 +1,4 @@
-"""How a kazoo client is made: of the settings, or by the user's recipe with what they say."""
+"""Creates kazoo clients from the settings, optionally through the user's own factory."""
 
 from __future__ import annotations
 
@@ -14,47 +14,57 @@ from kazoo.security import CREATOR_ALL_ACL
 from distjob.backend.greenlets import refuse
 from distjob.backend.transport import tls_context
 from distjob.errors import ConfigError
-from distjob_zookeeper.client.sockets import Notes, Sockets
-from distjob_zookeeper.settings import ZookeeperRecipe, ZookeeperSettings, taken_apart
+from distjob_zookeeper.client.sockets import KazooLogger, SocketHandler
+from distjob_zookeeper.settings import ZookeeperRecipe, ZookeeperSettings, parse_hosts
 
 
-def recipe(
-    settings: ZookeeperSettings, seconds: float, shortest: float | None = None
+def client_factory(
+    settings: ZookeeperSettings, session_timeout: float, min_timeout: float | None = None
 ) -> tuple[Callable[[], KazooClient], str]:
-    """What makes a client, and the chroot. Raises `ConfigError`, without the password.
+    """Return a function that creates an unstarted kazoo client, and the chroot.
 
-    ``seconds``: the session timeout to ask for. ``shortest``: the least that a server must grant;
-    by default ``seconds``.
+    Args:
+        settings: The ``zookeeper`` section. A `ZookeeperRecipe` may supply the client's factory.
+        session_timeout: The ZooKeeper session timeout to request, in seconds.
+        min_timeout: The shortest timeout to accept from a server. Default: ``session_timeout``.
+
+    Raises:
+        ConfigError: The settings cannot be used. The message never contains the password.
     """
     make = (isinstance(settings, ZookeeperRecipe) and settings.make) or KazooClient
     refuse("ZooKeeper", "eventlet")
-    hosts, chroot = taken_apart(settings.hosts)
+    hosts, chroot = parse_hosts(settings.hosts)
     tls = tls_context(settings, "zookeeper") if settings.tls else None
     options = _credentials(settings)
-    # The chroot is ours to make, with all above it, which kazoo does not.
+    # The chroot is not passed to kazoo, which would not create it. distjob prefixes its paths.
     options["hosts"] = ",".join(
         f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in hosts
     )
 
-    def made() -> KazooClient:
-        sockets = Sockets(settings.timeout, shortest or seconds, tls)
-        pauses = KazooRetry(max_tries=-1, delay=0.05, max_delay=1.0, sleep_func=sockets.sleep_func)
+    def make_client() -> KazooClient:
+        sockets = SocketHandler(settings.timeout, min_timeout or session_timeout, tls)
+        backoff = KazooRetry(max_tries=-1, delay=0.05, max_delay=1.0, sleep_func=sockets.sleep_func)
         client = make(
-            timeout=seconds, handler=sockets, logger=Notes(), connection_retry=pauses, **options
+            timeout=session_timeout,
+            handler=sockets,
+            logger=KazooLogger(),
+            connection_retry=backoff,
+            **options,
         )
-        if client.handler is not sockets or not isinstance(client.logger, Notes):
-            msg = "the recipe of the ZooKeeper client must pass on handler=... and logger=..."
+        if client.handler is not sockets or not isinstance(client.logger, KazooLogger):
+            msg = "ZookeeperRecipe.make must pass handler=... and logger=... on to KazooClient"
             raise ConfigError(msg)
         if client.client_state != KeeperState.CLOSED:
-            raise ConfigError("the recipe of the ZooKeeper client must not start it")
+            raise ConfigError("ZookeeperRecipe.make must not start the client")
         if client.chroot:
-            raise ConfigError("the chroot belongs into zookeeper.hosts, not into the recipe")
+            raise ConfigError("ZookeeperRecipe.make must not set a chroot; use zookeeper.hosts")
         return client
 
-    return made, chroot
+    return make_client, chroot
 
 
 def _credentials(settings: ZookeeperSettings) -> dict[str, Any]:
+    """Return the `KazooClient` arguments for authentication and the default ACL."""
     if not settings.user:
         return {}
     options: dict[str, Any] = {"default_acl": CREATOR_ALL_ACL}

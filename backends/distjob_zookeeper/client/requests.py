@@ -1,11 +1,13 @@
-"""How kazoo is asked: requests, results that tell at once, and room for so many at a time.
+"""Sends requests through kazoo, waits for their results, and limits the number in flight.
 
-kazoo would call back from a thread of its own: a hop later, twice if a connection breaks while a
-request is queued, and never if it is stopped just then. An `Answer` tells once, at once, in the
-thread that has it. A server that does not answer in time, and of which nothing else was heard
-meanwhile either, is left for another one: kazoo would wait for it for longer than a session lives.
+kazoo's own result callbacks are not used. They run in a separate thread, which adds latency; they
+run twice if the connection breaks while a request is queued; and they never run if the client is
+stopped at that moment. `RequestResult` calls back exactly once, in the thread that sets the result.
 
-Nothing is ever sent twice. Knows neither nodes of ours, nor how a client comes about.
+If a request times out and nothing else has arrived from the server since it was sent, the socket is
+aborted so that kazoo tries another server. kazoo alone would wait longer than a session's TTL.
+
+No request is ever sent twice.
 """
 
 from __future__ import annotations
@@ -24,259 +26,292 @@ from distjob.backend.world import World
 from distjob.deadline import left
 from distjob_zookeeper import faults
 
-MOST = 200
-"""Requests under way, or else one batch, besides the urgent ones, which go before the others. kazoo
-announces each to its thread by a byte through a pipe; at some 270 that nobody reads, as while a
-server is silent, it blocks whoever asks: an event loop, too."""
+MAX_IN_FLIGHT = 200
+"""The limit on requests in flight. Urgent requests are exempt, and a single batch may be larger.
+
+kazoo notifies its I/O thread of each request by writing one byte to a pipe. At about 270 unread
+bytes, as when a server is silent, that write blocks the caller, which may be an event loop.
+"""
 
 
-class Answer(AsyncResult):  # type: ignore[misc]
-    """What a request of kazoo's was answered, once it is `ready`."""
+class RequestResult(AsyncResult):  # type: ignore[misc]
+    """A kazoo result that runs its callbacks immediately and exactly once."""
 
     def __init__(self, handler: Any) -> None:
         super().__init__(handler)
-        self._telling = threading.Lock()
-        self._to_tell: list[Callable[[], object]] = []
+        self._callbacks_lock = threading.Lock()
+        self._ready_callbacks: list[Callable[[], object]] = []
 
     def set(self, value: Any = None) -> None:
         super().set(value)
-        self._tell()
+        self._run_callbacks()
 
     def set_exception(self, exception: BaseException) -> None:
         super().set_exception(exception)
-        self._tell()
+        self._run_callbacks()
 
-    def then(self, tell: Callable[[], object]) -> None:
-        """Call ``tell``, once: when this is ready, or now. It must neither block nor ask kazoo."""
-        with self._telling:
+    def on_ready(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` once when the result is ready, or now if it already is.
+
+        The callback must not block or send requests.
+        """
+        with self._callbacks_lock:
             if not self.ready():
-                self._to_tell.append(tell)
+                self._ready_callbacks.append(callback)
                 return
-        tell()
+        callback()
 
-    def _tell(self) -> None:
-        with self._telling:
-            tells, self._to_tell = self._to_tell, []
-        for tell in tells:
-            tell()
+    def _run_callbacks(self) -> None:
+        with self._callbacks_lock:
+            callbacks, self._ready_callbacks = self._ready_callbacks, []
+        for callback in callbacks:
+            callback()
 
 
-class Refused(NamedTuple):
-    """A multi of which nothing was carried out."""
+class MultiFailure(NamedTuple):
+    """The result of a multi (a ZooKeeper transaction) that failed and changed nothing."""
 
-    place: int
-    """Of the operation that failed."""
+    op_index: int
+    """The index of the operation that failed."""
     error: KazooException
 
 
-# -- requests -------------------------------------------------------------------------------------
+# -- Requests -------------------------------------------------------------------------------------
 
-Ask = Callable[[KazooClient], Answer]
-"""Sends one request."""
+Request = Callable[[KazooClient], RequestResult]
+"""A function that sends one request with the given client."""
 Watch = Callable[[Any], None]
-"""Called by kazoo, in a thread of its own, with what has changed; once, and one of each kind."""
+"""Called once, in a kazoo thread, when a node changes. kazoo registers each callable only once."""
 
 
-def data(path: str, watch: Watch | None = None) -> Ask:
-    """What a node holds, and its stat."""
+def get_data(path: str, watch: Watch | None = None) -> Request:
+    """Build a request for a node's (data, stat)."""
     return lambda client: client.get_async(path, watch=watch)
 
 
-def children(path: str, watch: Watch | None = None) -> Ask:
-    """The names of a node's children."""
+def get_children(path: str, watch: Watch | None = None) -> Request:
+    """Build a request for the names of a node's children."""
     return lambda client: client.get_children_async(path, watch=watch)
 
 
-def below(path: str) -> Ask:
-    """The names of a node's children, and its stat at that moment."""
+def get_children_and_stat(path: str) -> Request:
+    """Build a request for a node's (child names, stat), read atomically."""
     return lambda client: client.get_children_async(path, include_data=True)
 
 
-def exists(path: str) -> Ask:
-    """A node's stat, or None."""
+def exists(path: str) -> Request:
+    """Build a request for a node's stat, which is None if the node does not exist."""
     return lambda client: client.exists_async(path)
 
 
-def acls(path: str) -> Ask:
-    """Who may do what, and a node's stat."""
+def get_acls(path: str) -> Request:
+    """Build a request for a node's (ACL, stat)."""
     return lambda client: client.get_acls_async(path)
 
 
-def sync(path: str) -> Ask:
-    """Makes the server at hand catch up with the leader before it answers what follows."""
+def sync(path: str) -> Request:
+    """Build a request that makes the server catch up with the leader before later reads."""
     return lambda client: client.sync_async(path)
 
 
-def multi(build: Callable[[Any], object]) -> Ask:
-    """Operations that hold together, which ``build`` adds at the moment of sending."""
+def multi(build: Callable[[Any], object]) -> Request:
+    """Build a transaction. ``build`` adds its operations at the moment it is sent."""
 
-    def ask(client: KazooClient) -> Answer:
-        steps = client.transaction()
-        build(steps)
-        answer: Answer = steps.commit_async()
-        return answer
+    def send(client: KazooClient) -> RequestResult:
+        txn = client.transaction()
+        build(txn)
+        result: RequestResult = txn.commit_async()
+        return result
 
-    return ask
+    return send
 
 
-class Asking:
-    """One kazoo client, and what is under way with it."""
+class Requester:
+    """Sends requests through one kazoo client and waits for their results."""
 
     def __init__(self, client: KazooClient, world: World, timeout: float) -> None:
         self.client = client
         self.timeout = timeout
-        """Seconds to wait for a connection, and for each batch of answers."""
+        """Seconds to wait for a connection, and for the results of each batch."""
         self.where = "ZooKeeper at " + ",".join(f"{host}:{port}" for host, port in client.hosts)
-        self.room = Room(world)
+        self.limiter = InflightLimiter(world)
         self.world = world
 
-    async def ask(self, *asks: Ask, change: bool = False, urgent: bool = False) -> list[Any]:
-        """Send requests together, in order; what each was answered.
+    async def request(
+        self, *requests: Request, change: bool = False, urgent: bool = False
+    ) -> list[Any]:
+        """Send a batch of requests in order, and return their results.
 
-        That may be an error of `faults.ANSWERS` or, of a multi, `Refused`. ``change``: one of them
-        may change something. ``urgent``: it may not stand in line behind a crowd, since a
-        session's life hangs on it. Raises `Fault`.
+        Args:
+            requests: The requests, as built by `get_data`, `multi` and the like.
+            change: Whether any of them is a write.
+            urgent: Whether to bypass the limit on requests in flight, so that a session's renewal,
+                for example, does not wait behind other work.
+
+        Returns:
+            One result per request. An error in `faults.EXPECTED_ERRORS` is returned, not raised. A
+            multi that failed with such an error gives a `MultiFailure`.
+
+        Raises:
+            Fault: There is no connection, the batch timed out, or a request failed otherwise.
+                ``made`` says whether a write may have been applied.
         """
         seconds = left(self.timeout)
-        until = self.world.monotonic() + seconds
-        self._check()
-        room = self.room
-        if not urgent and not await room.enter(len(asks), seconds):
-            raise Fault(f"{self.where}: too much is under way; nothing was changed")
-        answers: list[Answer] = []
-        try:  # nothing is awaited in here
-            self._check()
-            wire, sent = self.client.handler.wire, self.world.monotonic()
-            answers.extend(ask(self.client) for ask in asks)
+        deadline = self.world.monotonic() + seconds
+        self._check_connected()
+        limiter = self.limiter
+        if not urgent and not await limiter.acquire(len(requests), seconds):
+            raise Fault(f"{self.where}: too many requests are in flight; nothing was changed")
+        results: list[RequestResult] = []
+        try:  # no await in this block, so a cancellation cannot leak the acquired slots
+            self._check_connected()
+            transport, sent_at = self.client.handler.transport, self.world.monotonic()
+            results.extend(request(self.client) for request in requests)
         finally:
             if not urgent:
-                room.leave(len(asks) - len(answers))
-                for answer in answers:
-                    answer.then(room.leave)
-        await self.world.answered(partial(_when_all, answers), until - self.world.monotonic())
-        if not all(answer.ready() for answer in answers) and wire.heard < sent:
-            wire.sever()
-        found: list[Any] = []
+                limiter.release(len(requests) - len(results))
+                for result in results:
+                    result.on_ready(limiter.release)
+        await self.world.answered(
+            partial(_when_all_ready, results), deadline - self.world.monotonic()
+        )
+        if not all(result.ready() for result in results) and transport.last_read_at < sent_at:
+            transport.abort()
+        values: list[Any] = []
         try:
-            for answer in answers:
-                found.append(_outcome(answer))  # noqa: PERF401  those before an error count
+            for result in results:
+                # the results before an error are needed below
+                values.append(_value_of(result))  # noqa: PERF401
         except faults.ERRORS as error:
-            fault = faults.meaning(error, self.where, self._reason(), self.timeout, change=change)
-            if change and found:  # the error tells nothing of the requests before its own
+            fault = faults.to_fault(
+                error, self.where, self._last_warning(), self.timeout, change=change
+            )
+            if change and values:  # the earlier requests may have been applied
                 fault.made = "unknown"
             raise fault from error
-        return found
+        return values
 
-    def send(self, ask: Ask, then: Callable[[Answer], object]) -> Answer:
-        """Send a request, and call ``then`` when it is answered, in kazoo's thread."""
-        answer = ask(self.client)
-        answer.then(lambda: then(answer))
-        return answer
+    def send(self, request: Request, on_ready: Callable[[RequestResult], object]) -> RequestResult:
+        """Send a request without waiting. ``on_ready`` gets its result, in kazoo's thread."""
+        result = request(self.client)
+        result.on_ready(lambda: on_ready(result))
+        return result
 
     @property
     def connected(self) -> bool:
-        """Whether there is a connection, which was not severed."""
-        return bool(self.client.connected) and not self.client.handler.wire.severed
+        """Whether kazoo is connected and its socket has not been aborted."""
+        return bool(self.client.connected) and not self.client.handler.transport.aborted
 
-    def _check(self) -> None:
-        """Nothing is sent while there is no connection: kazoo would keep it, and send it late."""
+    def _check_connected(self) -> None:
+        """Raise `Fault` if disconnected. kazoo would queue the request and send it too late."""
         if not self.connected:
-            raise Fault(f"{self.where}: not connected{self._reason()}")
+            raise Fault(f"{self.where}: not connected{self._last_warning()}")
 
-    def _reason(self) -> str:
-        return f" ({self.client.logger.last})" if self.client.logger.last else ""
+    def _last_warning(self) -> str:
+        """Return kazoo's last warning as a suffix for an error message, or ""."""
+        return f" ({self.client.logger.last_message})" if self.client.logger.last_message else ""
 
 
-def _when_all(answers: Sequence[Answer], ring: Callable[[], object]) -> None:
-    """Call ``ring``, once, when all of ``answers`` are ready."""
-    # Answers come in order, so that mostly the last one is the last to be waited for.
-    for answer in reversed(answers):
-        if not answer.ready():
-            answer.then(partial(_when_all, answers, ring))  # no closure: it would be in a circle
+def _when_all_ready(results: Sequence[RequestResult], callback: Callable[[], object]) -> None:
+    """Call ``callback`` once, when all ``results`` are ready."""
+    # Results arrive in order, so waiting for the last one is usually enough.
+    for result in reversed(results):
+        if not result.ready():
+            result.on_ready(
+                partial(_when_all_ready, results, callback)
+            )  # a closure would form a reference cycle
             return
-    ring()
+    callback()
 
 
-def _outcome(answer: Answer) -> Any:
-    """What was answered. Raises an error that is none of `faults.ANSWERS`."""
+def _value_of(result: RequestResult) -> Any:
+    """Return the value of a result. Return expected errors too, and raise all others."""
     try:
-        found = answer.get_nowait()
-    except faults.ANSWERS as error:
+        value = result.get_nowait()
+    except faults.EXPECTED_ERRORS as error:
         return error
-    if not isinstance(found, list):
-        return found
-    errors = [(at, one) for at, one in enumerate(found) if isinstance(one, KazooException)]
+    if not isinstance(value, list):
+        return value
+    errors = [(index, op) for index, op in enumerate(value) if isinstance(op, KazooException)]
     if not errors:
-        return found
-    # Those before the one that failed were rolled back, those behind it not looked at.
-    vain = (RolledBackError, RuntimeInconsistency)
-    refused = Refused(*next((one for one in errors if not isinstance(one[1], vain)), errors[0]))
-    if not isinstance(refused.error, faults.ANSWERS):
-        raise refused.error
-    return refused
+        return value
+    # Operations before the failed one report a rollback, and those after it were not run.
+    secondary = (RolledBackError, RuntimeInconsistency)
+    failure = MultiFailure(*next((e for e in errors if not isinstance(e[1], secondary)), errors[0]))
+    if not isinstance(failure.error, faults.EXPECTED_ERRORS):
+        raise failure.error
+    return failure
 
 
-# -- room -----------------------------------------------------------------------------------------
+# -- The limit on requests in flight --------------------------------------------------------------
 
 
-class Room:
-    """Lets in requests, in the order of their coming, while not too many are under way."""
+class InflightLimiter:
+    """A first-in, first-out counting semaphore for requests, usable from threads and tasks."""
 
-    def __init__(self, world: World, most: int = MOST) -> None:
+    def __init__(self, world: World, limit: int = MAX_IN_FLIGHT) -> None:
         self._world = world
-        self._most = most
-        self._taken = 0
-        self._line = 0
-        """How many wait; the first of them has the turn, and is told when there is room."""
-        self._turn = world.lock()
-        self._wanted = 0
-        self._ring: Callable[[], object] = _nobody
+        self._limit = limit
+        self._in_flight = 0
+        self._waiting = 0
+        """The number of waiting callers. The first holds `_head_lock`, and is woken when it fits.
+        """
+        self._head_lock = world.lock()
+        self._head_size = 0
+        self._wake_head: Callable[[], object] = _no_op
         self._lock = threading.Lock()
-        """Guards all of it. Held for moments, never over an await."""
+        """Guards the counters and the callback. It is held briefly and never across an await."""
 
-    async def enter(self, size: int, seconds: float) -> bool:
-        """Take room for ``size`` requests; False if there is none within ``seconds``."""
-        until = self._world.monotonic() + seconds
-        if self._take(size, first=False):
+    async def acquire(self, size: int, seconds: float) -> bool:
+        """Reserve slots for ``size`` requests. Return False if that takes more than ``seconds``."""
+        deadline = self._world.monotonic() + seconds
+        if self._try_acquire(size, first=False):
             return True
         try:
-            if not await self._turn.take(seconds):
+            if not await self._head_lock.take(seconds):
                 return False
             try:
-                left = until - self._world.monotonic()
-                await self._world.answered(partial(self._wait, size), left)
-                return self._take(size, first=True)  # what is cancelled has taken nothing
+                remaining = deadline - self._world.monotonic()
+                await self._world.answered(partial(self._register_head, size), remaining)
+                return self._try_acquire(
+                    size, first=True
+                )  # a caller cancelled before this holds no slots
             finally:
-                self._turn.leave()
+                self._head_lock.leave()
         finally:
             with self._lock:
-                self._line -= 1
+                self._waiting -= 1
 
-    def leave(self, size: int = 1) -> None:
-        """So many requests were answered. Any thread."""
+    def release(self, size: int = 1) -> None:
+        """Free the slots of ``size`` completed requests. Can be called from any thread."""
         with self._lock:
-            self._taken -= size
-            ring = self._ring if self._fits(self._wanted) else _nobody
-        ring()
+            self._in_flight -= size
+            callback = self._wake_head if self._fits(self._head_size) else _no_op
+        callback()
 
-    def _take(self, size: int, *, first: bool) -> bool:
-        """Whether there is room, which is taken; if not, and who asks is not the first: line up."""
+    def _try_acquire(self, size: int, *, first: bool) -> bool:
+        """Reserve ``size`` slots if possible, and return whether that succeeded.
+
+        ``first`` is True for the caller at the head of the queue. Any other caller succeeds only if
+        the queue is empty, and is counted as waiting if it fails.
+        """
         with self._lock:
-            fits = self._fits(size) and (first or not self._line)
-            self._taken += size if fits else 0
-            self._line += not (fits or first)
+            fits = self._fits(size) and (first or not self._waiting)
+            self._in_flight += size if fits else 0
+            self._waiting += not (fits or first)
             if first:
-                self._ring = _nobody
+                self._wake_head = _no_op
             return fits
 
     def _fits(self, size: int) -> bool:
-        return not self._taken or self._taken + size <= self._most
+        """Return whether ``size`` more requests are allowed. An oversized batch may run alone."""
+        return not self._in_flight or self._in_flight + size <= self._limit
 
-    def _wait(self, size: int, ring: Callable[[], object]) -> None:
+    def _register_head(self, size: int, callback: Callable[[], object]) -> None:
         with self._lock:
-            self._wanted, self._ring = size, ring
-        self.leave(0)  # there may be room by now
+            self._head_size, self._wake_head = size, callback
+        self.release(0)  # slots may have been freed in the meantime
 
 
-def _nobody() -> None:
-    """Nobody waits to be rung."""
+def _no_op() -> None:
+    """Do nothing. The callback while no caller is waiting."""

@@ -1,14 +1,15 @@
-"""kazoo's connections, and its log.
+"""kazoo's handler, sockets and logger.
 
-kazoo leaves to its handler how a connection is made, and when it can be read. Here no connection
-takes longer than it may, one can be cut from outside, without which kazoo can't be stopped while a
-server is silent, nor be let go of without ending its session; and what is read passes by, so that
-it is known when a server was heard last, and for how long it keeps a session, which kazoo does not
-tell. Knows neither nodes nor sessions of ours.
+kazoo lets its handler open connections and wait for them. `SocketHandler` uses that to add:
 
-kazoo reads each answer in two pieces, and waits for each, and before it writes, by an epoll that it
-makes, fills and closes for that: 24 calls of the system for one request. Here it gets both pieces
-of one read, and waits by poll: 7 calls.
+- A timeout for connecting and for the handshake.
+- A way to abort the socket from another thread. Without it, kazoo cannot be stopped while a server
+  is silent, and cannot be stopped without ending its ZooKeeper session.
+- The time of the last read, and the session timeout that the server granted. kazoo exposes neither.
+
+It also saves system calls. kazoo reads each response in two pieces, and creates, fills and closes
+an epoll object before each read and write: 24 system calls per request. Buffering the reads and
+using poll reduces that to 7.
 """
 
 from __future__ import annotations
@@ -27,194 +28,217 @@ from typing import Any
 from kazoo.handlers.threading import SequentialThreadingHandler
 
 from distjob.clock import monotonic
-from distjob_zookeeper.client.requests import Answer
+from distjob_zookeeper.client.requests import RequestResult
 
 log = logging.getLogger("distjob.zookeeper")
 
-_GREETING = struct.Struct("!iii")
-"""A server's first words: length, protocol, the session's timeout in ms."""
-_PIECE = 65536
-"""Bytes that are read at once."""
+_HANDSHAKE = struct.Struct("!iii")
+"""The start of a server's handshake: length, protocol version, session timeout in ms."""
+_READ_SIZE = 65536
+"""Bytes to read from the socket at once."""
 
 
-class Wire:
-    """One connection, as kazoo has it."""
+class Transport:
+    """The socket of one connection, with a read buffer and the time of the last read."""
 
-    def __init__(self, sock: socket.socket, begun: float, sockets: Sockets) -> None:
-        self.begun = begun
-        """Before it was made."""
-        self.heard = 0.0
-        """When something was read last; 0.0: never."""
-        self.severed = False
-        """kazoo will notice soon that it has ended."""
+    def __init__(self, sock: socket.socket, started_at: float, handler: SocketHandler) -> None:
+        self.started_at = started_at
+        """A monotonic time just before the connection was made."""
+        self.last_read_at = 0.0
+        """The monotonic time of the last read; 0.0 before the first one."""
+        self.aborted = False
+        """Whether `abort` was called. kazoo notices that a moment later."""
         self._sock = sock
-        self.fileno, self.send = sock.fileno, sock.send  # in each request: `__getattr__` is slow
-        self._sockets = sockets
-        self._greeting = b""
-        self._read = b""
-        self._taken = 0
-        """Bytes of that which kazoo has."""
+        # used in every request; `__getattr__` is slow
+        self.fileno, self.send = sock.fileno, sock.send
+        self._handler = handler
+        self._handshake = b""
+        self._buffer = b""
+        self._consumed = 0
+        """Bytes of the buffer that kazoo has already consumed."""
 
     def recv(self, size: int) -> bytes:
-        """At most so many bytes; empty if the server has closed."""
-        if self._taken == len(self._read):
-            self._read, self._taken = self._sock.recv(max(size, _PIECE)), 0
-            self._note()
-        start, self._taken = self._taken, min(self._taken + size, len(self._read))
-        return self._read[start : self._taken]
+        """Return at most ``size`` bytes; empty if the server has closed the connection."""
+        if self._consumed == len(self._buffer):
+            self._buffer, self._consumed = self._sock.recv(max(size, _READ_SIZE)), 0
+            self._on_read()
+        start, self._consumed = self._consumed, min(self._consumed + size, len(self._buffer))
+        return self._buffer[start : self._consumed]
 
     def pending(self) -> int:
-        """Bytes that can be had though no selector tells of them. kazoo asks before it waits."""
+        """Return the number of buffered bytes, which a selector would not report.
+
+        kazoo calls this before it waits for the socket.
+        """
         decrypted = self._sock.pending() if isinstance(self._sock, ssl.SSLSocket) else 0
-        return len(self._read) - self._taken + decrypted
+        return len(self._buffer) - self._consumed + decrypted
 
-    def _note(self) -> None:
-        self.heard = monotonic()
-        if len(self._greeting) < _GREETING.size:
-            self._greeting += self._read
-            if len(self._greeting) >= _GREETING.size:
-                self._sockets.greeted(_GREETING.unpack_from(self._greeting)[2] / 1000)
+    def _on_read(self) -> None:
+        """Record the time of a read, and report the session timeout once the handshake is in."""
+        self.last_read_at = monotonic()
+        if len(self._handshake) < _HANDSHAKE.size:
+            self._handshake += self._buffer
+            if len(self._handshake) >= _HANDSHAKE.size:
+                self._handler.on_handshake(_HANDSHAKE.unpack_from(self._handshake)[2] / 1000)
 
-    def sever(self) -> None:
-        """End it without a word to the server. Any thread."""
-        self.severed = True
-        with contextlib.suppress(OSError):  # it is closed already
-            # On the plain socket: TLS would say goodbye, and wait for the answer.
+    def abort(self) -> None:
+        """Shut down the socket without notifying the server. Can be called from any thread."""
+        self.aborted = True
+        with contextlib.suppress(OSError):  # already closed
+            # Bypass the TLS layer, whose shutdown would wait for the server.
             socket.socket.shutdown(self._sock, socket.SHUT_RDWR)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sock, name)
 
 
-class Sockets(SequentialThreadingHandler):  # type: ignore[misc]
-    """kazoo's handler, for one client.
+class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
+    """The kazoo handler of one client.
 
-    ``patience``: seconds that connecting may take, and after it the greeting. ``needed``: seconds
-    for which a server must keep a session; one that does not is left at once for the next, as
-    sessions would end early there. ``tls``: None: kazoo makes the connection, as its client says.
+    Args:
+        connect_timeout: Seconds allowed for connecting, and again for the handshake.
+        required_timeout: The shortest acceptable ZooKeeper session timeout, in seconds. A server
+            that grants less is disconnected at once, because sessions would end early there.
+        tls: The TLS context. If None, kazoo connects according to its client's own settings.
     """
 
-    def __init__(self, patience: float, needed: float, tls: ssl.SSLContext | None) -> None:
+    def __init__(
+        self, connect_timeout: float, required_timeout: float, tls: ssl.SSLContext | None
+    ) -> None:
         super().__init__()
-        self.wire: Wire | None = None
-        """The connection that was made last."""
-        self.granted = 0.0
-        """Seconds for which the server that was met last keeps a session."""
-        self.needed = needed
-        self._patience = patience
+        self.transport: Transport | None = None
+        """The most recent connection."""
+        self.granted_timeout = 0.0
+        """The session timeout that the most recent server granted, in seconds."""
+        self.required_timeout = required_timeout
+        self._connect_timeout = connect_timeout
         self._tls = tls
         self._pid = os.getpid()
-        self._severed = False
+        self._aborted = False
 
-    # -- for kazoo: see kazoo.interfaces.IHandler ------------------------------------------------
+    # -- Called by kazoo; see kazoo.interfaces.IHandler ------------------------------------------
 
-    def async_result(self) -> Answer:
-        return Answer(self)
+    def async_result(self) -> RequestResult:
+        return RequestResult(self)
 
-    def create_connection(self, *arguments: Any, **settings: Any) -> Wire:
-        """Raises OSError."""
-        begun = monotonic()
-        wire = self.wire = Wire(self.connect(*arguments, **settings), begun, self)
-        if self._severed:  # while it was being made
-            wire.sever()
-        return wire
+    def create_connection(self, *args: Any, **kwargs: Any) -> Transport:
+        """Open a connection for kazoo. Raises OSError."""
+        started_at = monotonic()
+        transport = self.transport = Transport(self.connect(*args, **kwargs), started_at, self)
+        if self._aborted:  # aborted while connecting
+            transport.abort()
+        return transport
 
     def select(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None = None) -> Any:
-        """As `select.select`."""
-        wires = [one for one in rlist if isinstance(one, Wire)]
-        if any(not wire.heard for wire in wires):  # kazoo gives the greeting all of the session
-            timeout = self._patience if timeout is None else min(timeout, self._patience)
-        waiting = [wire for wire in wires if wire.pending()]
-        if not waiting:
-            return self._ready(rlist, wlist, xlist, timeout)
-        readable, writable, broken = self._ready(rlist, wlist, xlist, 0)
-        return [*waiting, *(one for one in readable if one not in waiting)], writable, broken
+        """Wait like `select.select`, and count a socket with buffered data as readable."""
+        transports = [sock for sock in rlist if isinstance(sock, Transport)]
+        # kazoo would wait a whole session timeout for the handshake
+        if any(not transport.last_read_at for transport in transports):
+            timeout = (
+                self._connect_timeout if timeout is None else min(timeout, self._connect_timeout)
+            )
+        buffered = [transport for transport in transports if transport.pending()]
+        if not buffered:
+            return self._poll(rlist, wlist, xlist, timeout)
+        readable, writable, broken = self._poll(rlist, wlist, xlist, 0)
+        return [*buffered, *(sock for sock in readable if sock not in buffered)], writable, broken
 
-    def _ready(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None) -> Any:
-        """Wait by poll; by kazoo's way where a library has made threads, and selectors, green."""
+    def _poll(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None) -> Any:
+        """Wait with poll, or with kazoo's own method if gevent or similar has patched selectors."""
         if selectors.DefaultSelector is not getattr(selectors, "EpollSelector", None) or (
-            rlist and wlist  # kazoo waits for one or the other
+            rlist and wlist  # kazoo normally waits for only one of the two
         ):
             return super().select(rlist, wlist, xlist, timeout)
-        files = {one.fileno(): one for one in rlist or wlist}
+        files = {sock.fileno(): sock for sock in rlist or wlist}
         poll = select.poll()
-        for number in files:
-            poll.register(number, select.POLLIN if rlist else select.POLLOUT)
-        ready = [files[number] for number, _ in poll.poll(timeout and max(0.0, 1000 * timeout))]
+        for fd in files:
+            poll.register(fd, select.POLLIN if rlist else select.POLLOUT)
+        ready = [files[fd] for fd, _ in poll.poll(timeout and max(0.0, 1000 * timeout))]
         return (ready, [], []) if rlist else ([], ready, [])
 
     def stop(self) -> None:
-        """Also called at exit: there a forked child has the threads' locks, but no threads."""
+        """Stop kazoo's threads, except in a forked child.
+
+        kazoo also calls this at exit. A child inherits the threads' locks but not the threads.
+        """
         if os.getpid() == self._pid:
             super().stop()
 
-    # -- for us ----------------------------------------------------------------------------------
+    # -- Called by distjob -----------------------------------------------------------------------
 
     def connect(
         self,
         address: tuple[str, int],
         hostname: str | None = None,
         timeout: float | None = None,
-        **settings: Any,
+        **kwargs: Any,
     ) -> Any:
-        """A connection, as a plain socket. Raises OSError."""
-        if self._severed:
+        """Open a connection and return the unwrapped socket. Raises OSError."""
+        if self._aborted:
             msg = "this client was closed"
             raise ConnectionAbortedError(errno.ECONNABORTED, msg)
-        patience = self._patience if timeout is None else min(timeout, self._patience)
+        connect_timeout = (
+            self._connect_timeout if timeout is None else min(timeout, self._connect_timeout)
+        )
         if self._tls is None:
             return super().create_connection(
-                address, hostname=hostname, timeout=patience, **settings
+                address, hostname=hostname, timeout=connect_timeout, **kwargs
             )
-        made = socket.create_connection(address, patience)
+        sock = socket.create_connection(address, connect_timeout)
         try:
-            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            return self._tls.wrap_socket(made, server_hostname=hostname)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            return self._tls.wrap_socket(sock, server_hostname=hostname)
         except (OSError, ValueError):
-            made.close()
+            sock.close()
             raise
 
-    def greeted(self, seconds: float) -> None:
-        """A server keeps a session for so long; 0.0: the session has ended, which kazoo tells."""
-        if seconds > 0:
-            self.granted = seconds
-        if short := self.too_short():
-            raise ConnectionResetError(errno.ECONNRESET, short)
+    def on_handshake(self, seconds: float) -> None:
+        """Record the session timeout that a server granted, and disconnect if it is too short.
 
-    def too_short(self) -> str:
-        """That the server keeps sessions for too short, and what to do. Empty if it does not."""
-        if not self.granted or self.granted >= self.needed * 0.999:
+        0.0 means that the ZooKeeper session has expired, which kazoo reports itself.
+        """
+        if seconds > 0:
+            self.granted_timeout = seconds
+        if problem := self.session_timeout_error():
+            raise ConnectionResetError(errno.ECONNRESET, problem)
+
+    def session_timeout_error(self) -> str:
+        """Return an error message if the granted session timeout is too short, otherwise ""."""
+        if not self.granted_timeout or self.granted_timeout >= self.required_timeout * 0.999:
             return ""
         return (
-            f"the server grants sessions of {self.granted:g} s at most, {self.needed:g} s are "
-            "needed (1.4 times session.ttl, and 2 s): raise the server's maxSessionTimeout (20 "
-            "times its tickTime unless set), or lower session.ttl"
+            f"the server grants sessions of {self.granted_timeout:g} s at most, but "
+            f"{self.required_timeout:g} s are needed (1.4 times session.ttl plus 2 s); raise the "
+            "server's maxSessionTimeout (default: 20 times its tickTime), or lower session.ttl"
         )
 
-    def sever(self) -> None:
-        """End the connection without a word to the server, and make no more. Any thread."""
-        self._severed = True
-        if (wire := self.wire) is not None:
-            wire.sever()
+    def abort(self) -> None:
+        """Abort the current socket and refuse to open new ones. Can be called from any thread."""
+        self._aborted = True
+        if (transport := self.transport) is not None:
+            transport.abort()
 
 
-class Notes(logging.Logger):
-    """kazoo's logger. Nothing below a warning: kazoo would tell the password at DEBUG."""
+class KazooLogger(logging.Logger):
+    """A logger for kazoo that remembers its last warning, for use in error messages.
+
+    Levels below WARNING are dropped, because kazoo logs the password at DEBUG.
+    """
 
     def __init__(self) -> None:
         super().__init__("distjob.zookeeper.kazoo", logging.WARNING)
-        self.last = ""
-        """The last complaint, to be given as a reason."""
-        self.refused = ""
-        """The server's word on our credentials, once it refused them."""
+        self.last_message = ""
+        """kazoo's last warning or error."""
+        self.auth_error = ""
+        """kazoo's message about rejected credentials; empty if there was none."""
         self.addHandler(logging.NullHandler())
 
     def handle(self, record: logging.LogRecord) -> None:
-        said = record.getMessage()
+        message = record.getMessage()
         if record.exc_info and record.exc_info[1] is not None:
-            said = f"{said}: {record.exc_info[1]}"
-        if "AUTH_FAILED" in said:
-            self.refused = said
-        if not said.startswith(("Transition", "Session has expired")):
-            self.last = said
-        log.debug("kazoo: %s", said)
+            message = f"{message}: {record.exc_info[1]}"
+        if "AUTH_FAILED" in message:
+            self.auth_error = message
+        if not message.startswith(("Transition", "Session has expired")):
+            self.last_message = message
+        log.debug("kazoo: %s", message)

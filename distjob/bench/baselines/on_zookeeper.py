@@ -8,7 +8,7 @@ from kazoo.exceptions import NoNodeError
 
 from distjob.bench.baselines import VALUE
 from distjob.config import Settings
-from distjob_zookeeper.client.factory import recipe
+from distjob_zookeeper.client.factory import client_factory
 
 _BATCH_SIZE = 1000
 
@@ -19,7 +19,7 @@ class ZookeeperBaseline:
     library = "kazoo"
 
     def __init__(self, settings: Settings) -> None:
-        new_client, chroot = recipe(settings.section, 30.0)
+        new_client, chroot = client_factory(settings.section, 30.0)
         self._client = new_client()
         self._client.start(timeout=30.0)
         self._roots = (f"{chroot}/distjob/{settings.namespace}", f"/{settings.namespace}")

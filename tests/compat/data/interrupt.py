@@ -54,9 +54,8 @@ def after_migration_write(
                 count_write()
 
     patch.setattr(Router, "execute", counting(Router.execute))
-    patch.setattr(Cluster, "request", counting(Cluster.request))
-    for client in (Connection,):
-        patch.setattr(client, "ask", counting(client.ask))
+    for client in (Cluster, Connection):
+        patch.setattr(client, "request", counting(client.request))
     sqlite = distjob_sqlite.migration
     patch.setattr(sqlite, "_LOCK_OUT", Statements(sqlite._LOCK_OUT))
     patch.setattr(distjob_zookeeper.migration, "_BATCH", 1)

@@ -11,7 +11,7 @@ from distjob import clock
 from distjob.store import Gone, Store, Versioned, Void
 from distjob.testing.contract import committed, try_until
 from distjob_zookeeper import restore
-from distjob_zookeeper.guarantees import needed
+from distjob_zookeeper.guarantees import full_timeout
 from support.backends.zookeeper import Open
 from support.servers import ZookeeperCluster, ZookeeperNode
 from support.wait import until
@@ -76,9 +76,9 @@ def test_sessions_of_before_a_restored_backup_are_lost(
     you = other.open_session(ttl, "you")
     theirs = committed(other, "vm", b"theirs", you)
     if first == "renews":
-        given_up = try_until(lambda: store.keep_alive(me))
-        assert isinstance(given_up, Void)
-        assert "backup" in given_up.why
+        has_given_up = try_until(lambda: store.keep_alive(me))
+        assert isinstance(has_given_up, Void)
+        assert "backup" in has_given_up.why
     reply = try_until(lambda: store.commit("vm", last, b"mine", me, ()))
     assert reply == Gone(frozenset({me}))
     assert other.read("vm") == Versioned(theirs, b"theirs")
@@ -97,7 +97,7 @@ def test_tokens_rise_after_a_restore_while_all_controllers_were_stopped(
     store = opened(node.hosts, 20.0)  # the servers keep its nodes for 38 s after the restore
     if running:
         store.open_session(0.1, "in the backup")
-    old_enough = clock.monotonic() + (needed(0.1) if running else 0.0)
+    old_enough = clock.monotonic() + (full_timeout(0.1) if running else 0.0)
     node.back_up()
     session = store.open_session(LONG, "after the backup")
     last = [committed(store, "vm", b"x", session) for _ in range(50)][-1]
@@ -146,7 +146,7 @@ def test_session_that_only_looks_overdue_is_not_ended(opened, hosts, monkeypatch
     """The leader's clock may have been set forward."""
     holder = opened(hosts)
     session = holder.open_session(LONG, "holder")
-    monkeypatch.setattr(restore, "needed", lambda _: -0.001)
+    monkeypatch.setattr(restore, "full_timeout", lambda _: -0.001)
     with ThreadPoolExecutor(1) as pool:
         connecting = pool.submit(opened, hosts)
         until(lambda: "old sessions to end" in caplog.text)

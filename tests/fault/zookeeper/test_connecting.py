@@ -67,7 +67,7 @@ def test_digest_keeps_others_out(
     refused(ConfigError, "user", lambda: opened(below))
     layout = Layout(fresh_namespace, f"/{fresh_namespace}/of/ours")
     admin.add_auth("digest", ":".join(SUPERUSER))
-    folders = (layout.vms, layout.sessions, layout.beats, layout.wakes)
+    folders = (layout.vms, layout.sessions, layout.heartbeats, layout.wakes)
     for path in (layout.root, layout.format, *folders):
         acls = admin.get_acls(path)[0]
         assert [(acl.id.scheme, acl.perms) for acl in acls] == [("digest", 31)]
@@ -79,9 +79,9 @@ def test_a_user_who_may_only_read(
 ) -> None:
     """Found out when connecting, for each folder, rather than with a job held."""
     opened(hosts)
-    for path in (layout.vms, layout.sessions, layout.beats, layout.wakes):
+    for path in (layout.vms, layout.sessions, layout.heartbeats, layout.wakes):
         admin.set_acls(path, [make_acl("world", "anyone", read=True, admin=True)])
-        refused(ConfigError, "may not", lambda: opened(hosts))
+        refused(ConfigError, "permission denied", lambda: opened(hosts))
         admin.set_acls(path, [make_acl("world", "anyone", all=True)])
     opened(hosts)
 
@@ -177,7 +177,7 @@ def test_servers_that_are_no_ensemble_are_refused(
 ) -> None:
     """kazoo goes to any of them: each controller might be granted the same job at another one."""
     hosts = f"{zookeeper_server.address},{spawn_zookeeper().address}"
-    refused(ConfigError, "no ensemble.*make them one", lambda: opened(hosts))
+    refused(ConfigError, "not one ensemble.*join them", lambda: opened(hosts))
 
 
 def test_a_server_that_grants_too_little(hosts: str, opened: Open) -> None:

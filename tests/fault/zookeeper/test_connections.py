@@ -75,7 +75,7 @@ def test_another_zookeeper_session_than_before_is_a_loss(hosts: str, opened: Ope
     client = kazoo_of(store)
     client._reset_session()  # the next connection asks for a session of its own
     receiving = Receiving(store, me, PATIENCE)
-    source_of(store).connection.cut()
+    source_of(store).connection.reconnect()
     assert Ended(session=me) in receiving.result()
     assert not store.keep_alive(me)
     again = try_until(lambda: store.open_session(TTL, "again"))
@@ -90,7 +90,7 @@ def test_a_client_that_servers_never_let_in_again_is_replaced(hosts: str, opened
     receiving = Receiving(store, me, PATIENCE)
     before = kazoo_of(store)
     before.last_zxid = 2**62
-    source_of(store).connection.cut()
+    source_of(store).connection.reconnect()
     with pytest.raises(BackendUnavailable):
         receiving.result()
     assert kazoo_of(store) is before, "its session may live"

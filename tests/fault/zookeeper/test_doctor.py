@@ -28,7 +28,7 @@ def level_of(found: dict[str, str], part: str) -> str:
 def test_one_server(hosts: str, opened: Open) -> None:
     found = examined(opened(hosts))
     assert level_of(found, "standalone") == "ok"
-    assert level_of(found, "one server alone") == "warning"
+    assert level_of(found, "only one server:") == "warning"
     assert level_of(found, "open ACLs") == "ok"
     assert "danger" not in found.values()
 
@@ -37,7 +37,7 @@ def test_nodes_that_are_open_to_all(hosts: str, opened: Open, fresh_namespace: s
     below = f"{hosts}/{fresh_namespace}"
     opened(below)
     found = examined(opened(below, user="distjob", password="s3cret"))
-    assert level_of(found, "was made before user was set") == "warning"
+    assert level_of(found, "was created before zookeeper.user was set") == "warning"
 
 
 def test_a_password_that_can_be_read_is_warned_of(
@@ -66,9 +66,9 @@ def test_an_ensemble(zookeeper_cluster: ZookeeperCluster, opened: Open) -> None:
     one = zookeeper_cluster.nodes[0]
     if one.version == "3.8.0":
         assert level_of(found, f"{one.address} can leave a request unanswered") == "warning"
-    assert level_of(examined(opened(one.hosts)), "names one server") == "warning"
+    assert level_of(examined(opened(one.hosts)), "lists only one server") == "warning"
     one.kill()
     try_until(lambda: store.read("vm"))
     found = examined(store)
     assert level_of(found, "2 of 3 servers") == "warning"
-    assert level_of(found, f"{one.address} can't be asked") == "warning"
+    assert level_of(found, f"{one.address} cannot be reached") == "warning"

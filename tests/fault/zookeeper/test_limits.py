@@ -60,7 +60,7 @@ def test_a_namespace_that_was_removed_under_a_store(
 
 def test_a_server_that_takes_little_at_once(spawn_zookeeper: Spawn, opened: Open) -> None:
     node = spawn_zookeeper(jvm="-Djute.maxbuffer=100000")
-    with pytest.raises(ConfigError, match=r"1040000 bytes is not taken.*jute\.maxbuffer"):
+    with pytest.raises(ConfigError, match=r"1040000 bytes, so jobs.*jute\.maxbuffer"):
         opened(node.hosts)
 
 
@@ -103,7 +103,7 @@ def test_quotas_and_a_host_with_too_many_connections(spawn_zookeeper: Spawn, ope
     store = opened(node.hosts)
     me = store.open_session(TTL, "me")
     node.cli("setquota", "-N", "3", source_of(store).layout.vms)
-    with pytest.raises(BackendUnavailable, match=r"a quota is used up: see .*listquota") as caught:
+    with pytest.raises(BackendUnavailable, match=r"a quota is exceeded: run listquota") as caught:
         fill(store, me)
     assert not caught.value.unanswered
     with pytest.raises(BackendUnavailable, match="quota"):
@@ -114,7 +114,9 @@ def test_quotas_and_a_host_with_too_many_connections(spawn_zookeeper: Spawn, ope
 
     def advice() -> list[str]:
         assert backend.examine is not None
-        return [found.advice for found in backend.examine(second) if "says nothing" in found.what]
+        return [
+            found.advice for found in backend.examine(second) if "without a response" in found.what
+        ]
 
     # One of the two connections may be cut for a moment, which makes room.
     until(lambda: any("maxClientCnxns" in told for told in advice()))

@@ -94,7 +94,7 @@ def test_it_is_asked_again_for_the_next_session(
     store.open_session(1.0, "me")
     assert len(recipe.made) == 1
     recipe.made[0].last_zxid = 2**62  # as if the servers had been restored
-    source_of(store).connection.cut()
+    source_of(store).connection.reconnect()
     again = try_until(lambda: store.open_session(1.0, "again"))
     assert len(recipe.made) > 1
     assert store.keep_alive(again)
@@ -109,7 +109,7 @@ def test_one_that_gives_away_a_client_of_its_own(
     theirs = KazooClient(hosts=hosts)
     if started:
         theirs.start()
-    with pytest.raises(ConfigError, match="recipe"):
+    with pytest.raises(ConfigError, match=r"ZookeeperRecipe\.make"):
         connect(hosts, fresh_namespace, lambda **_: theirs)
     assert theirs.connected is started
     assert not theirs.state_listeners

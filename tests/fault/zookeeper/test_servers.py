@@ -37,7 +37,7 @@ sys.stdin.read()
 
 def address(store: Any) -> str:
     """Of the server that a store is connected to."""
-    host, port = source_of(store).connection.sockets.wire.getpeername()[:2]
+    host, port = source_of(store).connection.sockets.transport.getpeername()[:2]
     return f"{host}:{port}"
 
 
@@ -168,7 +168,7 @@ def test_what_kazoo_gives_up_is_started_again(
         raise AuthFailedError
 
     client.handler.create_connection = refuse
-    source_of(store).connection.cut()
+    source_of(store).connection.reconnect()
     wait_for(lambda: client.client_state == KeeperState.CLOSED, "kazoo gave up")
     assert not store.keep_alive(me)
     again = try_until(lambda: store.open_session(TTL, "me"))

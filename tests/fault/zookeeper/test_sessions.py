@@ -36,7 +36,7 @@ def test_a_session_that_is_not_renewed_is_ended_although_kazoo_pings(
     assert store.receive(session, PATIENCE) == [Ended(session=session)], "its owner hears of it"
     assert not store.keep_alive(session)
     assert store.commit("vm", ABSENT, b"x", session, ()) == Gone(sessions=frozenset({session}))
-    for folder in (layout.sessions, layout.beats, layout.wakes):
+    for folder in (layout.sessions, layout.heartbeats, layout.wakes):
         assert admin.get_children(folder) == [watching]
 
 
@@ -102,24 +102,24 @@ def test_a_renewal_between_the_look_and_the_end(
     """
     store, other = opened(hosts), opened(hosts)
     session = store.open_session(TTL, "me")
-    witness = source_of(other)._witness
+    witness = source_of(other)._expirer
     assert other.remaining([session])[session] > 0
-    seen = witness._beats._seen[session]
-    seen.since -= 2 * TTL
-    end_dead = witness._end_dead
+    seen = witness._heartbeats._observations[session]
+    seen.written_by -= 2 * TTL
+    end_dead = witness._end_expired
 
     async def late(due: Mapping[str, int]) -> Any:
         before = seen.version
         assert dict(due) == {session: before}
         if not heard:
-            monkeypatch.setattr(witness._beats, "saw", lambda *_: None)
+            monkeypatch.setattr(witness._heartbeats, "observe", lambda *_: None)
         assert store.keep_alive(session)
         if heard:
             wait_for(lambda: seen.version != before, "the renewal heard of")
         # Without the check any version would do: what would happen.
         return await end_dead(due if checked else {session: -1})
 
-    monkeypatch.setattr(witness, "_end_dead", late)
+    monkeypatch.setattr(witness, "_end_expired", late)
     left = other.remaining([session])[session]
     assert (left > 0) is checked
     assert store.keep_alive(session) is checked
@@ -130,15 +130,15 @@ def test_one_that_is_gone_for_a_server_that_lags_is_not_ended(
 ) -> None:
     """It is asked about before this server has heard of it; a majority knows better."""
     store, other = opened(hosts), opened(hosts)
-    witness = source_of(other)._witness
-    look = witness._look
+    witness = source_of(other)._expirer
+    look = witness._read_sessions
 
     async def blind(some: Sequence[str], *, follow: bool) -> dict[str, Any]:
         await look(some, follow=follow)
         return {}
 
     session = store.open_session(TTL, "me")
-    monkeypatch.setattr(witness, "_look", blind)
+    monkeypatch.setattr(witness, "_read_sessions", blind)
     assert other.remaining([session, "never was"]) == {session: TTL, "never was": 0.0}
     assert store.keep_alive(session)
 
@@ -159,4 +159,4 @@ def test_an_operator_ends_a_session_by_its_node(
     assert not store.keep_alive(me)
     assert store.commit("vm", version, b"y", me, ()) == Gone(sessions=frozenset({me}))
     other.close_session(me)
-    assert nodes(admin, layout.wakes) == nodes(admin, layout.beats) == 1
+    assert nodes(admin, layout.wakes) == nodes(admin, layout.heartbeats) == 1

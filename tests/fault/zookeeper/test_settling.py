@@ -122,7 +122,7 @@ def test_the_client_goes_on_with_another_zookeeper_session(
         store = opened(f"127.0.0.1:{proxy.port}", ttl, timeout=0.5)
         me = store.open_session(ttl, "me")
         connection = source_of(store).connection
-        made = connection._made
+        made = connection._make_client
 
         def made_for_elsewhere() -> Any:
             client = made()
@@ -131,7 +131,7 @@ def test_the_client_goes_on_with_another_zookeeper_session(
 
         with hanging(store, proxy, me):
             wait_for(lambda: not connection.connected, "the silent server was left")
-            connection._made = made_for_elsewhere
+            connection._make_client = made_for_elsewhere
             now(connection.replace())
             assert looker.remaining([me])[me] > 0, "the servers keep the old one yet"
             if then == "settles":

@@ -120,7 +120,7 @@ def test_a_session_whose_opening_was_cancelled_leaves_no_node(
             await asyncio.wait([opening])
             proxy.cut()
             other = await try_until(lambda: store.open_session(TTL, "other"))
-            for folder in (layout.sessions, layout.beats, layout.wakes):
+            for folder in (layout.sessions, layout.heartbeats, layout.wakes):
                 assert admin.get_children(folder) == [other]
 
     play(steps())
@@ -148,7 +148,7 @@ def test_what_was_missed_is_told_although_who_asked_first_was_cancelled(
             await asyncio.wait([receiving])
             proxy.flow()
             version = await committed(other, "vm", you, me)
-            while not feed._come:
+            while not feed._events:
                 await asyncio.sleep(0.01)
             events = [*await store.receive(me, PATIENCE), *await store.receive(me, 0.0)]
             assert set(map(type, events)) == {Missed, Woken}

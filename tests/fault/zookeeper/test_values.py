@@ -14,7 +14,7 @@ from distjob.errors import BackendUnavailable, RecordError
 from distjob.store import ABSENT, Committed, Gone, Missed, Stale, Versioned, Woken
 from distjob.testing.contract import committed, receive_woken
 from distjob.testing.contract.helpers import PATIENCE
-from distjob_zookeeper.layout import LARGEST, Layout, Version
+from distjob_zookeeper.layout import MAX_VALUE_BYTES, Layout, Version
 from support.backends.data_loss import open_after_data_loss
 from support.backends.zookeeper import TTL, Open, counted, kazoo_of, nodes, source_of
 
@@ -66,14 +66,14 @@ def test_threads_that_read_more_vms_than_are_remembered(
     hosts: str, opened: Open, layout: Layout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They come to what is remembered side by side: here with one answer, so that they meet."""
-    monkeypatch.setattr("distjob_zookeeper.source.REMEMBERED", 2)
+    monkeypatch.setattr("distjob_zookeeper.source.VERSION_CACHE_SIZE", 2)
     store = opened(hosts)
     committed(store, "vm", b"x", store.open_session(TTL, "me"))
     answer = kazoo_of(store).get(layout.vm("vm"))
 
     def read(number: int) -> None:
         for turn in range(3000):
-            source_of(store)._found(f"vm-{(number + turn) % 7}", *answer)
+            source_of(store)._decode(f"vm-{(number + turn) % 7}", *answer)
 
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
@@ -133,7 +133,7 @@ def interrupt(
 ) -> None:
     """Let the next of ``happen`` come between any two requests that are sent together."""
     connection = source_of(store).connection
-    ask = connection.ask
+    ask = connection.request
 
     async def one_by_one(*asks: Any, **how: Any) -> list[Any]:
         answers = []
@@ -143,7 +143,7 @@ def interrupt(
             answers += await ask(one, **how)
         return answers
 
-    monkeypatch.setattr(connection, "ask", one_by_one)
+    monkeypatch.setattr(connection, "request", one_by_one)
 
 
 # -- lost replies ---------------------------------------------------------------------------------
@@ -236,13 +236,13 @@ def test_a_version_of_an_earlier_life_never_matches(
     held = committed(other, "vm", b"held by another", you)
     assert isinstance(knows, Version)
     assert isinstance(held, Version)
-    assert knows.number == held.number == admin.get(layout.vm("vm"))[1].version
-    assert knows.life != held.life
+    assert knows.data_version == held.data_version == admin.get(layout.vm("vm"))[1].version
+    assert knows.incarnation != held.incarnation
     stale = Stale(version=held, value=b"held by another")
     for value in (b"wrong grant", None):
         assert sleeper.commit("vm", knows, value, me, ()) == stale
     # What would have happened: the server itself sees no difference.
-    wrong = Version(knows, held.life, knows.number)
+    wrong = Version(knows, held.incarnation, knows.data_version)
     assert isinstance(sleeper.commit("vm", wrong, b"wrong grant", me, ()), Committed)
 
 
@@ -319,7 +319,7 @@ def test_what_others_wrote_is_no_record(
                 call()
         version = committed(store, "other", b"x", me)
         found = dict(store.scan())
-        assert "something else than a record for VM 'vm'" in found.pop("vm").why
+        assert "VM 'vm' does not contain a record" in found.pop("vm").why
         assert found == {"other": Versioned(version, b"x")}
         store.commit("other", version, None, me, ())
         admin.delete(layout.vm("vm"))
@@ -333,14 +333,14 @@ def test_nodes_that_somebody_has_changed_by_hand_are_told(
     me = store.open_session(TTL, "me")
     version = committed(store, "vm", b"x", me)
     admin.create(f"{layout.vm('vm')}/theirs")
-    with pytest.raises(RecordError, match="below the node"):
+    with pytest.raises(RecordError, match="changed the children"):
         store.commit("vm", version, None, me, ())
     reply = store.commit("vm", version, b"y", me, ())
     assert isinstance(reply, Committed)
     assert isinstance(reply.version, Version)
-    admin.delete(f"{layout.vm('vm')}/{reply.version.life}")
+    admin.delete(f"{layout.vm('vm')}/{reply.version.incarnation}")
     for value in (b"z", None):
-        with pytest.raises(RecordError, match="below the node"):
+        with pytest.raises(RecordError, match="changed the children"):
             store.commit("vm", store.read("vm").version, value, me, ())
     admin.delete(layout.vm("vm"), recursive=True)
     assert isinstance(store.commit("vm", ABSENT, b"y", me, ()), Committed)
@@ -356,6 +356,6 @@ def test_wake_ups_of_many_leave_the_value_out(hosts: str, opened: Open) -> None:
         assert woken == [Woken(vm="vm", version=reply.version, value=None)]
     last = woken[-1].version
     with pytest.raises(RecordError, match="wake-ups"):
-        store.commit("vm", last, b"x" * LARGEST, names[0], names * 10 + ["z" * 90_000])
+        store.commit("vm", last, b"x" * MAX_VALUE_BYTES, names[0], names * 10 + ["z" * 90_000])
     assert isinstance(store.commit("vm", last, None, names[0], ()), Committed)
     assert store.keep_alive(names[0])

@@ -23,14 +23,14 @@ LIVES = st.from_regex(r"[0-9a-f]{16}-[0-9]{1,12}", fullmatch=True)
 
 def based(base: int) -> Layout:
     made = Layout("n")
-    assert made.agreed(b"%d %d" % (layout.FORMAT, base))
+    assert made.load_format(b"%d %d" % (layout.FORMAT, base))
     return made
 
 
 @given(NAMES)
 def test_every_name_is_one_node(name: str) -> None:
-    node = layout.encoded(name)
-    assert layout.decoded(node) == layout.decoded(f"/vm/{node}") == name
+    node = layout.encode_name(name)
+    assert layout.decode_name(node) == layout.decode_name(f"/vm/{node}") == name
     assert "/" not in node
     assert not node.startswith("~")
     assert normpath(f"/vm/{node}") == f"/vm/{node}", "no relative path to kazoo"
@@ -39,7 +39,7 @@ def test_every_name_is_one_node(name: str) -> None:
 
 
 def test_no_name_has_no_node_of_a_name() -> None:
-    assert layout.encoded("") == "%"
+    assert layout.encode_name("") == "%"
     assert Layout("a/b", "/top").vm("..") == "/top/distjob/a%2Fb/vm/%2E%2E"
 
 
@@ -47,7 +47,7 @@ def test_no_name_has_no_node_of_a_name() -> None:
 def test_a_new_base_is_above_all_that_was_given_out(now: int, known: int) -> None:
     """Also where elections have brought versions ahead of the clock."""
     ours = Layout("ours")
-    assert ours.agreed(layout.agreement(now, known))
+    assert ours.load_format(layout.format_data(now, known))
     assert ours.base > known
     assert ours.base >= now
 
@@ -57,9 +57,13 @@ def test_values_come_back_with_all_that_a_commit_compares(
     life: str, value: bytes, zxid: int, number: int
 ) -> None:
     ours = based(1000)
-    found = ours.found("vm", layout.packed(life, value), stat_of(zxid, number))
+    found = ours.decode_record("vm", layout.encode_record(life, value), stat_of(zxid, number))
     assert found == (1000 + zxid, value)
-    assert (found.version.life, found.version.number, found.version.lines) == (life, number, 0)
+    assert (found.version.incarnation, found.version.data_version, found.version.entry_count) == (
+        life,
+        number,
+        0,
+    )
 
 
 def stat_of(zxid: int, number: int = 0, **others: int) -> SimpleNamespace:
@@ -71,33 +75,37 @@ def stat_of(zxid: int, number: int = 0, **others: int) -> SimpleNamespace:
 def test_lines_stand_behind_a_value_in_the_order_of_their_numbers() -> None:
     ours, life = based(1000), "a-1"
     lines = [b"last", b"first {}", b"/\n\xff%"]
-    nodes = [ours.line("vm", line).removeprefix(ours.vm("vm") + "/") for line in lines]
+    nodes = [ours.entry_path("vm", line).removeprefix(ours.vm("vm") + "/") for line in lines]
     nodes = [f"{node}{number:010}" for node, number in zip(nodes, (12, 3, 7), strict=True)]
     # Five were made in all, of which two were deleted by the last commit.
     stat = stat_of(5, pzxid=9, cversion=1 + 5 + 2, numChildren=1 + 3)
-    found = ours.found("vm", layout.packed(life, b"x"), stat, [life, *nodes])
+    found = ours.decode_record("vm", layout.encode_record(life, b"x"), stat, [life, *nodes])
     assert found == (1009, b"x\n1005 first {}\n1005 /\n\xff%\n1005 last")
-    assert found.version.lines == 5
-    assert set(found.version.behind) == {*nodes}
+    assert found.version.entry_count == 5
+    assert set(found.version.entry_nodes) == {*nodes}
 
 
 @pytest.mark.parametrize("data", [b"", b"theirs", b"=x", b"\xff=x"])
 def test_what_others_wrote_is_no_record(data: bytes) -> None:
     with pytest.raises(RecordError, match="'vm'"):
-        Layout("n").found("vm", data, stat_of(1))
+        Layout("n").decode_record("vm", data, stat_of(1))
 
 
 @given(NAMES, st.none() | st.binary(max_size=50), LIVES, st.integers(0, 2**31))
 def test_wake_ups_come_back(vm: str, value: bytes | None, life: str, number: int) -> None:
     ours = based(1000)
     written = Version(0, life, number, 5)
-    woken = ours.woken(layout.wakeup(vm, value, written), 77)
+    woken = ours.decode_wakeup(layout.encode_wakeup(vm, value, written), 77)
     assert woken == Woken(vm=vm, version=1077, value=value)
     assert woken is not None
     assert isinstance(woken.version, Version)
-    assert (woken.version.life, woken.version.number, woken.version.lines) == (life, number, 5)
-    removed = layout.wakeup(vm, None, written, removed=True)
-    assert ours.woken(removed, 77) == Woken(vm=vm, version=1077, value=None)
+    assert (woken.version.incarnation, woken.version.data_version, woken.version.entry_count) == (
+        life,
+        number,
+        5,
+    )
+    removed = layout.encode_wakeup(vm, None, written, removed=True)
+    assert ours.decode_wakeup(removed, 77) == Woken(vm=vm, version=1077, value=None)
 
 
 @pytest.mark.parametrize(
@@ -108,13 +116,13 @@ def test_wake_ups_come_back(vm: str, value: bytes | None, life: str, number: int
     ],
 )
 def test_other_data_is_no_wake_up(data: bytes) -> None:
-    assert Layout("n").woken(data, 1) is None
+    assert Layout("n").decode_wakeup(data, 1) is None
 
 
 @pytest.mark.parametrize("data", [b"", b"1", b"4", b"4 x", b"4 -1", b"5 77", b"\xff 77"])
 def test_a_base_of_another_layout_is_not_kept(data: bytes) -> None:
     ours = based(1000)
-    assert not ours.agreed(data)
+    assert not ours.load_format(data)
     assert ours.base == 1000
 
 

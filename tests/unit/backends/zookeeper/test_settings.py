@@ -11,8 +11,8 @@ import pytest
 from distjob.config import load
 from distjob.errors import ConfigError
 from distjob_zookeeper import backend
-from distjob_zookeeper.client.factory import recipe
-from distjob_zookeeper.guarantees import needed
+from distjob_zookeeper.client.factory import client_factory
+from distjob_zookeeper.guarantees import full_timeout
 from distjob_zookeeper.settings import ZookeeperSettings
 
 
@@ -54,7 +54,7 @@ def test_what_is_refused(section: dict[str, object]) -> None:
 )
 def test_hosts_and_chroot(hosts: str, found: list[tuple[str, int]], chroot: str) -> None:
     settings = msgspec.convert({"hosts": hosts}, ZookeeperSettings)
-    made, below = recipe(settings, 20.0)
+    made, below = client_factory(settings, 20.0)
     client = made()
     assert (client.hosts, below) == (found, chroot)
     assert client.chroot == ""
@@ -78,9 +78,9 @@ TLS = "requires TLS: set zookeeper.tls"
         ({"hosts": "a:1,b:2:3"}, "hosts", "the port after"),
         ({"hosts": "a:99999999"}, "hosts", "the port after"),
         ({"hosts": "[::1:2181"}, "hosts", "a host must be a name"),
-        ({"hosts": "a/../b"}, "hosts", "the chroot, from the first '/' on, holds no '.'"),
-        ({"password": "secret"}, "password", "goes with zookeeper.user"),
-        ({"auth": "sasl"}, "auth", "sasl shows a user to the servers: set zookeeper.user"),
+        ({"hosts": "a/../b"}, "hosts", "the chroot (after the first '/') must not contain '.'"),
+        ({"password": "secret"}, "password", "requires zookeeper.user"),
+        ({"auth": "sasl"}, "auth", "sasl requires a user: set zookeeper.user"),
         ({"user": "a:b"}, "user", "must be text of at most 255 characters, none of them ':'"),
         ({"ca_file": "/secret"}, "ca_file", TLS),
         ({"cert_file": "/secret"}, "cert_file", TLS),
@@ -116,5 +116,5 @@ def test_promises_by_topology() -> None:
 def test_zookeepers_own_sessions_outlive_ours() -> None:
     """What the leader may not have heard of, twice 0.9 TTL, and half a tick of its default."""
     for ttl in (0.5, 3.0, 10.0, 20.0):
-        assert needed(ttl) >= 2 * 0.9 * ttl + 1.5
-    assert needed(21.0) <= 20 * 2.0, "what a server of tickTime 2 s grants"
+        assert full_timeout(ttl) >= 2 * 0.9 * ttl + 1.5
+    assert full_timeout(21.0) <= 20 * 2.0, "what a server of tickTime 2 s grants"
