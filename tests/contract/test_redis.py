@@ -1,4 +1,4 @@
-"""The Redis store, against the contract, on a real server."""
+"""The store contract on a standalone Redis server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import redis
 from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisRecipe, RedisSettings
-from support.backends.redis import opened_in
+from support.backends.redis import open_store
 from support.servers import RedisServer
 
 
@@ -28,7 +28,7 @@ class TestRedis(StoreContract):
         with ExitStack() as closing:
 
             def connect() -> Store:
-                store = opened_in("threads", settings, fresh_namespace)
+                store = open_store("threads", settings, fresh_namespace)
                 closing.callback(store.close)
                 return store
 
@@ -41,7 +41,8 @@ class TestRedis(StoreContract):
 
     @pytest.fixture
     def restart(self, redis_server: RedisServer, admin: redis.Redis) -> Callable[[], None]:
-        admin.config_set("appendfsync", "always")  # `durable` is claimed then; until the restart
+        # makes the store claim `durable`; lasts until the restart
+        admin.config_set("appendfsync", "always")
 
         def restart() -> None:
             redis_server.kill()
@@ -67,8 +68,8 @@ class TestRedis(StoreContract):
     @pytest.fixture
     def asked(self, admin: redis.Redis) -> Callable[[], int]:
         def asked() -> int:
-            facts: Any = admin.info("stats")
-            return int(facts["total_commands_processed"])
+            info: Any = admin.info("stats")
+            return int(info["total_commands_processed"])
 
         return asked
 
@@ -80,7 +81,7 @@ class TestRedisOnAsyncio(TestRedis):
         with ExitStack() as closing:
 
             def connect() -> Store:
-                store = opened_in("asyncio", settings, fresh_namespace)
+                store = open_store("asyncio", settings, fresh_namespace)
                 closing.callback(store.close)
                 return store
 
@@ -88,33 +89,33 @@ class TestRedisOnAsyncio(TestRedis):
 
 
 @pytest.mark.second_tier
-class TestRedisByARecipe(TestRedis):
-    """The driver's own defaults: RESP3 where it has it, and commands that it would send again."""
+class TestRedisWithRecipe(TestRedis):
+    """Uses redis-py's defaults, including its retries, and RESP3."""
 
     @pytest.fixture
-    def world(self) -> str:
+    def api(self) -> str:
         return "threads"
 
     @pytest.fixture
     def connect(
-        self, redis_server: RedisServer, fresh_namespace: str, world: str
+        self, redis_server: RedisServer, fresh_namespace: str, api: str
     ) -> Iterator[Connect]:
         def make(module: Any, options: dict[str, Any]) -> Any:
-            place = {name: options[name] for name in ("host", "port", "db")}
-            return module.Redis(**place, protocol=3)
+            address = {name: options[name] for name in ("host", "port", "db")}
+            return module.Redis(**address, protocol=3)
 
         settings = RedisRecipe(url=redis_server.url, timeout=10.0, make=make)
         with ExitStack() as closing:
 
             def connect() -> Store:
-                store = opened_in(world, settings, fresh_namespace)
+                store = open_store(api, settings, fresh_namespace)
                 closing.callback(store.close)
                 return store
 
             yield connect
 
 
-class TestRedisOnAsyncioByARecipe(TestRedisByARecipe):
+class TestRedisOnAsyncioWithRecipe(TestRedisWithRecipe):
     @pytest.fixture
-    def world(self) -> str:
+    def api(self) -> str:
         return "asyncio"

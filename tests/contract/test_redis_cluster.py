@@ -1,4 +1,4 @@
-"""The Redis store, against the contract, on a cluster: one shard, the first."""
+"""The store contract on the first shard of a Redis Cluster."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisSettings
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.settings import ClusterSettings
-from support.backends.redis import opened_in, source_of
+from support.backends.redis import open_store, source_of
 from support.servers import RedisCluster, wait_for
 
-KINDS = (
+STORE_COMMANDS = (
     "get",
     "set",
     "mget",
@@ -48,7 +48,7 @@ class TestRedisCluster(StoreContract):
         with ExitStack() as closing:
 
             def connect() -> Store:
-                store = opened_in("threads", settings, fresh_namespace)
+                store = open_store("threads", settings, fresh_namespace)
                 closing.callback(store.close)
                 return store
 
@@ -61,7 +61,7 @@ class TestRedisCluster(StoreContract):
 
     @pytest.fixture
     def restart(self, redis_cluster: RedisCluster) -> Callable[[], None]:
-        for node in redis_cluster.nodes:  # `durable` is claimed then; until the restart
+        for node in redis_cluster.nodes:  # makes the store claim `durable`; lasts until the restart
             node.ask("CONFIG", "SET", "appendfsync", "always")
 
         def restart() -> None:
@@ -83,16 +83,16 @@ class TestRedisCluster(StoreContract):
     @pytest.fixture
     def fail_over(self, redis_cluster: RedisCluster, connect: Connect) -> Callable[[], None]:
         def fail_over() -> None:
-            place = source_of(connect()).router
-            assert isinstance(place, ClusterRouter)
-            old = redis_cluster.owner(place.slot)
+            router = source_of(connect()).router
+            assert isinstance(router, ClusterRouter)
+            old = redis_cluster.owner(router.slot)
             old.kill()
 
-            def others() -> bool:
+            def failed_over() -> bool:
                 primaries = redis_cluster.primaries()
                 return old not in primaries and len(primaries) == 3
 
-            wait_for(others, "another primary")
+            wait_for(failed_over, "another primary")
 
         return fail_over
 
@@ -112,14 +112,17 @@ class TestRedisCluster(StoreContract):
             for node in redis_cluster.nodes:
                 with redis.Redis(host=node.host, port=node.port) as client:
                     stats: Any = client.info("commandstats")
-                calls += sum(stats.get(f"cmdstat_{kind}", {"calls": 0})["calls"] for kind in KINDS)
+                calls += sum(
+                    stats.get(f"cmdstat_{command}", {"calls": 0})["calls"]
+                    for command in STORE_COMMANDS
+                )
             return calls
 
         return asked
 
 
 class TestRedisClusterWithOneShard(TestRedisCluster):
-    """All of the namespace in one slot: its versions rise over all VMs."""
+    """The whole namespace is in one slot, so versions increase across all VMs."""
 
     @pytest.fixture
     def connect(self, hosts: list[str], fresh_namespace: str) -> Iterator[Connect]:
@@ -128,7 +131,7 @@ class TestRedisClusterWithOneShard(TestRedisCluster):
 
             def connect() -> Store:
                 settings = RedisSettings(cluster=cluster, timeout=5.0)
-                store = opened_in("threads", settings, fresh_namespace)
+                store = open_store("threads", settings, fresh_namespace)
                 closing.callback(store.close)
                 return store
 
@@ -147,7 +150,7 @@ class TestRedisClusterOnAsyncio(TestRedisCluster):
         with ExitStack() as closing:
 
             def connect() -> Store:
-                store = opened_in("asyncio", settings, fresh_namespace)
+                store = open_store("asyncio", settings, fresh_namespace)
                 closing.callback(store.close)
                 return store
 

@@ -1,4 +1,4 @@
-"""The Redis store, against the contract, on a primary with replicas and sentinels."""
+"""The store contract on a Redis primary with a replica and sentinels."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisSettings
 from distjob_redis.settings import SentinelSettings
-from support.backends.redis import TTL, asking, opened_in
+from support.backends.redis import TTL, open_store, raw_client
 from support.servers import RedisSentinel, wait_for
 
 if TYPE_CHECKING:
@@ -26,18 +26,18 @@ class TestRedisSentinel(StoreContract):
         return {"timeout": 5.0, "sentinel": {"hosts": hosts, "name": redis_sentinel.name}}
 
     @pytest.fixture
-    def chosen(self, section: dict[str, Any]) -> RedisSettings:
+    def redis_settings(self, section: dict[str, Any]) -> RedisSettings:
         sentinel = SentinelSettings(
             hosts=tuple(section["sentinel"]["hosts"]), name=section["sentinel"]["name"]
         )
         return RedisSettings(sentinel=sentinel, timeout=section["timeout"])
 
     @pytest.fixture
-    def connect(self, chosen: RedisSettings, fresh_namespace: str) -> Iterator[Connect]:
+    def connect(self, redis_settings: RedisSettings, fresh_namespace: str) -> Iterator[Connect]:
         with ExitStack() as closing:
 
             def connect() -> Store:
-                store = opened_in("threads", chosen, fresh_namespace)
+                store = open_store("threads", redis_settings, fresh_namespace)
                 closing.callback(store.close)
                 return store
 
@@ -50,7 +50,8 @@ class TestRedisSentinel(StoreContract):
 
     @pytest.fixture
     def restart(self, redis_sentinel: RedisSentinel) -> Callable[[], None]:
-        for node in redis_sentinel.redises:  # `durable` is claimed then; until the restart
+        # makes the store claim `durable`; lasts until the restart
+        for node in redis_sentinel.redises:
             node.ask("CONFIG", "SET", "appendfsync", "always")
 
         def restart() -> None:
@@ -65,7 +66,7 @@ class TestRedisSentinel(StoreContract):
     @pytest.fixture
     def lose(self, redis_sentinel: RedisSentinel) -> Callable[[], None]:
         def lose() -> None:
-            with asking(redis_sentinel.primary()) as client:
+            with raw_client(redis_sentinel.primary()) as client:
                 client.flushall()
 
         return lose
@@ -83,37 +84,37 @@ class TestRedisSentinel(StoreContract):
     def entries(self, redis_sentinel: RedisSentinel, fresh_namespace: str) -> Callable[[], int]:
         def entries() -> int:
             pattern = f"distjob:{{{fresh_namespace}}}:*"
-            with asking(redis_sentinel.primary()) as client:
+            with raw_client(redis_sentinel.primary()) as client:
                 return sum(1 for _ in client.scan_iter(pattern, count=1000))
 
         return entries
 
     @pytest.fixture
     def asked(self, redis_sentinel: RedisSentinel) -> Callable[[], int]:
-        """EVALSHA, GET and the like; sentinels and replicas ask the primary of their own."""
+        """Count only the store's commands: sentinels and replicas also query the primary."""
 
         def asked() -> int:
-            with asking(redis_sentinel.primary()) as client:
-                return commands(client)
+            with raw_client(redis_sentinel.primary()) as client:
+                return count_store_commands(client)
 
         return asked
 
 
 class TestRedisSentinelOnAsyncio(TestRedisSentinel):
     @pytest.fixture
-    def connect(self, chosen: RedisSettings, fresh_namespace: str) -> Iterator[Connect]:
+    def connect(self, redis_settings: RedisSettings, fresh_namespace: str) -> Iterator[Connect]:
         with ExitStack() as closing:
 
             def connect() -> Store:
-                store = opened_in("asyncio", chosen, fresh_namespace)
+                store = open_store("asyncio", redis_settings, fresh_namespace)
                 closing.callback(store.close)
                 return store
 
             yield connect
 
 
-def commands(client: redis.Redis) -> int:
-    """How many commands of the kinds that a store sends the server has had."""
+def count_store_commands(client: redis.Redis) -> int:
+    """Return how many commands of the kinds that the store sends the server has executed."""
     stats: Any = client.info("commandstats")
     kinds = ("get", "set", "mget", "pttl", "pexpire", "evalsha", "eval", "scan", "exists")
     return sum(stats.get(f"cmdstat_{kind}", {"calls": 0})["calls"] for kind in kinds)

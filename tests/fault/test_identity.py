@@ -20,7 +20,7 @@ from distjob.store import Void
 from distjob.testing.contract import committed, try_until
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import OnLoop
-from support.backends.redis import asking, source_of
+from support.backends.redis import raw_client, source_of
 from support.cli import invoke
 from support.fixtures.stores import settings_of
 from support.servers.plan import process_plan
@@ -75,7 +75,7 @@ class Site:
                 admin.stop()
         else:
             for node in self._redis_primaries():
-                with asking(node) as admin:
+                with raw_client(node) as admin:
                     for name in admin.keys(f"distjob:{{{self.namespace}[:}}]*{key}"):
                         admin.delete(name)
 
@@ -242,7 +242,7 @@ def test_holder_loses_its_session_when_it_reaches_an_empty_server(site, api):
         assert isinstance(renewal, Void)
         assert "has no identity" in renewal.why
         store.close()
-    with asking(second) as admin:
+    with raw_client(second) as admin:
         assert admin.keys() == []
 
 

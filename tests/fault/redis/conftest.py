@@ -1,6 +1,7 @@
-"""What the tests of Redis's bad days have in common: a proxy before it, and stores of either world.
+"""Fixtures for the Redis fault tests: a fault proxy, stores, server settings and an ACL user.
 
-A test that asks for `connect` is run in threads and on asyncio, where each call is a task.
+A test that uses `connect` runs twice: with a blocking store, and with an asyncio store on which
+each call is a task.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ import redis
 from distjob.store import Store
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisSettings
-from support.backends.redis import SECRET, TTL, URL_SECRET, WORLDS, Connect, opened_in
+from support.backends.redis import APIS, SECRET, TTL, URL_SECRET, Connect, open_store
 from support.servers import DEPLOY, RedisServer
 
 
-@pytest.fixture(params=WORLDS)
-def world(request: pytest.FixtureRequest) -> str:
+@pytest.fixture(params=APIS)
+def api(request: pytest.FixtureRequest) -> str:
     name: str = request.param
     return name
 
@@ -33,14 +34,14 @@ def admin(redis_server: RedisServer) -> Iterator[redis.Redis]:
 
 @pytest.fixture
 def proxy(redis_server: RedisServer) -> Iterator[Proxy]:
-    """Leads to the tests' own server."""
+    """A fault proxy in front of the test server."""
     with Proxy((redis_server.host, redis_server.port)) as proxy:
         yield proxy
 
 
 @pytest.fixture
-def connect(redis_server: RedisServer, fresh_namespace: str, world: str) -> Iterator[Connect]:
-    """Opens a store on the tests' own server, or by another URL."""
+def connect(redis_server: RedisServer, fresh_namespace: str, api: str) -> Iterator[Connect]:
+    """A function that opens a store, by default on the test server."""
     with contextlib.ExitStack() as closing:
 
         def connect(
@@ -48,10 +49,10 @@ def connect(redis_server: RedisServer, fresh_namespace: str, world: str) -> Iter
             ttl: float = TTL,
             timeout: float = 5.0,
             kind: type[RedisSettings] = RedisSettings,
-            **more: Any,
+            **extra: Any,
         ) -> Store:
-            section = kind(url=url, timeout=timeout, **more)
-            store = opened_in(world, section, fresh_namespace, ttl)
+            section = kind(url=url, timeout=timeout, **extra)
+            store = open_store(api, section, fresh_namespace, ttl)
             closing.callback(store.close)
             return store
 
@@ -59,30 +60,30 @@ def connect(redis_server: RedisServer, fresh_namespace: str, world: str) -> Iter
 
 
 @pytest.fixture
-def through(proxy: Proxy, connect: Connect) -> Store:
-    """A store behind the proxy."""
+def proxied_store(proxy: Proxy, connect: Connect) -> Store:
+    """A store that connects through the proxy."""
     return connect(f"redis://{proxy.address}/0")
 
 
 @pytest.fixture
-def configured(admin: redis.Redis) -> Iterator[Callable[..., None]]:
-    """Change the server's configuration, for one test."""
+def configure_server(admin: redis.Redis) -> Iterator[Callable[..., None]]:
+    """A function that changes the server's configuration until the end of the test."""
     before: dict[str, str] = {}
 
-    def configured(**settings: str | int) -> None:
+    def configure_server(**settings: str | int) -> None:
         for name, value in settings.items():
             key = name.replace("_", "-")
             before.setdefault(key, str(admin.config_get(key)[key]))
             admin.config_set(key, value)
 
-    yield configured
+    yield configure_server
     for key, value in reversed(before.items()):
         admin.config_set(key, value)
 
 
 @pytest.fixture
-def user(admin: redis.Redis) -> Iterator[str]:
-    """An ACL user with just what deploy/redis/users.acl grants; as the URL's beginning."""
+def acl_login(admin: redis.Redis) -> Iterator[str]:
+    """Create the ACL user of deploy/redis/users.acl, and yield "user:password@" for a URL."""
     acl: Callable[..., object] = admin.execute_command
     words = (DEPLOY / "users.acl").read_text(encoding="utf-8").split()
     rules = [word for word in words[2:] if not word.startswith(">")]

@@ -1,4 +1,4 @@
-"""The client on a real Redis that is cut off, loses replies, restarts, is paused and comes back."""
+"""The client on a real Redis, with lost messages, partitions, restarts and pauses."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from distjob.fencing import Guard
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
 from distjob.testing.contract.faults.proxy import Proxy
-from support.backends.redis import connected
+from support.backends.redis import open_blocking_store
 from support.leases import keep
 from support.plugins.processes import started
 
 TTL = 1.5
-HELD = 4.0
-"""The TTL of another process, which may be slow to start."""
-PATIENCE = 20.0
+HOLDER_TTL = 4.0
+"""The TTL of the holder process, which may be slow to start."""
+WAIT_TIMEOUT = 20.0
 
 
 @pytest.fixture
@@ -44,23 +44,23 @@ def proxy(redis_server):
 
 
 @pytest.fixture
-def make(fresh_namespace, proxy):
-    made = []  # closed before the proxy is
+def make_client(fresh_namespace, proxy):
+    clients = []  # closed before the proxy is
 
-    def make(port, name="ctl", **settings):
-        there = distjob_redis.RedisSettings(url=f"redis://127.0.0.1:{port}/0", timeout=0.5)
-        store = connected(there, fresh_namespace, TTL)
-        made.append(Client(store, controller=name, **{"ttl": TTL, **settings}))
-        return made[-1]
+    def make_client(port, name="ctl", **settings):
+        section = distjob_redis.RedisSettings(url=f"redis://127.0.0.1:{port}/0", timeout=0.5)
+        store = open_blocking_store(section, fresh_namespace, TTL)
+        clients.append(Client(store, controller=name, **{"ttl": TTL, **settings}))
+        return clients[-1]
 
-    yield make
-    for client in made:
+    yield make_client
+    for client in clients:
         client.close()
 
 
 @pytest.fixture
 def keys(redis_server, fresh_namespace):
-    """What the store holds of VMs and sessions."""
+    """A function that returns the namespace's VM and session keys."""
     with redis.Redis.from_url(redis_server.url) as server:
         yield lambda: [
             key
@@ -69,84 +69,88 @@ def keys(redis_server, fresh_namespace):
         ]
 
 
-def until(condition, seconds=PATIENCE):
+def until(condition, seconds=WAIT_TIMEOUT):
     deadline, pause = clock.monotonic() + seconds, threading.Event()
     while not condition():
-        assert clock.monotonic() < deadline, "it did not come about"
+        assert clock.monotonic() < deadline, "timed out waiting for the condition"
         pause.wait(0.01)
 
 
-@pytest.mark.parametrize("what", ["drop_next_reply", "drop_next_request"])
-@pytest.mark.parametrize("begun", [False, True], ids=["begin", "end"])
-def test_a_lost_message_changes_nothing_that_the_caller_sees(
-    make, proxy, redis_server, what, begun
+@pytest.mark.parametrize("drop_method", ["drop_next_reply", "drop_next_request"])
+@pytest.mark.parametrize("drop_on_end", [False, True], ids=["begin", "end"])
+def test_lost_message_is_invisible_to_the_caller(
+    make_client, proxy, redis_server, drop_method, drop_on_end
 ):
-    a, watch = make(proxy.port), make(redis_server.port, "watch")
+    a, observer = make_client(proxy.port), make_client(redis_server.port, "watch")
     tokens = []
     for _ in range(3):
-        if not begun:
-            getattr(proxy, what)(b"EVALSHA")
+        if not drop_on_end:
+            getattr(proxy, drop_method)(b"EVALSHA")
         lease = a.begin("vm", Job.MODIFY, wait=5)
         tokens.append(lease.token)
-        assert [holder.token for holder in watch.status("vm").holders] == [lease.token]
-        if begun:
-            getattr(proxy, what)(b"EVALSHA")
+        assert [holder.token for holder in observer.status("vm").holders] == [lease.token]
+        if drop_on_end:
+            getattr(proxy, drop_method)(b"EVALSHA")
         lease.end()
         assert proxy.dropped.is_set()
         proxy.dropped.clear()
-        assert watch.status("vm").idle
+        assert observer.status("vm").idle
     assert tokens == sorted(set(tokens))
 
 
-@pytest.mark.parametrize("what", ["drop_next_reply", "drop_next_request"])
-def test_a_lost_message_of_one_who_waits(make, proxy, redis_server, pool, what):
-    a, b = make(redis_server.port, "a"), make(proxy.port, "b")
+@pytest.mark.parametrize("drop_method", ["drop_next_reply", "drop_next_request"])
+def test_waiter_is_queued_once_despite_a_lost_message(
+    make_client, proxy, redis_server, pool, drop_method
+):
+    a, b = make_client(redis_server.port, "a"), make_client(proxy.port, "b")
     lease = a.begin("vm", Job.MODIFY)
-    getattr(proxy, what)(b"EVALSHA")
+    getattr(proxy, drop_method)(b"EVALSHA")
     call = pool.submit(b.begin, "vm", Job.MODIFY)
     until(lambda: len(a.status("vm").waiters) == 1)
     assert proxy.dropped.is_set()
     lease.end()
-    call.result(PATIENCE).end()
+    call.result(WAIT_TIMEOUT).end()
     assert a.list() == []
 
 
-def test_a_wake_up_that_is_lost_is_made_up_for(make, proxy, redis_server, pool):
-    a, b = make(redis_server.port, "a"), make(proxy.port, "b")
+def test_waiter_is_granted_despite_a_lost_wake_up(make_client, proxy, redis_server, pool):
+    a, b = make_client(redis_server.port, "a"), make_client(proxy.port, "b")
     lease = a.begin("vm", Job.MODIFY)
     call = pool.submit(b.begin, "vm", Job.MODIFY)
     until(lambda: len(a.status("vm").waiters) == 1)
     proxy.cut()
     started = clock.monotonic()
     lease.end()
-    call.result(PATIENCE).end()
+    call.result(WAIT_TIMEOUT).end()
     assert clock.monotonic() - started < TTL
     assert a.list() == []
 
 
-def test_no_store_at_connect():
+def test_unreachable_store_fails_connect_without_showing_the_password():
     with pytest.raises(BackendUnavailable, match=r"127\.0\.0\.1:1\b") as refused:
         connect({"backend": "redis", "redis": {"url": "redis://:sesame@127.0.0.1:1/0"}})
     assert "sesame" not in repr(refused.value)
 
 
-def test_a_store_that_drops_out_while_one_waits_and_comes_back(make, proxy, redis_server, pool):
-    a, b = make(redis_server.port, "a"), make(proxy.port, "b")
+def test_waiter_requeues_after_an_outage_longer_than_its_session(
+    make_client, proxy, redis_server, pool
+):
+    a, b = make_client(redis_server.port, "a"), make_client(proxy.port, "b")
     lease = a.begin("vm", Job.MODIFY)
-    call = pool.submit(b.begin, "vm", Job.MODIFY, wait=PATIENCE)
+    call = pool.submit(b.begin, "vm", Job.MODIFY, wait=WAIT_TIMEOUT)
     until(lambda: len(a.status("vm").waiters) == 1)
     proxy.refuse()
-    until(lambda: not a.status("vm").waiters[0].alive)  # longer than b's session lived
+    until(lambda: not a.status("vm").waiters[0].alive)  # b's session has expired
     proxy.accept()
     until(lambda: len({waiter.ticket for waiter in a.status("vm").waiters if waiter.alive}) == 1)
     lease.end()
-    with call.result(PATIENCE) as won:
-        assert won.token > lease.token
+    with call.result(WAIT_TIMEOUT) as next_lease:
+        assert next_lease.token > lease.token
     assert a.list() == []
 
 
-def test_a_store_that_stays_away_is_told_at_the_deadline(make, proxy, redis_server, keys):
-    a, b = make(redis_server.port, "a"), make(proxy.port, "b")
+def test_outage_while_waiting_is_raised_at_the_deadline(make_client, proxy, redis_server, keys):
+    a, b = make_client(redis_server.port, "a"), make_client(proxy.port, "b")
     with a.begin("vm", Job.MODIFY):
         timer = threading.Timer(0.3, proxy.refuse)
         timer.start()
@@ -159,21 +163,21 @@ def test_a_store_that_stays_away_is_told_at_the_deadline(make, proxy, redis_serv
     until(lambda: keep(b.try_begin("vm", Job.MODIFY)))
 
 
-def test_a_holder_that_is_cut_off_learns_of_it_before_another_gets_the_job(
-    make, proxy, redis_server
+def test_partitioned_holder_loses_its_lease_before_another_is_granted(
+    make_client, proxy, redis_server
 ):
-    a, b = make(proxy.port, "a"), make(redis_server.port, "b")
-    lease, told = a.begin("vm", Job.MODIFY), threading.Event()
-    when = []
-    lease.on_lost(lambda: (when.append(clock.monotonic()), told.set()))
+    a, b = make_client(proxy.port, "a"), make_client(redis_server.port, "b")
+    lease, notified = a.begin("vm", Job.MODIFY), threading.Event()
+    lost_at = []
+    lease.on_lost(lambda: (lost_at.append(clock.monotonic()), notified.set()))
     proxy.stall()
-    cut = clock.monotonic()
-    with b.begin("vm", Job.MODIFY, wait=PATIENCE) as other:
+    stalled_at = clock.monotonic()
+    with b.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT) as other:
         granted = clock.monotonic()
         assert lease.lost
-        assert told.wait(PATIENCE)
-        assert when[0] < granted
-        assert granted - cut < TTL + 1
+        assert notified.wait(WAIT_TIMEOUT)
+        assert lost_at[0] < granted
+        assert granted - stalled_at < TTL + 1
         assert other.token > lease.token
         with pytest.raises(LeaseLost, match=r"'vm'.*modify.*token"):
             lease.end()
@@ -182,8 +186,8 @@ def test_a_holder_that_is_cut_off_learns_of_it_before_another_gets_the_job(
     until(lambda: keep(a.try_begin("vm", Job.MODIFY)))  # with a new session
 
 
-def test_an_end_that_gets_no_answer_is_made_good_in_the_background(make, proxy, redis_server):
-    a, b = make(proxy.port, "a", ttl=6.0), make(redis_server.port, "b")
+def test_end_during_an_outage_is_completed_in_the_background(make_client, proxy, redis_server):
+    a, b = make_client(proxy.port, "a", ttl=6.0), make_client(redis_server.port, "b")
     lease = a.begin("vm", Job.MODIFY)
     proxy.refuse()
     with pytest.raises(OutcomeUnknown, match=r"'vm'.*ends it when the store responds"):
@@ -191,49 +195,54 @@ def test_an_end_that_gets_no_answer_is_made_good_in_the_background(make, proxy, 
     assert b.try_begin("vm", Job.MODIFY) is None
     proxy.accept()
     started = clock.monotonic()
-    b.begin("vm", Job.MODIFY, wait=PATIENCE).end()
+    b.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT).end()
     assert clock.monotonic() - started < 5
-    assert not keep(a.begin("vm", Job.MODIFY)).lost  # the same session went on
+    assert not keep(a.begin("vm", Job.MODIFY)).lost  # the session has survived
 
 
-def test_a_server_that_restarts_with_its_data(make, redis_server, pool):
-    a, b = make(redis_server.port, "a", ttl=5.0), make(redis_server.port, "b", ttl=5.0)
+def test_jobs_survive_a_restart_with_persistence(make_client, redis_server, pool):
+    a, b = (
+        make_client(redis_server.port, "a", ttl=5.0),
+        make_client(redis_server.port, "b", ttl=5.0),
+    )
     lease = a.begin("vm", Job.MODIFY)
     call = pool.submit(b.begin, "vm", Job.MODIFY)
     until(lambda: len(a.status("vm").waiters) == 1)
     redis_server.kill()
     redis_server.start()
     lease.end()
-    with call.result(PATIENCE) as won:
-        assert won.token > lease.token
+    with call.result(WAIT_TIMEOUT) as next_lease:
+        assert next_lease.token > lease.token
     until(lambda: a.list() == [])
 
 
-def test_a_server_that_lost_everything(make, redis_server, fresh_namespace):
-    a, b = make(redis_server.port, "a"), make(redis_server.port, "b")
+def test_data_loss_ends_the_lease_and_tokens_still_increase(
+    make_client, redis_server, fresh_namespace
+):
+    a, b = make_client(redis_server.port, "a"), make_client(redis_server.port, "b")
     lease = a.begin("vm", Job.MODIFY)
     with redis.Redis.from_url(redis_server.url) as server:
         for key in server.scan_iter(f"distjob:{{{fresh_namespace}}}*"):
             server.delete(key)
-    with b.begin("vm", Job.MODIFY, wait=PATIENCE) as other:
+    with b.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT) as other:
         assert other.token > lease.token
         until(lambda: lease.lost)
 
 
-def test_a_paused_server_is_waited_for(make, redis_server):
-    a = make(redis_server.port, ttl=10.0)
+def test_begin_waits_for_a_paused_server(make_client, redis_server):
+    a = make_client(redis_server.port, ttl=10.0)
     redis_server.pause()
     timer = threading.Timer(1.0, redis_server.resume)
     timer.start()
     try:
-        with a.begin("vm", Job.MODIFY, wait=PATIENCE) as lease:
+        with a.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT) as lease:
             assert [holder.token for holder in a.status("vm").holders] == [lease.token]
     finally:
         timer.join()
     assert a.list() == []
 
 
-HOLD = """
+HOLDER_SCRIPT = """
 import sys
 from distjob import connect
 from distjob.fencing import Guard
@@ -258,7 +267,15 @@ def holder(redis_server, fresh_namespace, tmp_path):
     """A process that holds the VM's job."""
     guard = str(tmp_path / "guard.db")
     with started(
-        [sys.executable, "-c", HOLD, redis_server.url, fresh_namespace, guard, str(HELD)],
+        [
+            sys.executable,
+            "-c",
+            HOLDER_SCRIPT,
+            redis_server.url,
+            fresh_namespace,
+            guard,
+            str(HOLDER_TTL),
+        ],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -266,34 +283,39 @@ def holder(redis_server, fresh_namespace, tmp_path):
         yield process
 
 
-def test_a_killed_holder_is_succeeded_within_ttl_and_a_second(make, redis_server, holder):
-    a = make(redis_server.port)
+def test_job_of_a_killed_holder_is_granted_within_ttl_plus_a_second(
+    make_client, redis_server, holder
+):
+    a = make_client(redis_server.port)
     token = int(holder.stdout.readline())
     os.kill(holder.pid, signal.SIGKILL)
     killed = clock.monotonic()
-    with a.begin("vm", Job.MODIFY, wait=PATIENCE) as lease:
-        assert clock.monotonic() - killed < HELD + 1
+    with a.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT) as lease:
+        assert clock.monotonic() - killed < HOLDER_TTL + 1
         assert lease.token > token
     assert a.list() == []
 
 
-def test_a_stopped_holder_is_stale_when_it_wakes(make, redis_server, holder, tmp_path):
-    a = make(redis_server.port)
+def test_suspended_holder_is_stale_when_it_resumes(make_client, redis_server, holder, tmp_path):
+    a = make_client(redis_server.port)
     token = int(holder.stdout.readline())
     os.kill(holder.pid, signal.SIGSTOP)
-    with a.begin("vm", Job.MODIFY, wait=PATIENCE) as lease, Guard(tmp_path / "guard.db") as guard:
+    with (
+        a.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT) as lease,
+        Guard(tmp_path / "guard.db") as guard,
+    ):
         guard.admit("vm", lease.fence)
         os.kill(holder.pid, signal.SIGCONT)
         holder.stdin.write("\n")
         holder.stdin.flush()
-        assert holder.stdout.readline() == "True\n"  # it knows, without asking the store
+        assert holder.stdout.readline() == "True\n"  # detected without a request to the store
         assert holder.stdout.readline() == StaleToken.__name__ + "\n"
         with pytest.raises(StaleToken, match=f"{token}.*{lease.token}|{lease.token}.*{token}"):
             guard.admit("vm", Fence((Slot.SYNC,), token, token, token))
 
 
-def test_ctrl_c_withdraws_one_who_waits(make, redis_server, fresh_namespace):
-    a = make(redis_server.port)
+def test_ctrl_c_withdraws_the_waiter(make_client, redis_server, fresh_namespace):
+    a = make_client(redis_server.port)
     with a.begin("vm", Job.MODIFY):
         code = (
             "import sys\nfrom distjob import connect\n"
@@ -309,19 +331,18 @@ def test_ctrl_c_withdraws_one_who_waits(make, redis_server, fresh_namespace):
         ) as waiter:
             until(lambda: len(a.status("vm").waiters) == 1)
             waiter.send_signal(signal.SIGINT)
-            assert waiter.communicate(timeout=PATIENCE)[0] == "()\n"
+            assert waiter.communicate(timeout=WAIT_TIMEOUT)[0] == "()\n"
         assert a.status("vm").waiters == ()
 
 
-def test_nothing_is_left_behind(make, redis_server, keys, pool):
-    """After time-outs, tries, cancelled waits and closing, the store holds no VM and no session."""
-    a, b = make(redis_server.port, "a"), make(redis_server.port, "b", wait=0.1)
+def test_no_keys_remain_after_timeouts_and_close(make_client, redis_server, keys, pool):
+    a, b = make_client(redis_server.port, "a"), make_client(redis_server.port, "b", wait=0.1)
     with a.begin("vm", Job.MODIFY):
         for _ in range(5):
             with pytest.raises(JobTimeout):
                 b.begin("vm", Job.QUERY)
             assert b.try_begin("vm", Job.QUERY) is None
-        pool.submit(b.begin, "vm", Job.MODIFY, wait=PATIENCE)
+        pool.submit(b.begin, "vm", Job.MODIFY, wait=WAIT_TIMEOUT)
         until(lambda: len(a.status("vm").waiters) == 1)
         b.close()
     keep(a.begin("held", Job.MODIFY))

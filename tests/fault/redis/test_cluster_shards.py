@@ -1,4 +1,4 @@
-"""The Redis store on a cluster of many shards: each works, and fails, without the others."""
+"""The Redis store on a cluster with several shards, which work and fail independently."""
 
 from __future__ import annotations
 
@@ -20,86 +20,92 @@ from distjob.testing.contract import committed, try_until
 from distjob_redis import ClusterSettings, RedisSettings
 from distjob_redis.layout import Layout
 from distjob_redis.settings import SHARDS
-from support.backends.redis import TTL, Connect, asking, opened_shard
-from support.backends.redis_cluster import PATIENCE, VMS, connecting, on_different_nodes, slot_of
+from support.backends.redis import TTL, Connect, open_shard, raw_client
+from support.backends.redis_cluster import (
+    VMS,
+    WAIT_TIMEOUT,
+    shard_opener,
+    shards_on_different_nodes,
+    slot_of,
+)
 from support.servers import RedisCluster, RedisServer
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 
 
 @pytest.fixture
-def connect(redis_cluster: RedisCluster, fresh_namespace: str, world: str) -> Iterator[Connect]:
-    with connecting(redis_cluster, fresh_namespace, world) as connect:
+def connect(redis_cluster: RedisCluster, fresh_namespace: str, api: str) -> Iterator[Connect]:
+    with shard_opener(redis_cluster, fresh_namespace, api) as connect:
         yield connect
 
 
 def keys_of(cluster: RedisCluster, namespace: str, part: str = "") -> set[str]:
     found: set[str] = set()
     for node in cluster.primaries():
-        with asking(node) as client:
+        with raw_client(node) as client:
             found |= {key.decode() for key in client.scan_iter(f"distjob:{{{namespace}*{part}*")}
     return found
 
 
-# -- shards are apart ------------------------------------------------------------------------------
+# -- shards are independent ---------------------------------------------------------------------
 
 
-def test_every_shard_works_alone(
+def test_each_shard_has_its_own_slot_sessions_and_values(
     connect: Connect, redis_cluster: RedisCluster, fresh_namespace: str
 ) -> None:
-    """All of one is in one slot; nothing of it is seen in another."""
     stores = [connect(shard) for shard in range(SHARDS)]
     assert len({slot_of(store) for store in stores}) == SHARDS
     sessions = [store.open_session(TTL, "me") for store in stores]
-    for number, (store, me) in enumerate(zip(stores, sessions, strict=True)):
-        version = committed(store, "vm", b"%d" % number, me, me)
-        assert list(store.receive(me, 5.0)) == [Woken("vm", version, b"%d" % number)]
-        store.settle(me)
-        assert store.keep_alive(me)
+    for number, (store, session) in enumerate(zip(stores, sessions, strict=True)):
+        version = committed(store, "vm", b"%d" % number, session, session)
+        assert list(store.receive(session, 5.0)) == [Woken("vm", version, b"%d" % number)]
+        store.settle(session)
+        assert store.keep_alive(session)
     for number, store in enumerate(stores):
         assert [held.value for _, held in store.scan()] == [b"%d" % number]
         assert store.remaining(sessions) == {
-            me: pytest.approx(TTL, abs=2.0) if me == sessions[number] else 0.0 for me in sessions
+            session: pytest.approx(TTL, abs=2.0) if session == sessions[number] else 0.0
+            for session in sessions
         }
         committed(store, "vm", None, sessions[number])
         store.close_session(sessions[number])
     left = keys_of(redis_cluster, fresh_namespace)
     tags = [f"{fresh_namespace}:{number}" for number in range(SHARDS)]
-    agreed = [
+    shared_keys = [
         f"{{{tag}}}:{key}" for tag in (fresh_namespace, *tags) for key in ("format", "identity")
     ]
     assert left == {
-        *(f"distjob:{key}" for key in agreed),
+        *(f"distjob:{key}" for key in shared_keys),
         *(f"distjob:{{{tag}}}:{key}" for tag in tags for key in ("version", "epoch")),
     }
 
 
-def test_a_shard_that_is_lost_takes_nothing_else_along(
+def test_failed_shard_does_not_affect_another(
     connect: Connect, redis_cluster: RedisCluster
 ) -> None:
-    far, near = on_different_nodes(connect, redis_cluster)
-    lost, alive = connect(far), connect(near)
-    me, you = lost.open_session(60.0, "me"), alive.open_session(60.0, "me")
-    held = committed(alive, "vm", b"x", you)
+    first_shard, second_shard = shards_on_different_nodes(connect, redis_cluster)
+    lost, alive = connect(first_shard), connect(second_shard)
+    session, other_session = lost.open_session(60.0, "me"), alive.open_session(60.0, "me")
+    held = committed(alive, "vm", b"x", other_session)
     dead = redis_cluster.owner(slot_of(lost))
     redis_cluster.replica_of(dead).kill()
     dead.kill()
     for _ in range(3):
         with pytest.raises(BackendUnavailable) as caught:
-            lost.commit("vm", ABSENT, b"y", me, ())
+            lost.commit("vm", ABSENT, b"y", session, ())
         assert not caught.value.unanswered
         with pytest.raises(BackendUnavailable):
-            lost.keep_alive(me)
-        assert alive.keep_alive(you)
-        version = committed(alive, "vm", b"x", you, you)
+            lost.keep_alive(session)
+        assert alive.keep_alive(other_session)
+        version = committed(alive, "vm", b"x", other_session, other_session)
         assert version > held
-        assert list(alive.receive(you, 5.0)) == [Woken("vm", version, b"x")]
+        assert list(alive.receive(other_session, 5.0)) == [Woken("vm", version, b"x")]
 
 
-def test_the_death_of_a_primary_costs_the_jobs_on_it_and_no_other(
+def test_killed_primary_loses_only_its_own_jobs(
     redis_cluster: RedisCluster, fresh_namespace: str
 ) -> None:
-    """Three primaries without replicas, forty jobs of one controller."""
+    """Uses three primaries without replicas, and forty jobs of one controller."""
     for primary in (primaries := redis_cluster.primaries()):
         redis_cluster.replica_of(primary).kill()
     hosts = [node.address for node in primaries]
@@ -111,17 +117,17 @@ def test_the_death_of_a_primary_costs_the_jobs_on_it_and_no_other(
     }
     with distjob.connect(settings) as jobs:
         leases = {vm: jobs.begin(vm, Job.MODIFY) for vm in VMS}
-        there = {node: vms_at(node, fresh_namespace) for node in primaries}
-        assert set().union(*there.values()) == set(VMS)
-        dying = max(there, key=lambda node: len(there[node]))
-        lost = {vm: threading.Event() for vm in there[dying]}
+        vms_by_node = {node: vms_at(node, fresh_namespace) for node in primaries}
+        assert set().union(*vms_by_node.values()) == set(VMS)
+        dying = max(vms_by_node, key=lambda node: len(vms_by_node[node]))
+        lost = {vm: threading.Event() for vm in vms_by_node[dying]}
         assert 0 < len(lost) < len(VMS)
         for vm, event in lost.items():
             leases[vm].on_lost(event.set)
         dying.kill()
         for vm, event in lost.items():
-            assert event.wait(PATIENCE), f"{vm} was not told"
-        for vm in leases.keys() - lost.keys():  # renewed meanwhile: the others' time has run out
+            assert event.wait(WAIT_TIMEOUT), f"the loss of {vm} was not reported"
+        for vm in leases.keys() - lost.keys():  # a TTL has passed, so these were renewed
             leases[vm].check()
             leases[vm].end()
             jobs.begin(vm, Job.MODIFY).end()
@@ -129,7 +135,7 @@ def test_the_death_of_a_primary_costs_the_jobs_on_it_and_no_other(
 
 
 def vms_at(node: RedisServer, namespace: str) -> set[str]:
-    with asking(node) as client:
+    with raw_client(node) as client:
         keys = [key.decode() for key in client.scan_iter(f"distjob:{{{namespace}:*:vm:*")]
     return {key.rpartition(":")[2] for key in keys}
 
@@ -137,13 +143,13 @@ def vms_at(node: RedisServer, namespace: str) -> set[str]:
 def test_a_shard_can_be_connected_to_while_another_is_down(
     connect: Connect, redis_cluster: RedisCluster, fresh_namespace: str
 ) -> None:
-    far, near = on_different_nodes(connect, redis_cluster)
+    first_shard, second_shard = shards_on_different_nodes(connect, redis_cluster)
     key = f"distjob:{{{fresh_namespace}}}:format".encode()
     kept = redis_cluster.owner(redis.crc.key_slot(key))
-    stores = {shard: connect(shard) for shard in (far, near)}
+    stores = {shard: connect(shard) for shard in (first_shard, second_shard)}
     owners = {shard: redis_cluster.owner(slot_of(store)) for shard, store in stores.items()}
     down = next(shard for shard, owner in owners.items() if owner is not kept)
-    up = near if down == far else far
+    up = second_shard if down == first_shard else first_shard
     redis_cluster.replica_of(owners[down]).kill()
     owners[down].kill()
     store = try_until(lambda: connect(up))
@@ -157,42 +163,40 @@ def test_a_shard_can_be_connected_to_while_another_is_down(
 # -- a part of the cluster is down ----------------------------------------------------------------
 
 
-def test_a_subscription_that_is_cut_is_missed(
+def test_killed_subscription_reports_missed_and_resubscribes(
     connect: Connect, redis_cluster: RedisCluster
 ) -> None:
     store = connect()
-    me = store.open_session(TTL, "me")
-    assert list(store.receive(me, 0.0)) == []
-    with asking(redis_cluster.owner(slot_of(store))) as client:
+    session = store.open_session(TTL, "me")
+    assert list(store.receive(session, 0.0)) == []
+    with raw_client(redis_cluster.owner(slot_of(store))) as client:
         assert client.execute_command("CLIENT", "KILL", "TYPE", "pubsub") >= 1
-    assert list(store.receive(me, 5.0)) == [Missed()]
-    version = committed(store, "vm", b"x", me, me)
-    assert list(store.receive(me, 5.0)) == [Woken("vm", version, b"x")]
+    assert list(store.receive(session, 5.0)) == [Missed()]
+    version = committed(store, "vm", b"x", session, session)
+    assert list(store.receive(session, 5.0)) == [Woken("vm", version, b"x")]
 
 
-def test_a_node_that_hangs_is_given_up_in_time(
-    connect: Connect, redis_cluster: RedisCluster
-) -> None:
-    far, near = on_different_nodes(connect, redis_cluster)
-    store, other = connect(far, timeout=0.5), connect(near, timeout=0.5)
-    me, you = store.open_session(60.0, "me"), other.open_session(60.0, "you")
-    version = committed(store, "vm", b"x", me)
+def test_commit_to_a_hung_node_times_out(connect: Connect, redis_cluster: RedisCluster) -> None:
+    first_shard, second_shard = shards_on_different_nodes(connect, redis_cluster)
+    store, other = connect(first_shard, timeout=0.5), connect(second_shard, timeout=0.5)
+    session, other_session = store.open_session(60.0, "me"), other.open_session(60.0, "you")
+    version = committed(store, "vm", b"x", session)
     hung = redis_cluster.owner(slot_of(store))
     hung.pause()
-    begun = clock.monotonic()
+    started = clock.monotonic()
     with pytest.raises(BackendUnavailable) as caught:
-        store.commit("vm", version, b"y", me, ())
+        store.commit("vm", version, b"y", session, ())
     assert caught.value.unanswered
-    assert clock.monotonic() - begun < 2.0
-    assert isinstance(other.commit("vm", ABSENT, b"z", you, ()), Committed)
-    reply = try_until(lambda: store.commit("vm", version, b"z", me, ()))
+    assert clock.monotonic() - started < 2.0
+    assert isinstance(other.commit("vm", ABSENT, b"z", other_session, ()), Committed)
+    reply = try_until(lambda: store.commit("vm", version, b"z", session, ()))
     assert isinstance(reply, Committed | Stale | Gone)
 
 
 # -- what controllers must agree on ---------------------------------------------------------------
 
 
-def test_another_number_of_shards_is_refused(connect: Connect) -> None:
+def test_different_number_of_shards_is_refused(connect: Connect) -> None:
     connect(shards=4)
     with pytest.raises(ConfigError, match=r"has 4 shards, but redis.cluster.shards is 8"):
         connect()
@@ -205,7 +209,7 @@ def owner_of(cluster, namespace, shard=None):
 
 def erase(cluster, namespace, shard=None):
     """Delete the keys of one shard, or those in the namespace's own slot."""
-    with asking(owner_of(cluster, namespace, shard)) as client:
+    with raw_client(owner_of(cluster, namespace, shard)) as client:
         for key in client.keys(Layout(namespace, shard).prefix + b"*"):
             client.delete(key)
 
@@ -234,7 +238,7 @@ def test_lost_keys_are_copied_from_the_other_shards(connect, redis_cluster, fres
     assert keys_of(redis_cluster, fresh_namespace) == before
     identities = set()
     for shard in (None, *range(SHARDS)):
-        with asking(owner_of(redis_cluster, fresh_namespace, shard)) as client:
+        with raw_client(owner_of(redis_cluster, fresh_namespace, shard)) as client:
             identities.add(client.get(Layout(fresh_namespace, shard).identity))
     assert len(identities) == 1
 
@@ -260,7 +264,7 @@ def test_no_namespace_is_created_while_one_of_its_shards_is_down(
     down.kill()
     with pytest.raises(BackendUnavailable):
         connect(owners.index(root), shards=64)
-    with asking(root) as client:
+    with raw_client(root) as client:
         assert client.keys(f"distjob:{{{fresh_namespace}*") == []
 
 
@@ -277,7 +281,7 @@ def test_connected_client_refuses_an_unused_shard_that_lost_its_data(
 
 
 def test_nodes_of_two_clusters_are_refused(
-    redis_cluster: RedisCluster, fresh_namespace: str, world: str, tmp_path: Path
+    redis_cluster: RedisCluster, fresh_namespace: str, api: str, tmp_path: Path
 ) -> None:
     """Two controllers could use different nodes, and both would be granted the same job."""
     other = redis_process(process_plan("redis"), tmp_path, "--cluster-enabled", "yes")
@@ -287,40 +291,39 @@ def test_nodes_of_two_clusters_are_refused(
         (host, port), *_ = redis_cluster.startup
         hosts = (f"{host}:{port}", other.address)
 
-        def connects(*hosts: str) -> None:
+        def open_and_close(*hosts: str) -> None:
             settings = RedisSettings(cluster=ClusterSettings(hosts=hosts))
-            opened_shard(world, settings, fresh_namespace, 0).close()
+            open_shard(api, settings, fresh_namespace, 0).close()
 
-        connects(*hosts)  # it has no slots, and so no jobs
+        open_and_close(*hosts)  # accepted: the other node has no slots, and so no jobs
         other.ask("CLUSTER", "ADDSLOTSRANGE", "0", "16383")
-        for some in (hosts, hosts[::-1]):
+        for ordered_hosts in (hosts, hosts[::-1]):
             with pytest.raises(
                 ConfigError, match=r"another cluster than .*: list the nodes of only one"
             ):
-                connects(*some)
+                open_and_close(*ordered_hosts)
         name = "localhost" if host == "127.0.0.1" else host
-        connects(hosts[0], f"{name}:{port}", "127.0.0.1:1")
+        open_and_close(hosts[0], f"{name}:{port}", "127.0.0.1:1")
 
 
 def test_one_server_and_a_cluster_do_not_share_a_format(
     connect: Connect, redis_cluster: RedisCluster, fresh_namespace: str
 ) -> None:
     key = f"distjob:{{{fresh_namespace}}}:format"
-    with asking(redis_cluster.owner(redis.crc.key_slot(key.encode()))) as client:
+    with raw_client(redis_cluster.owner(redis.crc.key_slot(key.encode()))) as client:
         client.set(key, "1")
     with pytest.raises(ConfigError, match=r"format 1, .*shards=8"):
         connect()
 
 
-def test_a_namespace_of_an_older_cluster_wakes_as_it_did(
+def test_namespace_created_before_redis_7_keeps_using_publish(
     connect: Connect, redis_cluster: RedisCluster, fresh_namespace: str
 ) -> None:
-    """Its first controller came before Redis 7: PUBLISH, which reaches every node."""
     key = f"distjob:{{{fresh_namespace}}}:format"
-    with asking(redis_cluster.owner(redis.crc.key_slot(key.encode()))) as client:
+    with raw_client(redis_cluster.owner(redis.crc.key_slot(key.encode()))) as client:
         client.set(key, "2 shards=8 wake=PUBLISH")
     store, other = connect(), connect()
-    me, you = store.open_session(TTL, "me"), other.open_session(TTL, "you")
-    assert store.receive(me, 0.0) == []
-    version = committed(other, "vm", b"x", you, me)
-    assert list(store.receive(me, 5.0)) == [Woken("vm", version, b"x")]
+    session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
+    assert store.receive(session, 0.0) == []
+    version = committed(other, "vm", b"x", other_session, session)
+    assert list(store.receive(session, 5.0)) == [Woken("vm", version, b"x")]

@@ -1,4 +1,4 @@
-"""Connecting to what is not there, not Redis, or not willing: what is said, and how soon."""
+"""Errors at connect (wrong address, protocol or credentials), and the findings of doctor."""
 
 from __future__ import annotations
 
@@ -16,85 +16,89 @@ import redis
 from distjob import clock
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings, backend
-from support.backends.redis import SECRET, assert_secret, connected, opened_in
+from support.backends.redis import SECRET, assert_password_hidden, open_blocking_store, open_store
 from support.servers import DEPLOY, RedisCluster, RedisSentinel, RedisServer, free_port
 from support.servers.redis_sentinel import DOWN_AFTER
 
 TIMEOUT = 1.0
-Refused = Callable[..., str]
+ConnectError = Callable[..., str]
 
 
-def way(kind: str, address: str, **more: Any) -> RedisSettings:
-    """Settings of each kind, of one address."""
+def settings_for(kind: str, address: str, **extra: Any) -> RedisSettings:
+    """Return settings of the topology ``kind`` for one address."""
     if kind == "url":
-        login = f"distjob:{SECRET.replace('@', '%40')}@" if more.pop("password", "") else ""
-        more.pop("user", "")
-        scheme = "rediss" if more.pop("tls", False) else "redis"
-        return RedisSettings(url=f"{scheme}://{login}{address}/0", timeout=TIMEOUT, **more)
-    place: dict[str, Any] = {
-        "sentinel": SentinelSettings(hosts=(address,), password=more.get("password", "")),
+        login = f"distjob:{SECRET.replace('@', '%40')}@" if extra.pop("password", "") else ""
+        extra.pop("user", "")
+        scheme = "rediss" if extra.pop("tls", False) else "redis"
+        return RedisSettings(url=f"{scheme}://{login}{address}/0", timeout=TIMEOUT, **extra)
+    section: dict[str, Any] = {
+        "sentinel": SentinelSettings(hosts=(address,), password=extra.get("password", "")),
         "cluster": ClusterSettings(hosts=(address,)),
     }
-    return RedisSettings(**{kind: place[kind]}, timeout=TIMEOUT, **more)
+    return RedisSettings(**{kind: section[kind]}, timeout=TIMEOUT, **extra)
 
 
 @pytest.fixture
-def refused(world: str) -> Refused:
-    """What connecting says; it must say it in time, and without the password."""
+def connect_error(api: str) -> ConnectError:
+    """A function that expects a prompt connect error without the password, and returns its text."""
 
-    def refused(settings: RedisSettings, kind: type[DistjobError] = ConfigError) -> str:
-        begun = clock.monotonic()
+    def connect_error(settings: RedisSettings, kind: type[DistjobError] = ConfigError) -> str:
+        started = clock.monotonic()
         with pytest.raises(kind) as caught:
-            opened_in(world, settings, "ns")
-        assert clock.monotonic() - begun < TIMEOUT + 2
-        assert_secret(caught.value, settings)
+            open_store(api, settings, "ns")
+        assert clock.monotonic() - started < TIMEOUT + 2
+        assert_password_hidden(caught.value, settings)
         return str(caught.value)
 
-    return refused
+    return connect_error
 
 
-KINDS = pytest.mark.parametrize("kind", ["url", "sentinel", "cluster"])
-SOUGHT = pytest.mark.parametrize("kind", ["sentinel", "cluster"])
-"""The fault contract says the same of one server."""
+ALL_TOPOLOGIES = pytest.mark.parametrize("kind", ["url", "sentinel", "cluster"])
+DISCOVERED_TOPOLOGIES = pytest.mark.parametrize("kind", ["sentinel", "cluster"])
+"""The fault contract covers the standalone server."""
 
 
-@SOUGHT
-def test_nobody_listens(kind: str, refused: Refused) -> None:
+@DISCOVERED_TOPOLOGIES
+def test_closed_port_is_reported_with_its_address(kind: str, connect_error: ConnectError) -> None:
     address = f"127.0.0.1:{free_port()}"
-    said = refused(way(kind, address, user="distjob", password=SECRET), BackendUnavailable)
-    assert address in said
+    message = connect_error(
+        settings_for(kind, address, user="distjob", password=SECRET), BackendUnavailable
+    )
+    assert address in message
 
 
-@SOUGHT
-def test_a_web_server(kind: str, refused: Refused) -> None:
+@DISCOVERED_TOPOLOGIES
+def test_web_server_is_reported_as_wrong_protocol(kind: str, connect_error: ConnectError) -> None:
     with http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler) as server:
         thread = threading.Thread(target=server.serve_forever, daemon=True)
         thread.start()
         address = f"127.0.0.1:{server.server_port}"
-        said = refused(way(kind, address, user="distjob", password=SECRET))
+        message = connect_error(settings_for(kind, address, user="distjob", password=SECRET))
         server.shutdown()
-    assert address in said
-    assert "does not speak the Redis protocol" in said
+    assert address in message
+    assert "does not speak the Redis protocol" in message
 
 
-@KINDS
-def test_a_server_without_tls(kind: str, redis_server: RedisServer, refused: Refused) -> None:
-    """It waits for the rest of what it takes for a command, and we for its certificate."""
-    said = refused(way(kind, redis_server.address, tls=True), BackendUnavailable)
-    assert redis_server.address in said
-    assert "check that this port uses TLS" in said
+@ALL_TOPOLOGIES
+def test_tls_to_a_plain_server_times_out_with_advice(
+    kind: str, redis_server: RedisServer, connect_error: ConnectError
+) -> None:
+    """The server waits for the rest of a command, and the client waits for a certificate."""
+    message = connect_error(settings_for(kind, redis_server.address, tls=True), BackendUnavailable)
+    assert redis_server.address in message
+    assert "check that this port uses TLS" in message
 
 
 @contextlib.contextmanager
-def user(nodes: Sequence[RedisServer], kind: str, *rules: str) -> Iterator[None]:
-    """An ACL user "distjob" with the password, and what the file for it and ``rules`` grant."""
+def acl_user(nodes: Sequence[RedisServer], kind: str, *rules: str) -> Iterator[None]:
+    """Create the ACL user "distjob" with the documented permissions, modified by ``rules``."""
     file = "cluster.users.acl" if kind == "cluster" else "users.acl"
     words = (DEPLOY / file).read_text(encoding="utf-8").split()
     granted = [word for word in words[2:] if not word.startswith(">")]
     clients = [redis.Redis(host=node.host, port=node.port) for node in nodes]
     for client in clients:
         client.execute_command(
-            *("ACL", "SETUSER", "distjob", "reset", "on", f">{SECRET}", *granted, *rules)
+            "ACL", "SETUSER", "distjob", "reset", "on", f">{SECRET}", *granted, *rules
         )
     yield
     for client in clients:
@@ -102,8 +106,8 @@ def user(nodes: Sequence[RedisServer], kind: str, *rules: str) -> Iterator[None]
         client.close()
 
 
-def addressed(kind: str, request: pytest.FixtureRequest) -> tuple[list[RedisServer], str]:
-    """The servers of each kind, and the address to name."""
+def servers_and_address(kind: str, request: pytest.FixtureRequest) -> tuple[list[RedisServer], str]:
+    """Return the data servers of the topology ``kind``, and the address to configure."""
     if kind == "url":
         server: RedisServer = request.getfixturevalue("redis_server")
         return [server], server.address
@@ -115,10 +119,10 @@ def addressed(kind: str, request: pytest.FixtureRequest) -> tuple[list[RedisServ
     return cluster.nodes, cluster.primaries()[0].address
 
 
-def settings_of(kind: str, address: str, password: str) -> RedisSettings:
+def settings_with_login(kind: str, address: str, password: str) -> RedisSettings:
     if kind == "sentinel":
-        place = SentinelSettings(hosts=(address,))
-        return RedisSettings(sentinel=place, user="distjob", password=password, timeout=TIMEOUT)
+        section = SentinelSettings(hosts=(address,))
+        return RedisSettings(sentinel=section, user="distjob", password=password, timeout=TIMEOUT)
     if kind == "cluster":
         nodes = ClusterSettings(hosts=(address,))
         return RedisSettings(cluster=nodes, user="distjob", password=password, timeout=TIMEOUT)
@@ -126,89 +130,98 @@ def settings_of(kind: str, address: str, password: str) -> RedisSettings:
     return RedisSettings(url=url, timeout=TIMEOUT)
 
 
-@KINDS
-def test_users(
-    kind: str, request: pytest.FixtureRequest, fresh_namespace: str, refused: Refused
+@ALL_TOPOLOGIES
+def test_acl_user_connects_only_with_the_right_password_and_permissions(
+    kind: str, request: pytest.FixtureRequest, fresh_namespace: str, connect_error: ConnectError
 ) -> None:
-    """One that may do what is needed; a wrong password; one that may only read."""
-    nodes, address = addressed(kind, request)
-    right = settings_of(kind, address, SECRET)
-    with user(nodes, kind):
-        store = connected(right, fresh_namespace)
-        me = store.open_session(10.0, "me")
-        store.commit("vm", 0, b"x", me, (me,))
-        assert store.keep_alive(me)
+    nodes, address = servers_and_address(kind, request)
+    valid_settings = settings_with_login(kind, address, SECRET)
+    with acl_user(nodes, kind):
+        store = open_blocking_store(valid_settings, fresh_namespace)
+        session = store.open_session(10.0, "me")
+        store.commit("vm", 0, b"x", session, (session,))
+        assert store.keep_alive(session)
         assert [vm for vm, _ in store.scan()] == ["vm"]
         store.close()
-        wrong = settings_of(kind, address, SECRET + "x")
-        assert "authentication failed" in refused(wrong)
-    more = ("-asking", "-spublish", "-ssubscribe") if kind == "cluster" else ()
-    for lacking in ("-set", "-evalsha", *more):
-        with user(nodes, kind, lacking):
-            assert "users.acl" in refused(right)
+        wrong_password = settings_with_login(kind, address, SECRET + "x")
+        assert "authentication failed" in connect_error(wrong_password)
+    extra = ("-asking", "-spublish", "-ssubscribe") if kind == "cluster" else ()
+    for missing in ("-set", "-evalsha", *extra):
+        with acl_user(nodes, kind, missing):
+            assert "users.acl" in connect_error(valid_settings)
 
 
-def test_a_password_that_sentinels_do_not_want(
-    redis_sentinel: RedisSentinel, refused: Refused
+def test_wrong_sentinel_credentials_are_reported(
+    redis_sentinel: RedisSentinel, connect_error: ConnectError
 ) -> None:
     hosts = tuple(f"{host}:{port}" for host, port in redis_sentinel.sentinels)
     sentinel = SentinelSettings(hosts=hosts, user="distjob", password=SECRET)
-    said = refused(RedisSettings(sentinel=sentinel, timeout=TIMEOUT))
-    assert "redis.sentinel" in said
+    message = connect_error(RedisSettings(sentinel=sentinel, timeout=TIMEOUT))
+    assert "redis.sentinel" in message
 
 
-def test_a_database_that_is_not_there(
-    redis_server: RedisServer, redis_sentinel: RedisSentinel, refused: Refused
+def test_missing_database_is_reported(
+    redis_server: RedisServer, redis_sentinel: RedisSentinel, connect_error: ConnectError
 ) -> None:
-    said = refused(RedisSettings(url=f"redis://{redis_server.address}/99", timeout=TIMEOUT))
-    assert redis_server.address in said
-    assert "no database of that number" in said
+    message = connect_error(
+        RedisSettings(url=f"redis://{redis_server.address}/99", timeout=TIMEOUT)
+    )
+    assert redis_server.address in message
+    assert "no database of that number" in message
     hosts = tuple(f"{host}:{port}" for host, port in redis_sentinel.sentinels)
     sentinel = SentinelSettings(hosts=hosts)
-    said = refused(RedisSettings(sentinel=sentinel, db=99, timeout=TIMEOUT))
-    assert "no database of that number" in said
+    message = connect_error(RedisSettings(sentinel=sentinel, db=99, timeout=TIMEOUT))
+    assert "no database of that number" in message
 
 
-def test_one_server_in_the_place_of_a_cluster(redis_server: RedisServer, refused: Refused) -> None:
-    said = refused(way("cluster", redis_server.address))
-    assert redis_server.address in said
-    assert "redis.url" in said
+def test_standalone_server_configured_as_a_cluster_is_refused(
+    redis_server: RedisServer, connect_error: ConnectError
+) -> None:
+    message = connect_error(settings_for("cluster", redis_server.address))
+    assert redis_server.address in message
+    assert "redis.url" in message
 
 
-def test_a_node_in_the_place_of_one_server(redis_cluster: RedisCluster, refused: Refused) -> None:
-    said = refused(way("url", redis_cluster.primaries()[0].address))
-    assert "redis.cluster.hosts" in said
+def test_cluster_node_configured_as_a_standalone_server_is_refused(
+    redis_cluster: RedisCluster, connect_error: ConnectError
+) -> None:
+    message = connect_error(settings_for("url", redis_cluster.primaries()[0].address))
+    assert "redis.cluster.hosts" in message
 
 
-def found(settings: RedisSettings, namespace: str) -> dict[str, str]:
-    """What `examine` says, and how bad it is."""
+def findings_of(settings: RedisSettings, namespace: str) -> dict[str, str]:
+    """Return the level of each doctor finding, by its text."""
     assert backend.examine is not None
-    with contextlib.closing(connected(settings, namespace)) as store:
+    with contextlib.closing(open_blocking_store(settings, namespace)) as store:
         return {finding.what: finding.level for finding in backend.examine(store)}
 
 
-def level_of(findings: dict[str, str], words: str) -> str:
-    return next((level for what, level in findings.items() if words in what), "nothing")
+def level_of(findings: dict[str, str], fragment: str) -> str:
+    return next((level for text, level in findings.items() if fragment in text), "nothing")
 
 
-def test_what_examine_finds_of_one_server(redis_server: RedisServer, fresh_namespace: str) -> None:
+def test_doctor_reports_persistence_and_memory_problems(
+    redis_server: RedisServer, fresh_namespace: str
+) -> None:
     settings = RedisSettings(url=redis_server.url)
     with redis.Redis.from_url(redis_server.url) as admin:
         before = admin.config_get("appendfsync")["appendfsync"]
         admin.config_set("appendfsync", "always")
-        good = found(settings, fresh_namespace)
+        good = findings_of(settings, fresh_namespace)
         assert {*good.values()} == {"ok"}, good
         admin.config_set("appendfsync", "no")
         admin.config_set("maxmemory-policy", "allkeys-lru")
         try:
-            bad = found(settings, fresh_namespace)
+            bad = findings_of(settings, fresh_namespace)
             assert level_of(bad, "last 30 seconds") == "warning"
             assert level_of(bad, "maxmemory-policy allkeys-lru") == "warning"
             admin.config_set("appendonly", "no")
-            assert level_of(found(settings, fresh_namespace), "no append-only file") == "danger"
+            assert (
+                level_of(findings_of(settings, fresh_namespace), "no append-only file") == "danger"
+            )
             admin.config_set("maxmemory-policy", "noeviction")
             admin.config_set("maxmemory", int(1.15 * admin.info("memory")["used_memory"]))
-            assert level_of(found(settings, fresh_namespace), "of its maxmemory") == "warning"
+            assert level_of(findings_of(settings, fresh_namespace), "of its maxmemory") == "warning"
         finally:
             admin.config_set("maxmemory", 0)
             admin.config_set("maxmemory-policy", "noeviction")
@@ -217,28 +230,38 @@ def test_what_examine_finds_of_one_server(redis_server: RedisServer, fresh_names
 
 
 @pytest.mark.parametrize(
-    "words", ["status", "ls", "sweep", "doctor", "abort vm", "discard vm", "evict vm --all --yes"]
+    "arguments",
+    ["status", "ls", "sweep", "doctor", "abort vm", "discard vm", "evict vm --all --yes"],
 )
 @pytest.mark.second_tier
-def test_who_holds_no_job_is_not_warned(redis_server: RedisServer, words: str) -> None:
-    """Controllers are warned when they connect, and doctor says it in its own words."""
+def test_operator_commands_do_not_warn_about_persistence(
+    redis_server: RedisServer, arguments: str
+) -> None:
+    """Controllers log the warning when they connect, and doctor prints it as a finding."""
     with redis.Redis.from_url(redis_server.url) as admin:
         admin.config_set("appendonly", "no")
         try:
-            command = [sys.executable, "-m", "distjob", *words.split(), "--store", redis_server.url]
-            told = subprocess.run(command, capture_output=True, text=True, check=False)
+            command = [
+                sys.executable,
+                "-m",
+                "distjob",
+                *arguments.split(),
+                "--store",
+                redis_server.url,
+            ]
+            result = subprocess.run(command, capture_output=True, text=True, check=False)
         finally:
             admin.config_set("appendonly", "yes")
-    assert "append-only" not in told.stderr
-    assert ("no append-only file" in told.stdout) == (words == "doctor")
+    assert "append-only" not in result.stderr
+    assert ("no append-only file" in result.stdout) == (arguments == "doctor")
 
 
-def test_what_examine_finds_of_sentinels(
+def test_doctor_reports_sentinel_problems(
     redis_sentinel: RedisSentinel, fresh_namespace: str
 ) -> None:
     hosts = tuple(f"{host}:{port}" for host, port in redis_sentinel.sentinels)
-    whole = RedisSettings(sentinel=SentinelSettings(hosts=hosts), timeout=TIMEOUT)
-    part = RedisSettings(sentinel=SentinelSettings(hosts=hosts[:1]), timeout=TIMEOUT)
+    all_sentinels = RedisSettings(sentinel=SentinelSettings(hosts=hosts), timeout=TIMEOUT)
+    one_sentinel = RedisSettings(sentinel=SentinelSettings(hosts=hosts[:1]), timeout=TIMEOUT)
     with redis.Redis(
         host=redis_sentinel.primary().host, port=redis_sentinel.primary().port
     ) as admin:
@@ -246,16 +269,28 @@ def test_what_examine_finds_of_sentinels(
         before = admin.config_get(name)[name]
         admin.config_set(name, 0)
         try:
-            assert level_of(found(whole, fresh_namespace), "cut off from its 1") == "warning"
-            admin.config_set(name, 1)
-            assert level_of(found(whole, fresh_namespace), "cut off from its 1") == "nothing"
             assert (
-                level_of(found(whole, fresh_namespace), "sessions expire during a fail-over")
+                level_of(findings_of(all_sentinels, fresh_namespace), "cut off from its 1")
+                == "warning"
+            )
+            admin.config_set(name, 1)
+            assert (
+                level_of(findings_of(all_sentinels, fresh_namespace), "cut off from its 1")
+                == "nothing"
+            )
+            assert (
+                level_of(
+                    findings_of(all_sentinels, fresh_namespace),
+                    "sessions expire during a fail-over",
+                )
                 == "nothing"
             )
             redis_sentinel.watchers[0].ask("SENTINEL SET distjob down-after-milliseconds 30000")
             assert (
-                level_of(found(whole, fresh_namespace), "sessions expire during a fail-over")
+                level_of(
+                    findings_of(all_sentinels, fresh_namespace),
+                    "sessions expire during a fail-over",
+                )
                 == "warning"
             )
         finally:
@@ -263,15 +298,18 @@ def test_what_examine_finds_of_sentinels(
                 f"SENTINEL SET distjob down-after-milliseconds {1000 * DOWN_AFTER:.0f}"
             )
             admin.config_set(name, before)
-    assert level_of(found(part, fresh_namespace), "1 sentinel(s) are configured") == "warning"
-    assert level_of(found(part, fresh_namespace), "knows 3 sentinels") == "warning"
+    assert (
+        level_of(findings_of(one_sentinel, fresh_namespace), "1 sentinel(s) are configured")
+        == "warning"
+    )
+    assert level_of(findings_of(one_sentinel, fresh_namespace), "knows 3 sentinels") == "warning"
     redis_sentinel.replica().kill()
     redis_sentinel.watchers[2].kill()
-    ill = found(whole, fresh_namespace)
-    assert level_of(ill, f"the sentinel at {hosts[2]} does not answer") == "warning"
+    degraded = findings_of(all_sentinels, fresh_namespace)
+    assert level_of(degraded, f"the sentinel at {hosts[2]} does not answer") == "warning"
 
 
-def test_what_examine_finds_of_a_cluster(redis_cluster: RedisCluster, fresh_namespace: str) -> None:
+def test_doctor_reports_cluster_problems(redis_cluster: RedisCluster, fresh_namespace: str) -> None:
     hosts = tuple(f"{host}:{port}" for host, port in redis_cluster.startup)
     settings = RedisSettings(cluster=ClusterSettings(hosts=hosts), timeout=TIMEOUT)
     name = "cluster-require-full-coverage"
@@ -279,14 +317,16 @@ def test_what_examine_finds_of_a_cluster(redis_cluster: RedisCluster, fresh_name
     with redis.Redis(host=node.host, port=node.port) as admin:
         before = admin.config_get(name)[name]
         admin.config_set(name, "yes")
-        patience = "cluster-node-timeout"
-        usual = admin.config_get(patience)[patience]
-        admin.config_set(patience, 15_000)
+        timeout_key = "cluster-node-timeout"
+        original_timeout = admin.config_get(timeout_key)[timeout_key]
+        admin.config_set(timeout_key, 15_000)
         try:
-            findings = found(settings, fresh_namespace)
+            findings = findings_of(settings, fresh_namespace)
         finally:
             admin.config_set(name, before)
-            admin.config_set(patience, usual)
+            admin.config_set(timeout_key, original_timeout)
     assert level_of(findings, "stops serving when any slot") == "warning"
-    assert level_of(findings, f"{patience} 15000: sessions expire during a fail-over") == "warning"
+    assert (
+        level_of(findings, f"{timeout_key} 15000: sessions expire during a fail-over") == "warning"
+    )
     assert "danger" not in findings.values()

@@ -14,7 +14,7 @@ from distjob.testing.contract import FaultContract
 from distjob.testing.contract.faults import At, Harness, Secured
 from support.servers import RedisServer
 
-ROOM = 5_000_000
+FREE_BYTES = 5_000_000
 
 
 class RedisHarness(Harness):
@@ -30,9 +30,9 @@ class RedisHarness(Harness):
         self.port = server.port
         self.stop, self.start = server.kill, server.start
         self.freeze, self.thaw = server.pause, server.resume
-        self.cannot = {"ends": "it tells nobody of an end: when that is, is known"}
+        self.cannot = {"ends": "Redis does not announce the end of a session; its time is known"}
         if not server.tls:
-            self.cannot["secured"] = "it was built without TLS"
+            self.cannot["secured"] = "this Redis was built without TLS"
 
     def section(self, at: At) -> tuple[str, Mapping[str, Any]]:
         return "redis", {"url": f"redis://{at.address}/0", "timeout": at.timeout}
@@ -43,24 +43,27 @@ class RedisHarness(Harness):
     def small(self) -> str:
         used = int(self._admin.info("memory")["used_memory"])
         self._restore.callback(self._admin.flushall)
-        self._configure(maxmemory=used + ROOM)
+        self._configure(maxmemory=used + FREE_BYTES)
         return self.address
 
     def secured(self) -> Secured:
-        server, given = self._server, self._files
+        server, folder = self._server, self._files
         self._configure(
-            tls_cert_file=server.copy_in(given / "server.crt"),
-            tls_key_file=server.copy_in(given / "server.key"),
-            tls_ca_cert_file=server.copy_in(given / "ca.crt"),
+            tls_cert_file=server.copy_in(folder / "server.crt"),
+            tls_key_file=server.copy_in(folder / "server.key"),
+            tls_ca_cert_file=server.copy_in(folder / "ca.crt"),
             tls_port=server.inner_tls_port,
         )
         address = f"127.0.0.1:{server.tls_port}"
-        ca = {"ca_file": str(given / "ca.crt"), "url": f"rediss://{address}/0"}
-        own = {"cert_file": str(given / "client.crt"), "key_file": str(given / "client.key")}
+        ca = {"ca_file": str(folder / "ca.crt"), "url": f"rediss://{address}/0"}
+        client_files = {
+            "cert_file": str(folder / "client.crt"),
+            "key_file": str(folder / "client.key"),
+        }
         return Secured(
             address=address,
-            right={**ca, **own},
-            wrong=[ca, {**own, "url": ca["url"]}, {}],
+            right={**ca, **client_files},
+            wrong=[ca, {**client_files, "url": ca["url"]}, {}],
         )
 
     def _configure(self, **settings: str | int) -> None:

@@ -18,16 +18,23 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
 from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings
 from distjob_redis.layout import Layout
-from support.backends.redis import asking, connected, connected_async, in_step, opened_in, source_of
+from support.backends.redis import (
+    open_async_store,
+    open_blocking_store,
+    open_store,
+    raw_client,
+    source_of,
+    wait_for_replication,
+)
 from support.leases import keep
 from support.servers import wait_for
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 
-PATIENCE = 60.0
-LONG = 600.0
+WAIT_TIMEOUT = 60.0
+LONG_TTL = 600.0
 """A TTL that no test outlasts."""
-SHORT = 3.0
+SHORT_TTL = 3.0
 
 
 @pytest.fixture
@@ -60,23 +67,23 @@ def server(start):
 
 
 @pytest.fixture
-def client(stack, world, fresh_namespace):
-    def client(url, ttl=LONG, **settings):
+def client(stack, api, fresh_namespace):
+    def client(url, ttl=LONG_TTL, **settings):
         section = RedisSettings(url=url, timeout=min(2.0, ttl / 3), **settings)
-        if world == "asyncio":
-            made = ProxyClient(partial(connected_async, section, fresh_namespace, ttl), ttl=ttl)
+        if api == "asyncio":
+            jobs = ProxyClient(partial(open_async_store, section, fresh_namespace, ttl), ttl=ttl)
         else:
-            made = Client(connected(section, fresh_namespace, ttl), ttl=ttl)
-        stack.callback(made.__exit__, None, None, None)
-        return made
+            jobs = Client(open_blocking_store(section, fresh_namespace, ttl), ttl=ttl)
+        stack.callback(jobs.__exit__, None, None, None)
+        return jobs
 
     return client
 
 
 @pytest.fixture
-def store(stack, world, fresh_namespace):
+def store(stack, api, fresh_namespace):
     def store(section):
-        opened = opened_in(world, section, fresh_namespace)
+        opened = open_store(api, section, fresh_namespace)
         stack.callback(opened.close)
         return opened
 
@@ -84,7 +91,7 @@ def store(stack, world, fresh_namespace):
 
 
 class Replica:
-    """A replica that follows through ``link``."""
+    """A replica that replicates through the proxy ``link``."""
 
     def __init__(self, node, link):
         self.node, self.link = node, link
@@ -104,11 +111,11 @@ def replica(stack, start, server):
     return Replica(node, link)
 
 
-def new_history(server):
+def change_replication_id(server):
     """Give the server another replication id, as a promotion does. No data is lost."""
-    with Proxy((server.host, server.port)) as nobody:
-        nobody.stall()
-        server.ask("REPLICAOF", "127.0.0.1", str(nobody.port))
+    with Proxy((server.host, server.port)) as stalled_proxy:
+        stalled_proxy.stall()
+        server.ask("REPLICAOF", "127.0.0.1", str(stalled_proxy.port))
         server.ask("REPLICAOF", "NO", "ONE")
 
 
@@ -122,7 +129,7 @@ def test_a_lost_grant_is_not_repeated_while_its_lease_is_valid(client, server, r
     first = client(server.url)
     replica.link.stall()
     lease = keep(first.begin("vm", Job.MODIFY))
-    second = client(replica.promote(), ttl=LONG / 10)
+    second = client(replica.promote(), ttl=LONG_TTL / 10)
     assert second.try_begin("vm", Job.MODIFY) is None
     reason = r"grants are paused for another 5\d\d\.\d s because Redis has restarted or failed over"
     with pytest.raises(JobTimeout, match=reason):
@@ -158,33 +165,33 @@ def test_a_restart_from_a_snapshot_older_than_all_sessions_pauses_grants(client,
 
 
 def test_an_earlier_client_starts_the_pause_after_a_wipe(store, server):
-    """Even if a new client, which cannot know of the wipe, was there first."""
+    """A new client cannot detect the wipe, even if it connects first."""
     section = RedisSettings(url=server.url)
     earlier = store(section)
-    old = earlier.open_session(LONG, "earlier")
+    old = earlier.open_session(LONG_TTL, "earlier")
     server.ask("FLUSHALL")
     newcomer = store(section)
-    new = newcomer.open_session(LONG / 10, "newcomer")
+    new = newcomer.open_session(LONG_TTL / 10, "newcomer")
     assert isinstance(newcomer.commit("a", ABSENT, exclusive(), new, ()), Committed)
     assert not earlier.keep_alive(old)
     with contextlib.suppress(BackendUnavailable):  # it may refuse the namespace's new identity
-        earlier.open_session(LONG / 10, "earlier")
+        earlier.open_session(LONG_TTL / 10, "earlier")
     paused = newcomer.commit("b", ABSENT, exclusive(), new, ())
     assert isinstance(paused, Paused)
-    assert paused.seconds > LONG - PATIENCE
+    assert paused.seconds > LONG_TTL - WAIT_TIMEOUT
 
 
 def test_a_ttl_that_is_no_longer_in_use_does_not_prolong_the_pause(store, server, fresh_namespace):
     opened = store(RedisSettings(url=server.url))
-    me = opened.open_session(LONG / 10, "me")
-    server.ask("APPEND", Layout(fresh_namespace).epoch.decode(), f'" {LONG * 1e6:.0f}:1:1"')
-    assert opened.keep_alive(me) is True
-    new_history(server)
-    paused = opened.commit("vm", ABSENT, exclusive(), me, ())
+    session = opened.open_session(LONG_TTL / 10, "me")
+    server.ask("APPEND", Layout(fresh_namespace).epoch.decode(), f'" {LONG_TTL * 1e6:.0f}:1:1"')
+    assert opened.keep_alive(session) is True
+    change_replication_id(server)
+    paused = opened.commit("vm", ABSENT, exclusive(), session, ())
     assert isinstance(paused, Paused)
-    assert paused.seconds == LONG / 10
-    assert isinstance(opened.keep_alive(me), Recovered)
-    assert isinstance(opened.commit("vm", ABSENT, b"plain", me, ()), Committed)
+    assert paused.seconds == LONG_TTL / 10
+    assert isinstance(opened.keep_alive(session), Recovered)
+    assert isinstance(opened.commit("vm", ABSENT, b"plain", session, ()), Committed)
 
 
 def test_during_the_pause_jobs_continue_and_end_but_none_begins(client, server):
@@ -192,9 +199,9 @@ def test_during_the_pause_jobs_continue_and_end_but_none_begins(client, server):
     lease = holder.begin("vm", Job.MODIFY)
     backup = holder.begin_async("long", AsyncJob.BACKUP)
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(other.begin, "vm", Job.MODIFY, wait=PATIENCE)
+        waiting = pool.submit(other.begin, "vm", Job.MODIFY, wait=WAIT_TIMEOUT)
         wait_for(lambda: holder.status("vm").waiters, "a waiter")
-        new_history(server)
+        change_replication_id(server)
         lease.end()
         status = holder.status("vm")
         assert (len(status.holders), len(status.waiters)) == (0, 1)
@@ -210,11 +217,11 @@ def test_during_the_pause_jobs_continue_and_end_but_none_begins(client, server):
 
 @pytest.mark.long
 def test_waiters_are_granted_in_order_when_the_pause_ends(client, server):
-    holder, *others = (client(server.url, ttl=SHORT) for _ in range(3))
+    holder, *others = (client(server.url, ttl=SHORT_TTL) for _ in range(3))
     lease, kept = holder.begin("vm", Job.MODIFY), keep(holder.begin("kept", Job.MODIFY))
 
     def use(jobs):
-        with jobs.begin("vm", Job.MODIFY, wait=PATIENCE):
+        with jobs.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT):
             return clock.monotonic()
 
     with ThreadPoolExecutor(2) as pool:
@@ -223,24 +230,26 @@ def test_waiters_are_granted_in_order_when_the_pause_ends(client, server):
             waiting.append(pool.submit(use, jobs))
             wait_for(lambda: len(holder.status("vm").waiters) == len(waiting), "a waiter")
         began = clock.monotonic()
-        new_history(server)
+        change_replication_id(server)
         lease.end()
-        assert began + SHORT <= waiting[0].result(PATIENCE) < waiting[1].result(PATIENCE)
+        assert (
+            began + SHORT_TTL <= waiting[0].result(WAIT_TIMEOUT) < waiting[1].result(WAIT_TIMEOUT)
+        )
     kept.check()
 
 
 @pytest.mark.long
 def test_a_surviving_session_loses_only_the_job_that_was_lost(client, server, fresh_namespace):
     """The subscription stays intact here, so only the renewal can notice the loss."""
-    jobs = client(server.url, ttl=SHORT)
+    jobs = client(server.url, ttl=SHORT_TTL)
     lost, kept = (keep(jobs.begin(vm, Job.MODIFY)) for vm in ("lost", "kept"))
-    told, layout = threading.Event(), Layout(fresh_namespace)
-    lost.on_lost(lambda *_: told.set())
-    with asking(server) as admin:
+    notified, layout = threading.Event(), Layout(fresh_namespace)
+    lost.on_lost(lambda *_: notified.set())
+    with raw_client(server) as admin:
         admin.setrange(layout.epoch, 0, "0" * 40)  # the replication id of an earlier primary
         admin.delete(layout.vm("lost"))
-    assert told.wait(PATIENCE)
-    with client(server.url, ttl=SHORT).begin("lost", Job.MODIFY, wait=PATIENCE):
+    assert notified.wait(WAIT_TIMEOUT)
+    with client(server.url, ttl=SHORT_TTL).begin("lost", Job.MODIFY, wait=WAIT_TIMEOUT):
         assert lost.lost
         kept.check()
 
@@ -277,12 +286,12 @@ def test_the_remaining_replica_does_not_confirm_for_a_promoted_one(client, start
 
 @pytest.mark.long
 def test_a_lost_replica_is_no_longer_required_after_one_ttl(client, server, replica):
-    jobs = try_until(lambda: client(server.url, ttl=SHORT))
+    jobs = try_until(lambda: client(server.url, ttl=SHORT_TTL))
     replica.node.kill()
 
     def confirmed():
         with contextlib.suppress(OutcomeUnknown):
-            jobs.begin_async("vm", "backup", on_owner_loss="orphan", wait=PATIENCE).end()
+            jobs.begin_async("vm", "backup", on_owner_loss="orphan", wait=WAIT_TIMEOUT).end()
             return True
         return False
 
@@ -299,19 +308,19 @@ def test_a_consumer_of_the_replication_stream_need_not_confirm(client, server):
 @pytest.mark.long
 def test_a_new_longest_ttl_needs_the_replicas(store, server, replica):
     opened = store(RedisSettings(url=server.url, timeout=1.0))
-    try_until(lambda: opened.open_session(LONG / 10, "me"))
-    in_step(server)
+    try_until(lambda: opened.open_session(LONG_TTL / 10, "me"))
+    wait_for_replication(server)
     replica.link.stall()
-    opened.open_session(LONG / 20, "shorter")
+    opened.open_session(LONG_TTL / 20, "shorter")
     for _ in range(2):
         with pytest.raises(BackendUnavailable, match="not confirmed"):
-            opened.open_session(LONG, "longer")
+            opened.open_session(LONG_TTL, "longer")
     server.ask("CLIENT", "KILL", "TYPE", "replica")
     value = Marked(b"x")
     value.replicated = True
-    me = opened.open_session(LONG / 10, "me")
+    session = opened.open_session(LONG_TTL / 10, "me")
     with pytest.raises(BackendUnavailable, match="lost 1 of 1 replicas"):
-        opened.commit("vm", ABSENT, value, me, ())
+        opened.commit("vm", ABSENT, value, session, ())
 
 
 @pytest.mark.long
@@ -319,20 +328,20 @@ def test_a_new_primary_is_used_only_when_most_sentinels_name_it(store, redis_sen
     """Otherwise a client that asks the other sentinels could still renew on the old one."""
     hosts = tuple(node.address for node in redis_sentinel.watchers)
     opened = store(RedisSettings(sentinel=SentinelSettings(hosts=hosts)))
-    me = opened.open_session(LONG, "me")
-    place = source_of(opened).router
-    state = place.state
+    session = opened.open_session(LONG_TTL, "me")
+    router = source_of(opened).router
+    state = router.state
 
     async def first_is_ahead(sentinel):
-        told = await state(sentinel)
-        ahead = {"config-epoch": str(int(told["config-epoch"]) + 1)}
-        return told | ahead if sentinel is place.sentinels[0] else told
+        fields = await state(sentinel)
+        ahead = {"config-epoch": str(int(fields["config-epoch"]) + 1)}
+        return fields | ahead if sentinel is router.sentinels[0] else fields
 
-    place.state = first_is_ahead
+    router.state = first_is_ahead
     with pytest.raises(BackendUnavailable, match="fewer than 2 sentinels agree"):
-        opened.keep_alive(me)
+        opened.keep_alive(session)
     with pytest.raises(BackendUnavailable, match="fewer than 2 sentinels agree"):
-        opened.open_session(LONG, "another")
+        opened.open_session(LONG_TTL, "another")
 
 
 @pytest.mark.long
@@ -340,18 +349,18 @@ def test_a_replaced_cluster_primary_renews_no_session(store, redis_cluster, fres
     """The client must not ask the old primary, which would accept a renewal if partitioned."""
     hosts = tuple(node.address for node in redis_cluster.nodes)
     opened = store(RedisSettings(cluster=ClusterSettings(hosts=hosts, shards=1)))
-    me = opened.open_session(LONG, "me")
+    session = opened.open_session(LONG_TTL, "me")
     old = redis_cluster.owner(key_slot(Layout(fresh_namespace).prefix))
-    in_step(old)
+    wait_for_replication(old)
     stale = source_of(opened).router._current
-    exchange, asked = stale.exchange, []
+    exchange, sent_commands = stale.exchange, []
 
     async def recorded(commands, **options):
-        asked.extend(command[0] for command in commands)
+        sent_commands.extend(command[0] for command in commands)
         return await exchange(commands, **options)
 
     redis_cluster.fail_over(old)
     stale.exchange = recorded
-    renewal = try_until(lambda: opened.keep_alive(me))
-    assert "PEXPIRE" not in asked
+    renewal = try_until(lambda: opened.keep_alive(session))
+    assert "PEXPIRE" not in sent_commands
     assert isinstance(renewal, Recovered)

@@ -1,4 +1,4 @@
-"""Clients that a program makes itself, by `RedisRecipe`: IAM, TLS of its own; what is refused."""
+"""`RedisRecipe`: user-made redis-py clients, for example with cloud credentials."""
 
 from __future__ import annotations
 
@@ -17,153 +17,160 @@ from distjob.store import ABSENT, Committed, Missed, Store, Woken
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, SentinelSettings
-from support.backends.redis import SECRET, TTL, Connect, assert_secret, commit_waking, opened_in
+from support.backends.redis import (
+    SECRET,
+    TTL,
+    Connect,
+    assert_password_hidden,
+    commit_and_wake,
+    open_store,
+)
 from support.servers import RedisCluster, RedisSentinel, RedisServer
 
 if TYPE_CHECKING:
     import redis
 
 
-class Recipe:
-    """Makes clients, and remembers of what and whereto."""
+class RecordingFactory:
+    """A client factory that records the module and the address of each client."""
 
-    def __init__(self, **more: Any) -> None:
-        self.made: list[tuple[str, str]] = []
-        self._more = more
+    def __init__(self, **extra: Any) -> None:
+        self.created: list[tuple[str, str]] = []
+        self._options = extra
 
     def __call__(self, module: Any, options: dict[str, Any]) -> Any:
-        self.made.append((module.__name__, f"{options['host']}:{options['port']}"))
-        return module.Redis(**options | self._more)
+        self.created.append((module.__name__, f"{options['host']}:{options['port']}"))
+        return module.Redis(**options | self._options)
 
 
-class Tokens(CredentialProvider):
-    """As a cloud's: a user, and a password that is had anew for each connection."""
+class TokenProvider(CredentialProvider):
+    """A provider that is queried for each connection, like a cloud's token service."""
 
     def __init__(self) -> None:
         self.error: Exception | None = None
-        self.asked = 0
+        self.calls = 0
 
     def get_credentials(self) -> tuple[str, str]:
-        self.asked += 1
+        self.calls += 1
         if self.error is not None:
             raise self.error
         return "distjob", SECRET
 
 
-def test_clients_are_made_by_the_recipe(
-    connect: Connect, redis_server: RedisServer, world: str
+def test_recipe_creates_the_client_of_a_standalone_server(
+    connect: Connect, redis_server: RedisServer, api: str
 ) -> None:
-    recipe = Recipe()
+    recipe = RecordingFactory()
     store = connect(kind=RedisRecipe, make=recipe)
-    version = commit_waking(store, store.open_session(TTL, "me"))
+    version = commit_and_wake(store, store.open_session(TTL, "me"))
     assert version
-    module = "redis.asyncio" if world == "asyncio" else "redis"
-    assert recipe.made == [(module, redis_server.address)]
+    module = "redis.asyncio" if api == "asyncio" else "redis"
+    assert recipe.created == [(module, redis_server.address)]
 
 
-def test_of_sentinels_and_a_primary(
-    redis_sentinel: RedisSentinel, fresh_namespace: str, world: str
+def test_recipe_creates_the_clients_of_sentinels_and_primary(
+    redis_sentinel: RedisSentinel, fresh_namespace: str, api: str
 ) -> None:
-    recipe = Recipe()
+    recipe = RecordingFactory()
     hosts = tuple(f"{host}:{port}" for host, port in redis_sentinel.sentinels)
     section = RedisRecipe(
         sentinel=SentinelSettings(hosts=hosts, name=redis_sentinel.name), make=recipe
     )
-    exercise(opened_in(world, section, fresh_namespace))
-    assert {place for _, place in recipe.made} == {*hosts, redis_sentinel.primary().address}
+    use_and_close(open_store(api, section, fresh_namespace))
+    assert {address for _, address in recipe.created} == {*hosts, redis_sentinel.primary().address}
 
 
-def test_of_the_nodes_of_a_cluster(
-    redis_cluster: RedisCluster, fresh_namespace: str, world: str
+def test_recipe_creates_the_clients_of_cluster_nodes(
+    redis_cluster: RedisCluster, fresh_namespace: str, api: str
 ) -> None:
-    recipe = Recipe()
+    recipe = RecordingFactory()
     hosts = tuple(node.address for node in redis_cluster.primaries())
     section = RedisRecipe(cluster=ClusterSettings(hosts=hosts[:1]), make=recipe)
-    exercise(opened_in(world, section, fresh_namespace))
-    assert {place for _, place in recipe.made} == set(hosts)
+    use_and_close(open_store(api, section, fresh_namespace))
+    assert {address for _, address in recipe.created} == set(hosts)
 
 
-def exercise(store: Store) -> None:
-    me = store.open_session(TTL, "me")
-    reply = store.commit("vm", ABSENT, b"x", me, (me,))
+def use_and_close(store: Store) -> None:
+    session = store.open_session(TTL, "me")
+    reply = store.commit("vm", ABSENT, b"x", session, (session,))
     assert isinstance(reply, Committed)
-    assert list(store.receive(me, 5.0)) == [Woken("vm", reply.version, b"x")]
-    assert store.keep_alive(me)
+    assert list(store.receive(session, 5.0)) == [Woken("vm", reply.version, b"x")]
+    assert store.keep_alive(session)
     store.close()
 
 
-def test_credentials_of_a_provider(
-    connect: Connect, user: str, proxy: Proxy, admin: redis.Redis
+def test_credential_provider_is_used_and_its_error_is_reported(
+    connect: Connect, acl_login: str, proxy: Proxy, admin: redis.Redis
 ) -> None:
-    """Each connection has its own; that they can't be had is an error that says so."""
-    assert user
-    tokens = Tokens()
+    assert acl_login
+    provider = TokenProvider()
     store = connect(
-        f"redis://{proxy.address}/0", kind=RedisRecipe, make=Recipe(credential_provider=tokens)
+        f"redis://{proxy.address}/0",
+        kind=RedisRecipe,
+        make=RecordingFactory(credential_provider=provider),
     )
-    me = store.open_session(TTL, "me")
-    users = {one["user"] for one in admin.client_list() if one["name"] != "x"}
+    session = store.open_session(TTL, "me")
+    users = {client["user"] for client in admin.client_list() if client["name"] != "x"}
     assert "distjob" in users
-    asked = tokens.asked
-    assert asked >= 2  # commands, and messages
-    tokens.error = RuntimeError("token service: 503")
+    calls = provider.calls
+    assert calls >= 2  # the command connection and the subscription
+    provider.error = RuntimeError("token service: 503")
     proxy.cut()
     error = failed(lambda: store.read("vm"))
     assert "RuntimeError: token service: 503" in str(error)
-    assert_secret(error)
-    failed(lambda: store.receive(me, 5.0))
-    tokens.error = None
-    commit_waking(store, me)
-    assert Missed() in store.receive(me, 5.0)
-    assert tokens.asked > asked
+    assert_password_hidden(error)
+    failed(lambda: store.receive(session, 5.0))
+    provider.error = None
+    commit_and_wake(store, session)
+    assert Missed() in store.receive(session, 5.0)
+    assert provider.calls > calls
 
 
 @pytest.mark.parametrize(
-    ("make", "said"),
+    ("make", "message"),
     [
         (lambda _module, _options: None, "a builtins.NoneType"),
         (lambda module, options: module.Redis(**options).connection_pool, "ConnectionPool"),
     ],
 )
-def test_a_recipe_that_makes_something_else(
-    connect: Connect, make: Callable[..., Any], said: str
+def test_recipe_that_returns_no_client_is_refused(
+    connect: Connect, make: Callable[..., Any], message: str
 ) -> None:
-    with pytest.raises(ConfigError, match=rf"RedisRecipe\.make returned .*{said}"):
+    with pytest.raises(ConfigError, match=rf"RedisRecipe\.make returned .*{message}"):
         connect(kind=RedisRecipe, make=make)
 
 
-def test_a_recipe_that_makes_clients_of_the_other_world(connect: Connect, world: str) -> None:
+def test_recipe_that_returns_a_client_of_the_other_api_is_refused(
+    connect: Connect, api: str
+) -> None:
     import redis
     import redis.asyncio
 
-    other = redis if world == "asyncio" else redis.asyncio
+    other = redis if api == "asyncio" else redis.asyncio
     with pytest.raises(ConfigError, match=r"it must return a redis(\.asyncio)?\.Redis"):
         connect(kind=RedisRecipe, make=lambda _, options: other.Redis(**options | {"retry": None}))
 
 
-def test_one_connection_too_few(connect: Connect) -> None:
-    """One is for commands, one for messages."""
+def test_pool_needs_two_connections(connect: Connect) -> None:
+    """One is for commands, and one for the subscription."""
     with pytest.raises(BackendUnavailable):
-        connect(kind=RedisRecipe, make=Recipe(max_connections=1))
-    store = connect(kind=RedisRecipe, make=Recipe(max_connections=2))
-    commit_waking(store, me(store))
+        connect(kind=RedisRecipe, make=RecordingFactory(max_connections=1))
+    store = connect(kind=RedisRecipe, make=RecordingFactory(max_connections=2))
+    commit_and_wake(store, store.open_session(TTL, "me"))
 
 
-def me(store: Store) -> str:
-    return store.open_session(TTL, "me")
-
-
-def test_a_client_that_decodes_is_as_good(connect: Connect) -> None:
-    """Its commands are not used, nor how they read replies."""
-    store = connect(kind=RedisRecipe, make=Recipe(decode_responses=True))
-    session = me(store)
-    version = commit_waking(store, session, b"\xff")
+def test_decode_responses_does_not_affect_binary_values(connect: Connect) -> None:
+    store = connect(kind=RedisRecipe, make=RecordingFactory(decode_responses=True))
+    session = store.open_session(TTL, "me")
+    version = commit_and_wake(store, session, b"\xff")
     assert list(store.receive(session, 5.0)) == [Woken("vm", version, b"\xff")]
     assert store.read("vm").value == b"\xff"
 
 
-def test_as_settings_of_a_client(redis_server: RedisServer, fresh_namespace: str) -> None:
-    recipe = Recipe()
+def test_recipe_works_as_the_section_of_client_settings(
+    redis_server: RedisServer, fresh_namespace: str
+) -> None:
+    recipe = RecordingFactory()
     section = RedisRecipe(url=redis_server.url, make=recipe)
     settings = Settings(backend="redis", namespace=fresh_namespace, section=section)
     with distjob.connect(settings) as jobs:
@@ -174,4 +181,4 @@ def test_as_settings_of_a_client(redis_server: RedisServer, fresh_namespace: str
             pass
 
     asyncio.run(on_asyncio())
-    assert {module for module, _ in recipe.made} == {"redis", "redis.asyncio"}
+    assert {module for module, _ in recipe.created} == {"redis", "redis.asyncio"}

@@ -1,4 +1,4 @@
-"""Replies and requests that are lost, and servers that hang: what is said of a change."""
+"""Lost connections and replies, and the reported outcome of a write."""
 
 from __future__ import annotations
 
@@ -17,29 +17,31 @@ from distjob_redis.faults import FaultKind, to_fault
 from support.backends.redis import TTL, Connect
 
 
-def test_a_connection_cut_while_idle_costs_nothing(through: Store, proxy: Proxy) -> None:
-    me = through.open_session(TTL, "me")
-    proxy.cut()
-    assert isinstance(through.commit("vm", ABSENT, b"one", me, ()), Committed)
-
-
-def test_a_driver_that_would_send_a_command_again_does_not(
-    connect: Connect, proxy: Proxy, world: str
+def test_commit_succeeds_after_an_idle_connection_was_cut(
+    proxied_store: Store, proxy: Proxy
 ) -> None:
-    """A recipe may make clients that try again: nothing is sent by their commands."""
+    session = proxied_store.open_session(TTL, "me")
+    proxy.cut()
+    assert isinstance(proxied_store.commit("vm", ABSENT, b"one", session, ()), Committed)
+
+
+def test_command_is_not_resent_by_a_client_with_retries(
+    connect: Connect, proxy: Proxy, api: str
+) -> None:
+    """A recipe may enable retries, but distjob does not use redis-py's command methods."""
 
     def make(module: Any, options: dict[str, Any]) -> Any:
-        kind = AsyncRetry if world == "asyncio" else Retry
+        kind = AsyncRetry if api == "asyncio" else Retry
         return module.Redis(**{**options, "retry": kind(NoBackoff(), 3)})
 
     store = connect(f"redis://{proxy.address}/0", kind=RedisRecipe, make=make)
-    me = store.open_session(TTL, "me")
+    session = store.open_session(TTL, "me")
     proxy.drop_next_reply(to=b"EVALSHA")
-    assert failed(lambda: store.commit("vm", ABSENT, b"one", me, ())).unanswered
+    assert failed(lambda: store.commit("vm", ABSENT, b"one", session, ())).unanswered
     assert store.read("vm").value == b"one"
 
 
-def test_a_host_name_is_not_taken_for_an_answer() -> None:
+def test_host_name_is_not_mistaken_for_an_error_reply() -> None:
     lost = redis.ConnectionError("Error while reading from ROOM-MISCONF:6379")
     fault = to_fault(lost, "here", is_write=True)
     assert (fault.why, fault.made) == (FaultKind.LOST, "unknown")

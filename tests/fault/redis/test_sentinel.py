@@ -1,4 +1,4 @@
-"""The Redis store on a primary that dies, is replaced while it works, or comes back as one."""
+"""The Redis store behind sentinels, with a primary that dies, is replaced or comes back."""
 
 from __future__ import annotations
 
@@ -22,36 +22,36 @@ from support.backends.redis import (
     SECRET,
     TTL,
     Connect,
-    asking,
-    connected,
-    in_step,
-    opened_in,
+    open_blocking_store,
+    open_store,
+    raw_client,
     source_of,
+    wait_for_replication,
 )
 from support.servers import DEPLOY, RedisSentinel, RedisServer, wait_for
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 
-PATIENCE = 30.0
+WAIT_TIMEOUT = 30.0
 
 
 @pytest.fixture
-def connect(redis_sentinel: RedisSentinel, fresh_namespace: str, world: str) -> Iterator[Connect]:
+def connect(redis_sentinel: RedisSentinel, fresh_namespace: str, api: str) -> Iterator[Connect]:
     hosts = tuple(f"{host}:{port}" for host, port in redis_sentinel.sentinels)
     with contextlib.ExitStack() as closing:
 
         def connect(ttl: float = TTL, name: str = redis_sentinel.name) -> Store:
             sentinel = SentinelSettings(hosts=hosts, name=name)
             settings = RedisSettings(sentinel=sentinel, timeout=1.0)
-            store = opened_in(world, settings, fresh_namespace, ttl)
+            store = open_store(api, settings, fresh_namespace, ttl)
             closing.callback(store.close)
             return store
 
         yield connect
 
 
-def die(sentinel: RedisSentinel) -> RedisServer:
-    """Kill the primary; returns it when another has taken over."""
+def kill_primary(sentinel: RedisSentinel) -> RedisServer:
+    """Kill the primary, wait for the fail-over, and return the old primary."""
     old = sentinel.primary()
     old.kill()
     wait_for(lambda: sentinel.primary() is not old, "another primary")
@@ -68,134 +68,142 @@ def receive_across_failover(store: Store, session: str) -> Sequence[Event]:
                 raise
 
 
-def held_by(node: RedisServer, namespace: str, vm: str) -> bytes | None:
-    with asking(node) as client:
+def stored_value(node: RedisServer, namespace: str, vm: str) -> bytes | None:
+    with raw_client(node) as client:
         found = client.get(f"distjob:{{{namespace}}}:vm:{vm}")
     assert found is None or isinstance(found, bytes)
     return found
 
 
-def test_a_killed_primary_is_replaced(connect: Connect, redis_sentinel: RedisSentinel) -> None:
+def test_session_and_wake_ups_survive_a_killed_primary(
+    connect: Connect, redis_sentinel: RedisSentinel
+) -> None:
     store, other = connect(), connect()
-    me, you = store.open_session(30.0, "me"), other.open_session(30.0, "you")
-    last = committed(store, "vm", b"x", me)
-    in_step(redis_sentinel.primary())
+    session, other_session = store.open_session(30.0, "me"), other.open_session(30.0, "you")
+    last = committed(store, "vm", b"x", session)
+    wait_for_replication(redis_sentinel.primary())
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(store.receive, me, 20.0)
-        die(redis_sentinel)
+        waiting = pool.submit(store.receive, session, 20.0)
+        kill_primary(redis_sentinel)
         with pytest.raises(BackendUnavailable):
-            waiting.result(PATIENCE)
-    assert list(try_until(lambda: store.receive(me, 5.0))) == [Missed()]
-    assert try_until(lambda: store.keep_alive(me))
-    again = try_until(lambda: committed(other, "vm", b"y", you, me))
-    assert again > last
-    assert list(store.receive(me, 5.0)) == [Woken("vm", again, b"y")]
+            waiting.result(WAIT_TIMEOUT)
+    assert list(try_until(lambda: store.receive(session, 5.0))) == [Missed()]
+    assert try_until(lambda: store.keep_alive(session))
+    version = try_until(lambda: committed(other, "vm", b"y", other_session, session))
+    assert version > last
+    assert list(store.receive(session, 5.0)) == [Woken("vm", version, b"y")]
 
 
 def test_a_late_announcement_of_the_current_primary_is_ignored(
     connect: Connect, redis_sentinel: RedisSentinel
 ) -> None:
-    """So is the fail-over of another primary that the same sentinels watch."""
+    """A fail-over of another primary that the same sentinels monitor is ignored too."""
     store = connect()
-    me = store.open_session(30.0, "me")
+    session = store.open_session(30.0, "me")
     primary = redis_sentinel.primary()
-    place: Any = source_of(store).router
-    place._on_switch(f"{redis_sentinel.name} 127.0.0.1 1 {primary.host} {primary.port}".encode())
-    place._on_switch(b"another 127.0.0.1 1 127.0.0.1 2")
-    assert list(store.receive(me, 0.0)) == []
-    version = committed(store, "vm", b"x", me, me)
-    assert list(store.receive(me, PATIENCE)) == [Woken("vm", version, b"x")]
+    router: Any = source_of(store).router
+    router._on_switch(f"{redis_sentinel.name} 127.0.0.1 1 {primary.host} {primary.port}".encode())
+    router._on_switch(b"another 127.0.0.1 1 127.0.0.1 2")
+    assert list(store.receive(session, 0.0)) == []
+    version = committed(store, "vm", b"x", session, session)
+    assert list(store.receive(session, WAIT_TIMEOUT)) == [Woken("vm", version, b"x")]
 
 
-def test_a_primary_that_is_replaced_while_it_works_is_left_at_once(
+def test_store_leaves_a_running_primary_as_soon_as_it_is_replaced(
     connect: Connect, redis_sentinel: RedisSentinel, fresh_namespace: str
 ) -> None:
-    """It is not told for seconds, and goes on taking writes that will be lost."""
+    """The old primary keeps accepting writes for seconds, and these are lost."""
     store = connect()
-    me = store.open_session(30.0, "me")
-    committed(store, "vm", b"x", me)
-    assert list(store.receive(me, 0.0)) == []
-    in_step(redis_sentinel.primary())
+    session = store.open_session(30.0, "me")
+    committed(store, "vm", b"x", session)
+    assert list(store.receive(session, 0.0)) == []
+    wait_for_replication(redis_sentinel.primary())
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(receive_across_failover, store, me)
+        waiting = pool.submit(receive_across_failover, store, session)
         new = redis_sentinel.fail_over()
-        assert list(waiting.result(PATIENCE)) == [Missed()]
-    version = committed(store, "vm", b"y", me)
-    assert held_by(new, fresh_namespace, "vm") == b"%d:y" % version
+        assert list(waiting.result(WAIT_TIMEOUT)) == [Missed()]
+    version = committed(store, "vm", b"y", session)
+    assert stored_value(new, fresh_namespace, "vm") == b"%d:y" % version
 
 
-def test_the_old_primary_is_not_used_until_all_replicas_follow_the_new_one(
-    tmp_path: Path, fresh_namespace: str, world: str
+def test_new_primary_is_used_before_all_replicas_follow_it(
+    tmp_path: Path, fresh_namespace: str, api: str
 ) -> None:
-    """Which may take minutes. The sentinel that leads the fail-over names both until then."""
+    """That can take minutes. Until then, the leading sentinel reports both addresses."""
     with contextlib.ExitStack() as stack:
-        old, new, slow = [started(stack, tmp_path / name) for name in "abc"]
+        old, new, slow = [start_process(stack, tmp_path / name) for name in "abc"]
         for replica in (new, slow):
             replica.ask("REPLICAOF", old.host, str(old.port))
         slow.ask("CONFIG", "SET", "replica-priority", "0")
-        watcher = started(stack, tmp_path / "sentinel", sentinel=True)
+        watcher = start_process(stack, tmp_path / "sentinel", sentinel=True)
         for words in (
             ("MONITOR", "distjob", old.host, str(old.port), "1"),
             ("SET", "distjob", "failover-timeout", "60000"),
         ):
             watcher.ask("SENTINEL", *words)
-        with asking(watcher) as client:
+        with raw_client(watcher) as client:
             wait_for(lambda: len(client.sentinel_slaves("distjob")) == 2, "known replicas")
         sentinel = SentinelSettings(hosts=(watcher.address,), name="distjob")
-        store = opened_in(world, RedisSettings(sentinel=sentinel), fresh_namespace)
+        store = open_store(api, RedisSettings(sentinel=sentinel), fresh_namespace)
         stack.callback(store.close)
-        me = store.open_session(60.0, "me")
-        committed(store, "vm", b"x", me)
-        wait_for(lambda: held_by(new, fresh_namespace, "vm") is not None, "a replica in step")
+        session = store.open_session(60.0, "me")
+        committed(store, "vm", b"x", session)
+        wait_for(lambda: stored_value(new, fresh_namespace, "vm") is not None, "replication")
 
         slow.ask("CONFIG", "SET", "masterauth", "refused by the new one")
         wait_for(lambda: watcher.ask("SENTINEL", "FAILOVER", "distjob").startswith("+OK"), "begun")
-        with asking(watcher) as client:
-            named: Any = client.sentinel_get_master_addr_by_name
-            wait_for(lambda: int(named("distjob")[1]) == new.port, "the new primary")
-        assert store.keep_alive(me)
-        version = committed(store, "vm", b"y", me)
-        assert held_by(new, fresh_namespace, "vm") == b"%d:y" % version
-        with asking(old) as client:
-            assert client.role()[0] == b"master", "it would have taken that, too"
+        with raw_client(watcher) as client:
+            get_primary: Any = client.sentinel_get_master_addr_by_name
+            wait_for(lambda: int(get_primary("distjob")[1]) == new.port, "the new primary")
+        assert store.keep_alive(session)
+        version = committed(store, "vm", b"y", session)
+        assert stored_value(new, fresh_namespace, "vm") == b"%d:y" % version
+        with raw_client(old) as client:
+            assert client.role()[0] == b"master", "the old primary must still accept writes"
 
 
 def test_sentinels_of_several_primaries_are_refused(
-    tmp_path: Path, fresh_namespace: str, world: str
+    tmp_path: Path, fresh_namespace: str, api: str
 ) -> None:
     """Two controllers could follow different sentinels, and both would be granted the same job."""
     with contextlib.ExitStack() as stack:
 
-        def watched(name: str, count: int) -> list[str]:
-            """So many sentinels that know each other, and watch a server of their own."""
-            primary = started(stack, tmp_path / name)
+        def start_group(name: str, count: int) -> list[str]:
+            """Start a primary and ``count`` sentinels that monitor it. Return their addresses."""
+            primary = start_process(stack, tmp_path / name)
             watchers = [
-                started(stack, tmp_path / f"{name}{number}", sentinel=True)
+                start_process(stack, tmp_path / f"{name}{number}", sentinel=True)
                 for number in range(count)
             ]
-            for one in watchers:
-                one.ask("SENTINEL", "MONITOR", "distjob", primary.host, str(primary.port), "1")
-            for one in watchers:
-                with asking(one) as client:
+            for watcher in watchers:
+                watcher.ask("SENTINEL", "MONITOR", "distjob", primary.host, str(primary.port), "1")
+            for watcher in watchers:
+                with raw_client(watcher) as client:
                     others: Any = client.sentinel_sentinels
                     wait_for(lambda: len(others("distjob")) == count - 1, "known sentinels")  # noqa: B023
-            return [one.address for one in watchers]
+            return [watcher.address for watcher in watchers]
 
-        def opens(*hosts: str) -> None:
+        def open_and_close(*hosts: str) -> None:
             sentinel = SentinelSettings(hosts=hosts, name="distjob")
-            opened_in(world, RedisSettings(sentinel=sentinel), fresh_namespace).close()
+            open_store(api, RedisSettings(sentinel=sentinel), fresh_namespace).close()
 
-        (first, second), (third, _), (alone,) = watched("a", 2), watched("b", 2), watched("c", 1)
+        (first, second), (third, _), (alone,) = (
+            start_group("a", 2),
+            start_group("b", 2),
+            start_group("c", 1),
+        )
         for hosts in ((first, third), (third, second, first)):
             with pytest.raises(BackendUnavailable, match="two servers are named as the primary"):
-                opens(*hosts)
+                open_and_close(*hosts)
         with pytest.raises(BackendUnavailable, match="knows 0 others, but needs 1"):
-            opens(alone, third)
-        opens(alone, first, second)
+            open_and_close(alone, third)
+        open_and_close(alone, first, second)
 
 
-def started(stack: contextlib.ExitStack, folder: Path, *, sentinel: bool = False) -> RedisServer:
-    """A process of the test's own."""
+def start_process(
+    stack: contextlib.ExitStack, folder: Path, *, sentinel: bool = False
+) -> RedisServer:
+    """Start a Redis server or a sentinel that is killed when ``stack`` closes."""
     folder.mkdir()
     config = folder / "redis.conf"
     config.touch()
@@ -207,138 +215,140 @@ def started(stack: contextlib.ExitStack, folder: Path, *, sentinel: bool = False
     return server
 
 
-def test_an_alarm_that_comes_while_the_sentinels_are_asked_is_heeded(
+def test_switch_message_during_discovery_triggers_another_discovery(
     connect: Connect, redis_sentinel: RedisSentinel, fresh_namespace: str
 ) -> None:
-    """They did not know of the new primary when they answered."""
+    """The sentinels replied before they knew of the new primary."""
     store = connect()
-    me = store.open_session(30.0, "me")
-    committed(store, "vm", b"x", me)
-    in_step(redis_sentinel.primary())
-    place: Any = source_of(store).router
-    named, new = place._majority_address, list[RedisServer]()
+    session = store.open_session(30.0, "me")
+    committed(store, "vm", b"x", session)
+    wait_for_replication(redis_sentinel.primary())
+    router: Any = source_of(store).router
+    get_primary, new = router._majority_address, list[RedisServer]()
 
-    def others_hear_of_it() -> None:
+    def fail_over_and_wait() -> None:
         new.append(redis_sentinel.fail_over())
-        wait_for(lambda: place._switch_count, "the sentinels' alarm")
+        wait_for(lambda: router._switch_count, "the +switch-master message")
 
-    async def then_another() -> Any:
-        found = await named()
+    async def discover_then_fail_over() -> Any:
+        found = await get_primary()
         if not new:
-            await place._world.aside(others_hear_of_it)
+            await router._world.aside(fail_over_and_wait)
         return found
 
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(store.receive, me, PATIENCE)
-        place._majority_address = then_another
-        store.keep_alive(me)
-        version = committed(store, "vm", b"y", me)
-        assert held_by(new[0], fresh_namespace, "vm") == b"%d:y" % version
+        waiting = pool.submit(store.receive, session, WAIT_TIMEOUT)
+        router._majority_address = discover_then_fail_over
+        store.keep_alive(session)
+        version = committed(store, "vm", b"y", session)
+        assert stored_value(new[0], fresh_namespace, "vm") == b"%d:y" % version
         store.interrupt()
-        waiting.exception(PATIENCE)  # that it can't listen there any more, perhaps
+        waiting.exception(WAIT_TIMEOUT)  # the old subscription may have failed
 
 
 def test_a_renewal_finds_the_new_primary(
     connect: Connect, redis_sentinel: RedisSentinel, fresh_namespace: str
 ) -> None:
     store = connect()
-    me = store.open_session(30.0, "me")
-    in_step(redis_sentinel.primary())
+    session = store.open_session(30.0, "me")
+    wait_for_replication(redis_sentinel.primary())
     new = redis_sentinel.fail_over()
-    assert try_until(lambda: store.keep_alive(me))
-    version = committed(store, "vm", b"y", me)
-    assert held_by(new, fresh_namespace, "vm") == b"%d:y" % version
+    assert try_until(lambda: store.keep_alive(session))
+    version = committed(store, "vm", b"y", session)
+    assert stored_value(new, fresh_namespace, "vm") == b"%d:y" % version
 
 
-def test_an_old_primary_that_comes_back_as_one_is_not_used(
+def test_old_primary_that_restarts_as_a_primary_is_not_used(
     connect: Connect, redis_sentinel: RedisSentinel, fresh_namespace: str
 ) -> None:
-    store = connect()  # idle, so that it notices nothing
-    me = store.open_session(60.0, "me")
-    in_step(redis_sentinel.primary())
-    old = die(redis_sentinel)
+    store = connect()  # idle, so it does not notice the fail-over
+    session = store.open_session(60.0, "me")
+    wait_for_replication(redis_sentinel.primary())
+    old = kill_primary(redis_sentinel)
     old.start()
-    with asking(old) as client:
+    with raw_client(old) as client:
         assert client.role()[0] == b"master"
-    version = try_until(lambda: committed(store, "vm", b"x", me))
-    assert held_by(redis_sentinel.primary(), fresh_namespace, "vm") == b"%d:x" % version
-    assert held_by(old, fresh_namespace, "vm") is None
+    version = try_until(lambda: committed(store, "vm", b"x", session))
+    assert stored_value(redis_sentinel.primary(), fresh_namespace, "vm") == b"%d:x" % version
+    assert stored_value(old, fresh_namespace, "vm") is None
 
 
-def test_nothing_is_renewed_without_most_of_the_sentinels(
+def test_renewal_needs_a_majority_of_the_sentinels(
     connect: Connect, redis_sentinel: RedisSentinel
 ) -> None:
-    """Those that can't be reached may have made another the primary."""
+    """The unreachable sentinels may have promoted another server."""
     store = connect()
-    me = store.open_session(60.0, "me")
+    session = store.open_session(60.0, "me")
     first, second, _ = redis_sentinel.watchers
     first.kill()
-    assert store.keep_alive(me)
+    assert store.keep_alive(session)
     second.kill()
     with pytest.raises(BackendUnavailable, match=r"1 of 3 sentinels.*2 are needed"):
-        store.keep_alive(me)
+        store.keep_alive(session)
     with pytest.raises(BackendUnavailable, match="sentinels"):
         connect()
     second.start()
-    assert try_until(lambda: store.keep_alive(me))
+    assert try_until(lambda: store.keep_alive(session))
 
 
-def test_clients_go_on_through_the_death_of_the_primary(
+def test_clients_keep_working_when_the_primary_is_killed(
     connect: Connect, redis_sentinel: RedisSentinel
 ) -> None:
-    """The whole client: tokens rise, and nothing is left behind."""
+    """No token is repeated, and no record remains."""
     tokens: list[int] = []
-    done, turn = threading.Event(), threading.Lock()
+    done, lock = threading.Event(), threading.Lock()
 
     def work(number: int) -> None:
         with Client(connect(ttl=6.0), controller=f"c{number}", ttl=6.0) as jobs:
             while not done.is_set():
                 with contextlib.suppress(BackendUnavailable, OutcomeUnknown, LeaseLost):
                     lease = jobs.begin("vm", Job.MODIFY)
-                    with turn:
+                    with lock:
                         tokens.append(lease.token)
                     lease.end()
 
     with ThreadPoolExecutor(2) as pool:
-        working = [pool.submit(work, number) for number in range(2)]
+        futures = [pool.submit(work, number) for number in range(2)]
         wait_for(lambda: len(tokens) > 20, "jobs")
-        die(redis_sentinel)
+        kill_primary(redis_sentinel)
         before = len(tokens)
         wait_for(lambda: len(tokens) > before + 20, "more jobs")
         done.set()
-        for one in working:
-            one.result(PATIENCE)
+        for future in futures:
+            future.result(WAIT_TIMEOUT)
     assert len(set(tokens)) == len(tokens)
     assert list(connect().scan()) == []
 
 
-def test_a_name_that_no_sentinel_knows(connect: Connect) -> None:
+def test_unknown_primary_name_is_refused(connect: Connect) -> None:
     with pytest.raises(ConfigError, match=r"redis\.sentinel\.name"):
         connect(name="nobody")
 
 
-def test_servers_in_the_place_of_sentinels(redis_sentinel: RedisSentinel) -> None:
+def test_data_servers_configured_as_sentinels_are_refused(redis_sentinel: RedisSentinel) -> None:
     hosts = tuple(node.address for node in redis_sentinel.redises)
     settings = RedisSettings(sentinel=SentinelSettings(hosts=hosts))
     with pytest.raises(ConfigError, match="not a sentinel"):
-        connected(settings, "ns")
+        open_blocking_store(settings, "ns")
 
 
-def test_a_sentinel_in_the_place_of_a_server(redis_sentinel: RedisSentinel) -> None:
+def test_sentinel_configured_as_a_standalone_server_is_refused(
+    redis_sentinel: RedisSentinel,
+) -> None:
     host, port = redis_sentinel.sentinels[0]
     settings = RedisSettings(url=f"redis://{host}:{port}")
     with pytest.raises(ConfigError, match=r"redis\.sentinel\.hosts"):
-        connected(settings, "ns")
+        open_blocking_store(settings, "ns")
 
 
-def test_a_user_at_the_sentinels_as_in_the_file(
+def test_documented_sentinel_acl_user_can_follow_a_fail_over(
     redis_sentinel: RedisSentinel,
     fresh_namespace: str,
-    world: str,
+    api: str,
     caplog: pytest.LogCaptureFixture,
     request: pytest.FixtureRequest,
 ) -> None:
-    """It may ask for the primary, and be told of another; doctor needs no more."""
+    """Without SUBSCRIBE it gets a warning, and without SENTINEL it is refused."""
     words = (DEPLOY / "sentinel.users.acl").read_text(encoding="utf-8").split()
     rules = [word for word in words[2:] if not word.startswith(">")]
     hosts = tuple(f"{host}:{port}" for host, port in redis_sentinel.sentinels)
@@ -351,26 +361,26 @@ def test_a_user_at_the_sentinels_as_in_the_file(
     try:
         for watcher in watchers:
             watcher.execute_command("ACL", "SETUSER", "distjob", "reset", f">{SECRET}", *rules)
-        store = opened_in(world, section, fresh_namespace)
+        store = open_store(api, section, fresh_namespace)
         request.addfinalizer(store.close)
-        me = store.open_session(TTL, "me")
-        assert list(store.receive(me, 0.0)) == []
-        assert store.keep_alive(me)
-        in_step(redis_sentinel.primary())
+        session = store.open_session(TTL, "me")
+        assert list(store.receive(session, 0.0)) == []
+        assert store.keep_alive(session)
+        wait_for_replication(redis_sentinel.primary())
         with ThreadPoolExecutor(1) as pool:
-            waiting = pool.submit(receive_across_failover, store, me)
+            waiting = pool.submit(receive_across_failover, store, session)
             redis_sentinel.fail_over()
-            assert list(waiting.result(PATIENCE)) == [Missed()]
+            assert list(waiting.result(WAIT_TIMEOUT)) == [Missed()]
         store.close()
         for watcher in watchers:
             watcher.execute_command("ACL", "SETUSER", "distjob", "-subscribe")
-        opened_in(world, section, fresh_namespace).close()
+        open_store(api, section, fresh_namespace).close()
         assert caplog.text.count("subscribe") >= len(watchers)
         assert "detected late" in caplog.text
         for watcher in watchers:
             watcher.execute_command("ACL", "SETUSER", "distjob", "-sentinel|master", "-sentinel")
         with pytest.raises(ConfigError, match=r"(?i)sentinel"):
-            opened_in(world, section, fresh_namespace)
+            open_store(api, section, fresh_namespace)
     finally:
         for watcher in watchers:
             watcher.execute_command("ACL", "DELUSER", "distjob")

@@ -1,4 +1,4 @@
-"""Redis on a Unix socket: the same store, and what is said when nobody listens there."""
+"""The Redis store over a Unix socket."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ def admin(redis_socket: RedisSocket):
         yield client
 
 
-def test_a_job_is_handed_over(settings: dict[str, Any], admin: Any, fresh_namespace: str) -> None:
+def test_waiter_is_granted_when_the_holder_ends(
+    settings: dict[str, Any], admin: Any, fresh_namespace: str
+) -> None:
     waiting = threading.Event()
 
     def hook(event: Event) -> None:
@@ -58,7 +60,9 @@ def test_a_job_is_handed_over(settings: dict[str, Any], admin: Any, fresh_namesp
     assert tokens > [lease.token]
 
 
-def test_so_it_is_on_asyncio(settings: dict[str, Any], admin: Any, fresh_namespace: str) -> None:
+def test_waiter_is_granted_when_the_holder_ends_on_asyncio(
+    settings: dict[str, Any], admin: Any, fresh_namespace: str
+) -> None:
     async def wait(jobs: aio.AsyncClient) -> int:
         async with jobs.begin("vm", "modify", wait=60) as lease:
             return lease.token
@@ -80,16 +84,18 @@ def test_so_it_is_on_asyncio(settings: dict[str, Any], admin: Any, fresh_namespa
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("more", ["", "&username=distjob&password={}"])
-def test_a_user(more: str, settings: dict[str, Any], admin: Any, redis_socket: RedisSocket) -> None:
+@pytest.mark.parametrize("query", ["", "&username=distjob&password={}"])
+def test_credentials_in_the_url_are_used(
+    query: str, settings: dict[str, Any], admin: Any, redis_socket: RedisSocket
+) -> None:
     admin.execute_command(
-        *("ACL", "SETUSER", "distjob", "reset", "on", f">{SECRET}", "~*", "&*", "+@all")
+        "ACL", "SETUSER", "distjob", "reset", "on", f">{SECRET}", "~*", "&*", "+@all"
     )
     try:
-        login = "" if more else "distjob:{}@"
-        form = f"unix://{login}{redis_socket.path}?db=3{more}"
+        login = "" if query else "distjob:{}@"
+        template = f"unix://{login}{redis_socket.path}?db=3{query}"
         for password in (ENCODED, "other"):
-            section = {"url": form.format(password)}
+            section = {"url": template.format(password)}
             if password == ENCODED:
                 with connect(settings | {"redis": section}) as jobs:
                     assert jobs.list() == []
@@ -101,7 +107,9 @@ def test_a_user(more: str, settings: dict[str, Any], admin: Any, redis_socket: R
         admin.execute_command("ACL", "DELUSER", "distjob")
 
 
-def test_a_server_that_comes_back(settings: dict[str, Any], redis_socket: RedisSocket) -> None:
+def test_client_reconnects_after_a_restart(
+    settings: dict[str, Any], redis_socket: RedisSocket
+) -> None:
     with connect(settings) as jobs:
         lease = jobs.begin("vm", "modify")
         redis_socket.kill()
@@ -112,13 +120,15 @@ def test_a_server_that_comes_back(settings: dict[str, Any], redis_socket: RedisS
         jobs.begin("vm", "modify").end()
 
 
-def test_the_command(settings: dict[str, Any], redis_socket: RedisSocket, tmp_path: Path) -> None:
+def test_config_check_connects_or_names_the_missing_socket(
+    settings: dict[str, Any], redis_socket: RedisSocket, tmp_path: Path
+) -> None:
     file = tmp_path / "distjob.yaml"
     file.write_text(json.dumps(settings))
     command = [Path(sys.executable).parent / "distjob", "config", "check", file, "--connect"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, "reached redis" in done.stdout) == (0, True), done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (result.returncode, "reached redis" in result.stdout) == (0, True), result.stderr
     settings["redis"]["url"] = f"unix://{tmp_path}/nobody.sock"
     file.write_text(json.dumps(settings))
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, "nobody.sock" in done.stderr) == (75, True), done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (result.returncode, "nobody.sock" in result.stderr) == (75, True), result.stderr

@@ -1,4 +1,4 @@
-"""The Redis store on asyncio: many tasks share one connection, and its round trips."""
+"""The asyncio Redis store: many tasks share one connection and its round trips."""
 
 from __future__ import annotations
 
@@ -18,117 +18,130 @@ from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings, SentinelSettings
 from distjob_redis.client import wire
-from support.backends.redis import TTL, connected_async
-from support.backends.redis_aio import MANY, asking, at_once, committed, on_loop, opened, result
+from support.backends.redis import TTL, open_async_store
+from support.backends.redis_aio import (
+    TASK_COUNT,
+    async_store,
+    commit_concurrently,
+    committed,
+    raw_client,
+    result_or_error,
+    run_on_loop,
+)
 from support.servers import RedisCluster, RedisSentinel, RedisServer
 
 
-def test_a_cancellation_is_not_lost_while_it_connects(
+def test_cancellation_while_connecting_is_not_lost(
     redis_server: RedisServer, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`asyncio.wait_for` of Python 3.11, in redis-py, loses one that comes as a command is sent.
-    Who closed the store, as a cancelled `connect` does, then waited for ever.
-    """
-    sent = redis.asyncio.Connection._send_packed_command
+    """Python 3.11's `asyncio.wait_for`, used by redis-py, can swallow a cancellation.
 
-    async def cancelled(connection: redis.asyncio.Connection, command: Any) -> None:
-        await sent(connection, command)
+    Closing the store, as a cancelled `connect` does, would then hang.
+    """
+    send_packed_command = redis.asyncio.Connection._send_packed_command
+
+    async def send_then_cancel(connection: redis.asyncio.Connection, command: Any) -> None:
+        await send_packed_command(connection, command)
         for task in asyncio.all_tasks():
-            if "distjob-redis" in task.get_name():  # the one that connects
+            if "distjob-redis" in task.get_name():  # the connection task
                 task.cancel()
 
-    async def steps() -> None:
+    async def test() -> None:
         with pytest.raises(BackendUnavailable):
-            async with opened(redis_server.port, fresh_namespace):
+            async with async_store(redis_server.port, fresh_namespace):
                 pass
 
-    monkeypatch.setattr(redis.asyncio.Connection, "_send_packed_command", cancelled)
-    on_loop(steps)
+    monkeypatch.setattr(redis.asyncio.Connection, "_send_packed_command", send_then_cancel)
+    run_on_loop(test)
 
 
 def test_commits_share_a_connection_and_round_trips(
     redis_server: RedisServer, fresh_namespace: str
 ) -> None:
     async def test() -> None:
-        async with asking(redis_server) as admin:
-            before = {one["id"] for one in await admin.client_list()}
-            async with opened(redis_server.port, fresh_namespace) as store:
-                me = await store.open_session(TTL, "me")
+        async with raw_client(redis_server) as admin:
+            before = {client["id"] for client in await admin.client_list()}
+            async with async_store(redis_server.port, fresh_namespace) as store:
+                session = await store.open_session(TTL, "me")
                 reads = (await admin.info("stats")).get("total_reads_processed")
-                replies = await at_once(store, me, MANY)
+                replies = await commit_concurrently(store, session, TASK_COUNT)
                 after = (await admin.info("stats")).get("total_reads_processed")
                 assert all(isinstance(reply, Committed) for reply in replies)
-                ours = [one for one in await admin.client_list() if one["id"] not in before]
-                subscribed = [one for one in ours if one["sub"] != "0"]
-                assert (len(ours), len(subscribed)) == (2, 1)
+                store_clients = [
+                    client for client in await admin.client_list() if client["id"] not in before
+                ]
+                subscribed = [client for client in store_clients if client["sub"] != "0"]
+                assert (len(store_clients), len(subscribed)) == (2, 1)
                 if reads is not None:
                     assert after - reads < 20
-            async with asyncio.timeout(5.0):  # the server hears of the end a moment later
-                while {one["id"] for one in await admin.client_list()} != before:
+            async with asyncio.timeout(5.0):  # the server notices the disconnect slightly later
+                while {client["id"] for client in await admin.client_list()} != before:
                     await asyncio.sleep(0.01)
 
-    on_loop(test)
+    run_on_loop(test)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("by", ["hiredis", "public names", "redis-py's parser"])
-def test_with_and_without_hiredis_and_private_names(
+@pytest.mark.parametrize("parser", ["hiredis", "public names", "redis-py's parser"])
+def test_store_works_with_each_protocol_and_parser(
     redis_server: RedisServer,
     fresh_namespace: str,
     monkeypatch: pytest.MonkeyPatch,
     protocol: int,
-    by: str,
+    parser: str,
 ) -> None:
-    more: dict[str, Any] = {}
-    if by != "hiredis":
+    extra: dict[str, Any] = {}
+    if parser != "hiredis":
         monkeypatch.setattr(wire, "_private_streams", lambda _: None)
-    if by == "redis-py's parser":
+    if parser == "redis-py's parser":
         monkeypatch.setattr(wire, "hiredis", None)
         monkeypatch.setattr("redis.asyncio.connection.HIREDIS_AVAILABLE", False, raising=False)
-        more["parser_class"] = _AsyncRESP2Parser if protocol == 2 else _AsyncRESP3Parser
+        extra["parser_class"] = _AsyncRESP2Parser if protocol == 2 else _AsyncRESP3Parser
 
     def make(module: Any, options: dict[str, Any]) -> Any:
-        pool = module.ConnectionPool(**options | {"protocol": protocol} | more)
+        pool = module.ConnectionPool(**options | {"protocol": protocol} | extra)
         return module.Redis.from_pool(pool)
 
     async def test() -> None:
-        async with opened(redis_server.port, fresh_namespace, kind=RedisRecipe, make=make) as store:
-            me = await store.open_session(TTL, "me \N{SNOWMAN}")
-            replies = await at_once(store, me, MANY, b"x" * 5000)
+        async with async_store(
+            redis_server.port, fresh_namespace, kind=RedisRecipe, make=make
+        ) as store:
+            session = await store.open_session(TTL, "me \N{SNOWMAN}")
+            replies = await commit_concurrently(store, session, TASK_COUNT, b"x" * 5000)
             assert all(isinstance(reply, Committed) for reply in replies)
-            assert {vm async for vm, _ in store.scan()} == {f"vm-{n}" for n in range(MANY)}
+            assert {vm async for vm, _ in store.scan()} == {f"vm-{n}" for n in range(TASK_COUNT)}
             assert (await store.read("nobody's")).version == ABSENT
-            version = await committed(store, "vm", me, me)
-            assert list(await store.receive(me, 5.0)) == [Woken("vm", version, b"x")]
-            assert list(await store.receive(me, 0.1)) == []
-            assert await store.keep_alive(me)
+            version = await committed(store, "vm", session, session)
+            assert list(await store.receive(session, 5.0)) == [Woken("vm", version, b"x")]
+            assert list(await store.receive(session, 0.1)) == []
+            assert await store.keep_alive(session)
 
-    on_loop(test)
+    run_on_loop(test)
 
 
-def test_by_public_names_a_lost_connection_is_unanswered_and_missed(
+def test_public_api_fallback_reports_a_lost_connection(
     proxy: Proxy, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wire, "_private_streams", lambda _: None)
 
     async def test() -> None:
-        async with opened(proxy.port, fresh_namespace, timeout=0.5) as store:
-            me = await store.open_session(TTL, "me")
+        async with async_store(proxy.port, fresh_namespace, timeout=0.5) as store:
+            session = await store.open_session(TTL, "me")
             proxy.drop_next_reply(to=b"EVALSHA")
-            for told in await at_once(store, me, MANY):
-                assert isinstance(told, BackendUnavailable)
-                assert told.unanswered
+            for outcome in await commit_concurrently(store, session, TASK_COUNT):
+                assert isinstance(outcome, BackendUnavailable)
+                assert outcome.unanswered
             proxy.cut()
-            assert Missed() in await store.receive(me, 5.0)
-            version = await committed(store, "vm", me, me)
-            assert list(await store.receive(me, 5.0)) == [Woken("vm", version, b"x")]
+            assert Missed() in await store.receive(session, 5.0)
+            version = await committed(store, "vm", session, session)
+            assert list(await store.receive(session, 5.0)) == [Woken("vm", version, b"x")]
             proxy.stall()
-            begun = clock.monotonic()
-            assert isinstance(await result(store.read("vm")), BackendUnavailable)
-            assert clock.monotonic() - begun < 2.0
+            started = clock.monotonic()
+            assert isinstance(await result_or_error(store.read("vm")), BackendUnavailable)
+            assert clock.monotonic() - started < 2.0
             proxy.flow()
 
-    on_loop(test)
+    run_on_loop(test)
 
 
 @pytest.mark.parametrize("kind", ["url", "sentinel", "cluster"])
@@ -136,39 +149,39 @@ def test_close_leaves_no_connection(
     kind: str, request: pytest.FixtureRequest, fresh_namespace: str
 ) -> None:
     async def test() -> None:
-        before = sockets()
+        before = count_sockets()
         for _ in range(3):
-            store = await connected_async(settings_of(kind, request), fresh_namespace)
-            me = await store.open_session(TTL, "me")
-            await at_once(store, me, MANY)
-            assert await store.keep_alive(me)
-            version = await committed(store, "vm", me, me)
-            assert list(await store.receive(me, 5.0)) == [Woken("vm", version, b"x")]
-            assert sockets() > before
+            store = await open_async_store(settings_of(kind, request), fresh_namespace)
+            session = await store.open_session(TTL, "me")
+            await commit_concurrently(store, session, TASK_COUNT)
+            assert await store.keep_alive(session)
+            version = await committed(store, "vm", session, session)
+            assert list(await store.receive(session, 5.0)) == [Woken("vm", version, b"x")]
+            assert count_sockets() > before
             await store.close()
             for _ in range(5):
                 await asyncio.sleep(0)
-            assert sockets() == before
+            assert count_sockets() == before
             assert len(asyncio.all_tasks()) == 1
 
-    settings_of(kind, request)  # starts it
-    on_loop(test)
+    settings_of(kind, request)  # starts the servers
+    run_on_loop(test)
 
 
 def settings_of(kind: str, request: pytest.FixtureRequest) -> RedisSettings:
     if kind == "url":
         return RedisSettings(url=request.getfixturevalue("redis_server").url)
     if kind == "sentinel":
-        there: RedisSentinel = request.getfixturevalue("redis_sentinel")
-        hosts = tuple(f"{host}:{port}" for host, port in there.sentinels)
-        return RedisSettings(sentinel=SentinelSettings(hosts=hosts, name=there.name))
+        deployment: RedisSentinel = request.getfixturevalue("redis_sentinel")
+        hosts = tuple(f"{host}:{port}" for host, port in deployment.sentinels)
+        return RedisSettings(sentinel=SentinelSettings(hosts=hosts, name=deployment.name))
     nodes: RedisCluster = request.getfixturevalue("redis_cluster")
     hosts = tuple(f"{host}:{port}" for host, port in nodes.startup)
     return RedisSettings(cluster=ClusterSettings(hosts=hosts))
 
 
-def sockets() -> int:
-    """How many this process has."""
+def count_sockets() -> int:
+    """Return the number of open sockets in this process."""
     gc.collect()  # those of other tests that nobody closed
     found = 0
     for file in Path("/proc/self/fd").iterdir():
@@ -177,16 +190,19 @@ def sockets() -> int:
     return found
 
 
-def test_replies_stay_in_step_when_a_script_was_forgotten(
+def test_replies_match_requests_after_script_flush(
     redis_server: RedisServer, fresh_namespace: str
 ) -> None:
     async def test() -> None:
-        async with opened(redis_server.port, fresh_namespace) as store, asking(redis_server) as it:
-            me = await store.open_session(TTL, "me")
-            await it.script_flush()
-            replies = await at_once(store, me, MANY)
+        async with (
+            async_store(redis_server.port, fresh_namespace) as store,
+            raw_client(redis_server) as admin,
+        ):
+            session = await store.open_session(TTL, "me")
+            await admin.script_flush()
+            replies = await commit_concurrently(store, session, TASK_COUNT)
             assert all(isinstance(reply, Committed) for reply in replies)
-            found = [await store.read(f"vm-{n}") for n in range(MANY)]
-            assert [one.version for one in found] == [reply.version for reply in replies]
+            found = [await store.read(f"vm-{n}") for n in range(TASK_COUNT)]
+            assert [value.version for value in found] == [reply.version for reply in replies]
 
-    on_loop(test)
+    run_on_loop(test)

@@ -1,4 +1,4 @@
-"""The Redis store on asyncio: its connection is cut, hangs, or can't be made."""
+"""The asyncio Redis store when its connection is cut, hangs or cannot be opened."""
 
 from __future__ import annotations
 
@@ -15,265 +15,286 @@ from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings
 from distjob_redis.client import aio as aio_client
-from support.backends.redis import TTL, connected_async, source_of
-from support.backends.redis_aio import MANY, asking, at_once, committed, on_loop, opened, result
+from support.backends.redis import TTL, open_async_store, source_of
+from support.backends.redis_aio import (
+    TASK_COUNT,
+    async_store,
+    commit_concurrently,
+    committed,
+    raw_client,
+    result_or_error,
+    run_on_loop,
+)
 from support.servers import RedisCluster, RedisServer
 
 
-def test_a_lost_connection_leaves_all_unanswered_and_the_next_one_serves(
+def test_lost_connection_fails_all_sent_commits_and_then_reconnects(
     proxy: Proxy, redis_server: RedisServer, fresh_namespace: str
 ) -> None:
     async def test() -> None:
-        async with opened(proxy.port, fresh_namespace) as store:
-            me = await store.open_session(TTL, "me")
+        async with async_store(proxy.port, fresh_namespace) as store:
+            session = await store.open_session(TTL, "me")
             proxy.drop_next_reply(to=b"EVALSHA")
-            replies = await at_once(store, me, MANY)
-            assert all(isinstance(one, BackendUnavailable) for one in replies)
-            assert all(one.unanswered for one in replies)
-            again = await at_once(store, me, MANY)
-            assert not any(isinstance(one, Exception) for one in again)
-            versions = {(await store.read(f"vm-{n}")).version for n in range(MANY)}
-            assert len(versions) == MANY
+            replies = await commit_concurrently(store, session, TASK_COUNT)
+            assert all(isinstance(reply, BackendUnavailable) for reply in replies)
+            assert all(reply.unanswered for reply in replies)
+            retried = await commit_concurrently(store, session, TASK_COUNT)
+            assert not any(isinstance(reply, Exception) for reply in retried)
+            versions = {(await store.read(f"vm-{n}")).version for n in range(TASK_COUNT)}
+            assert len(versions) == TASK_COUNT
 
-    on_loop(test)
+    run_on_loop(test)
 
 
-def test_what_was_not_sent_goes_out_on_the_next_connection(
-    proxy: Proxy, fresh_namespace: str
-) -> None:
-    """Though the loss of the old one was not looked at yet."""
+def test_unsent_command_is_sent_on_the_next_connection(proxy: Proxy, fresh_namespace: str) -> None:
+    """The command is queued before the store has noticed the loss of the old connection."""
 
     async def test() -> None:
-        async with opened(proxy.port, fresh_namespace) as store:
-            me = await store.open_session(TTL, "me")
+        async with async_store(proxy.port, fresh_namespace) as store:
+            session = await store.open_session(TTL, "me")
             proxy.stall()
-            sent = asyncio.create_task(result(store.commit("sent", ABSENT, b"x", me, ())))
+            sent = asyncio.create_task(
+                result_or_error(store.commit("sent", ABSENT, b"x", session, ()))
+            )
             await asyncio.sleep(0.05)
             (server,) = await source_of(store).router.servers()
             server._wire._writer.transport.abort()
             proxy.flow()
-            assert isinstance(await store.commit("not yet", ABSENT, b"x", me, ()), Committed)
+            assert isinstance(await store.commit("not yet", ABSENT, b"x", session, ()), Committed)
             assert (await sent).unanswered
 
-    on_loop(test)
+    run_on_loop(test)
 
 
-class _Moody(CredentialProvider):
+class _FlakyProvider(CredentialProvider):
     """A provider of credentials that may fail, or hang."""
 
     def __init__(self) -> None:
         self.error: Exception | None = None
-        self.asked = asyncio.Event()
-        self.answers = asyncio.Event()
-        self.answers.set()
+        self.called = asyncio.Event()
+        self.unblocked = asyncio.Event()
+        self.unblocked.set()
 
     def make(self, module: Any, options: dict[str, Any]) -> Any:
         self.client = module.Redis(**options, credential_provider=self)
         return self.client
 
     async def get_credentials_async(self) -> tuple[str, str]:
-        self.asked.set()
-        await self.answers.wait()
+        self.called.set()
+        await self.unblocked.wait()
         if self.error is not None:
             raise self.error
         return "default", "any"
 
 
-def test_credentials_that_can_not_be_had_once(proxy: Proxy, fresh_namespace: str) -> None:
-    async def test() -> None:
-        moody = _Moody()
-        async with opened(proxy.port, fresh_namespace, kind=RedisRecipe, make=moody.make) as store:
-            me = await store.open_session(TTL, "me")
-            moody.error = RuntimeError("token service: 503")
-            proxy.cut()
-            for told in await asyncio.gather(*(result(store.read("vm")) for _ in range(3))):
-                assert "RuntimeError: token service: 503" in str(told)
-            with pytest.raises(BackendUnavailable, match="503"):
-                await store.receive(me, 5.0)
-            moody.error = None
-            await committed(store, "vm", me, me)
-            assert Missed() in await store.receive(me, 5.0)
-
-    on_loop(test)
-
-
-def test_a_connection_whose_greeting_was_cancelled_is_not_used(
+def test_credential_provider_error_is_reported_and_recovered_from(
     proxy: Proxy, fresh_namespace: str
 ) -> None:
-    """Redis-py puts it back into the pool as if it had logged in."""
+    async def test() -> None:
+        provider = _FlakyProvider()
+        async with async_store(
+            proxy.port, fresh_namespace, kind=RedisRecipe, make=provider.make
+        ) as store:
+            session = await store.open_session(TTL, "me")
+            provider.error = RuntimeError("token service: 503")
+            proxy.cut()
+            for outcome in await asyncio.gather(
+                *(result_or_error(store.read("vm")) for _ in range(3))
+            ):
+                assert "RuntimeError: token service: 503" in str(outcome)
+            with pytest.raises(BackendUnavailable, match="503"):
+                await store.receive(session, 5.0)
+            provider.error = None
+            await committed(store, "vm", session, session)
+            assert Missed() in await store.receive(session, 5.0)
+
+    run_on_loop(test)
+
+
+def test_connection_with_a_cancelled_login_is_not_reused(
+    proxy: Proxy, fresh_namespace: str
+) -> None:
+    """redis-py returns it to the pool as if it had logged in."""
 
     async def test() -> None:
-        moody = _Moody()
-        async with opened(proxy.port, fresh_namespace, kind=RedisRecipe, make=moody.make) as store:
-            me = await store.open_session(TTL, "me")
-            moody.answers.clear()
+        provider = _FlakyProvider()
+        async with async_store(
+            proxy.port, fresh_namespace, kind=RedisRecipe, make=provider.make
+        ) as store:
+            session = await store.open_session(TTL, "me")
+            provider.unblocked.clear()
             proxy.cut()
-            moody.asked.clear()
-            receiving = asyncio.create_task(store.receive(me, 5.0))
-            await moody.asked.wait()
+            provider.called.clear()
+            receiving = asyncio.create_task(store.receive(session, 5.0))
+            await provider.called.wait()
             receiving.cancel()
             await asyncio.wait([receiving])
-            idle = moody.client.connection_pool._available_connections
+            idle = provider.client.connection_pool._available_connections
             assert not any(connection.is_connected for connection in idle)
-            moody.answers.set()
-            assert Missed() in await store.receive(me, 5.0)
+            provider.unblocked.set()
+            assert Missed() in await store.receive(session, 5.0)
 
-    on_loop(test)
+    run_on_loop(test)
 
 
-def test_a_connection_that_ends_as_it_is_made_goes_back(
+def test_connection_that_closes_during_the_login_is_released(
     redis_server: RedisServer, fresh_namespace: str
 ) -> None:
-    """The user's own greeting cuts it: the pool has nothing in use then."""
+    """The user's connect function cuts the connection."""
 
     async def test() -> None:
         clients = []
         cut = True
 
-        async def greet(connection: Any) -> None:
+        async def on_connect_then_cut(connection: Any) -> None:
             await connection.on_connect()
             if cut:
                 connection._writer.transport.abort()
                 await asyncio.sleep(0)
 
         def make(module: Any, options: dict[str, Any]) -> Any:
-            clients.append(module.Redis(**options, redis_connect_func=greet))
+            clients.append(module.Redis(**options, redis_connect_func=on_connect_then_cut))
             return clients[-1]
 
         with pytest.raises(BackendUnavailable):
-            async with opened(redis_server.port, fresh_namespace, kind=RedisRecipe, make=make):
+            async with async_store(redis_server.port, fresh_namespace, kind=RedisRecipe, make=make):
                 pass
         assert not clients[0].connection_pool._in_use_connections
         cut = False
-        async with opened(redis_server.port, fresh_namespace, kind=RedisRecipe, make=make) as store:
+        async with async_store(
+            redis_server.port, fresh_namespace, kind=RedisRecipe, make=make
+        ) as store:
             assert (await store.read("vm")).version == ABSENT
 
-    on_loop(test)
+    run_on_loop(test)
 
 
-def test_a_connection_cut_while_the_loop_was_held_up_costs_nothing(
+def test_connection_cut_while_the_loop_is_blocked_fails_no_command(
     proxy: Proxy, fresh_namespace: str
 ) -> None:
     """A command that was not sent yet goes out on the next connection."""
 
     async def test() -> None:
-        async with opened(proxy.port, fresh_namespace) as store:
-            me = await store.open_session(TTL, "me")
+        async with async_store(proxy.port, fresh_namespace) as store:
+            session = await store.open_session(TTL, "me")
             for _ in range(3):
-                proxy.cut()  # and the loop has had no turn since
-                replies = await at_once(store, me, MANY)
-                assert not any(isinstance(one, Exception) for one in replies)
+                proxy.cut()  # the event loop has not run since
+                replies = await commit_concurrently(store, session, TASK_COUNT)
+                assert not any(isinstance(reply, Exception) for reply in replies)
 
-    on_loop(test)
+    run_on_loop(test)
 
 
-def test_who_can_not_be_reached_is_told_to_all_at_once(proxy: Proxy, fresh_namespace: str) -> None:
+def test_unreachable_server_fails_all_requests_together(proxy: Proxy, fresh_namespace: str) -> None:
     async def test() -> None:
-        async with opened(proxy.port, fresh_namespace, timeout=0.5) as store:
-            me = await store.open_session(TTL, "me")
+        async with async_store(proxy.port, fresh_namespace, timeout=0.5) as store:
+            session = await store.open_session(TTL, "me")
             proxy.refuse()
-            replies = await at_once(store, me, MANY)
-            assert all(isinstance(one, BackendUnavailable) for one in replies)
-            assert not any(one.unanswered for one in replies)
+            replies = await commit_concurrently(store, session, TASK_COUNT)
+            assert all(isinstance(reply, BackendUnavailable) for reply in replies)
+            assert not any(reply.unanswered for reply in replies)
             proxy.accept()
-            proxy.stall()  # connected to, but never greeted
-            begun = clock.monotonic()
-            replies = await at_once(store, me, MANY)
-            assert clock.monotonic() - begun < 3.0
-            assert all(isinstance(one, BackendUnavailable) for one in replies)
+            proxy.stall()  # TCP connects, but the login gets no reply
+            started = clock.monotonic()
+            replies = await commit_concurrently(store, session, TASK_COUNT)
+            assert clock.monotonic() - started < 3.0
+            assert all(isinstance(reply, BackendUnavailable) for reply in replies)
             proxy.flow()
-            replies = await at_once(store, me, 1)
+            replies = await commit_concurrently(store, session, 1)
             assert isinstance(replies[0], Committed | BackendUnavailable)
 
-    on_loop(test)
+    run_on_loop(test)
 
 
-def test_a_loop_that_is_held_up_loses_no_reply(
+def test_blocked_loop_does_not_time_out_a_reply_that_has_arrived(
     redis_server: RedisServer, fresh_namespace: str
 ) -> None:
     async def test() -> None:
-        async with opened(redis_server.port, fresh_namespace, timeout=0.2) as store:
-            me = await store.open_session(TTL, "me")
-            tasks = [asyncio.create_task(store.commit("vm", ABSENT, b"x", me, ()))]
+        async with async_store(redis_server.port, fresh_namespace, timeout=0.2) as store:
+            session = await store.open_session(TTL, "me")
+            tasks = [asyncio.create_task(store.commit("vm", ABSENT, b"x", session, ()))]
             for _ in range(3):
-                await asyncio.sleep(0)  # it has been sent
+                await asyncio.sleep(0)  # lets the command be sent
             threading.Event().wait(0.5)
             assert isinstance(await tasks[0], Committed)
 
-    on_loop(test)
+    run_on_loop(test)
 
 
-def test_a_connection_with_old_credentials_is_left_when_all_is_answered(
+def test_connection_with_old_credentials_is_replaced_after_its_last_reply(
     redis_server: RedisServer, fresh_namespace: str
 ) -> None:
-    """redis-py marks it so; a pool would log in anew when it gets it back."""
+    """redis-py marks the connection; its pool would re-authenticate it on release."""
 
     async def test() -> None:
         async with (
-            opened(redis_server.port, fresh_namespace) as store,
-            asking(redis_server) as admin,
+            async_store(redis_server.port, fresh_namespace) as store,
+            raw_client(redis_server) as admin,
         ):
-            me = await store.open_session(TTL, "me")
-            before = {one["id"] for one in await admin.client_list()}
-            tasks = [asyncio.create_task(at_once(store, me, MANY)) for _ in range(2)]
+            session = await store.open_session(TTL, "me")
+            before = {client["id"] for client in await admin.client_list()}
+            tasks = [
+                asyncio.create_task(commit_concurrently(store, session, TASK_COUNT))
+                for _ in range(2)
+            ]
             await asyncio.sleep(0)
             (server,) = await source_of(store).router.servers()
-            for one in server.client.connection_pool._in_use_connections:
-                one.set_re_auth_token(object())
-            tasks.append(asyncio.create_task(at_once(store, me, MANY)))
+            for connection in server.client.connection_pool._in_use_connections:
+                connection.set_re_auth_token(object())
+            tasks.append(asyncio.create_task(commit_concurrently(store, session, TASK_COUNT)))
             for task in tasks:
-                assert not any(isinstance(one, Exception) for one in await task)
-            after = {one["id"] for one in await admin.client_list()}
+                assert not any(isinstance(reply, Exception) for reply in await task)
+            after = {client["id"] for client in await admin.client_list()}
             assert (len(before - after), len(after - before)) == (1, 1)
 
-    on_loop(test)
+    run_on_loop(test)
 
 
 # -- receiving ------------------------------------------------------------------------------------
 
 
-def test_one_who_never_receives_is_cut_off_and_told_so(
+def test_subscription_with_too_many_unread_messages_reports_missed(
     redis_server: RedisServer, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(aio_client, "MAX_UNREAD_BYTES", 10_000)
 
     async def test() -> None:
-        async with opened(redis_server.port, fresh_namespace) as store:
-            me = await store.open_session(TTL, "me")
-            for number in range(MANY):
-                await store.commit(f"vm-{number}", ABSENT, b"x" * 100, me, (me,))
+        async with async_store(redis_server.port, fresh_namespace) as store:
+            session = await store.open_session(TTL, "me")
+            for number in range(TASK_COUNT):
+                await store.commit(f"vm-{number}", ABSENT, b"x" * 100, session, (session,))
             events: list[Any] = []
             while Missed() not in events:
-                told = await result(store.receive(me, 5.0))
-                if not isinstance(told, BackendUnavailable):
-                    events += told
-            assert len(events) < MANY / 2
-            version = await committed(store, "vm", me, me)
-            assert list(await store.receive(me, 5.0)) == [Woken("vm", version, b"x")]
+                outcome = await result_or_error(store.receive(session, 5.0))
+                if not isinstance(outcome, BackendUnavailable):
+                    events += outcome
+            assert len(events) < TASK_COUNT / 2
+            version = await committed(store, "vm", session, session)
+            assert list(await store.receive(session, 5.0)) == [Woken("vm", version, b"x")]
 
-    on_loop(test)
+    run_on_loop(test)
 
 
-def test_a_cluster_that_hangs_is_given_up_by_all_at_once(
+def test_hung_cluster_fails_all_requests_together(
     redis_cluster: RedisCluster, fresh_namespace: str
 ) -> None:
     async def test() -> None:
         hosts = tuple(f"{host}:{port}" for host, port in redis_cluster.startup)
         settings = RedisSettings(cluster=ClusterSettings(hosts=hosts), timeout=0.3)
-        store = await connected_async(settings, fresh_namespace)
-        me = await store.open_session(60.0, "me")
-        await at_once(store, me, MANY)
+        store = await open_async_store(settings, fresh_namespace)
+        session = await store.open_session(60.0, "me")
+        await commit_concurrently(store, session, TASK_COUNT)
         for node in redis_cluster.nodes:
             node.pause()
         try:
-            for _ in range(2):  # the second time, the map of slots is in doubt
-                begun = clock.monotonic()
-                replies = await at_once(store, me, MANY)
-                assert clock.monotonic() - begun < 10.0
-                assert all(isinstance(one, BackendUnavailable) for one in replies)
+            for _ in range(2):  # the second round must refresh the slot map first
+                started = clock.monotonic()
+                replies = await commit_concurrently(store, session, TASK_COUNT)
+                assert clock.monotonic() - started < 10.0
+                assert all(isinstance(reply, BackendUnavailable) for reply in replies)
         finally:
             for node in redis_cluster.nodes:
                 node.resume()
         await store.close()
 
-    on_loop(test)
+    run_on_loop(test)

@@ -1,4 +1,4 @@
-"""Servers that become unsafe while jobs are held: clocks that are set, policies that evict."""
+"""Unsafe servers: clock steps, eviction policies, weak persistence and unprotected connections."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from distjob.store import Store, Void
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisRecipe, RedisSettings, doctor, safety
-from support.backends.redis import SECRET, TTL, Connect, connected, opened_in
+from support.backends.redis import SECRET, TTL, Connect, open_blocking_store, open_store
 from support.servers import RedisClock, RedisServer
 from support.wait import until
 
@@ -24,54 +24,56 @@ from support.wait import until
 
 
 @pytest.mark.parametrize(
-    ("world", "by"), [("threads", 2.0), ("asyncio", -60.0)], ids=["forward", "back"]
+    ("api", "offset"), [("threads", 2.0), ("asyncio", -60.0)], ids=["forward", "back"]
 )
-def test_a_clock_that_is_set_costs_the_leases_at_once(
-    redis_clock: RedisClock, fresh_namespace: str, world: str, by: float
+def test_clock_step_loses_the_leases_at_the_next_renewal(
+    redis_clock: RedisClock, fresh_namespace: str, api: str, offset: float
 ) -> None:
-    """Also where the session would have lived: the next step may be a longer one."""
+    """This holds even if the session would survive, because the next step may be larger."""
     ttl = 4.0
-    store = opened_in(world, RedisSettings(url=redis_clock.url), fresh_namespace, ttl)
+    store = open_store(api, RedisSettings(url=redis_clock.url), fresh_namespace, ttl)
     with Client(store, ttl=ttl) as jobs:
         lease, lost = jobs.begin("vm", Job.MODIFY), threading.Event()
         lease.on_lost(lost.set)
-        redis_clock.set_offset(by)
-        assert lost.wait(ttl), "it was not told within its TTL"
-        with pytest.raises(LeaseLost, match=re.escape(f"jumped by {by:+.1f}"[:-2])):
+        redis_clock.set_offset(offset)
+        assert lost.wait(ttl), "the loss was not reported within the TTL"
+        with pytest.raises(LeaseLost, match=re.escape(f"jumped by {offset:+.1f}"[:-2])):
             lease.check()
-        jobs.begin("vm", Job.MODIFY, wait=ttl).end()  # the old session was ended, not left
+        jobs.begin("vm", Job.MODIFY, wait=ttl).end()  # the old session was ended explicitly
 
 
-def test_what_a_renewal_says_of_clocks(
+def test_renewal_reports_clock_steps_above_a_tenth_of_the_ttl(
     redis_clock: RedisClock, fresh_namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A tenth of the TTL is a lease's margin; a step that ended the session is told, too."""
-    store = connected(RedisSettings(url=redis_clock.url), fresh_namespace)
-    me = store.open_session(TTL, "me")
+    """A tenth of the TTL is the lease's margin. A step that expired the session is reported too."""
+    store = open_blocking_store(RedisSettings(url=redis_clock.url), fresh_namespace)
+    session = store.open_session(TTL, "me")
     redis_clock.set_offset(0.8 * TTL / 10)
-    assert store.keep_alive(me)
-    for by in (TTL / 2, -TTL, 3 * TTL):
-        redis_clock.set_offset(by)
-        given_up = store.keep_alive(me)
-        assert isinstance(given_up, Void)
-        assert "clock" in given_up.why
+    assert store.keep_alive(session)
+    for offset in (TTL / 2, -TTL, 3 * TTL):
+        redis_clock.set_offset(offset)
+        renewal = store.keep_alive(session)
+        assert isinstance(renewal, Void)
+        assert "clock" in renewal.why
         assert "ending the session" in caplog.text
-        assert store.remaining([me]) == {me: 0.0}
-        me = store.open_session(TTL, "me")
-        assert store.keep_alive(me)
+        assert store.remaining([session]) == {session: 0.0}
+        session = store.open_session(TTL, "me")
+        assert store.keep_alive(session)
     store.close()
 
 
-def test_a_clock_that_was_set_back_keeps_no_dead_session(
+def test_dead_session_ends_although_the_clock_was_set_back(
     redis_clock: RedisClock, fresh_namespace: str
 ) -> None:
-    dead, store = (connected(RedisSettings(url=redis_clock.url), fresh_namespace) for _ in range(2))
-    his = dead.open_session(TTL, "dead")
+    dead, store = (
+        open_blocking_store(RedisSettings(url=redis_clock.url), fresh_namespace) for _ in range(2)
+    )
+    dead_session = dead.open_session(TTL, "dead")
     with Client(store, ttl=TTL) as jobs:
         redis_clock.set_offset(-3600.0)
-        assert 0 < store.remaining([his])[his] <= TTL
-        until(lambda: not store.remaining([his])[his])
-        assert not dead.keep_alive(his)
+        assert 0 < store.remaining([dead_session])[dead_session] <= TTL
+        until(lambda: not store.remaining([dead_session])[dead_session])
+        assert not dead.keep_alive(dead_session)
         jobs.begin("vm", Job.MODIFY).end()
     dead.close()
 
@@ -79,59 +81,63 @@ def test_a_clock_that_was_set_back_keeps_no_dead_session(
 def test_only_a_session_that_is_not_renewed_for_its_ttl_is_overdue() -> None:
     overdue = safety.OverdueSessions()
     seen = [(60.0, 0.0), (58.0, 2.0), (3.9, 3.9), (60.0, 4.0), (59.0, 5.0), (56.0, 8.0)]
-    assert [overdue.remaining("its", said, 4.0, now) for said, now in seen] == [4, 2, 3.9, 4, 3, 0]
+    remaining = [overdue.remaining("session", reported, 4.0, now) for reported, now in seen]
+    assert remaining == [4, 2, 3.9, 4, 3, 0]
     assert overdue.remaining("another", 4.3, 4.0, 9.0) == 4.3, "a step that no renewal notices"
 
 
-def test_doctor_sees_a_clock_that_was_set(redis_clock: RedisClock, fresh_namespace: str) -> None:
-    store = connected(RedisSettings(url=redis_clock.url), fresh_namespace)
-    assert not [one for one in examined(store) if "clock" in one.what]
+def test_doctor_reports_clock_skew(redis_clock: RedisClock, fresh_namespace: str) -> None:
+    store = open_blocking_store(RedisSettings(url=redis_clock.url), fresh_namespace)
+    assert not [finding for finding in findings_of(store) if "clock" in finding.what]
     redis_clock.set_offset(5.0)
-    [found] = [one for one in examined(store) if "clock" in one.what]
+    [found] = [finding for finding in findings_of(store) if "clock" in finding.what]
     assert found.level == "warning"
     assert "never step them" in found.advice
     store.close()
 
 
-def test_looking_costs_no_round_trip(through: Store, proxy: Proxy) -> None:
-    me = through.open_session(TTL, "me")
+def test_renewal_with_its_checks_takes_one_round_trip(proxied_store: Store, proxy: Proxy) -> None:
+    session = proxied_store.open_session(TTL, "me")
     before = proxy.requests
-    assert through.keep_alive(me)
+    assert proxied_store.keep_alive(session)
     assert proxy.requests == before + 1
 
 
 # -- eviction --------------------------------------------------------------------------------------
 
 
-def test_a_policy_that_evicts_is_noticed_when_it_is_set(
-    connect: Connect, configured: Callable[..., None]
+def test_renewals_fail_while_the_policy_evicts(
+    connect: Connect, configure_server: Callable[..., None]
 ) -> None:
-    """Nothing is renewed, so that leases end while their records are there, until it is mended."""
+    """Leases then expire, instead of outliving records that may be evicted."""
     store = connect()
-    me = store.open_session(TTL, "me")
-    configured(maxmemory_policy="volatile-ttl", maxmemory="1gb")
-    for verb in (lambda: store.keep_alive(me), lambda: store.open_session(TTL, "me")):
-        assert "volatile-ttl" in str(error := failed(verb))
+    session = store.open_session(TTL, "me")
+    configure_server(maxmemory_policy="volatile-ttl", maxmemory="1gb")
+    for operation in (lambda: store.keep_alive(session), lambda: store.open_session(TTL, "me")):
+        assert "volatile-ttl" in str(error := failed(operation))
         assert "noeviction" in str(error)
-    configured(maxmemory_policy="noeviction")
-    assert store.keep_alive(me)
+    configure_server(maxmemory_policy="noeviction")
+    assert store.keep_alive(session)
 
 
-# -- what is on disk -------------------------------------------------------------------------------
+# -- persistence --------------------------------------------------------------------------------
 
 
-def test_durable_is_claimed_where_each_write_is_on_disk(
-    connect: Connect, configured: Callable[..., None], redis_server: RedisServer, user: str
+def test_durable_is_claimed_only_with_appendfsync_always(
+    connect: Connect,
+    configure_server: Callable[..., None],
+    redis_server: RedisServer,
+    acl_login: str,
 ) -> None:
-    """A user that may not ask is told of no promise."""
+    """A user who may not read the configuration gets no such guarantee."""
     for fsync in ("everysec", "always"):
-        configured(appendfsync=fsync)
+        configure_server(appendfsync=fsync)
         assert connect().guarantees.durable is (fsync == "always")
-    assert not connect(f"redis://{user}{redis_server.address}/0").guarantees.durable
+    assert not connect(f"redis://{acl_login}{redis_server.address}/0").guarantees.durable
 
 
 @pytest.mark.parametrize(
-    ("facts", "level", "said"),
+    ("info", "level", "message"),
     [
         ({"appendfsync": "always"}, "ok", "to disk before it replies"),
         ({"appendfsync": "everysec"}, "warning", "last two seconds"),
@@ -140,50 +146,54 @@ def test_durable_is_claimed_where_each_write_is_on_disk(
         ({"appendfsync": "always", "aof_last_write_status": "err"}, "danger", "cannot write"),
     ],
 )
-def test_what_doctor_says_of_the_disk(facts: dict[str, Any], level: str, said: str) -> None:
-    found = list(doctor._check_persistence("it", {"aof_enabled": 1, **facts}))
-    assert [one.level for one in found if said in one.what] == [level]
+def test_doctor_rates_the_persistence_settings(
+    info: dict[str, Any], level: str, message: str
+) -> None:
+    found = list(doctor._check_persistence("it", {"aof_enabled": 1, **info}))
+    assert [finding.level for finding in found if message in finding.what] == [level]
 
 
-# -- what others can read --------------------------------------------------------------------------
+# -- unprotected connections --------------------------------------------------------------------
 
 
-def examined(store: Any) -> list[Finding]:
+def findings_of(store: Any) -> list[Finding]:
     return list(doctor.examine(store))
 
 
-def test_a_password_that_can_be_read_is_warned_of(
+def test_password_without_tls_logs_a_warning(
     redis_server: RedisServer,
     fresh_namespace: str,
-    user: str,
+    acl_login: str,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Not on loopback: the test takes that for a network."""
-    section = RedisSettings(url=f"redis://{user}{redis_server.address}/0")
-    connected(section, fresh_namespace).close()
+    """Loopback is exempt, so the test makes it count as a network."""
+    section = RedisSettings(url=f"redis://{acl_login}{redis_server.address}/0")
+    open_blocking_store(section, fresh_namespace).close()
     assert "without TLS" not in caplog.text
     monkeypatch.setattr(safety, "stays_here", lambda _: False)
-    store = connected(section, fresh_namespace)
+    store = open_blocking_store(section, fresh_namespace)
     assert "is reached without TLS: the password" in caplog.text
     assert SECRET not in caplog.text
-    assert [one.level for one in examined(store) if "without TLS" in one.what] == ["warning"]
+    assert [finding.level for finding in findings_of(store) if "without TLS" in finding.what] == [
+        "warning"
+    ]
     store.close()
 
 
-def test_a_certificate_that_nobody_looks_at_is_warned_of(
+def test_unverified_certificate_logs_a_warning(
     redis_server: RedisServer,
     fresh_namespace: str,
-    configured: Callable[..., None],
-    user: str,
+    configure_server: Callable[..., None],
+    acl_login: str,
     certificates: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Settings can't ask for that, a recipe can."""
+    """Only a recipe can turn off the verification."""
     if not redis_server.tls:
         pytest.skip(f"redis of {redis_server.kind} was built without TLS")
-    configured(
+    configure_server(
         tls_cert_file=redis_server.copy_in(certificates / "server.crt"),
         tls_key_file=redis_server.copy_in(certificates / "server.key"),
         tls_ca_cert_file=redis_server.copy_in(certificates / "ca.crt"),
@@ -195,10 +205,12 @@ def test_a_certificate_that_nobody_looks_at_is_warned_of(
     def make(module: Any, options: dict[str, Any]) -> Any:
         return module.Redis(**options | {"ssl_cert_reqs": "none", "ssl_check_hostname": False})
 
-    url = f"rediss://{user}127.0.0.1:{redis_server.tls_port}/0"
-    store = connected(RedisRecipe(url=url, make=make), fresh_namespace)
+    url = f"rediss://{acl_login}127.0.0.1:{redis_server.tls_port}/0"
+    store = open_blocking_store(RedisRecipe(url=url, make=make), fresh_namespace)
     assert "ssl_cert_reqs" in caplog.text
-    assert [one.level for one in examined(store) if "ssl_cert_reqs" in one.what] == ["warning"]
+    assert [finding.level for finding in findings_of(store) if "ssl_cert_reqs" in finding.what] == [
+        "warning"
+    ]
     store.close()
 
 
@@ -206,7 +218,7 @@ def test_a_certificate_that_nobody_looks_at_is_warned_of(
 
 
 @pytest.mark.parametrize("setting", ["down-after-milliseconds", "cluster-node-timeout"])
-def test_a_fail_over_that_is_slower_than_sessions(setting: str) -> None:
+def test_doctor_warns_of_a_fail_over_timeout_longer_than_the_ttl(setting: str) -> None:
     assert not list(doctor._check_failover_time("it", setting, 5000, 10.0))
     [found] = doctor._check_failover_time("it", setting, 15_000, 10.0)
     assert setting in found.what

@@ -1,4 +1,4 @@
-"""What the Redis store's own tests share: opening one by its section, and looking inside."""
+"""Helpers that open Redis stores and inspect their internals and servers."""
 
 from __future__ import annotations
 
@@ -20,75 +20,75 @@ from support.servers import RedisServer, wait_for
 TTL = 10.0
 SECRET = "s3cret-p@ss"
 URL_SECRET = "s3cret-p%40ss"
-WORLDS = ("threads", "asyncio")
+APIS = ("threads", "asyncio")
 Connect = Callable[..., Store]
 
 
-def connected(section: RedisSettings, namespace: str, ttl: float = TTL) -> Blocking:
-    """A blocking store, by the section that a settings file would have."""
+def open_blocking_store(section: RedisSettings, namespace: str, ttl: float = TTL) -> Blocking:
+    """Open a blocking store."""
     return cast("Blocking", backends.connect("redis", section, namespace, ttl))
 
 
-async def connected_async(section: RedisSettings, namespace: str, ttl: float = TTL) -> AsyncStore:
-    """The same for the event loop that runs."""
+async def open_async_store(section: RedisSettings, namespace: str, ttl: float = TTL) -> AsyncStore:
+    """Open an asyncio store on the running event loop."""
     return await backends.connect_async("redis", section, namespace, ttl)
 
 
-def opened_in(world: str, section: RedisSettings, namespace: str, ttl: float = TTL) -> Store:
-    """A store that blocks; or one on asyncio, in a loop of its own."""
-    if world == "asyncio":
-        return OnLoop(partial(connected_async, section, namespace, ttl))
-    return connected(section, namespace, ttl)
+def open_store(api: str, section: RedisSettings, namespace: str, ttl: float = TTL) -> Store:
+    """Open a store with the given API. An asyncio store is wrapped and gets its own loop."""
+    if api == "asyncio":
+        return OnLoop(partial(open_async_store, section, namespace, ttl))
+    return open_blocking_store(section, namespace, ttl)
 
 
-def opened_shard(
-    world: str, section: RedisSettings, namespace: str, shard: int, ttl: float = TTL
+def open_shard(
+    api: str, section: RedisSettings, namespace: str, shard: int, ttl: float = TTL
 ) -> Store:
-    """The same of one shard of a cluster."""
-    if world == "asyncio":
+    """Open one shard of a cluster, like `open_store`."""
+    if api == "asyncio":
         return OnLoop(partial(backends.connect_async, "redis", section, namespace, ttl, shard))
     return backends.connect("redis", section, namespace, ttl, shard)
 
 
 def source_of(store: Any) -> RedisSource:
-    """What is behind a store, of whatever world."""
+    """Return the `RedisSource` behind a blocking or asyncio store."""
     inner = getattr(store, "verbs", None) or getattr(store, "store", store)
     source = inner.source
     assert isinstance(source, RedisSource)
     return source
 
 
-def commit_waking(store: Store, session: str, value: bytes = b"woken") -> int:
-    """Write ``value`` to "vm" and wake ``session``; the new version."""
+def commit_and_wake(store: Store, session: str, value: bytes = b"woken") -> int:
+    """Write ``value`` to "vm", wake ``session``, and return the new version."""
     reply = store.commit("vm", store.read("vm").version, value, session, (session,))
     assert isinstance(reply, Committed)
     return reply.version
 
 
 @contextmanager
-def asking(node: RedisServer) -> Iterator[redis.Redis]:
-    """A client of the tests' own."""
+def raw_client(node: RedisServer) -> Iterator[redis.Redis]:
+    """Yield a plain redis-py client for ``node``."""
     with redis.Redis(host=node.host, port=node.port, protocol=2) as client:
         yield client
 
 
-def in_step(node: RedisServer) -> None:
-    """Wait until the replica has all, so that a fail-over loses nothing."""
+def wait_for_replication(node: RedisServer) -> None:
+    """Wait until the replica of ``node`` has caught up, so that a fail-over loses nothing."""
 
-    def equal() -> bool:
-        with asking(node) as client:
-            facts: Any = client.info("replication")
-        return bool(facts["slave0"]["offset"] == facts["master_repl_offset"])
+    def caught_up() -> bool:
+        with raw_client(node) as client:
+            info: Any = client.info("replication")
+        return bool(info["slave0"]["offset"] == info["master_repl_offset"])
 
-    wait_for(equal, "a replica in step")
+    wait_for(caught_up, "the replica to catch up")
 
 
-def assert_secret(error: BaseException, settings: RedisSettings | None = None) -> None:
-    """The password is in no error, nor in the repr of the settings."""
-    told = [repr(settings)] if settings else []
+def assert_password_hidden(error: BaseException, settings: RedisSettings | None = None) -> None:
+    """Assert that the password is not in the error, its causes or the repr of the settings."""
+    texts = [repr(settings)] if settings else []
     cause: BaseException | None = error
     while cause is not None:
-        told += [str(cause), repr(cause)]
+        texts += [str(cause), repr(cause)]
         cause = cause.__cause__
     for secret in (SECRET, URL_SECRET):
-        assert not [text for text in told if secret in text]
+        assert not [text for text in texts if secret in text]

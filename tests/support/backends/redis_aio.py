@@ -1,4 +1,4 @@
-"""What tests of the Redis store on asyncio share: a loop that is watched, a store in it."""
+"""Helpers for tests of the asyncio Redis store."""
 
 from __future__ import annotations
 
@@ -13,27 +13,28 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, AsyncStore, Committed
 from distjob_redis import RedisSettings
 from support.aio import run
-from support.backends.redis import connected_async
+from support.backends.redis import open_async_store
 from support.servers import RedisServer
 
-MANY = 200
+TASK_COUNT = 200
 
 
-def on_loop(test: Callable[..., Coroutine[Any, Any, None]], *given: Any) -> None:
-    """Run a test in a loop that is watched."""
-    run(test(*given), 60.0, debug=True)
+def run_on_loop(test: Callable[..., Coroutine[Any, Any, None]], *args: Any) -> None:
+    """Run a coroutine function on a new event loop in debug mode, with a time limit."""
+    run(test(*args), 60.0, debug=True)
 
 
 @contextlib.asynccontextmanager
-async def opened(
+async def async_store(
     port: int,
     namespace: str,
     timeout: float = 5.0,
     kind: type[RedisSettings] = RedisSettings,
-    **more: Any,
+    **extra: Any,
 ) -> AsyncIterator[AsyncStore]:
+    """Yield an asyncio store for the local ``port``, and close it afterwards."""
     url = f"redis://127.0.0.1:{port}/0"
-    store = await connected_async(kind(url=url, timeout=timeout, **more), namespace)
+    store = await open_async_store(kind(url=url, timeout=timeout, **extra), namespace)
     try:
         yield store
     finally:
@@ -41,27 +42,34 @@ async def opened(
 
 
 @contextlib.asynccontextmanager
-async def asking(server: RedisServer) -> AsyncIterator[redis.asyncio.Redis]:
+async def raw_client(server: RedisServer) -> AsyncIterator[redis.asyncio.Redis]:
+    """Yield a plain asyncio redis-py client for ``server``."""
     async with redis.asyncio.Redis(host=server.host, port=server.port, protocol=2) as client:
         yield client
 
 
-async def result(verb: Coroutine[Any, Any, Any]) -> Any:
-    """What a verb returns, or raises."""
+async def result_or_error(operation: Coroutine[Any, Any, Any]) -> Any:
+    """Return the operation's result, or the `BackendUnavailable` that it raises."""
     try:
-        return await verb
+        return await operation
     except BackendUnavailable as error:
         return error
 
 
-async def at_once(store: AsyncStore, me: str, count: int, value: bytes = b"x") -> list[Any]:
-    """Commit to many VMs, each in a task of its own."""
+async def commit_concurrently(
+    store: AsyncStore, session: str, count: int, value: bytes = b"x"
+) -> list[Any]:
+    """Commit to ``count`` VMs concurrently, and return the replies or errors."""
     return await asyncio.gather(
-        *(result(store.commit(f"vm-{number}", ABSENT, value, me, ())) for number in range(count))
+        *(
+            result_or_error(store.commit(f"vm-{number}", ABSENT, value, session, ()))
+            for number in range(count)
+        )
     )
 
 
-async def committed(store: AsyncStore, vm: str, me: str, *wake: str) -> int:
-    reply = await store.commit(vm, (await store.read(vm)).version, b"x", me, wake)
+async def committed(store: AsyncStore, vm: str, session: str, *wake: str) -> int:
+    """Commit a value to ``vm``, wake the sessions ``wake``, and return the new version."""
+    reply = await store.commit(vm, (await store.read(vm)).version, b"x", session, wake)
     assert isinstance(reply, Committed)
     return reply.version

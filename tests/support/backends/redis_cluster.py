@@ -1,4 +1,4 @@
-"""What the tests of a Redis Cluster share: stores of one shard each, and where these are."""
+"""Helpers that open the shards of a Redis Cluster and find their nodes."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from distjob.store import Store
 from distjob_redis import ClusterSettings, RedisSettings
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.settings import SHARDS
-from support.backends.redis import TTL, Connect, opened_shard, source_of
+from support.backends.redis import TTL, Connect, open_shard, source_of
 from support.servers import RedisCluster, RedisServer
 
-PATIENCE = 30.0
+WAIT_TIMEOUT = 30.0
 VMS = [f"vm-{number}" for number in range(40)]
 
 
 @contextmanager
-def connecting(cluster: RedisCluster, namespace: str, world: str) -> Iterator[Connect]:
-    """Opens a store of one shard; all are closed in the end."""
+def shard_opener(cluster: RedisCluster, namespace: str, api: str) -> Iterator[Connect]:
+    """Yield a function that opens one shard's store. All stores are closed on exit."""
     hosts = tuple(f"{host}:{port}" for host, port in cluster.startup)
     with ExitStack() as closing:
 
@@ -28,7 +28,7 @@ def connecting(cluster: RedisCluster, namespace: str, world: str) -> Iterator[Co
         ) -> Store:
             section = ClusterSettings(hosts=hosts, **cluster)
             settings = RedisSettings(cluster=section, timeout=timeout)
-            store = opened_shard(world, settings, namespace, shard, ttl)
+            store = open_shard(api, settings, namespace, shard, ttl)
             closing.callback(store.close)
             return store
 
@@ -36,16 +36,19 @@ def connecting(cluster: RedisCluster, namespace: str, world: str) -> Iterator[Co
 
 
 def slot_of(store: Store) -> int:
-    place = source_of(store).router
-    assert isinstance(place, ClusterRouter)
-    return place.slot
+    """Return the hash slot of a shard's store."""
+    router = source_of(store).router
+    assert isinstance(router, ClusterRouter)
+    return router.slot
 
 
-def on_different_nodes(connect: Connect, cluster: RedisCluster, **more: Any) -> tuple[int, int]:
-    """The numbers of two shards."""
+def shards_on_different_nodes(
+    connect: Connect, cluster: RedisCluster, **extra: Any
+) -> tuple[int, int]:
+    """Return the numbers of two shards that are on different nodes."""
     owners: dict[RedisServer, int] = {}
     for shard in range(SHARDS):
-        store = connect(shard, **more)
+        store = connect(shard, **extra)
         owners.setdefault(cluster.owner(slot_of(store)), shard)
         store.close()
     first, second, *_ = owners.values()

@@ -1,38 +1,41 @@
-"""What a person is told of redis-py's errors: what happened, and what helps.
+"""The messages and advice for redis-py's errors.
 
-What they mean for a change that was under way is tested on servers, in tests/fault/redis.
+tests/fault/redis tests on real servers what the errors mean for a write in progress.
 """
 
 from __future__ import annotations
 
 import pytest
 from redis.exceptions import AuthenticationError, ResponseError
-from redis.exceptions import ConnectionError as RedisDown
+from redis.exceptions import ConnectionError as RedisConnectionError
 
 from distjob.errors import RecordError
 from distjob_redis.faults import add_tls_advice, to_fault
 from distjob_redis.layout import parse_value
 
 
-def test_the_advice_follows_what_the_server_has_said() -> None:
-    told = str(to_fault(AuthenticationError("Authentication required."), "here:1"))
-    assert told.startswith("Redis at here:1: Authentication required: authentication failed")
+def test_authentication_error_gets_advice_about_credentials() -> None:
+    message = str(to_fault(AuthenticationError("Authentication required."), "here:1"))
+    assert message.startswith("Redis at here:1: Authentication required: authentication failed")
 
 
 @pytest.mark.parametrize(
-    "said",
+    "error_text",
     [
         "Error 111 connecting to here:1. Connection refused.",
         "Error 111 connecting to here:1. Connect call failed ('127.0.0.1', 1).",
         "Error -2 connecting to here:1. Name or service not known.",
     ],
 )
-def test_where_nobody_listens_the_address_may_be_wrong(said: str) -> None:
-    told = str(to_fault(RedisDown(said), "here:1"))
-    assert told == f"Redis at here:1: {said[:-1]}: check that the server is running at this address"
+def test_unreachable_server_gets_advice_about_the_address(error_text: str) -> None:
+    message = str(to_fault(RedisConnectionError(error_text), "here:1"))
+    assert (
+        message
+        == f"Redis at here:1: {error_text[:-1]}: check that the server is running at this address"
+    )
 
 
-def test_where_somebody_hangs_up_it_may_expect_tls() -> None:
+def test_connection_reset_gets_advice_about_tls() -> None:
     fault = to_fault(
         ConnectionError("Error 104 connecting to h:1. Connection reset by peer."), "h:1"
     )
@@ -40,13 +43,13 @@ def test_where_somebody_hangs_up_it_may_expect_tls() -> None:
     assert "rediss://" in str(fault)
 
 
-def test_a_redirection_is_not_taken_for_an_address_that_is_wrong() -> None:
+def test_error_reply_is_not_mistaken_for_a_connection_error() -> None:
     assert (
         to_fault(ResponseError("ERR connecting to nobody"), "h:1").advice
         == "the server rejected a command"
     )
 
 
-def test_what_stands_in_place_of_a_record_is_to_be_deleted() -> None:
+def test_malformed_value_gets_advice_to_delete_the_key() -> None:
     with pytest.raises(RecordError, match="delete the key"):
         parse_value(b"garbage", "vm")

@@ -1,4 +1,4 @@
-"""Commands in RESP: with hiredis and without, the same bytes."""
+"""Encoding of commands in RESP."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from distjob_redis.client.wire import encode_command, pack_command
         ("EVALSHA", "0" * 40, 3, b"a", b"", -1, 1 << 62, b"x" * 70_000),
     ],
 )
-def test_both_ways_agree(command: tuple[object, ...]) -> None:
-    words = [word if isinstance(word, bytes) else str(word).encode() for word in command]
-    lines = b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
+def test_encoding_is_the_same_with_and_without_hiredis(command: tuple[object, ...]) -> None:
+    arguments = [
+        argument if isinstance(argument, bytes) else str(argument).encode() for argument in command
+    ]
+    lines = b"".join(b"$%d\r\n%b\r\n" % (len(argument), argument) for argument in arguments)
     assert pack_command(command) == encode_command(command) == b"*%d\r\n%b" % (len(command), lines)

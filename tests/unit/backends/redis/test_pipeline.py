@@ -1,4 +1,4 @@
-"""Replies on asyncio belong to who has asked on that connection, however it has ended."""
+"""The asyncio pipeline matches replies only to requests sent on the same connection."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import pytest
 from distjob.backend.source import Fault
 from distjob_redis.client.aio import AsyncServer
 
-PATIENCE = 20.0
+WAIT_TIMEOUT = 20.0
 
 
-class Wire:
-    """Answers when it is told to; ``closing`` is called when it is closed."""
+class FakeWire:
+    """A fake connection that delivers the replies put into ``replies``."""
 
-    def __init__(self, closing: Callable[[], None]) -> None:
-        self.closing = closing
+    def __init__(self, on_close: Callable[[], None]) -> None:
+        self.on_close = on_close
         self.written = asyncio.Event()
         self.replies: asyncio.Queue[bytes] = asyncio.Queue()
 
@@ -31,43 +31,43 @@ class Wire:
 
     is_outdated = has_pending_input = is_closing
 
-    async def run(self, take: Callable[[Any], None]) -> None:
+    async def run(self, on_reply: Callable[[Any], None]) -> None:
         while True:
-            take(await self.replies.get())
+            on_reply(await self.replies.get())
 
     async def close(self) -> None:
-        self.closing()
-        await asyncio.sleep(0)  # whoever asks now does so in the last step of the task
+        self.on_close()
+        await asyncio.sleep(0)  # a request made now arrives during the connection task's last step
 
 
-def test_who_was_cut_off_takes_no_reply_from_the_next_connection() -> None:
-    """The end of a loop cancels the task that reads, and at that moment somebody asks anew."""
+def test_request_on_cancelled_connection_gets_no_reply_from_the_next() -> None:
+    """Loop shutdown cancels the reader task, and a new request arrives at that moment."""
 
     async def main() -> None:
         pool = SimpleNamespace(connection_kwargs={}, disconnect=lambda **_: asyncio.sleep(0))
         server = AsyncServer(SimpleNamespace(connection_pool=pool))
-        later: list[asyncio.Task[Any]] = []
+        second_requests: list[asyncio.Task[Any]] = []
 
-        def ask_again() -> None:
-            steps = server.exchange([("SECOND",)])
-            later.append(asyncio.create_task(steps))
+        def send_second() -> None:
+            request = server.exchange([("SECOND",)])
+            second_requests.append(asyncio.create_task(request))
 
-        wires = [Wire(ask_again), Wire(lambda: None)]
-        coming = iter(wires)
+        wires = [FakeWire(send_second), FakeWire(lambda: None)]
+        unused_wires = iter(wires)
 
-        async def connected() -> Any:
-            return next(coming)
+        async def open_connection() -> Any:
+            return next(unused_wires)
 
-        server.open_connection = connected  # type: ignore[method-assign]
+        server.open_connection = open_connection  # type: ignore[method-assign]
         first = asyncio.create_task(server.exchange([("FIRST",)], is_write=True))
         await wires[0].written.wait()
         assert server._task is not None
         server._task.cancel()
         wires[1].replies.put_nowait(b"to the second")
-        with pytest.raises(Fault) as cut:
-            await asyncio.wait_for(first, PATIENCE)
-        assert cut.value.made == "unknown"
-        assert await asyncio.wait_for(later[0], PATIENCE) == [b"to the second"]
+        with pytest.raises(Fault) as caught:
+            await asyncio.wait_for(first, WAIT_TIMEOUT)
+        assert caught.value.made == "unknown"
+        assert await asyncio.wait_for(second_requests[0], WAIT_TIMEOUT) == [b"to the second"]
         await server.close()
 
     asyncio.run(main())

@@ -1,4 +1,4 @@
-"""The redis section: bounds, what its repr hides, and that it needs no redis-py."""
+"""The ``redis`` settings section: validation, URL parsing and hiding of passwords."""
 
 from __future__ import annotations
 
@@ -37,19 +37,19 @@ from distjob_redis.url import Url, parse_url
         ("rediss://host?db=1&ssl_password=secret", "rediss://host?db=1&ssl_password=***"),
     ],
 )
-def test_the_password_is_hidden(url: str, shown: str) -> None:
+def test_redacted_hides_the_password_in_a_url(url: str, shown: str) -> None:
     assert redacted(url) == shown
 
 
 @pytest.mark.parametrize("url", ["redis://u:secret@h:1/0", "unix:///r?db=1&password=secret"])
-def test_repr_hides_it(url: str) -> None:
+def test_repr_hides_the_password_in_the_url(url: str) -> None:
     settings = RedisSettings(url=url)
     assert redacted(url) in repr(settings)
     assert "secret" not in f"{settings!r} {settings} {load({'redis': {'url': url}})}"
     assert settings.url == url
 
 
-def test_repr_names_the_files() -> None:
+def test_repr_shows_the_url_and_non_default_values() -> None:
     assert repr(RedisSettings(url="rediss://h", ca_file="/ca.pem", timeout=1.0)) == (
         "RedisSettings(url='rediss://h', timeout=1.0, ca_file='/ca.pem')"
     )
@@ -71,7 +71,7 @@ def test_repr_names_the_files() -> None:
         {"hosts": "localhost"},
     ],
 )
-def test_what_is_refused(section: dict[str, object]) -> None:
+def test_invalid_section_is_rejected(section: dict[str, object]) -> None:
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(section, RedisSettings)
 
@@ -85,17 +85,17 @@ def test_redis_py_is_not_needed_to_check_settings() -> None:
         "try: distjob_redis.backend.source(distjob_redis.RedisSettings(), 'ns', 1, None, 0)\n"
         "except ImportError: print('fine')"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], check=True, capture_output=True, text=True
     )
-    assert done.stdout.strip() == "fine"
+    assert result.stdout.strip() == "fine"
 
 
 HOSTS = ("r1:7000", "[::1]:7001", "r3")
 
 
 @pytest.mark.parametrize(
-    ("section", "said"),
+    ("section", "message"),
     [
         ({"sentinel": {"hosts": ["s1"]}, "cluster": {"hosts": ["r1"]}}, "sentinel and cluster"),
         ({"url": "redis://r1", "cluster": {"hosts": ["r1"]}}, "url and cluster cannot be combined"),
@@ -110,8 +110,10 @@ HOSTS = ("r1:7000", "[::1]:7001", "r3")
         ({"sentinel": {"hosts": ["s1"], "name": ""}}, "length >= 1"),
     ],
 )
-def test_ways_that_contradict_each_other(section: dict[str, object], said: str) -> None:
-    with pytest.raises(msgspec.ValidationError, match=said):
+def test_contradictory_or_incomplete_section_is_rejected(
+    section: dict[str, object], message: str
+) -> None:
+    with pytest.raises(msgspec.ValidationError, match=message):
         msgspec.convert(section, RedisSettings)
 
 
@@ -128,7 +130,7 @@ def test_passwords_of_servers_and_sentinels_are_hidden() -> None:
     )
 
 
-def test_hosts_are_parse_url() -> None:
+def test_hosts_are_split_into_host_and_port() -> None:
     assert [parse_address(host, 6379) for host in HOSTS] == [
         ("r1", 7000),
         ("::1", 7001),
@@ -137,7 +139,7 @@ def test_hosts_are_parse_url() -> None:
 
 
 def test_tls_files_need_tls() -> None:
-    for way in (
+    for topology in (
         {"url": "redis://r1"},
         {"url": "unix:///run/redis.sock"},
         {"sentinel": SentinelSettings(hosts=HOSTS)},
@@ -145,7 +147,7 @@ def test_tls_files_need_tls() -> None:
     ):
         for file in ("ca_file", "cert_file"):
             with pytest.raises(Mistake, match=rf"{file}: requires TLS: .* redis\.tls"):
-                RedisSettings(**{file: "/a.pem"}, **way)
+                RedisSettings(**{file: "/a.pem"}, **topology)
     with pytest.raises(Mistake, match=r"key_file: .*redis\.cert_file"):
         RedisSettings(url="rediss://r1", key_file="/a.key")
 
@@ -171,17 +173,17 @@ def test_tls_files_need_tls() -> None:
         ("unix:///r.sock?db=1&password=p@q", Url(path="/r.sock", db=1, password="p@q")),
     ],
 )
-def test_a_url_is_parse_url(url: str, parts: Url) -> None:
+def test_valid_url_is_parsed(url: str, parts: Url) -> None:
     assert parse_url(url) == parts
     load({"redis": {"url": url}})
 
 
-NO_DB = "the database must be a number from 0 to 65535"
-ENCODE = "special characters in user and password must be percent-encoded"
+INVALID_DB = "the database must be a number from 0 to 65535"
+NEEDS_ENCODING = "special characters in user and password must be percent-encoded"
 
 
 @pytest.mark.parametrize(
-    ("url", "right"),
+    ("url", "expected"),
     [
         ("http://h", "must be redis://host:6379/0, rediss://"),
         ("redis:/h", "must be redis://host:6379/0, rediss://"),
@@ -204,14 +206,14 @@ ENCODE = "special characters in user and password must be percent-encoded"
         ),
         ("redis://[x]/0", "a host must be a name"),
         ("redis://h%20x/0", "a host must be a name"),
-        ("redis://h/prod", NO_DB),
-        ("redis://h/0/", NO_DB),
-        ("redis://h/1/2", NO_DB),
-        ("redis://h/-1", NO_DB),
-        ("redis://h/65536", NO_DB),
-        ("redis://h/١", NO_DB),
-        ("redis://h?db=x", NO_DB),
-        ("unix:///r.sock?db=", NO_DB),
+        ("redis://h/prod", INVALID_DB),
+        ("redis://h/0/", INVALID_DB),
+        ("redis://h/1/2", INVALID_DB),
+        ("redis://h/-1", INVALID_DB),
+        ("redis://h/65536", INVALID_DB),
+        ("redis://h/١", INVALID_DB),
+        ("redis://h?db=x", INVALID_DB),
+        ("unix:///r.sock?db=", INVALID_DB),
         ("redis://h/0?db=0", "has the database twice"),
         ("redis://h?db=0&db=1", "has the option 'db' twice"),
         ("redis://u@h?username=u", "has the user or the password twice"),
@@ -230,13 +232,13 @@ ENCODE = "special characters in user and password must be percent-encoded"
             "has an unknown option after the '?' (known: db, ",
         ),
         ("redis://h?max_connections=3", "has an unknown option"),
-        ("redis://u:sec/ret@h", ENCODE),
-        ("redis://u:sec?ret@h", ENCODE),
-        ("redis://u:sec#ret@h", ENCODE),
-        ("redis://u:s@ec/ret@h", ENCODE),
-        ("redis://h/0#0", ENCODE),
-        ("unix://u:sec/ret@/r.sock", ENCODE),
-        ("unix://u:s@ec/ret@/r.sock", ENCODE),
+        ("redis://u:sec/ret@h", NEEDS_ENCODING),
+        ("redis://u:sec?ret@h", NEEDS_ENCODING),
+        ("redis://u:sec#ret@h", NEEDS_ENCODING),
+        ("redis://u:s@ec/ret@h", NEEDS_ENCODING),
+        ("redis://h/0#0", NEEDS_ENCODING),
+        ("unix://u:sec/ret@/r.sock", NEEDS_ENCODING),
+        ("unix://u:s@ec/ret@/r.sock", NEEDS_ENCODING),
         ("unix://run/redis.sock", "must be followed by an absolute path"),
         ("unix://u:secret@run/redis.sock", "must be followed by an absolute path"),
         ("unix://", "must be redis://host:6379/0, rediss://"),
@@ -245,26 +247,26 @@ ENCODE = "special characters in user and password must be percent-encoded"
         (f"unix:///{'x' * 107}", "the path of a socket must have at most 107 bytes"),
     ],
 )
-def test_a_url_that_is_none(url: str, right: str) -> None:
+def test_invalid_url_is_rejected_without_showing_the_password(url: str, expected: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load({"redis": {"url": url}})
-    said = str(caught.value)
-    assert said.startswith("settings: redis.url: ")
-    assert right in said
-    assert "sec" not in said.partition("section")[0]
-    assert "matches" not in said
+    message = str(caught.value)
+    assert message.startswith("settings: redis.url: ")
+    assert expected in message
+    assert "sec" not in message.partition("section")[0]
+    assert "matches" not in message
 
 
 @pytest.mark.parametrize("host", ["h:0", "h:65536", "[x]:1", "[::1", "h:x", "a:b:c", "redis://h"])
-@pytest.mark.parametrize("place", ["sentinel", "cluster"])
-def test_hosts_that_are_none(place: str, host: str) -> None:
+@pytest.mark.parametrize("topology", ["sentinel", "cluster"])
+def test_invalid_host_is_rejected(topology: str, host: str) -> None:
     with pytest.raises(
-        ConfigError, match=rf"redis\.{place}\.hosts.*: (a|the|must be a) (host|port)"
+        ConfigError, match=rf"redis\.{topology}\.hosts.*: (a|the|must be a) (host|port)"
     ):
-        load({"redis": {place: {"hosts": ["r1:7000", host]}}})
+        load({"redis": {topology: {"hosts": ["r1:7000", host]}}})
 
 
-def test_in_how_many_shards_a_namespace_is() -> None:
+def test_only_a_cluster_has_several_shards() -> None:
     hosts = ("r1:7000",)
     assert backend.shards(RedisSettings()) == 1
     assert backend.shards(RedisSettings(sentinel=SentinelSettings(hosts=hosts))) == 1
@@ -272,7 +274,7 @@ def test_in_how_many_shards_a_namespace_is() -> None:
     assert backend.shards(RedisSettings(cluster=ClusterSettings(hosts=hosts, shards=3))) == 3
 
 
-def test_a_recipe_is_a_section_whose_secrets_are_hidden() -> None:
+def test_recipe_is_a_settings_section_and_hides_the_password() -> None:
     recipe = RedisRecipe(url="redis://me:s3cret@r1/0", make=lambda *_: None)
     assert "s3cret" not in repr(recipe)
     assert isinstance(recipe, backend.settings)
