@@ -104,6 +104,7 @@ _ERROR_RULES = (
         "No such master with that name",
         "no sentinel knows a primary of this name: set redis.sentinel.name to the name in the "
         "sentinels' configuration (sentinel monitor NAME)",
+        unfit=True,
     ),
 )
 _WRONG_PROTOCOL_ADVICE = (
