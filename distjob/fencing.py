@@ -1,13 +1,22 @@
-"""The guard for the side of the resource: refuses a holder whose job was passed on.
+"""Fencing at the protected resource: reject changes from a holder that has lost its job.
 
-Held: a fence is admitted only if no fence ever was that makes it void (see `distjob.rules.fence`),
-of a job in whatever slot of the VM. The marks are on the disk (WAL, synchronous=FULL) before
-`Guard.admit` returns or the body of `Guard.exclusively` runs, and stay there through kill -9 and
-power loss; any number of threads and processes of one host may share the file. On any error
-nothing is admitted.
-Not held: marks in a deleted or restored file, resources that are reached past the guard, and (with
-`admit` alone) acts still under way when a newer fence comes.
-Knows nothing of stores, sessions and leases, nor how a file is shared: that is `files.sqlite`'s.
+A `Guard` stores a *mark* for each VM and slot: the smallest token that is still valid, according
+to the fences (``lease.fence``) that it has admitted. It rejects a fence whose token is below the
+mark of its slot. A fence raises the marks of all slots of its VM; see `distjob.rules.fence`.
+
+Guarantees:
+
+- The marks are on disk (WAL, synchronous=FULL) before `Guard.admit` returns or the body of
+  `Guard.exclusively` runs. They survive kill -9 and power loss.
+- Any number of threads and processes on one host can share the file.
+- After any error, the fence is not admitted.
+
+Limits:
+
+- Deleting the file, or restoring an older copy, loses marks.
+- Access to the resource that bypasses the guard is not checked.
+- `Guard.admit` does not stop a change that is still running when a newer fence arrives.
+  `Guard.exclusively` makes the newer fence wait.
 """
 
 from __future__ import annotations
@@ -32,7 +41,7 @@ from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
 from distjob.sqlitefile.faults import FileFault
 from distjob.sqlitefile.file import SqliteFile
-from distjob.sqlitefile.filesystems import IN_MEMORY, NETWORK, another_way, filesystems
+from distjob.sqlitefile.filesystems import IN_MEMORY, NETWORK, filesystems, find_alias
 from distjob.validation import check_vm, check_wait
 
 if TYPE_CHECKING:
@@ -42,28 +51,34 @@ __all__ = ["Fence", "Guard"]
 
 
 class Guard:
-    """The highest floor admitted for each (VM, slot), kept in the SQLite file ``path``.
+    """Checks fences for a resource, and stores the highest tokens seen in an SQLite file.
 
-    ``path``: made if it is missing; its folder must exist, on a local disk. ``wait``: seconds that
-    a call waits for other threads, and again for other processes, that use the file, above all for
-    the body of an `exclusively`; 30 by default. ``volatile``: accept a file in memory (tmpfs),
-    which a reboot empties: for tests, and for a resource that a reboot resets, too.
+    A guard is thread-safe, and is a context manager that closes it. A forked child can keep using
+    it, unless the fork happened inside `exclusively` or during another call. In that case every
+    Guard for this file raises `ClientClosed` in the child, until the child calls exec.
 
-    Raises BackendUnavailable if the file can't be opened, RecordError if it is corrupt or not a
-    guard's, BadRequest for ``:memory:``, a network file system, a file with hard links or mounted
-    without its folder and, if not ``volatile``, tmpfs. Safe to share between threads. A forked
-    child may go on using it, unless the fork happened inside `exclusively` or while a call was
-    under way: then the child is refused with ClientClosed, for every Guard of this file, until it
-    execs.
+    Args:
+        path: The SQLite file, which is created if it is missing. Its directory must exist and be
+            on a local disk.
+        wait: The maximum seconds that a call waits for other threads that use the file, and then
+            again for other processes. Most waiting is for the body of `exclusively`.
+        volatile: Accept a file on tmpfs, which a reboot erases. Use it for tests, or for a
+            resource that a reboot also resets.
+
+    Raises:
+        BadRequest: ``path`` is ``:memory:``, is on a network file system, has hard links, is
+            bind-mounted without its directory, or is on tmpfs and ``volatile`` is false.
+        BackendUnavailable: The file cannot be opened.
+        RecordError: The file is corrupt, or is not a guard's file.
     """
 
     def __init__(
         self, path: str | os.PathLike[str], *, wait: float = 30.0, volatile: bool = False
     ) -> None:
-        real = Path(os.path.realpath(path))
-        _refuse_place(real, volatile=volatile)
-        _refuse_another_way(real)
-        self._file = _Marks(real, check_wait(wait))
+        real_path = Path(os.path.realpath(path))
+        _check_filesystem(real_path, volatile=volatile)
+        _check_no_alias(real_path)
+        self._file = _MarksFile(real_path, check_wait(wait))
 
     @overload
     def admit(self, vm: str, fence: Fence) -> None: ...
@@ -77,17 +92,28 @@ class Guard:
         *,
         slot: Slot | str | None = None,
     ) -> None:
-        """Raise the marks of ``vm`` to the floors of ``lease.fence``, or refuse; one atomic step.
+        """Check ``fence`` and record it, in one atomic step.
 
-        Returns when the marks are durable; a fence is admitted again. Costs one fsync, or none if
-        no mark rises. What is done afterwards may overlap with a newer holder's acts: where that
-        matters use `exclusively`, or admit before each part of a long change.
+        The call returns when the new marks are durable. It costs one fsync, or none if no mark
+        changes. The same fence can be admitted repeatedly.
 
-        Raises StaleToken if a fence was admitted before that makes this one void; BadRequest for a
-        VM or fence that can't be; BackendUnavailable if the file can't be used or stays busy;
-        RecordError if it is corrupt or was replaced. After any of them: not admitted.
+        Work that follows the call can overlap with the work of a newer holder. If that matters, use
+        `exclusively`, or call `admit` before each part of a long change.
 
-        The form ``admit(vm, slot, token)`` is deprecated: it does not protect across slots.
+        Args:
+            vm: The name of the VM.
+            fence: The fence of the caller's job, ``lease.fence``.
+            token: Deprecated. The form ``admit(vm, slot, token)`` does not protect across slots.
+            slot: Deprecated, like ``token``.
+
+        Raises:
+            StaleToken: The guard has seen a newer fence, so the caller no longer holds the job.
+            BadRequest: ``vm`` or ``fence`` is invalid, or this thread is inside `exclusively`.
+            BackendUnavailable: The file cannot be used, or stayed busy for longer than ``wait``.
+            RecordError: The file is corrupt, or was deleted or replaced.
+            ClientClosed: The guard is closed, or was in use when this process was forked.
+
+        After any error the fence is not admitted, and the caller must not change the resource.
         """
         with self._exclusively(vm, fence, token, slot):
             pass
@@ -106,17 +132,26 @@ class Guard:
         *,
         slot: Slot | str | None = None,
     ) -> AbstractContextManager[None]:
-        """Admit ``fence`` durably, then run the body while nobody else is admitted.
+        """Admit ``fence``, and block all other admissions while the ``with`` body runs.
 
-        So check and act are one step: no newer holder can begin to act until the body has ended.
-        The cost: *every* admission of this file, of all VMs and slots, waits for the body. Keep
-        it short, or give each VM a file. If the process dies in the body the others go on at once.
+        The check and the change are then one step: a newer holder cannot start until the body has
+        ended. The cost is that *every* admission on this file waits for the body, for all VMs and
+        slots. Keep the body short, or use one file per VM. If the process dies in the body, the
+        others continue at once.
 
-        Not around an ``await``: the other tasks of the loop run in the body then, and their calls
-        are refused. Run it with what it protects in a thread (`asyncio.to_thread`).
+        Do not ``await`` in the body: other tasks would run in the same thread, and their calls of
+        this guard would raise `BadRequest`. Run the whole block with `asyncio.to_thread` instead.
 
-        Raises what `admit` raises, and then the body did not run. In the body, calls of this
-        guard by the same thread raise BadRequest, as they would wait for themselves.
+        Args:
+            vm: The name of the VM.
+            fence: The fence of the caller's job, ``lease.fence``.
+            token: Deprecated, as for `admit`.
+            slot: Deprecated, as for `admit`.
+
+        Returns:
+            A context manager. Entering it raises the same errors as `admit`, and the body does not
+            run after an error. In the body, a call of this guard from the same thread raises
+            `BadRequest`, because it would deadlock.
         """
         return self._exclusively(vm, fence, token, slot)
 
@@ -128,36 +163,50 @@ class Guard:
 
             fence = fence_for_slot(slot if fence is None else fence, token)
         if not isinstance(fence, Fence):
-            raise BadRequest(f"a guard admits a fence (lease.fence), not {type(fence).__name__}")
-        raised = True
-        while raised:  # after new marks were committed: look again, under a new lock
-            with self._file.transaction() as sql:
-                raised = self._file.raise_to(sql, name, fence)
-                if not raised:
+            raise BadRequest(f"expected a Fence (lease.fence), got {type(fence).__name__}")
+        # New marks must be committed before the body runs, and the commit releases the lock. So
+        # check again in a new transaction, until one finds nothing to write.
+        changed = True
+        while changed:
+            with self._file.transaction() as conn:
+                changed = self._file.raise_marks(conn, name, fence)
+                if not changed:
                     yield
 
     def highest(self, vm: str, slot: Slot | str) -> int:
-        """The mark of ``vm`` and ``slot``: smaller tokens are void. 0 if nothing was admitted.
+        """Return the mark of a slot. Fences with a smaller token in this slot are rejected.
 
-        Raises as `admit` does, but never StaleToken. Waits for bodies of `exclusively` of this
-        Guard, not for those of other processes.
+        The call waits for a running `exclusively` body of this Guard, but not for those of other
+        processes. It raises the same errors as `admit`, except `StaleToken`.
+
+        Args:
+            vm: The name of the VM.
+            slot: A `Slot` or its name.
+
+        Returns:
+            The mark, or 0 if no fence was admitted for ``vm``.
         """
-        name, where = check_vm(vm).encode(), parse_enum(Slot, slot, vm)
-        return self._file.marks(self._file.query(_MARKS, (name,))).get(where, 0)
+        name, slot = check_vm(vm).encode(), parse_enum(Slot, slot, vm)
+        return self._file.parse_marks(self._file.query(_SELECT_MARKS, (name,))).get(slot, 0)
 
     def forget(self, vm: str) -> None:
-        """Remove the marks of ``vm``, durably: its next fence is admitted, whatever it is.
+        """Durably delete the marks of ``vm``, so that its next fence is admitted in any case.
 
-        For marks that no holder can reach any more: a fence that was made by hand, or a store
-        whose tokens began anew. Whoever was refused is admitted, too, if it comes first: make sure
-        that no old holder is at work. Raises as `admit` does, but never StaleToken.
+        Use it when the marks are higher than any valid token, for example after a hand-made fence,
+        or after the store's tokens have restarted. First make sure that no old holder is still
+        running, because its stale fence would be admitted too.
+
+        The call raises the same errors as `admit`, except `StaleToken`.
+
+        Args:
+            vm: The name of the VM.
         """
         name = check_vm(vm).encode()
-        with self._file.transaction() as sql, self._file.translated():
-            sql.execute("DELETE FROM marks WHERE vm = ?", (name,))
+        with self._file.transaction() as conn, self._file.translating_errors():
+            conn.execute("DELETE FROM marks WHERE vm = ?", (name,))
 
     def close(self) -> None:
-        """Close the file; later calls raise ClientClosed. Closing twice is no error."""
+        """Close the file. Later calls raise `ClientClosed`; closing again does nothing."""
         self._file.close()
 
     def __enter__(self) -> Guard:
@@ -175,37 +224,39 @@ class Guard:
         return f"Guard({str(self._file.path)!r})"
 
 
-def _refuse_place(path: Path, *, volatile: bool) -> None:
+def _check_filesystem(path: Path, *, volatile: bool) -> None:
+    """Raise `BadRequest` if ``path`` is on a network file system, or on tmpfs unless allowed."""
     try:
-        found = filesystems(path.parent)
+        types = filesystems(path.parent)
     except OSError:
-        return  # what is wrong with the folder, opening the file tells better
-    if kinds := found & NETWORK:
-        why = "a guard's file serves one host, whose processes share memory"
-    elif not volatile and (kinds := found & IN_MEMORY):
-        why = "a reboot would forget the marks, and admit old holders"
+        return  # Opening the file gives a better error.
+    if unsuitable := types & NETWORK:
+        reason = "SQLite needs shared memory, so a guard's file serves only one host"
+    elif not volatile and (unsuitable := types & IN_MEMORY):
+        reason = "a reboot would forget the marks, and admit old holders"
     else:
         return
-    where = f"guard file {path}: it is on {', '.join(sorted(kinds))}"
-    raise BadRequest(f"{where}: {why}. Name a file on a local disk")
+    problem = f"guard file {path}: it is on {', '.join(sorted(unsuitable))}"
+    raise BadRequest(f"{problem}: {reason}. Use a file on a local disk")
 
 
-def _refuse_another_way(path: Path) -> None:
+def _check_no_alias(path: Path) -> None:
+    """Raise `BadRequest` if other processes could open the file under another path."""
     try:
-        way = another_way(path)
+        problem = find_alias(path)
     except OSError:
-        return  # there is no file yet, or opening it tells better
-    if way:
-        why = "others may have other marks, by another way to this file"
-        raise BadRequest(f"guard file {path}: {why}; {way}")
+        return  # The file does not exist yet, or opening it gives a better error.
+    if problem:
+        reason = "processes that open it under another path would see different marks"
+        raise BadRequest(f"guard file {path}: {reason}; {problem}")
 
 
-def _stale(vm: bytes, slot: Slot, fence: Fence, highest: int) -> StaleToken:
+def _stale_token_error(vm: bytes, slot: Slot, fence: Fence, highest: int) -> StaleToken:
     name = vm.decode()
     return StaleToken(
-        f"token {fence.token} of VM {name!r} ({slot} slot) is stale: a job was admitted before, to"
-        f" which all below {highest} are void, so this one was passed on to another holder. Nothing"
-        " was done; stop, and begin a new job instead of trying again with this fence",
+        f"token {fence.token} of VM {name!r} ({slot} slot) is stale: a newer token {highest} has"
+        " been seen; the job has another holder. Nothing was done. Stop, and begin a new job"
+        " instead of retrying with this fence",
         vm=name,
         slot=slot.value,
         token=fence.token,
@@ -213,39 +264,41 @@ def _stale(vm: bytes, slot: Slot, fence: Fence, highest: int) -> StaleToken:
     )
 
 
-_MARKS = "SELECT slot, token FROM marks WHERE vm = ?"
-_RAISE = """
+_SELECT_MARKS = "SELECT slot, token FROM marks WHERE vm = ?"
+_UPSERT_MARK = """
 INSERT INTO marks (vm, slot, token) VALUES (?, ?, ?)
 ON CONFLICT (vm, slot) DO UPDATE SET token = excluded.token WHERE excluded.token > token
 """
 _SLOTS: dict[object, Slot] = {slot.value: slot for slot in Slot}
 _ERRORS: dict[FileFault, tuple[Callable[[str], DistjobError], str]] = {
     FileFault.BUSY: (BackendUnavailable, "Is the body of an exclusively() too long?"),
-    FileFault.DISK: (BackendUnavailable, "Look at the disk, its free space and the file's owner"),
+    FileFault.DISK: (BackendUnavailable, "Check the disk, its free space and the file's owner"),
     FileFault.UNUSABLE: (
         BackendUnavailable,
-        "It must be a file, or not exist yet, and writable, in a writable folder that exists",
+        "The directory must exist and be writable, and so must the file if it exists",
     ),
-    FileFault.NOT_SQLITE: (RecordError, "Name another file, or a new one"),
-    FileFault.FOREIGN: (RecordError, "It is not the file of a guard: name another, or a new one"),
-    FileFault.DAMAGED: (RecordError, "Restore it, or remove it when no old holder is at work"),
+    FileFault.NOT_SQLITE: (RecordError, "Use another path"),
+    FileFault.FOREIGN: (RecordError, "It is not a guard's file; use another path"),
+    FileFault.DAMAGED: (RecordError, "Restore it, or remove it when no old holder is running"),
     FileFault.LOST: (
         RecordError,
-        "A deleted or replaced file's marks are lost: end all old holders, then make a new Guard",
+        "A deleted or replaced file loses its marks: stop all old holders, then create a new Guard",
     ),
-    FileFault.CLOSED: (ClientClosed, "Make a new Guard"),
+    FileFault.CLOSED: (ClientClosed, "Create a new Guard"),
     FileFault.FORKED: (ClientClosed, "Fork outside of the guard, or exec after the fork"),
     FileFault.REENTERED: (
         BadRequest,
         (
             "Call the guard outside of the body of its exclusively(). "
-            "In an event loop: no await in that body, run it in a thread (asyncio.to_thread)"
+            "On asyncio, do not await in that body; run it in a thread (asyncio.to_thread)"
         ),
     ),
 }
 
 
-class _Marks(SqliteFile):
+class _MarksFile(SqliteFile):
+    """The SQLite file of a guard, with one row for each VM and slot."""
+
     application_id = 0x646A6764  # "djgd"
     synchronous = "FULL"
     layout = (
@@ -256,41 +309,57 @@ class _Marks(SqliteFile):
             PRIMARY KEY (vm, slot)) WITHOUT ROWID""",
     )
 
-    def raise_to(self, sql: Connection, vm: bytes, fence: Fence) -> bool:
-        """Raise what is lower than the fence's floors; False if nothing was. Raises StaleToken."""
-        with self.translated():
-            marks = self.marks(sql.execute(_MARKS, (vm,)).fetchall())
-        if slot := fence.passed(marks):
-            raise _stale(vm, slot, fence, marks[slot])
-        lower = [(vm, s.value, t) for s, t in fence.floors.items() if marks.get(s, 0) < t]
-        with self.translated():
-            sql.executemany(_RAISE, lower)
-        return bool(lower)
+    def raise_marks(self, conn: Connection, vm: bytes, fence: Fence) -> bool:
+        """Increase the marks of ``vm`` to the floors of ``fence``; return whether any changed.
 
-    def marks(self, rows: list[tuple[object, object]]) -> Mapping[Slot, int]:
-        """By slot; rows of a guard that knew no fences are like others."""
-        found = {}
+        Raises:
+            StaleToken: The fence's token is below the mark of one of its own slots.
+        """
+        with self.translating_errors():
+            marks = self.parse_marks(conn.execute(_SELECT_MARKS, (vm,)).fetchall())
+        if slot := fence.passed(marks):
+            raise _stale_token_error(vm, slot, fence, marks[slot])
+        updates = [
+            (vm, mark_slot.value, floor)
+            for mark_slot, floor in fence.floors.items()
+            if marks.get(mark_slot, 0) < floor
+        ]
+        with self.translating_errors():
+            conn.executemany(_UPSERT_MARK, updates)
+        return bool(updates)
+
+    def parse_marks(self, rows: list[tuple[object, object]]) -> Mapping[Slot, int]:
+        """Validate (slot, token) rows and return them by slot.
+
+        Rows from a release without fences have the same format and meaning.
+        """
+        marks = {}
         for slot, token in rows:
             if slot not in _SLOTS or type(token) is not int or token < 1:
-                raise self.explain(FileFault.DAMAGED, "corrupt, it holds a mark that is none")
-            found[_SLOTS[slot]] = token
-        return found
+                raise self.make_error(FileFault.DAMAGED, "corrupt, it contains an invalid mark")
+            marks[_SLOTS[slot]] = token
+        return marks
 
-    def check(self, sql: Connection) -> None:
-        """Forces what stands in the file to the disk.
+    def prepare_connection(self, conn: Connection) -> None:
+        """Force the file's content to disk, and check its integrity.
 
-        A writer that was killed between its write and its fsync leaves a mark that can be read and
-        is not durable; the fsync of this commit makes it so.
+        A writer that was killed between its write and its fsync leaves a mark that is readable but
+        not durable. The fsync of the commit here makes it durable.
         """
-        sql.execute("BEGIN IMMEDIATE")
-        sql.execute(f"PRAGMA application_id = {self.application_id}")
-        sql.execute("COMMIT")
-        if sql.execute("PRAGMA integrity_check(1)").fetchone() != ("ok",):
-            raise self.explain(FileFault.DAMAGED, "corrupt, its integrity_check failed")
-        sql.execute("SELECT count(*) FROM marks").fetchone()
+        conn.execute("BEGIN IMMEDIATE")
+        conn.execute(f"PRAGMA application_id = {self.application_id}")
+        conn.execute("COMMIT")
+        if conn.execute("PRAGMA integrity_check(1)").fetchone() != ("ok",):
+            raise self.make_error(FileFault.DAMAGED, "corrupt, its integrity_check failed")
+        conn.execute("SELECT count(*) FROM marks").fetchone()
 
-    def explain(self, fault: FileFault, what: str, *, unanswered: bool = False) -> DistjobError:
-        """No commit is in doubt here: a mark that may be is no harm."""
+    def make_error(
+        self, fault: FileFault, detail: str, *, unanswered: bool = False
+    ) -> DistjobError:
+        """Return the guard's error for ``fault``.
+
+        ``unanswered`` is ignored: a mark that may have been written does no harm.
+        """
         del unanswered
         kind, advice = _ERRORS[fault]
-        return kind(f"guard file {self.path}: {what}; not admitted. {advice}")
+        return kind(f"guard file {self.path}: {detail}; not admitted. {advice}")

@@ -1,8 +1,8 @@
-"""Sessions whose deadlines are on another clock than ours: judged by what is seen of them.
+"""Expire sessions whose deadlines were written with a different monotonic clock.
 
-A container may have a boot id of its own, or a time namespace; after a reboot all rows are so. Such
-a deadline can't be compared with our clock, but it changes with each renewal: a session whose
-deadline was seen unchanged for its whole TTL, by our clock, has ended.
+A container may have its own boot id or time namespace, and after a reboot all rows are from another
+clock. Such a deadline cannot be compared with the local clock, but it changes with every renewal.
+So the session has expired once its deadline has stayed unchanged for a whole TTL of local time.
 """
 
 from __future__ import annotations
@@ -16,25 +16,27 @@ _OFFSETS = Path("/proc/self/timens_offsets")
 
 
 def clock_name() -> str:
-    """Names the clock of `distjob.clock.monotonic`: processes of equal names read equal times.
+    """Return an id of `distjob.clock.monotonic`. Processes with the same id read the same time.
 
-    The boot, and the offset of a time namespace if there is one. Raises OSError where the system
-    tells no boot id.
+    The id is the boot id, plus the offset of the time namespace if there is one.
+
+    Raises:
+        OSError: The system has no boot id.
     """
     boot = clock.boot_id()
     try:
         lines = [line.split() for line in _OFFSETS.read_text(encoding="ascii").splitlines()]
     except OSError:
         return boot  # a kernel without time namespaces
-    offset = next((words[1:] for words in lines if words[0] == "boottime"), ["0", "0"])
+    offset = next((fields[1:] for fields in lines if fields[0] == "boottime"), ["0", "0"])
     return boot if offset == ["0", "0"] else f"{boot}+{'.'.join(offset)}"
 
 
-class Elsewhere:
-    """Sessions of other clocks, and since when each was seen at rest by whoever reads our clock.
+class ForeignSessions:
+    """Tracks since when the deadline of each session from another clock has been unchanged.
 
-    It stands in the file. Many look for a moment only, a command or a try: none of them would ever
-    see the session of a dead one at rest for its whole TTL.
+    The observations are stored in the file, in the table ``watched``. Many clients are short-lived,
+    such as a command or a single attempt, and none of them would observe a whole TTL on its own.
     """
 
     table = """CREATE TABLE IF NOT EXISTS watched (
@@ -44,26 +46,29 @@ class Elsewhere:
         since REAL NOT NULL,
         PRIMARY KEY (session, clock)) WITHOUT ROWID"""
 
-    def __init__(self, ours: str) -> None:
-        self._ours = ours
+    def __init__(self, local_clock: str) -> None:
+        self._clock_name = local_clock
 
-    def purge(self, sql: sqlite3.Connection) -> list[str]:
-        """Look at them, in a transaction, and delete those that have ended; returns which.
+    def purge(self, conn: sqlite3.Connection) -> list[str]:
+        """Update the observations, delete the expired sessions, and return their ids.
 
-        They are never renewed any more.
+        Call it inside a transaction. A deleted session can never be renewed.
         """
         now = clock.monotonic()
-        sql.execute(_SEE, (self._ours, now, self._ours))
-        dead = [row[0] for row in sql.execute(_AT_REST, (self._ours, self._ours, now))]
-        sql.executemany("DELETE FROM session WHERE id = ?", [(session,) for session in dead])
-        return dead
+        conn.execute(_OBSERVE, (self._clock_name, now, self._clock_name))
+        expired = [
+            row[0]
+            for row in conn.execute(_SELECT_EXPIRED, (self._clock_name, self._clock_name, now))
+        ]
+        conn.executemany("DELETE FROM session WHERE id = ?", [(session,) for session in expired])
+        return expired
 
 
-_SEE = """
+_OBSERVE = """
     INSERT INTO watched (session, clock, deadline, since)
     SELECT id, ?, deadline, ? FROM session WHERE boot <> ?
     ON CONFLICT (session, clock) DO UPDATE SET deadline = excluded.deadline, since = excluded.since
     WHERE deadline <> excluded.deadline"""
-_AT_REST = """
+_SELECT_EXPIRED = """
     SELECT id FROM session JOIN watched ON watched.session = id AND clock = ?
     WHERE boot <> ? AND since + ttl <= ?"""

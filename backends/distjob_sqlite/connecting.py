@@ -1,4 +1,4 @@
-"""What happens once, at connect: the file is found, or made, and opened for each of its uses."""
+"""Open the SQLite file, creating it if necessary, and build the source and its feed."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from distjob.errors import ConfigError
 from distjob_sqlite.clocks import clock_name
 from distjob_sqlite.database import Database
 from distjob_sqlite.feed import SqliteFeed
-from distjob_sqlite.identity import identify
-from distjob_sqlite.paths import located, make_folder
+from distjob_sqlite.identity import check_identity
+from distjob_sqlite.paths import create_default_directory, resolve_path
 from distjob_sqlite.settings import SqliteSettings
-from distjob_sqlite.source import VALUES, SqliteSource
+from distjob_sqlite.source import VALUES_LANE, SqliteSource
 
 
-async def connected(
+async def open_source(
     settings: SqliteSettings,
     namespace: str,
     ttl: float,
@@ -26,32 +26,39 @@ async def connected(
     *,
     identity: Identity | None = None,
 ) -> SqliteSource:
-    """Open the file. ``ttl`` bounds the wait for other writers. See `distjob.store.Backend`."""
+    """Connect to the file. This is the ``source`` function of `distjob.store.Backend`.
+
+    It opens two connections, one for requests and one for the feed. ``ttl`` limits how long they
+    wait for other writers.
+    """
     try:
-        ours = clock_name()
+        local_clock = clock_name()
     except OSError as error:
-        msg = "the SQLite backend needs Linux: it can't tell when this host was booted"
+        msg = "the SQLite backend needs Linux: the boot id of this host cannot be read"
         raise ConfigError(msg) from error
     identity = identity or Identity(namespace, ttl)
-    path, patience = located(settings.path), min(settings.busy_timeout, ttl)
-    opened: list[Database] = []
+    path, timeout = resolve_path(settings.path), min(settings.busy_timeout, ttl)
+    databases: list[Database] = []
 
     def open_twice() -> None:
         if not identity.proposal() and not os.path.lexists(path):
             identity.check(None, str(path))  # raises before an empty file is created
-        make_folder(settings.path)
-        check = partial(identify, path, namespace, identity)
-        opened.append(Database(path, patience, check))
-        opened.append(Database(path, patience, check))
+        create_default_directory(settings.path)
+        check = partial(check_identity, path, namespace, identity)
+        databases.append(Database(path, timeout, check))
+        databases.append(Database(path, timeout, check))
 
     def close() -> None:
-        for database in opened:
+        for database in databases:
             database.close()
 
     try:
-        await world.aside(open_twice, lane=VALUES)
-    except BaseException:  # cancelled, too: it is opened all the same, and then closed
-        await world.aside(close, lane=VALUES)
+        await world.aside(open_twice, lane=VALUES_LANE)
+    # After a cancellation the thread still opens the file, so close it afterwards.
+    except BaseException:
+        await world.aside(close, lane=VALUES_LANE)
         raise
-    verbs, mail = opened
-    return SqliteSource(verbs, SqliteFeed(mail, namespace, world), namespace, world, ours)
+    request_database, feed_database = databases
+    return SqliteSource(
+        request_database, SqliteFeed(feed_database, namespace, world), namespace, world, local_clock
+    )

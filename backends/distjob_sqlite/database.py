@@ -1,12 +1,10 @@
-"""The database: its layout, and what is refused at connect.
+"""The tables of the SQLite store, and the checks that a file must pass when it is opened.
 
-Decides which files are refused: other programs', other layouts, on network file systems, and those
-that others may open by another way. How the file is shared is `distjob.sqlitefile.file`'s, what its
-faults mean is in `faults`; what the rows are for only `source` and `feed` know.
+A file is refused if it belongs to another program, has another layout, is on a network file system,
+or can be opened under another path.
 
-A file that was deleted or replaced while it was open would split the controllers into two worlds
-that each grant the same job; whoever still has the old file gets `BackendUnavailable` for good,
-until its controller is restarted.
+If the file is deleted or replaced while it is open, old and new controllers could each grant the
+same job. A controller that has the old file therefore gets `BackendUnavailable` until it restarts.
 """
 
 from __future__ import annotations
@@ -21,17 +19,19 @@ from distjob.backend.source import Fault
 from distjob.errors import ConfigError
 from distjob.sqlitefile.faults import FileFault
 from distjob.sqlitefile.file import SqliteFile
-from distjob.sqlitefile.filesystems import NETWORK, another_way, filesystems
-from distjob_sqlite.clocks import Elsewhere
-from distjob_sqlite.faults import broken, meaning
+from distjob.sqlitefile.filesystems import NETWORK, filesystems, find_alias
+from distjob_sqlite.clocks import ForeignSessions
+from distjob_sqlite.faults import corruption_error, translate_fault
 from distjob_sqlite.migration import migrating
 
 SCHEMA = 1
-"""The number of this layout, kept in the file. Raise it with every change to the tables by which
-programs of before and after could not share a file.
+"""The layout version, stored in the file.
+
+Increment it for any change to the tables after which old and new releases cannot share a file.
 """
 
-# WITHOUT ROWID: one b-tree to write for each row. BLOB names: a NUL is a character like others.
+# WITHOUT ROWID: each row is written to only one b-tree. VM names are BLOBs, because they may
+# contain NUL. The table "mail" holds the wake-ups that wait for each session.
 _LAYOUT = (
     """CREATE TABLE meta (
         only_row INTEGER PRIMARY KEY CHECK (only_row = 1),
@@ -55,92 +55,100 @@ _LAYOUT = (
         vm BLOB NOT NULL CHECK (typeof(vm) = 'blob'),
         version INTEGER NOT NULL CHECK (typeof(version) = 'integer'),
         PRIMARY KEY (session, vm)) WITHOUT ROWID""",
-    f"INSERT INTO meta VALUES (1, {SCHEMA}, 0)",  # noqa: S608  a number of ours
+    f"INSERT INTO meta VALUES (1, {SCHEMA}, 0)",  # noqa: S608  a constant
 )
 
 
 class Database(SqliteFile):
-    """One connection to the file, for one thread at a time; the others wait.
+    """One connection to the store's file, used by one thread at a time.
 
-    ``patience``: seconds to wait for other writers. Raises `distjob.backend.source.Fault`,
-    `RecordError`; as it is made, `ConfigError`, too.
+    Operations raise `distjob.backend.source.Fault` or `RecordError`. The constructor can also raise
+    `ConfigError`.
+
+    Args:
+        path: The database file.
+        timeout: The maximum seconds to wait for other writers.
+        check_identity: Checks the identity of the namespace. Called for every new connection.
     """
 
     application_id = 0x446A6F62  # "Djob"
-    # A killed process loses nothing with NORMAL: what it wrote is the kernel's. A host that goes
-    # down may lose the last commits, but it also ends all sessions, as the boot id changes, and
-    # later versions are larger still, by the wall clock.
+    # With NORMAL, a killed process loses nothing, because the kernel has its writes. A host crash
+    # may lose the last commits. But it also ends all sessions, because the boot id changes, and
+    # later versions are still larger, because they follow the wall clock.
     synchronous = "NORMAL"
     layout = _LAYOUT
-    reserve = 2**19
+    reserve_bytes = 2**19
 
     def __init__(
         self,
         path: Path,
-        patience: float,
-        identify: Callable[[sqlite3.Connection], None] = lambda _: None,
+        timeout: float,
+        check_identity: Callable[[sqlite3.Connection], None] = lambda _: None,
     ) -> None:
-        self.identify = identify
-        """Checks the identity of the namespace; called for every new connection."""
-        _refuse_network(path)
-        _refuse_another_way(path)
-        super().__init__(path, patience)
-        self.real = Path(os.path.realpath(path))
-        """Without symbolic links: what is put beside the file all must find there, as SQLite's."""
+        self.check_identity = check_identity
+        _check_local_disk(path)
+        _check_no_alias(path)
+        super().__init__(path, timeout)
+        self.real_path = Path(os.path.realpath(path))
+        """The path without symbolic links, so that all processes agree on the files next to it."""
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
-        """As `SqliteFile.transaction`; errors in the body become faults."""
-        with super().transaction() as sql, self.translated():
-            yield sql
+        """Run the body in a write transaction, and translate the SQLite errors that it raises."""
+        with super().transaction() as conn, self.translating_errors():
+            yield conn
 
-    def changes(self) -> tuple[int, int]:
-        """Another one than before if others may have changed the file in between."""
+    def change_marker(self) -> tuple[int, int]:
+        """Return a value that differs from the last one if another connection may have written."""
         version = self.query("PRAGMA data_version")[0][0]
-        return self.openings, version  # each connection counts by itself
+        return self.open_count, version  # data_version is only comparable within one connection
 
-    def users(self, sql: sqlite3.Connection) -> int:
+    def count_users(self, conn: sqlite3.Connection) -> int:
         try:
-            return int(sql.execute("SELECT count(*) FROM session").fetchall()[0][0])
+            return int(conn.execute("SELECT count(*) FROM session").fetchall()[0][0])
         except (sqlite3.Error, UnicodeDecodeError):
-            return 0  # the next try tells what is wrong with the file
+            return 0  # The next attempt reports the problem.
 
-    def check(self, sql: sqlite3.Connection) -> None:
-        sql.execute("PRAGMA foreign_keys = ON")
-        row = sql.execute("SELECT schema FROM meta").fetchone()
+    def prepare_connection(self, conn: sqlite3.Connection) -> None:
+        conn.execute("PRAGMA foreign_keys = ON")
+        row = conn.execute("SELECT schema FROM meta").fetchone()
         if row is None:
-            raise broken(self.path, "the table meta is empty")
+            raise corruption_error(self.path, "the table meta is empty")
         if row[0] != SCHEMA:
-            what = (
+            detail = (
                 f"{self.path} has layout {row[0]}, this distjob uses layout {SCHEMA}; "
                 "all controllers of a host must run versions of distjob with the same layout"
             )
-            raise Fault(what, unfit=True)
-        with migrating(self.path, sql):
-            sql.execute(Elsewhere.table)  # a file of before has none
-            self.identify(sql)
+            raise Fault(detail, unfit=True)
+        with migrating(self.path, conn):
+            conn.execute(ForeignSessions.table)  # Files from earlier releases lack this table.
+            self.check_identity(conn)
 
-    def explain(self, fault: FileFault, what: str, *, unanswered: bool = False) -> Exception:
-        connecting = not self.openings
-        return meaning(self.path, fault, what, connecting=connecting, unanswered=unanswered)
+    def make_error(self, fault: FileFault, detail: str, *, unanswered: bool = False) -> Exception:
+        connecting = not self.open_count
+        return translate_fault(
+            self.path, fault, detail, connecting=connecting, unanswered=unanswered
+        )
 
 
-def _refuse_network(path: Path) -> None:
+def _check_local_disk(path: Path) -> None:
+    """Raise `ConfigError` on a network file system: the WAL and the deadlines need one host."""
     try:
-        found = filesystems(path.parent) & NETWORK  # and deadlines need one clock
+        network_types = filesystems(path.parent) & NETWORK
     except OSError:
-        return  # what is wrong with the directory, opening the file tells better
-    if found:
-        kind = ", ".join(found)
-        msg = f"{path} is on {kind}: SQLite serves one host; set sqlite.path to a local disk"
+        return  # Opening the file gives a better error.
+    if network_types:
+        types = ", ".join(network_types)
+        msg = f"{path} is on {types}: SQLite serves one host; set sqlite.path to a local disk"
         raise ConfigError(msg)
 
 
-def _refuse_another_way(path: Path) -> None:
+def _check_no_alias(path: Path) -> None:
+    """Raise `ConfigError` if other processes could open the file under another path."""
     try:
-        way = another_way(path)
+        problem = find_alias(path)
     except OSError:
-        return  # there is no file yet, or opening it tells better
-    if way:
-        msg = f"{path}: others may be granted the same jobs by another way to this file; {way}"
+        return  # The file does not exist yet, or opening it gives a better error.
+    if problem:
+        msg = f"{path}: a job could be granted twice through another path to this file; {problem}"
         raise ConfigError(msg)

@@ -1,4 +1,4 @@
-"""What an operator should know of the file, for ``distjob doctor``."""
+"""Checks of the SQLite file for ``distjob doctor``: permissions and free disk space."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from typing import Any
 
 from distjob.backend.findings import Finding, danger, ok, warning
 
-_LOW = 100 * 2**20
+_LOW_DISK_BYTES = 100 * 2**20
 
 
 def examine(store: Any) -> Iterator[Finding]:
-    """Findings about the file that ``store`` uses. Nothing is changed."""
+    """Yield findings about the file that ``store`` uses, without changing anything."""
     path: Path = store.verbs.source.database.path
     yield ok(f"SQLite {sqlite3.sqlite_version}, file {path}")
-    for place in (path, path.parent):
-        mode = place.stat().st_mode
+    for target in (path, path.parent):
+        mode = target.stat().st_mode
         if mode & stat.S_IWOTH and not mode & stat.S_ISVTX:
             yield danger(
-                f"{place} can be written to by everybody on this host",
-                f"chmod o-w {place}, and give the controllers a group of their own",
+                f"{target} is writable by every user of this host",
+                f"run 'chmod o-w {target}', and give the controllers their own group",
             )
     free = shutil.disk_usage(path.parent).free
-    if free < _LOW:
+    if free < _LOW_DISK_BYTES:
         yield warning(
             f"{free // 2**20} MB are left on the disk of {path}",
-            "free some: on a full disk no job can begin",
+            "free some space: no job can begin on a full disk",
         )
     else:
         yield ok(f"{free // 2**20} MB are left on its disk")

@@ -1,11 +1,14 @@
-"""Mail in the file: who looks when, since SQLite tells nobody of a change.
+"""Receive wake-ups from the table ``mail``. SQLite has no notifications, so the feed polls.
 
-Who sends mail rings the receiver's bell (see `bell`), and the receiver sleeps on it, looking every
-two seconds all the same. Where no bell could be hung up, or mail was found without a ring, it asks
-the file whether it has changed (PRAGMA data_version, microseconds): every millisecond while things
-happen, down to 40 times a second when all is quiet, as the pause is a twentieth of the time since
-the last change. Rows stay until a renewal after they were taken: looking never writes, and an error
-on the way loses nothing, which is why nothing is ever missed here.
+A sender writes a row, and then signals the receiver's FIFO (see `distjob_sqlite.notify`). The
+receiver sleeps on the FIFO, and polls every two seconds as a fallback.
+
+If the FIFO could not be created, or wake-ups keep arriving without a signal, the feed polls with
+``PRAGMA data_version``, which takes microseconds. The interval is 1/20 of the time since the last
+change, between 1 ms and 25 ms.
+
+Rows are deleted by the session's next renewal after they were delivered. So polling never writes,
+an error loses nothing, and this feed never has to report `Missed`.
 """
 
 from __future__ import annotations
@@ -17,18 +20,18 @@ from distjob.backend.source import Feed
 from distjob.backend.world import World
 from distjob.store import ABSENT, Ended, Event, Woken
 from distjob_sqlite.database import Database
-from distjob_sqlite.faults import broken
-from distjob_sqlite.notify import Bell
+from distjob_sqlite.faults import corruption_error
+from distjob_sqlite.notify import WakeupFifo
 
-_FASTEST, _SLOWEST = 0.001, 0.025
-"""Seconds between two looks without a bell."""
-_ASLEEP = 2.0
-"""The same with one."""
-_RINGS_NOT = 3
-"""So often mail has to come without a ring: somebody rings no bells."""
+_MIN_POLL_INTERVAL, _MAX_POLL_INTERVAL = 0.001, 0.025
+"""The limits, in seconds, of the poll interval without a working FIFO."""
+_FALLBACK_POLL_INTERVAL = 2.0
+"""The poll interval, in seconds, with a working FIFO."""
+_MAX_UNSIGNALED = 3
+"""After this many wake-ups without a signal, assume that some sender cannot use the FIFO."""
 _LANE = "mail"
 
-_MAIL = """
+_SELECT_WAKEUPS = """
     SELECT mail.vm, mail.version, record.value
     FROM mail LEFT JOIN record
       ON record.namespace = ? AND record.vm = mail.vm AND record.version = mail.version
@@ -36,123 +39,131 @@ _MAIL = """
 
 
 class SqliteFeed(Feed):
-    """The mail of our sessions; ``database`` is its own, as none tells of its own changes."""
+    """The wake-ups for this client's sessions.
+
+    ``database`` must be a separate connection, because ``data_version`` does not report a
+    connection's own writes.
+    """
 
     def __init__(self, database: Database, namespace: str, world: World) -> None:
         self._database = database
         self._namespace = namespace
         self._world = world
         self._lock = threading.Lock()
-        """Guards what follows; it is held for moments."""
-        self._taken: dict[str, int] = {}
-        """By session: all its mail up to this version was taken."""
-        self._bells: dict[str, Bell] = {}
-        self._lent: Bell | None = None
-        """Whoever receives may be going to sleep on this one: no other thread closes it."""
-        self._unrung = 0
-        """How often mail came without a ring, which may be on its way still."""
-        self._change: tuple[int, int] | None = None
-        """The last one that was looked at."""
+        """Protects the FIFOs and ``_delivered``."""
+        self._delivered: dict[str, int] = {}
+        """For each session, the version up to which all wake-ups were delivered."""
+        self._fifos: dict[str, WakeupFifo] = {}
+        self._watched_fifo: WakeupFifo | None = None
+        """The FIFO that the receiver may be sleeping on. Other threads must not close it."""
+        self._unsignaled = 0
+        """The number of wake-ups that arrived without a signal. The signal may only be late."""
+        self._change_marker: tuple[int, int] | None = None
+        """The database's change marker at the last poll."""
         self._changed_at = world.monotonic()
 
-    # -- what the source asks, from any thread or task ------------------------------------------
+    # Called by the source, from any thread or task
 
-    def listen(self, session: str) -> None:
-        """Take the mail of ``session``, which nobody knows of yet."""
+    def add_session(self, session: str) -> None:
+        """Start receiving wake-ups for ``session``. Call it before its id is published."""
         with self._lock:
-            self._taken[session] = ABSENT
-            self._bells[session] = Bell(self._database.real, session)
+            self._delivered[session] = ABSENT
+            self._fifos[session] = WakeupFifo(self._database.real_path, session)
 
-    def deafen(self, session: str) -> None:
-        """``session`` has ended."""
+    def remove_session(self, session: str) -> None:
+        """Stop receiving for ``session``, which has ended, and remove its FIFO."""
         with self._lock:
-            self._taken.pop(session, None)
-            if (bell := self._bells.pop(session, None)) is None:
+            self._delivered.pop(session, None)
+            if (fifo := self._fifos.pop(session, None)) is None:
                 return
-            if bell is self._lent:
-                bell.take_down()
+            if fifo is self._watched_fifo:
+                fifo.unlink()
             else:
-                bell.close()
+                fifo.close()
 
-    def taken(self, session: str) -> int:
-        """All mail of ``session`` up to this version need not be kept."""
-        return self._taken.get(session, ABSENT)
+    def delivered(self, session: str) -> int:
+        """Return the version up to which the wake-ups of ``session`` can be deleted."""
+        return self._delivered.get(session, ABSENT)
 
-    # -- what whoever receives asks -------------------------------------------------------------
+    # Called by the receiver
 
     async def open(self) -> bool:
-        self._change = None
-        await self._world.aside(self._database.changes, lane=_LANE)
+        self._change_marker = None
+        await self._world.aside(self._database.change_marker, lane=_LANE)
         return False
 
     async def take(self) -> Sequence[tuple[str, Event]]:
         with self._lock:
-            rings = sum(bell.rings() for bell in self._bells.values())
-        change, mail = await self._world.aside(lambda: self._look(rung=rings > 0), lane=_LANE)
-        if change != self._change:
-            self._change, self._changed_at = change, self._world.monotonic()
-        for session, event in mail:
+            signals = sum(fifo.drain() for fifo in self._fifos.values())
+        marker, events = await self._world.aside(
+            lambda: self._poll(signaled=signals > 0), lane=_LANE
+        )
+        if marker != self._change_marker:
+            self._change_marker, self._changed_at = marker, self._world.monotonic()
+        for session, event in events:
             if isinstance(event, Woken):
                 with self._lock:
-                    if session in self._taken:
-                        self._taken[session] = event.version
+                    if session in self._delivered:
+                        self._delivered[session] = event.version
             else:
-                self.deafen(session)
-        if self._unrung < _RINGS_NOT:  # rings are counted: a late one may come with the next mail's
-            woken = any(isinstance(event, Woken) for _, event in mail)
-            self._unrung = max(0, self._unrung + woken - rings)
-        return mail
+                self.remove_session(session)
+        # Count the signals, because a late one may arrive together with the next wake-up's.
+        if self._unsignaled < _MAX_UNSIGNALED:
+            woken = any(isinstance(event, Woken) for _, event in events)
+            self._unsignaled = max(0, self._unsignaled + woken - signals)
+        return events
 
     async def prod(self) -> None:
-        """Each look is answered."""
+        """Do nothing. No ping is needed, because `take` never returns None."""
 
     def when_readable(self) -> int | None:
-        """The bell of the newest session; those before it have ended, or end unheard."""
+        """Return the FIFO descriptor of the newest session. Older sessions are no longer in use."""
         with self._lock:
-            bells = list(self._bells.values())
-            if self._lent is not None and self._lent not in bells:
-                self._lent.close()
-            self._lent = bells[-1] if bells else None
-        return bells[-1].number if bells else None
+            fifos = list(self._fifos.values())
+            if self._watched_fifo is not None and self._watched_fifo not in fifos:
+                self._watched_fifo.close()
+            self._watched_fifo = fifos[-1] if fifos else None
+        return fifos[-1].fd if fifos else None
 
     def pause(self) -> float:
-        if self.when_readable() is not None and self._unrung < _RINGS_NOT:
-            return _ASLEEP
-        quiet = self._world.monotonic() - self._changed_at
-        return min(max(quiet / 20, _FASTEST), _SLOWEST)
+        if self.when_readable() is not None and self._unsignaled < _MAX_UNSIGNALED:
+            return _FALLBACK_POLL_INTERVAL
+        idle_time = self._world.monotonic() - self._changed_at
+        return min(max(idle_time / 20, _MIN_POLL_INTERVAL), _MAX_POLL_INTERVAL)
 
     async def close(self) -> None:
-        """The connection stays, for the next time: its file may not be opened twice."""
+        """Keep the connection for the next `open`: a new one could open a replaced file."""
 
-    async def let_go(self) -> None:
-        """Close the connection for good."""
+    async def shut_down(self) -> None:
+        """Close the FIFOs and the connection permanently."""
         with self._lock:
-            for bell in filter(None, (*self._bells.values(), self._lent)):
-                bell.close()
-            self._bells.clear()
+            for fifo in filter(None, (*self._fifos.values(), self._watched_fifo)):
+                fifo.close()
+            self._fifos.clear()
         await self._world.aside(self._database.close, lane=_LANE)
 
-    def _look(self, *, rung: bool) -> tuple[tuple[int, int], list[tuple[str, Event]]]:
-        # Asked before the mail is read: a change in between is found the next time.
-        if (change := self._database.changes()) == self._change and not rung:
-            return change, []
+    def _poll(self, *, signaled: bool) -> tuple[tuple[int, int], list[tuple[str, Event]]]:
+        """Return the database's change marker and the new events. Blocks."""
+        # Read the marker before the rows, so that the next poll detects a change in between.
+        if (marker := self._database.change_marker()) == self._change_marker and not signaled:
+            return marker, []
         with self._lock:
-            taken = list(self._taken.items())
-        come: list[tuple[str, Event]] = []
-        for session, last in taken:
+            delivered = list(self._delivered.items())
+        events: list[tuple[str, Event]] = []
+        for session, last in delivered:
             for name, version, value in self._database.query(
-                _MAIL, (self._namespace, session, last)
+                _SELECT_WAKEUPS, (self._namespace, session, last)
             ):
-                vm = text(self._database, name)
-                come.append((session, Woken(vm=vm, version=version, value=value)))
+                vm = decode_vm_name(self._database, name)
+                events.append((session, Woken(vm=vm, version=version, value=value)))
             if not self._database.query("SELECT 1 FROM session WHERE id = ?", (session,)):
-                come.append((session, Ended(session)))
-        return change, come
+                events.append((session, Ended(session)))
+        return marker, events
 
 
-def text(database: Database, name: bytes) -> str:
-    """The name of a VM."""
+def decode_vm_name(database: Database, name: bytes) -> str:
+    """Decode a VM name from the database. Raise `RecordError` if it is not UTF-8."""
     try:
         return name.decode()
     except UnicodeDecodeError as error:
-        raise broken(database.path, f"{name!r} is no name of a VM") from error
+        raise corruption_error(database.path, f"{name!r} is not a valid VM name") from error

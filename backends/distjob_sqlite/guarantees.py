@@ -1,4 +1,4 @@
-"""What this store promises, and what not, as data."""
+"""The guarantees of the SQLite store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The identities of the namespaces in a file: see `distjob.backend.identity`."""
+"""Store and check each namespace's identity: a UUID that reveals a replaced or wrong store.
+
+`distjob.backend.identity` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,13 @@ _REPLACE = "INSERT OR REPLACE INTO identity VALUES (?, ?)"
 _READ = "SELECT CAST(id AS BLOB) FROM identity WHERE namespace = ?"
 
 
-def identify(path: Path, namespace: str, identity: Identity, sql: sqlite3.Connection) -> None:
+def check_identity(
+    path: Path, namespace: str, identity: Identity, conn: sqlite3.Connection
+) -> None:
     """Check the namespace's identity, after writing it if that is allowed. Raises `Fault`."""
-    sql.execute(_TABLE)
-    rows = sql.execute(_READ, (namespace,)).fetchall()
+    conn.execute(_TABLE)
+    rows = conn.execute(_READ, (namespace,)).fetchall()
     if (proposal := identity.proposal()) and (identity.overwrites or not rows):
-        sql.execute(_REPLACE if identity.overwrites else _CREATE, (namespace, proposal))
-        rows = sql.execute(_READ, (namespace,)).fetchall()
+        conn.execute(_REPLACE if identity.overwrites else _CREATE, (namespace, proposal))
+        rows = conn.execute(_READ, (namespace,)).fetchall()
     identity.check(rows[0][0] if rows else None, str(path))

@@ -20,7 +20,7 @@ from distjob import clock
 from distjob.backend.migration import PendingMigration, check_no_old_controllers
 from distjob.backend.source import Fault
 from distjob.backend.world import World
-from distjob_sqlite.paths import located
+from distjob_sqlite.paths import resolve_path
 from distjob_sqlite.settings import SqliteSettings
 
 # Only 0.1.0 created the table without a check of the TTL's type.
@@ -44,7 +44,7 @@ _LOCK_OUT = (
 
 
 @contextmanager
-def migrating(path: Path, sql: sqlite3.Connection) -> Iterator[None]:
+def migrating(path: Path, conn: sqlite3.Connection) -> Iterator[None]:
     """Migrate the file if it needs that, in one transaction with the body.
 
     After an error the caller must close ``sql``, which rolls the transaction back.
@@ -52,35 +52,35 @@ def migrating(path: Path, sql: sqlite3.Connection) -> Iterator[None]:
     Raises:
         Fault: A controller of 0.1.0 has a session.
     """
-    if not sql.execute(_NEEDS_MIGRATION).fetchall():
+    if not conn.execute(_NEEDS_MIGRATION).fetchall():
         yield
         return
-    sql.execute("BEGIN IMMEDIATE")
-    if sql.execute(_NEEDS_MIGRATION).fetchall():  # another process may have migrated meanwhile
-        check_no_old_controllers(str(path), _old_owners(sql))
+    conn.execute("BEGIN IMMEDIATE")
+    if conn.execute(_NEEDS_MIGRATION).fetchall():  # another process may have migrated meanwhile
+        check_no_old_controllers(str(path), _old_owners(conn))
         for statement in _LOCK_OUT:
-            sql.execute(statement)
+            conn.execute(statement)
     yield
-    sql.execute("COMMIT")
+    conn.execute("COMMIT")
 
 
 async def pending(
     settings: SqliteSettings, _namespace: str, _world: World
 ) -> PendingMigration | None:
     """Return what has to be migrated, without changing the file. Blocks. Raises `Fault`."""
-    path = located(settings.path)
+    path = resolve_path(settings.path)
     try:
         if not path.is_file():
             return None
-        with closing(sqlite3.connect(path, timeout=settings.busy_timeout)) as sql:
-            if not sql.execute(_NEEDS_MIGRATION).fetchall():
+        with closing(sqlite3.connect(path, timeout=settings.busy_timeout)) as conn:
+            if not conn.execute(_NEEDS_MIGRATION).fetchall():
                 return None
-            (records,) = sql.execute("SELECT count(*) FROM record").fetchone()
-            return PendingMigration(str(path), records, _old_owners(sql))
+            (records,) = conn.execute("SELECT count(*) FROM record").fetchone()
+            return PendingMigration(str(path), records, _old_owners(conn))
     except (sqlite3.Error, OSError) as error:
         raise Fault(f"{path}: {error}", "check sqlite.path", unfit=True) from error
 
 
-def _old_owners(sql: sqlite3.Connection) -> tuple[str, ...]:
-    rows = sql.execute(_OLD_OWNERS, (clock.boot_id(), clock.monotonic())).fetchall()
+def _old_owners(conn: sqlite3.Connection) -> tuple[str, ...]:
+    rows = conn.execute(_OLD_OWNERS, (clock.boot_id(), clock.monotonic())).fetchall()
     return tuple(owner for (owner,) in rows)

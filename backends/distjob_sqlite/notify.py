@@ -1,9 +1,11 @@
-"""A bell for each session: a FIFO beside the file, which a waiter sleeps on.
+"""Signal a waiting session through a FIFO next to the SQLite file.
 
-SQLite tells nobody of a change, and looking for one costs more the more clients there are. So who
-writes mail to a session rings its bell. A FIFO is found by its path: it serves containers that
-share the folder and nothing else. A ring is a hint and the mail is in the file, so all that fails
-here is passed over: a client without a bell looks for its mail as often as it would without bells.
+SQLite has no notifications, and polling costs more as the number of clients grows. So a client that
+writes a wake-up also writes a byte to the receiver's FIFO. A FIFO is found by its path, so it works
+between containers that share only the directory.
+
+The signal is only a hint, and the wake-up itself is in the database. All errors here are therefore
+ignored: a client without a FIFO falls back to polling.
 """
 
 from __future__ import annotations
@@ -14,73 +16,79 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
-_MARK = "-bell-"
-# readv and writev: eventlet's read and write would wait where the system's say that they would.
+_NAME_INFIX = "-bell-"
+# This module uses readv and writev, because eventlet's read and write wait instead of raising
+# BlockingIOError.
 
 
-class Bell:
-    """The bell of ``session``, hung up beside ``file``."""
+class WakeupFifo:
+    """The receiving end of the FIFO of ``session``, created next to the database ``file``."""
 
     def __init__(self, file: Path, session: str) -> None:
-        self._path = _bell(file, session)
-        self.number: int | None = None
-        """Of the file that becomes readable when it is rung; None if it could not be hung up."""
+        self._path = _fifo_path(file, session)
+        self.fd: int | None = None
+        """The descriptor that becomes readable on a signal; None if the FIFO could not be created.
+        """
         with contextlib.suppress(OSError):
-            found = file.stat()
-            mode = stat.S_IMODE(found.st_mode) & 0o666
+            status = file.stat()
+            mode = stat.S_IMODE(status.st_mode) & 0o666
             os.mkfifo(self._path, mode)
-            # For writing as well: else it were at its end whenever a ringer has left.
-            number = os.open(self._path, os.O_RDWR | os.O_NONBLOCK | os.O_NOFOLLOW)
-            if not stat.S_ISFIFO(os.fstat(number).st_mode):
-                os.close(number)  # the folder's owner would have root give him another file
+            # Open it for writing too, or it would report end-of-file whenever a sender closes it.
+            fd = os.open(self._path, os.O_RDWR | os.O_NONBLOCK | os.O_NOFOLLOW)
+            if not stat.S_ISFIFO(os.fstat(fd).st_mode):
+                # The directory's owner may have swapped in another file, to make root chmod and
+                # chown it.
+                os.close(fd)
                 return
-            self.number = number
-            os.fchmod(number, mode)  # whatever the umask: who may write the file may ring
-            os.fchown(number, found.st_uid, found.st_gid)  # if root listens; others may not
+            self.fd = fd
+            # Override the umask: all users who can write the database can signal.
+            os.fchmod(fd, mode)
+            os.fchown(fd, status.st_uid, status.st_gid)  # succeeds only for root
 
-    def rings(self) -> int:
-        """How often it was rung since the last call."""
-        if self.number is None:
+    def drain(self) -> int:
+        """Read the pending signals, and return their number."""
+        if self.fd is None:
             return 0
         try:
-            return os.readv(self.number, [bytearray(4096)])
+            return os.readv(self.fd, [bytearray(4096)])
         except BlockingIOError:
             return 0
 
-    def take_down(self) -> None:
-        """Remove the bell of a session that has ended. Its number stays open."""
-        remove(self._path)
+    def unlink(self) -> None:
+        """Remove the FIFO from the directory, but keep the descriptor open."""
+        _remove(self._path)
 
     def close(self) -> None:
-        """Take it down, and close its number; a second call does nothing."""
-        if (number := self.number) is not None:
-            self.number = None
-            os.close(number)
-        self.take_down()
+        """Remove the FIFO and close the descriptor. A second call does nothing."""
+        if (fd := self.fd) is not None:
+            self.fd = None
+            os.close(fd)
+        self.unlink()
 
 
-def ring(file: Path, sessions: Iterable[str]) -> None:
-    """Ring the bells of ``sessions``; those of the deaf and of the dead are passed over."""
+def signal(file: Path, sessions: Iterable[str]) -> None:
+    """Signal the FIFOs of ``sessions``, skipping those that are missing or have no reader."""
     for session in sessions:
-        with contextlib.suppress(OSError, ValueError):  # full: rung already; or no id of ours
-            number = os.open(_bell(file, session), os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+        # A full FIFO is already signaled. ValueError means that the id is not a valid file name.
+        with contextlib.suppress(OSError, ValueError):
+            fd = os.open(_fifo_path(file, session), os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
             try:
-                if stat.S_ISFIFO(os.fstat(number).st_mode):
-                    os.writev(number, [b"!"])
+                if stat.S_ISFIFO(os.fstat(fd).st_mode):
+                    os.writev(fd, [b"!"])
             finally:
-                os.close(number)
+                os.close(fd)
 
 
-def clear(file: Path, sessions: Iterable[str]) -> None:
-    """Remove what dead ``sessions`` have left."""
+def remove_fifos(file: Path, sessions: Iterable[str]) -> None:
+    """Remove the FIFOs that the expired ``sessions`` have left behind."""
     for session in sessions:
-        remove(_bell(file, session))
+        _remove(_fifo_path(file, session))
 
 
-def remove(path: Path) -> None:
+def _remove(path: Path) -> None:
     with contextlib.suppress(OSError):
         path.unlink()
 
 
-def _bell(file: Path, session: str) -> Path:
-    return file.with_name(f"{file.name}{_MARK}{session}")
+def _fifo_path(file: Path, session: str) -> Path:
+    return file.with_name(f"{file.name}{_NAME_INFIX}{session}")

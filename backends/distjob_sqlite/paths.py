@@ -1,8 +1,8 @@
-"""Where the file is, and why there.
+"""The location of the SQLite file: the default path for each user, and its directory.
 
-Decides the path that is used if none is configured, once, when settings are read; and makes that
-path's folder when a store is opened. The folder of a path that somebody has configured is never
-made: if it is missing, its disk may not be mounted. Knows nothing of what is in the file.
+The default is chosen when the settings are loaded, and its directory is created when the store is
+opened. The directory of a configured path is never created: if it is missing, its disk may not be
+mounted.
 """
 
 from __future__ import annotations
@@ -14,98 +14,113 @@ from pathlib import Path
 from distjob.backend.sections import Mistake, check_stray_characters
 from distjob.errors import ConfigError
 
-ROOTS = Path("/var/lib/distjob")
-_NAME = "jobs.db"
-_ROOTS_MODE, _USERS_MODE = 0o750, 0o700  # the latter is the XDG Base Directory Specification's
+ROOT_DIRECTORY = Path("/var/lib/distjob")
+_FILE_NAME = "jobs.db"
+_ROOT_MODE, _USER_MODE = 0o750, 0o700  # The XDG specification requires 0o700.
 
 
-class Standard(str):
-    """The path for whoever has configured none. Settings hold it in place of a plain text."""
+class DefaultPath(str):
+    """The value of ``sqlite.path`` if it is not configured. The type marks it as the default."""
 
-    why: str
+    reason: str
+    """Why this path was chosen, for messages."""
     mode: int
-    """Of the folder, if it has to be made."""
+    """The permissions with which to create the directory."""
 
     @classmethod
-    def at(cls, folder: Path, mode: int, why: str) -> Standard:
-        """The file in ``folder``."""
-        path = cls(folder / _NAME)
-        path.mode, path.why = mode, why
+    def in_directory(cls, folder: Path, mode: int, reason: str) -> DefaultPath:
+        """Return the default file name inside ``folder``."""
+        path = cls(folder / _FILE_NAME)
+        path.mode, path.reason = mode, reason
         return path
 
 
-def standard() -> Standard:
-    """For the user that this process acts as. Raises ConfigError: it has no home."""
+def default_path() -> DefaultPath:
+    """Return the default path for the effective user of this process.
+
+    Raises:
+        ConfigError: The user is not root, and the environment names no valid home directory.
+    """
     if os.geteuid() == 0:
-        return Standard.at(ROOTS, _ROOTS_MODE, "this is root's default")
-    given, home = os.environ.get("XDG_STATE_HOME", ""), os.environ.get("HOME", "")
-    variable, folder = ("XDG_STATE_HOME", given) if Path(given).is_absolute() else ("HOME", home)
+        return DefaultPath.in_directory(ROOT_DIRECTORY, _ROOT_MODE, "this is root's default")
+    xdg_home, home = os.environ.get("XDG_STATE_HOME", ""), os.environ.get("HOME", "")
+    variable, folder = (
+        ("XDG_STATE_HOME", xdg_home) if Path(xdg_home).is_absolute() else ("HOME", home)
+    )
     try:
         check_stray_characters(folder, variable)
     except Mistake as error:
         raise ConfigError(f"no path is given, and ${variable} {error.right}") from None
-    if Path(given).is_absolute():
-        return Standard.at(
-            Path(given) / "distjob",
-            _USERS_MODE,
-            "this is the default of a user who is not root: $XDG_STATE_HOME/distjob",
+    if Path(xdg_home).is_absolute():
+        return DefaultPath.in_directory(
+            Path(xdg_home) / "distjob",
+            _USER_MODE,
+            "this is the default for users other than root: $XDG_STATE_HOME/distjob",
         )
-    found = "holds no absolute path, which XDG tells to ignore" if given else "is not set"
+    xdg_problem = "is not an absolute path and is ignored" if xdg_home else "is not set"
     if not Path(home).is_absolute():
         raise ConfigError(
-            "no path is given, and the default of a user who is not root is in $XDG_STATE_HOME or"
-            " $HOME/.local/state, but neither variable holds an absolute path;"
+            "no path is given, and the default for users other than root is in $XDG_STATE_HOME or"
+            " $HOME/.local/state, but neither variable contains an absolute path;"
             " set sqlite.path, or HOME"
         )
-    return Standard.at(
+    return DefaultPath.in_directory(
         Path(home) / ".local" / "state" / "distjob",
-        _USERS_MODE,
-        "this is the default of a user who is not root: $HOME/.local/state/distjob,"
-        f" as XDG_STATE_HOME {found}",
+        _USER_MODE,
+        "this is the default for users other than root: $HOME/.local/state/distjob,"
+        f" as XDG_STATE_HOME {xdg_problem}",
     )
 
 
-def located(path: str) -> Path:
-    """The file that ``path`` names: absolute, ``~`` filled in."""
+def resolve_path(path: str) -> Path:
+    """Return ``path`` as an absolute path, with ``~`` expanded."""
     try:
         return Path(path).expanduser().absolute()
     except RuntimeError as error:
-        raise ConfigError(f"sqlite.path {path}: whose home is meant can't be found out") from error
+        raise ConfigError(f"sqlite.path {path}: cannot find the home directory for '~'") from error
 
 
-def reasons(path: str) -> str:
-    """Why the file is where ``path`` says, for people."""
-    if not isinstance(path, Standard):
-        return "sqlite.path says so"
+def explain_path(path: str) -> str:
+    """Return a sentence that tells the user why the file is at ``path``."""
+    if not isinstance(path, DefaultPath):
+        return "set by sqlite.path"
     folder = Path(path).parent
     try:
         folder.stat()
     except FileNotFoundError:
-        later = f"; {folder} is missing, and made when it is first needed"
+        note = f"; {folder} is missing, and will be created on first use"
     except OSError as error:
-        later = f"; {folder} can't be used: {error.strerror}"
+        note = f"; {folder} cannot be used: {error.strerror}"
     else:
-        later = ""
-    return f"sqlite.path is not set; {path.why}{later}"
+        note = ""
+    return f"sqlite.path is not set; {path.reason}{note}"
 
 
-def make_folder(path: str) -> None:
-    """Make the folder of a `Standard` path if it is missing. Raises ConfigError."""
-    if not isinstance(path, Standard):
+def create_default_directory(path: str) -> None:
+    """Create the directory of ``path`` if that is a `DefaultPath`. Otherwise do nothing.
+
+    Raises:
+        ConfigError: The directory cannot be created, or is not writable.
+    """
+    if not isinstance(path, DefaultPath):
         return
     folder = Path(path).parent
-    ours = (folder,) if folder == ROOTS else (folder, *folder.parents)
+    creatable = (folder,) if folder == ROOT_DIRECTORY else (folder, *folder.parents)
     try:
-        for one in reversed(list(takewhile(lambda one: not one.is_dir(), ours))):
-            one.mkdir(path.mode, exist_ok=True)  # others may be making it, too
+        for directory in reversed(
+            list(takewhile(lambda directory: not directory.is_dir(), creatable))
+        ):
+            directory.mkdir(path.mode, exist_ok=True)  # Another process may be creating it too.
     except OSError as error:
-        raise _unusable(path, f"can't be made: {error.filename}: {error.strerror}") from error
+        raise _unusable_directory_error(
+            path, f"cannot be created: {error.filename}: {error.strerror}"
+        ) from error
     if not os.access(folder, os.W_OK | os.X_OK, effective_ids=True):
-        raise _unusable(path, "can't be written to by this user")
+        raise _unusable_directory_error(path, "is not writable by this user")
 
 
-def _unusable(path: Standard, what: str) -> ConfigError:
+def _unusable_directory_error(path: DefaultPath, problem: str) -> ConfigError:
     return ConfigError(
-        f"sqlite.path is not set ({path.why}), and the folder {Path(path).parent} {what};"
-        " give this user a folder to write to there, or set sqlite.path"
+        f"sqlite.path is not set ({path.reason}), and the directory {Path(path).parent} {problem};"
+        " give this user a writable directory there, or set sqlite.path"
     )

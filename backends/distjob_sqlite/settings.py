@@ -9,11 +9,11 @@ import msgspec
 from distjob.backend.sections import Mistake, check_stray_characters
 from distjob.errors import BadRequest
 from distjob.validation import check_path
-from distjob_sqlite.paths import standard
+from distjob_sqlite.paths import default_path
 
 
 class SqliteSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Where the SQLite file is. Every controller of the host must name the same file."""
+    """The location of the SQLite file. All controllers of the host must use the same file."""
 
     path: Annotated[
         str,
@@ -26,13 +26,13 @@ class SqliteSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
                 "also": "file filename database db url",
                 "relative_to": "settings file",
             },
-            description="The file; made if missing, its directory is not. A relative path begins "
-            "at the folder of the settings file. On a local disk: network file systems are "
-            "refused. Beside it SQLite keeps `-wal` and `-shm`. Left out: for root "
-            "/var/lib/distjob/jobs.db, for others distjob/jobs.db in $XDG_STATE_HOME "
-            "(~/.local/state); this directory is made, too.",
+            description="The database file, on a local disk; network file systems are refused. "
+            "The file is created if it is missing, but its directory is not. A relative path "
+            "starts at the directory of the settings file. SQLite keeps `-wal` and `-shm` files "
+            "next to it. Default: /var/lib/distjob/jobs.db for root, and distjob/jobs.db in "
+            "$XDG_STATE_HOME (~/.local/state) for other users; that directory is created.",
         ),
-    ] = msgspec.field(default_factory=standard)
+    ] = msgspec.field(default_factory=default_path)
     busy_timeout: Annotated[
         float,
         msgspec.Meta(

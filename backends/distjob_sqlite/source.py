@@ -1,19 +1,16 @@
-"""The verbs on SQLite, each one transaction or one query: `distjob.backend.source.Source`.
+"""The store operations on SQLite. Each is one transaction or one query.
 
-Decides what each verb does to the rows. How the file is opened, locked and found broken is
-`database`'s; who looks for mail, and when, `feed`'s.
-
-- *Version*: the last one + 1, or the wall clock in microseconds if that is more, kept in a row and
-  raised in the same transaction; so it goes on rising when the file is lost, as long as the wall
-  clock is not set back by more than has passed since.
-- *Session*: a row with a deadline on the clock that counts from boot. What rows of another clock
-  mean, of before a reboot or of a container that has its own, `elsewhere` says. Ended rows, with
-  their mail, are deleted by the next opening or renewal of anyone; ids are random, so that ended
-  is for ever all the same.
-- *Wake-up*: a row for (session, VM) that a later wake-up overwrites, so that a client which does
-  not look grows no heap.
-- *Settling*: a commit ends where it was begun, in this process. One that still waits for its turn
-  is refused when that comes.
+- *Versions*: the next version is the last one plus 1, or the wall clock in microseconds if that is
+  larger. The counter is updated in the same transaction as the value. Versions therefore keep
+  increasing after the file is lost, unless the clock is set back by more than the time since then.
+- *Sessions*: a session is a row with a deadline on the monotonic clock of this boot.
+  `distjob_sqlite.clocks` handles rows from another boot or time namespace. Whenever any client
+  opens or renews a session, it deletes the expired rows and their wake-ups. Ids are random, so a
+  deleted session never comes back.
+- *Wake-ups*: there is one row for each session and VM, which a later wake-up overwrites. Rows
+  therefore do not pile up for a client that does not receive.
+- *Settling*: commits run in the client's own process. After ``settle``, a commit that is still
+  waiting for the connection fails with `Settled`.
 """
 
 from __future__ import annotations
@@ -42,150 +39,157 @@ from distjob.store import (
     Versioned,
 )
 from distjob_sqlite import notify
-from distjob_sqlite.clocks import Elsewhere
+from distjob_sqlite.clocks import ForeignSessions
 from distjob_sqlite.database import Database
-from distjob_sqlite.faults import broken
-from distjob_sqlite.feed import SqliteFeed, text
+from distjob_sqlite.faults import corruption_error
+from distjob_sqlite.feed import SqliteFeed, decode_vm_name
 from distjob_sqlite.guarantees import FILE
 
-VALUES, _SESSIONS = "values", "sessions"
-"""Lanes: a crowd's commits must not hold up a renewal."""
-_PAGE = 200
+VALUES_LANE, _SESSIONS_LANE = "values", "sessions"
+"""Separate worker lanes, so that many concurrent commits cannot delay a renewal."""
+_PAGE_SIZE = 200
 
-_DUE = "SELECT id, boot FROM session WHERE boot <> ? OR deadline <= ?"
-_PURGE = "DELETE FROM session WHERE boot = ? AND deadline <= ?"
-_UNTIL = """
+_SELECT_EXPIRED_OR_FOREIGN = "SELECT id, boot FROM session WHERE boot <> ? OR deadline <= ?"
+_DELETE_EXPIRED = "DELETE FROM session WHERE boot = ? AND deadline <= ?"
+_SELECT_DEADLINE = """
     SELECT boot = ?, CASE WHEN boot = ? THEN session.deadline ELSE ifnull(since, ?) + ttl END
     FROM session LEFT JOIN watched ON watched.session = id AND clock = ? WHERE id = ?"""
-_STATE = """
+_SELECT_WRITE_STATE = """
     SELECT EXISTS (SELECT 1 FROM session WHERE id = ? AND boot = ? AND deadline > ?),
            meta.version,
            record.version,
            CASE WHEN record.version <> ? THEN record.value END
     FROM meta LEFT JOIN record ON record.namespace = ? AND record.vm = ?"""
-_WAKE = """
+_INSERT_WAKEUP = """
     INSERT OR REPLACE INTO mail (session, vm, version)
     SELECT id, ?, ? FROM session WHERE id = ? AND (boot <> ? OR deadline > ?)"""
-_WRITE = """
+_UPSERT_RECORD = """
     INSERT INTO record (namespace, vm, version, value) VALUES (?, ?, ?, ?)
     ON CONFLICT (namespace, vm) DO UPDATE SET version = excluded.version, value = excluded.value"""
-_REMOVE = "DELETE FROM record WHERE namespace = ? AND vm = ?"
+_DELETE_RECORD = "DELETE FROM record WHERE namespace = ? AND vm = ?"
 
 
-class _State(NamedTuple):
-    current: int
-    """The VM's version."""
+class _WriteState(NamedTuple):
+    """The data that a commit or append reads before it writes."""
+
+    current_version: int
     value: bytes | None
-    """Left out if its version is the one that is expected."""
-    version: int
-    """The next one."""
+    """The current value; None if there is none, or if it has the expected version."""
+    next_version: int
     now: float
 
 
 class SqliteSource:
-    """One file, for one client; see `distjob.backend.source.Source`."""
+    """One client's access to the SQLite file. Implements `distjob.backend.source.Source`."""
 
     guarantees = FILE
 
     def __init__(
-        self, database: Database, feed: SqliteFeed, namespace: str, world: World, ours: str
+        self, database: Database, feed: SqliteFeed, namespace: str, world: World, clock_name: str
     ) -> None:
         self.database = database
         self._feed = feed
         self._namespace = namespace
         self._world = world
-        self._ours = ours
-        self._elsewhere = Elsewhere(ours)
+        self._clock_name = clock_name
+        self._foreign_sessions = ForeignSessions(clock_name)
         self._settling = Settling()
 
-    # -- sessions --------------------------------------------------------------------------------
+    # Sessions
 
     async def open(self, ttl: float, owner: str) -> str:
         session = secrets.token_hex(16)
 
         def insert() -> None:
-            with self._sweeping() as (sql, now):
-                self.database.identify(sql)
-                sql.execute(
+            with self._transaction_with_purge() as (conn, now):
+                self.database.check_identity(conn)
+                conn.execute(
                     "INSERT INTO session (id, namespace, owner, boot, ttl, deadline)"
                     " VALUES (?, ?, ?, ?, ?, ?)",
-                    (session, self._namespace, owner, self._ours, ttl, now + ttl),
+                    (session, self._namespace, owner, self._clock_name, ttl, now + ttl),
                 )
 
-        await self._world.aside(insert, lane=_SESSIONS)
-        self._feed.listen(session)
+        await self._world.aside(insert, lane=_SESSIONS_LANE)
+        self._feed.add_session(session)
         return session
 
     async def renew(self, session: str) -> bool:
         def update() -> bool:
-            with self._sweeping() as (sql, now):
-                renewed = sql.execute(
+            with self._transaction_with_purge() as (conn, now):
+                renewed = conn.execute(
                     "UPDATE session SET deadline = ? + ttl WHERE id = ? AND boot = ?",
-                    (now, session, self._ours),
+                    (now, session, self._clock_name),
                 ).rowcount
-                sql.execute(
+                conn.execute(
                     "DELETE FROM mail WHERE session = ? AND version <= ?",
-                    (session, self._feed.taken(session)),
+                    (session, self._feed.delivered(session)),
                 )
             return bool(renewed)
 
-        alive = await self._world.aside(update, lane=_SESSIONS)
+        alive = await self._world.aside(update, lane=_SESSIONS_LANE)
         if not alive:
             self._forget(session)
         return alive
 
     async def end(self, session: str) -> None:
         def delete() -> None:
-            with self.database.transaction() as sql:
-                sql.execute("DELETE FROM session WHERE id = ?", (session,))
+            with self.database.transaction() as conn:
+                conn.execute("DELETE FROM session WHERE id = ?", (session,))
 
-        await self._world.aside(delete, lane=_SESSIONS)
+        await self._world.aside(delete, lane=_SESSIONS_LANE)
         self._forget(session)
 
     async def settle(self, session: str) -> None:
         self._settling.settle(session)
-        # A query has its turn on the connection after the commit that has it now.
-        await self._world.aside(lambda: self.database.query("SELECT 1"), lane=_SESSIONS)
+        # This query needs the connection, so it waits for a commit that is running.
+        await self._world.aside(lambda: self.database.query("SELECT 1"), lane=_SESSIONS_LANE)
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
-        def ask(session: str) -> tuple[bool, float]:
+        def query_one(session: str) -> tuple[bool, float]:
+            """Return whether ``session`` uses the local clock, and its remaining seconds."""
             now = clock.monotonic()
-            rows = self.database.query(_UNTIL, (self._ours, self._ours, now, self._ours, session))
-            ours, until = rows[0] if rows else (True, now)
-            return bool(ours), max(0.0, until - now)
+            rows = self.database.query(
+                _SELECT_DEADLINE,
+                (self._clock_name, self._clock_name, now, self._clock_name, session),
+            )
+            is_local, deadline = rows[0] if rows else (True, now)
+            return bool(is_local), max(0.0, deadline - now)
 
-        def ask_all() -> dict[str, float]:
-            told = {session: ask(session) for session in sessions}
-            if not all(ours for ours, _ in told.values()):
-                with self._sweeping():
-                    pass  # this looks at them, and ends those that were at rest
-                told = {session: ask(session) for session in sessions}
-            found = {session: left for session, (_, left) in told.items()}
-            # Who lives, and whose row somebody has deleted, hears of it now, not when he renews.
-            notify.ring(self.database.real, [one for one, left in found.items() if not left])
-            return found
+        def query_all() -> dict[str, float]:
+            results = {session: query_one(session) for session in sessions}
+            if not all(is_local for is_local, _ in results.values()):
+                with self._transaction_with_purge():
+                    pass  # The purge observes sessions of other clocks, and expires them.
+                results = {session: query_one(session) for session in sessions}
+            remaining = {session: seconds for session, (_, seconds) in results.items()}
+            # A live client whose session was deleted learns of it now, not at its next renewal.
+            ended = [session for session, seconds in remaining.items() if not seconds]
+            notify.signal(self.database.real_path, ended)
+            return remaining
 
-        return await self._world.aside(ask_all, lane=_SESSIONS)
+        return await self._world.aside(query_all, lane=_SESSIONS_LANE)
 
     @contextmanager
-    def _sweeping(self) -> Iterator[tuple[sqlite3.Connection, float]]:
-        """A transaction that deletes what sessions have ended, and the time at which it began."""
-        with self.database.transaction() as sql:
+    def _transaction_with_purge(self) -> Iterator[tuple[sqlite3.Connection, float]]:
+        """Begin a transaction, delete expired sessions, and yield the connection and the time."""
+        with self.database.transaction() as conn:
             now = clock.monotonic()
-            due = sql.execute(_DUE, (self._ours, now)).fetchall()
-            dead = [session for session, boot in due if boot == self._ours]
-            if dead:
-                sql.execute(_PURGE, (self._ours, now))
-            if len(dead) < len(due):
-                dead += self._elsewhere.purge(sql)
-            yield sql, now
-        notify.clear(self.database.real, dead)
+            candidates = conn.execute(
+                _SELECT_EXPIRED_OR_FOREIGN, (self._clock_name, now)
+            ).fetchall()
+            expired = [session for session, boot in candidates if boot == self._clock_name]
+            if expired:
+                conn.execute(_DELETE_EXPIRED, (self._clock_name, now))
+            if len(expired) < len(candidates):
+                expired += self._foreign_sessions.purge(conn)
+            yield conn, now
+        notify.remove_fifos(self.database.real_path, expired)
 
     def _forget(self, session: str) -> None:
-        self._feed.deafen(session)
+        self._feed.remove_session(session)
         self._settling.end(session)
 
-    # -- values ----------------------------------------------------------------------------------
+    # Values
 
     async def read(self, vm: str) -> Versioned:
         rows = await self._query(
@@ -200,87 +204,91 @@ class SqliteSource:
         mark, name = self._settling.mark(author), vm.encode()
 
         def commit() -> Reply:
-            with self.database.transaction() as sql:
-                found = self._state(sql, name, expected, author, mark)
-                if not isinstance(found, _State):
-                    return found
-                if found.current != expected:
-                    return Stale(version=found.current, value=found.value)
+            with self.database.transaction() as conn:
+                state = self._read_write_state(conn, name, expected, author, mark)
+                if not isinstance(state, _WriteState):
+                    return state
+                if state.current_version != expected:
+                    return Stale(version=state.current_version, value=state.value)
 
                 gone = set()
                 for session in wake:
-                    mail = name, found.version, session, self._ours, found.now
-                    if not sql.execute(_WAKE, mail).rowcount:
+                    wakeup = name, state.next_version, session, self._clock_name, state.now
+                    if not conn.execute(_INSERT_WAKEUP, wakeup).rowcount:
                         gone.add(session)
                 if gone:
-                    sql.execute("ROLLBACK")
+                    conn.execute("ROLLBACK")
                     return Gone(sessions=frozenset(gone))
                 if value is not None:
-                    sql.execute(_WRITE, (self._namespace, name, found.version, value))
-                elif found.current != ABSENT:
-                    sql.execute(_REMOVE, (self._namespace, name))
-                sql.execute("UPDATE meta SET version = ?", (found.version,))
-            notify.ring(self.database.real, wake)  # not before the mail can be read
-            return Committed(version=found.version)
+                    conn.execute(_UPSERT_RECORD, (self._namespace, name, state.next_version, value))
+                elif state.current_version != ABSENT:
+                    conn.execute(_DELETE_RECORD, (self._namespace, name))
+                conn.execute("UPDATE meta SET version = ?", (state.next_version,))
+            notify.signal(
+                self.database.real_path, wake
+            )  # after the commit, when the rows are visible
+            return Committed(version=state.next_version)
 
-        return await self._world.aside(commit, lane=VALUES)
+        return await self._world.aside(commit, lane=VALUES_LANE)
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         mark, name = self._settling.mark(author), vm.encode()
 
         def append() -> Versioned | Gone | Settled:
-            with self.database.transaction() as sql:
-                found = self._state(sql, name, ABSENT, author, mark)
-                if not isinstance(found, _State):
-                    return found
-                if found.value is None:
+            with self.database.transaction() as conn:
+                state = self._read_write_state(conn, name, ABSENT, author, mark)
+                if not isinstance(state, _WriteState):
+                    return state
+                if state.value is None:
                     return Versioned(version=ABSENT, value=None)
-                value = appended(found.value, found.current, line)
-                sql.execute(_WRITE, (self._namespace, name, found.version, value))
-                sql.execute("UPDATE meta SET version = ?", (found.version,))
-            return Versioned(version=found.version, value=value)
+                value = appended(state.value, state.current_version, line)
+                conn.execute(_UPSERT_RECORD, (self._namespace, name, state.next_version, value))
+                conn.execute("UPDATE meta SET version = ?", (state.next_version,))
+            return Versioned(version=state.next_version, value=value)
 
-        return await self._world.aside(append, lane=VALUES)
+        return await self._world.aside(append, lane=VALUES_LANE)
 
-    def _state(
-        self, sql: sqlite3.Connection, name: bytes, expected: int, author: str, mark: object
-    ) -> _State | Gone | Settled:
-        """What a change of the VM begins from; or why its author can't make it."""
-        now = clock.monotonic()  # only here: the transaction may have waited for its turn
-        row = sql.execute(
-            _STATE, (author, self._ours, now, expected, self._namespace, name)
+    def _read_write_state(
+        self, conn: sqlite3.Connection, name: bytes, expected: int, author: str, mark: object
+    ) -> _WriteState | Gone | Settled:
+        """Read the state of VM ``name`` for a write, or return why ``author`` may not write."""
+        now = clock.monotonic()  # not earlier: the transaction may have waited for the lock
+        row = conn.execute(
+            _SELECT_WRITE_STATE, (author, self._clock_name, now, expected, self._namespace, name)
         ).fetchone()
         if row is None:
-            raise broken(self.database.path, "the table meta is empty")
-        alive, last, current, value = row
+            raise corruption_error(self.database.path, "the table meta is empty")
+        alive, last_version, current_version, value = row
         if not alive:
             return Gone(sessions=frozenset({author}))
         if mark is not self._settling.mark(author):
             return Settled()
-        return _State(current or ABSENT, value, max(last + 1, int(clock.wall() * 1e6)), now)
+        return _WriteState(
+            current_version or ABSENT, value, max(last_version + 1, int(clock.wall() * 1e6)), now
+        )
 
     async def scan(self) -> AsyncIterator[Entry]:
-        """Reads a page at a time, and holds nothing in between."""
-        after: bytes | str = ""  # SQLite sorts every BLOB, even an empty one, behind every TEXT
+        """Yield all VMs with a value, one page per query. No lock is held between pages."""
+        after: bytes | str = ""  # SQLite sorts every BLOB, even an empty one, after all TEXT.
         while page := await self._query(
             "SELECT vm, version, value FROM record WHERE namespace = ? AND vm > ?"
             " ORDER BY vm LIMIT ?",
             after,
-            _PAGE,
+            _PAGE_SIZE,
         ):
             for name, version, value in page:
                 try:
-                    vm = text(self.database, name)
+                    vm = decode_vm_name(self.database, name)
                 except RecordError as error:
                     yield name.decode(errors="replace"), Unreadable(str(error))
                 else:
                     yield vm, Versioned(version=version, value=value)
             after = page[-1][0]
 
-    async def _query(self, sql: str, *values: object) -> list[Any]:
-        """All rows of one SELECT on this namespace."""
+    async def _query(self, statement: str, *values: object) -> list[Any]:
+        """Return all rows of a SELECT whose first parameter is the namespace."""
         return await self._world.aside(
-            lambda: self.database.query(sql, (self._namespace, *values)), lane=VALUES
+            lambda: self.database.query(statement, (self._namespace, *values)), lane=VALUES_LANE
         )
 
     async def feeds(self) -> Collection[Feed]:
@@ -288,6 +296,6 @@ class SqliteSource:
 
     async def let_go(self) -> None:
         try:
-            await self._feed.let_go()
+            await self._feed.shut_down()
         finally:
-            await self._world.aside(self.database.close, lane=VALUES)
+            await self._world.aside(self.database.close, lane=VALUES_LANE)

@@ -1,27 +1,27 @@
 # yaml-language-server: $schema=../distjob.schema.json
-# distjob on one SQLite file: for the controllers of one host. Every key is optional; what stands
-# here is the default, unless it says otherwise. docs/reference/configuration.md explains each.
+# distjob on one SQLite file, for the controllers of one host. Every key is optional. The values
+# are the defaults unless noted. docs/reference/configuration.md explains each.
 
-# Controllers of one namespace share jobs; two namespaces know nothing of each other.
-namespace: prod                       # not the default, which is "default"
+# Controllers in the same namespace share jobs. Different namespaces are independent.
+namespace: prod                       # the default is "default"
 
 # Refuses any other store, and one that has lost its data. `distjob init` prints the value.
 # store_id: ${DISTJOB_STORE_ID}
 
-# Shown to people beside the pid, wherever a job is held or waited for. Left out: the host's name.
+# The name of this controller, shown with its pid in status and errors. Default: the host name.
 # controller: ctl-a
 
 job:
-  wait: 30                            # seconds that a begin waits for its job
-  max_queued: 0                       # held and waited for, per VM; more are refused. 0: no limit
+  wait: 30                            # seconds that begin waits for a job
+  max_queued: 0                       # maximum held and queued jobs per VM; 0: no limit
 
 session:
-  ttl: 10                             # seconds until the jobs of a controller that died are free
+  ttl: 10                             # seconds until a dead controller's jobs are released
 
 backend: sqlite
 
 sqlite:
-  # Made if it is missing; its folder is not. A local disk, and the same file for all controllers.
-  # Left out: this one for root, another for each other user, see docs/reference/configuration.md.
+  # On a local disk, and the same for all controllers. The file is created, its directory is not.
+  # This is the default for root. For other users, see docs/reference/configuration.md.
   path: /var/lib/distjob/jobs.db
   busy_timeout: 5                     # seconds to wait while another process writes

@@ -1,12 +1,14 @@
-"""How long to pause while others write to an SQLite file: it tells nobody when they are done.
+"""Backoff while another connection holds an SQLite file's write lock.
 
-Each try takes some of the processor's time, which the one who writes needs, too. If hundreds try
-every few milliseconds it gets none. But who tries seldom never finds the gap between a busy one's
-commits. So of all who have waited for a while one tries often, and the others ever more seldom.
-That one has a lock on the folder while it pauses.
+SQLite does not notify waiters, so they must retry. Retries take CPU time from the writer: hundreds
+of waiters that retry every few milliseconds starve it. But a waiter that retries rarely never finds
+the gap between the commits of a busy writer. So one waiter at a time retries quickly, and the
+others back off. The quick one is the waiter that gets a lock on the directory.
 
-Threads of one process take the interpreter from the one who writes, too, after each statement. So
-they stand in line, and all but the first try seldom. No transaction rests on the line or the lock.
+Threads of one process also compete with the writer for the GIL, after each statement. They
+therefore queue up, and all but the first retry rarely.
+
+The queue and the directory lock affect only performance. No transaction relies on them.
 """
 
 from __future__ import annotations
@@ -23,61 +25,76 @@ from weakref import WeakValueDictionary
 
 from distjob import clock
 
-SHORTEST = 0.0002
-"""Seconds: about what a commit takes."""
-SHORT = 0.002
-"""Seconds, for the one who tries often."""
-EACH = 0.0004
-"""Seconds of the others' longest pause for each who shares the file: together they try some 3,000
-times a second. With a quarter of it a thousand got nowhere."""
-BEHIND = 10
-"""Who is not first in line tries so many times less often: the first may be held up."""
-CROWD = 1000
-"""So many are reckoned with at most, and where it is not known."""
+MIN_DELAY = 0.0002
+"""The first delay in seconds: about the duration of a commit."""
+FAST_DELAY = 0.002
+"""The delay in seconds of the waiter that retries quickly."""
+DELAY_PER_USER = 0.0004
+"""Seconds that each user of the file adds to the maximum delay of the other waiters.
 
-_LINES: WeakValueDictionary[tuple[int, Path], threading.RLock] = WeakValueDictionary()
-"""By process and file: a forked child has lines of its own."""
+Together they then retry about 3,000 times a second. With a quarter of this value, a thousand
+waiters made no progress.
+"""
+QUEUED_FACTOR = 10
+"""Queued threads wait this many times longer. They still retry, in case the first one stalls."""
+MAX_USERS = 1000
+"""The upper limit for the number of users, and the number to assume if it is unknown."""
+
+_QUEUES: WeakValueDictionary[tuple[int, Path], threading.RLock] = WeakValueDictionary()
+"""The queue of threads for each (pid, file). The pid gives a forked child its own queues."""
 
 
-def pauses(file: Path, users: int, patience: float) -> Generator[bool, None, None]:
-    """Each step sleeps until the next try, for ``patience`` seconds in all. Close it in the end."""
-    until = clock.monotonic() + patience
-    line = _LINES.setdefault((os.getpid(), file), threading.RLock())
-    seldom = BEHIND * (SHORT + EACH * min(users, CROWD))
-    first = line.acquire(blocking=False)
+def retries(file: Path, users: int, timeout: float) -> Generator[bool, None, None]:
+    """Sleep before each retry and yield True, until ``timeout`` seconds have passed.
+
+    ``users`` is the number of clients that share ``file``. The caller must close the generator.
+    """
+    deadline = clock.monotonic() + timeout
+    queue = _QUEUES.setdefault((os.getpid(), file), threading.RLock())
+    queued_delay = QUEUED_FACTOR * (FAST_DELAY + DELAY_PER_USER * min(users, MAX_USERS))
+    first = queue.acquire(blocking=False)
     try:
-        while not first and (most := until - clock.monotonic()) > 0:
-            first = line.acquire(timeout=_about(min(seldom, most)))
-            yield True  # who is first now has been let in by one who found the file free
-        since = clock.monotonic()
-        while (now := clock.monotonic()) < until:
-            pause(file, users, now - since, until - now)
+        while not first and (limit := deadline - clock.monotonic()) > 0:
+            first = queue.acquire(timeout=_jitter(min(queued_delay, limit)))
+            yield True  # Retry at once: the previous first thread probably found the file free.
+        started = clock.monotonic()
+        while (now := clock.monotonic()) < deadline:
+            sleep_before_retry(file, users, now - started, deadline - now)
             yield True
     finally:
-        with suppress(RuntimeError):  # a signal's handler may raise before `first` is set
-            line.release()
+        # A signal handler can raise before `first` is set, so always try to release.
+        with suppress(RuntimeError):
+            queue.release()
 
 
-def pause(file: Path, users: int, waited: float, most: float) -> None:
-    """Sleep until the next try of one who has ``waited`` for so many seconds, ``most`` at most."""
-    seconds = min(SHORTEST + waited / 2, SHORT + EACH * min(users, CROWD), most)
-    with ExitStack() as meanwhile:
-        if seconds > SHORT and _first(file.parent, meanwhile):
-            seconds = SHORT
-        time.sleep(_about(seconds))
+def sleep_before_retry(file: Path, users: int, waited: float, limit: float) -> None:
+    """Sleep for at most ``limit`` seconds. The delay grows with the seconds ``waited`` so far."""
+    seconds = min(
+        MIN_DELAY + waited / 2, FAST_DELAY + DELAY_PER_USER * min(users, MAX_USERS), limit
+    )
+    with ExitStack() as cleanup:
+        if seconds > FAST_DELAY and _try_lock_directory(file.parent, cleanup):
+            seconds = FAST_DELAY
+        time.sleep(_jitter(seconds))
 
 
-def _about(seconds: float) -> float:
-    return random.uniform(seconds / 2, seconds)  # noqa: S311  no secret
+def _jitter(seconds: float) -> float:
+    return random.uniform(seconds / 2, seconds)  # noqa: S311  not for security
 
 
-def _first(folder: Path, meanwhile: ExitStack) -> bool:
-    """Whether no other tries often. Not by the file: closing that would drop SQLite's locks."""
+def _try_lock_directory(folder: Path, cleanup: ExitStack) -> bool:
+    """Return whether this waiter may retry quickly, and lock ``folder`` until ``cleanup`` exits.
+
+    The lock is not on the database file, because closing a descriptor of that file would release
+    SQLite's locks.
+    """
     try:
-        number = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-        meanwhile.callback(os.close, number)
-        fcntl.flock(number, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        cleanup.callback(os.close, fd)
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        return not isinstance(error, BlockingIOError)  # where none can be locked, all try often
-    meanwhile.callback(fcntl.flock, number, fcntl.LOCK_UN)  # a child may have a copy by then
+        # Where locks are unsupported, all waiters retry quickly.
+        return not isinstance(error, BlockingIOError)
+    # Unlock explicitly: a forked child may keep a copy of the descriptor open.
+    cleanup.callback(fcntl.flock, fd, fcntl.LOCK_UN)
     return True

@@ -1,4 +1,4 @@
-"""Why a file that processes share can't be used, and which of SQLite's errors means what."""
+"""The reasons why a shared SQLite file cannot be used, and their mapping from SQLite's errors."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from enum import Enum
 
 
 class FileFault(Enum):
-    """Why the file can't be used, in words; a subclass makes its error of it."""
+    """A reason why the file cannot be used. The value is a description for error messages."""
 
-    BUSY = "others used it for all of the patience"
+    BUSY = "it stayed locked until the timeout"
     DISK = "the system refused to read or write it"
-    UNUSABLE = "it can't be opened, made, written or shared here"
-    NOT_SQLITE = "it is no SQLite file"
+    UNUSABLE = "it cannot be opened, created, written or shared here"
+    NOT_SQLITE = "it is not an SQLite file"
     FOREIGN = "it is another program's database"
     DAMAGED = "it is corrupt"
     LOST = "it was deleted or replaced while it was open"
     CLOSED = "it was closed"
-    FORKED = "this process was forked while it was in use, so its locks can't be trusted here"
-    REENTERED = "it was called while this very thread is using it, or is forking"
+    FORKED = "this process was forked while the file was in use, so its locks are unreliable"
+    REENTERED = "this thread is already using the file, or is forking"
 
 
 _FAULTS = {
@@ -32,9 +32,9 @@ _FAULTS = {
 }
 
 
-def fault_of(error: sqlite3.Error) -> FileFault:
-    """What ``error`` means for the file."""
-    # The low byte is the code, the rest says which kind of it. Errors of Python itself have none.
+def classify_error(error: sqlite3.Error) -> FileFault:
+    """Return the `FileFault` that an SQLite error stands for."""
+    # The low byte is the primary result code. Errors raised by the Python module have no code.
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
     if code in _FAULTS:
         return _FAULTS[code]

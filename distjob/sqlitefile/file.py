@@ -1,11 +1,10 @@
-"""A SQLite file that is shared by threads, by processes, and across forks.
+"""A connection to an SQLite file that is shared between threads and processes, and survives forks.
 
-Decides who may use the file and when: how it is opened, whose it is, how long to wait for others,
-what SQLite's errors mean, and that a file which was deleted or replaced is never used again. Which
-files a fork finds closed, and a child may not touch, is decided in forks.py. Must not know what the
-rows are for: tables, words and kinds of errors are the subclasses'. They too must open the file by
-no other means in this process: closing that descriptor would drop SQLite's locks
-(sqlite.org/howtocorrupt.html, 2.2).
+`SqliteFile` opens or creates the file, serializes threads, retries while another process writes,
+and detects a file that was deleted or replaced. Subclasses define the tables and the errors.
+
+No other code in the process may open the file directly, because closing that descriptor would
+release SQLite's locks (sqlite.org/howtocorrupt.html, 2.2).
 """
 
 from __future__ import annotations
@@ -20,297 +19,326 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeVar
 
 from distjob.deadline import left
-from distjob.sqlitefile.backoff import CROWD, pauses
-from distjob.sqlitefile.faults import FileFault, fault_of
-from distjob.sqlitefile.forks import FORKS, Identity, identify, leak
-from distjob.sqlitefile.reserve import make_room, reserve
+from distjob.sqlitefile.backoff import MAX_USERS, retries
+from distjob.sqlitefile.faults import FileFault, classify_error
+from distjob.sqlitefile.forks import FORKS, FileId, file_id, leak
+from distjob.sqlitefile.reserve import reclaim_wal, reserve_space
 from distjob.validation import check_path
 
 T = TypeVar("T")
 
 
 class SqliteFile(ABC):
-    """One connection to ``path``, for one thread at a time; opened when needed, closed by a fork.
+    """One connection to an SQLite file, used by one thread at a time.
 
-    ``patience``: seconds to wait for other threads, and again for other processes. Raises what
-    `explain` makes of a `FileFault`; the constructor opens the file, so that its faults are told
-    early, and refuses what is no path (BadRequest).
+    The constructor opens the file, so that problems are reported early. A fork closes the
+    connection, and the next use reopens it. All failures raise the error that `make_error` returns.
+
+    Args:
+        path: The database file. An invalid path raises `BadRequest`.
+        timeout: The maximum seconds to wait for other threads, and then again for other processes.
     """
 
     application_id: ClassVar[int]
-    """In the file's header: whose it is."""
+    """The id in the file header that marks the file as this subclass's."""
     synchronous: ClassVar[Literal["NORMAL", "FULL"]]
     layout: ClassVar[tuple[str, ...]]
-    """What is executed in a new file, in one transaction."""
-    reserve: ClassVar[int] = 0
-    """Bytes that the file has in advance: see room.py."""
+    """The statements that initialize a new file. They run in one transaction."""
+    reserve_bytes: ClassVar[int] = 0
+    """The free space to keep inside the file, so that writes still succeed on a full disk."""
 
-    def __init__(self, path: Path, patience: float) -> None:
+    def __init__(self, path: Path, timeout: float) -> None:
         self.path = path
-        self.patience = patience
+        self.timeout = timeout
         self._commits = 0
-        self.openings = 0  # so many connections were made so far
+        self.open_count = 0  # the number of connections opened so far
         self._name = check_path(os.fspath(path))
         self._lock = threading.RLock()
-        self._user: int | None = None  # the thread that is in it
-        self._refusal: FileFault | None = None
-        self._sql: sqlite3.Connection | None = None
-        self._identity: Identity | None = None
-        self._shared: tuple[str, Identity | None] = "", None  # by its connections, beside the file
+        self._owner_thread: int | None = None  # the thread that holds the lock
+        self._permanent_fault: FileFault | None = None
+        self._conn: sqlite3.Connection | None = None
+        self._file_id: FileId | None = None
+        # path and id of SQLite's shared-memory file
+        self._shm: tuple[str, FileId | None] = "", None
         FORKS.add(self)
-        self._start(lambda _: None)
-        self._leave()
+        self._acquire_and_run(lambda _: None)
+        self._release()
 
     @abstractmethod
-    def explain(self, fault: FileFault, what: str, *, unanswered: bool = False) -> Exception:
-        """The error for ``fault``; ``unanswered``: a commit that may have been made."""
+    def make_error(self, fault: FileFault, detail: str, *, unanswered: bool = False) -> Exception:
+        """Return the exception for ``fault``. ``unanswered`` means that a commit may be applied."""
 
     @abstractmethod
-    def check(self, sql: sqlite3.Connection) -> None:
-        """What a new connection needs before its use, and what the file must be like."""
+    def prepare_connection(self, conn: sqlite3.Connection) -> None:
+        """Configure a new connection, and validate the content of the file."""
 
-    def users(self, sql: sqlite3.Connection) -> int:  # noqa: ARG002
-        """How many share the file, for pauses.py; asked while another writes. Raises nothing."""
-        return 5  # a few, where nobody counts them
+    def count_users(self, conn: sqlite3.Connection) -> int:  # noqa: ARG002
+        """Estimate how many clients share the file, for the backoff.
+
+        It is called while another connection writes, and must not raise.
+        """
+        return 5
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
-        """All that the body does, or nothing. The body may roll back itself.
+        """Run the body in a write transaction. Commit unless the body raises or rolls back.
 
-        Errors in the body are left as they are; `failed` says what SQLite's mean.
+        Errors from the body are not translated; use `translating_errors` for that.
         """
-        with self._unbroken():
-            sql = self._start(_begin)
+        with self._release_on_interrupt():
+            conn = self._acquire_and_run(_begin)
             try:
-                yield sql
-                if self._sql is sql and sql.in_transaction:  # another: the body was left by a child
-                    self._commit(sql)
+                yield conn
+                # The connection differs if the body forked and this is the child.
+                if self._conn is conn and conn.in_transaction:
+                    self._commit(conn)
             finally:
-                self._leave()
+                self._release()
 
-    def query(self, text: str, values: tuple[Any, ...] = ()) -> list[Any]:
-        """All rows of one SELECT; no read transaction stays open, so the WAL can be reset."""
-        with self._unbroken():
-            rows = self._start(lambda sql: sql.execute(text, values).fetchall())
-            self._leave()
+    def query(self, statement: str, parameters: tuple[Any, ...] = ()) -> list[Any]:
+        """Return all rows of one SELECT. No read transaction stays open to block a WAL reset."""
+        with self._release_on_interrupt():
+            rows = self._acquire_and_run(
+                lambda conn: conn.execute(statement, parameters).fetchall()
+            )
+            self._release()
         return rows
 
-    def failed(self, error: sqlite3.Error, *, unanswered: bool = False) -> Exception:
-        """What ``error`` means. But for a busy file, the next connection checks it anew."""
-        fault, what = fault_of(error), str(error)
+    def translate_error(self, error: sqlite3.Error, *, unanswered: bool = False) -> Exception:
+        """Return the exception for an SQLite ``error``.
+
+        Unless the file was only busy, also disconnect, so that the next use validates the file
+        again.
+        """
+        fault, detail = classify_error(error), str(error)
         if fault is FileFault.BUSY:
-            what = f"others have been writing for {self.patience:g} s ({error})"
+            detail = f"other connections kept it locked for {self.timeout:g} s ({error})"
         else:
             full = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL
-            if full and self._sql is not None:
-                make_room(self._sql)
-            self._drop()
-        return self.explain(fault, what, unanswered=unanswered)
+            if full and self._conn is not None:
+                reclaim_wal(self._conn)
+            self._disconnect()
+        return self.make_error(fault, detail, unanswered=unanswered)
 
     @contextmanager
-    def translated(self) -> Iterator[None]:
-        """For the statements of a transaction: SQLite's errors become `explain`'s."""
+    def translating_errors(self) -> Iterator[None]:
+        """Translate the SQLite errors that the body raises, with `translate_error`."""
         try:
             yield
         except sqlite3.Error as error:
-            raise self.failed(error) from error
+            raise self.translate_error(error) from error
 
     def close(self) -> None:
-        """Close the file for good; a second call, or one in a refused child, does nothing."""
-        if self._refusal is None:
-            self._take()
+        """Close the file permanently. Does nothing if it is closed, or was abandoned by a fork."""
+        if self._permanent_fault is None:
+            self._acquire()
             try:
-                self._drop()
-                self._refusal = FileFault.CLOSED
+                self._disconnect()
+                self._permanent_fault = FileFault.CLOSED
             finally:
-                self._leave()
+                self._release()
 
-    # -- taking turns --------------------------------------------------------------------------
+    # Locking
 
-    def _start(self, act: Callable[[sqlite3.Connection], T]) -> T:
-        """Take the file for this thread and ``act``, again while other processes write.
+    def _acquire_and_run(self, action: Callable[[sqlite3.Connection], T]) -> T:
+        """Lock the file for this thread and run ``action``, retrying while other processes write.
 
-        In between it is let go, so that neither threads nor forks wait for one that waits. SQLite's
-        own busy handler would hold it, and pause a thousand times longer than a commit takes.
+        On success the lock is still held, and the caller must call `_release`. Between attempts it
+        is released, so that other threads and forks need not wait. SQLite's own busy handler would
+        keep it, and would sleep a thousand times longer than a commit takes.
         """
-        tries = None
+        backoff = None
         try:
             while True:
-                self._take()
+                self._acquire()
                 try:
-                    return self._act(act)
+                    return self._attempt(action)
                 except sqlite3.Error as error:
-                    failure = self.failed(error)
-                    if tries is None:
-                        users = self.users(self._sql) if self._sql else CROWD
-                        tries = pauses(self.path, users, left(self.patience))
-                    self._leave()
-                    if fault_of(error) is not FileFault.BUSY or not next(tries, False):
+                    failure = self.translate_error(error)
+                    if backoff is None:
+                        users = self.count_users(self._conn) if self._conn else MAX_USERS
+                        backoff = retries(self.path, users, left(self.timeout))
+                    self._release()
+                    if classify_error(error) is not FileFault.BUSY or not next(backoff, False):
                         raise failure from error
                 except BaseException:
-                    self._leave()
+                    self._release()
                     raise
         finally:
-            if tries is not None:
-                tries.close()
+            if backoff is not None:
+                backoff.close()
 
-    def _act(self, act: Callable[[sqlite3.Connection], T]) -> T:
-        """One try, on the file that was opened first. SQLite's own errors are left as they are."""
-        if self._refusal is not None:  # another thread has closed it meanwhile
-            raise self.explain(self._refusal, self._refusal.value)
+    def _attempt(self, action: Callable[[sqlite3.Connection], T]) -> T:
+        """Run ``action`` once, and check that the file was not deleted or replaced.
+
+        SQLite's errors are not translated.
+        """
+        if self._permanent_fault is not None:  # Another thread has closed the file meanwhile.
+            raise self.make_error(self._permanent_fault, self._permanent_fault.value)
         try:
-            result = act(self._sql or self._open())
-            if (found := identify(self._name)) != self._identity:
-                raise self._lost(found)
-            if (found := identify(self._shared[0])) != self._shared[1]:
-                raise self._lost(found, self._shared[0])
-        except UnicodeDecodeError as error:  # of SQLite's message, which quotes a damaged file
-            what = error.object.decode(errors="backslashreplace")
-            raise self.explain(FileFault.DAMAGED, what) from error
+            result = action(self._conn or self._open())
+            if (current_id := file_id(self._name)) != self._file_id:
+                raise self._lost_error(current_id)
+            if (current_id := file_id(self._shm[0])) != self._shm[1]:
+                raise self._lost_error(current_id, self._shm[0])
+        # SQLite's error message quotes bytes of a corrupt file.
+        except UnicodeDecodeError as error:
+            detail = error.object.decode(errors="backslashreplace")
+            raise self.make_error(FileFault.DAMAGED, detail) from error
         except OSError as error:
-            raise self.explain(FileFault.DISK, str(error)) from error
+            raise self.make_error(FileFault.DISK, str(error)) from error
         return result
 
-    def _take(self) -> None:
-        if self._refusal is not None:
-            raise self.explain(self._refusal, self._refusal.value)
-        if not FORKS.passed():
-            raise self.explain(FileFault.REENTERED, FileFault.REENTERED.value)
-        if not self._lock.acquire(timeout=max(0.0, left(self.patience))):
-            what = f"other threads of this process have used it for {self.patience:g} s"
-            raise self.explain(FileFault.BUSY, what)
-        if self._user is not None:  # this very thread: waiting would be for ever
+    def _acquire(self) -> None:
+        """Take the lock that gives this thread the connection."""
+        if self._permanent_fault is not None:
+            raise self.make_error(self._permanent_fault, self._permanent_fault.value)
+        if not FORKS.wait_for_fork():
+            raise self.make_error(FileFault.REENTERED, FileFault.REENTERED.value)
+        if not self._lock.acquire(timeout=max(0.0, left(self.timeout))):
+            detail = f"other threads of this process kept it locked for {self.timeout:g} s"
+            raise self.make_error(FileFault.BUSY, detail)
+        if self._owner_thread is not None:  # This thread already holds it; waiting would deadlock.
             self._lock.release()
-            raise self.explain(FileFault.REENTERED, FileFault.REENTERED.value)
-        self._user = threading.get_ident()
+            raise self.make_error(FileFault.REENTERED, FileFault.REENTERED.value)
+        self._owner_thread = threading.get_ident()
 
-    def _leave(self) -> None:
-        if self._sql is not None and self._sql.in_transaction:
+    def _release(self) -> None:
+        """Roll back any open transaction, and release the lock."""
+        if self._conn is not None and self._conn.in_transaction:
             try:
-                self._sql.execute("ROLLBACK")
+                self._conn.execute("ROLLBACK")
             except sqlite3.Error:
-                self._drop()  # ends it, too
-        self._user = None
+                self._disconnect()  # Closing also rolls back.
+        self._owner_thread = None
         self._lock.release()
 
     @contextmanager
-    def _unbroken(self) -> Iterator[None]:
-        """Leave the file in any case: a signal's handler may raise between taking it and a try."""
-        inside = self._user == threading.get_ident() or not FORKS.passed()
+    def _release_on_interrupt(self) -> Iterator[None]:
+        """Release the lock after any exception.
+
+        A signal handler can raise between acquiring the lock and entering the ``try`` that releases
+        it.
+        """
+        reentrant = self._owner_thread == threading.get_ident() or not FORKS.wait_for_fork()
         try:
             yield
         except BaseException:
-            if not inside and self._lock.acquire(blocking=False):  # it is this thread's, or free
-                self._leave()
-                with suppress(RuntimeError):  # it is not this thread's any more
+            # succeeds if the lock is free or held by this thread
+            if not reentrant and self._lock.acquire(blocking=False):
+                self._release()
+                with suppress(RuntimeError):  # raised once the lock is fully released
                     while True:
                         self._lock.release()
             raise
 
-    def _commit(self, sql: sqlite3.Connection) -> None:
+    def _commit(self, conn: sqlite3.Connection) -> None:
         try:
-            sql.execute("COMMIT")
+            conn.execute("COMMIT")
         except sqlite3.Error as error:
-            # Still open: certainly not made. Otherwise it was rolled back, or it was made and
-            # only the checkpoint after it failed.
-            raise self.failed(error, unanswered=not sql.in_transaction) from error
+            # If the transaction is still open, the commit was not applied. Otherwise it was either
+            # rolled back, or applied and only the following checkpoint failed.
+            raise self.translate_error(error, unanswered=not conn.in_transaction) from error
         self._commits += 1
         if self._commits % 64 == 0:
-            reserve(sql, self.reserve)
+            reserve_space(conn, self.reserve_bytes)
 
-    # -- the connection ------------------------------------------------------------------------
+    # The connection
 
     def _open(self) -> sqlite3.Connection:
-        if self._identity is not None and (found := identify(self._name)) != self._identity:
-            raise self._lost(found)
+        if self._file_id is not None and (current_id := file_id(self._name)) != self._file_id:
+            raise self._lost_error(current_id)
         if os.path.exists(self._name) and not os.path.isfile(self._name):  # noqa: PTH110, PTH113
-            # SQLite waits for ever at a FIFO that it may only read.
-            raise self.explain(FileFault.UNUSABLE, "it is no regular file")
-        self._sql = sql = sqlite3.connect(
+            # SQLite would block forever on a read-only FIFO.
+            raise self.make_error(FileFault.UNUSABLE, "it is not a regular file")
+        self._conn = conn = sqlite3.connect(
             self._name, timeout=0, isolation_level=None, check_same_thread=False
         )
         try:
-            found = identify(self._name)
-            if found in FORKS.untrusted:
-                raise self.explain(FileFault.FORKED, FileFault.FORKED.value)
-            self._prepare(sql)
-            self.check(sql)
-            reserve(sql, self.reserve)
+            current_id = file_id(self._name)
+            if current_id in FORKS.unsafe_files:
+                raise self.make_error(FileFault.FORKED, FileFault.FORKED.value)
+            self._initialize(conn)
+            self.prepare_connection(conn)
+            reserve_space(conn, self.reserve_bytes)
         except BaseException:
-            self._drop()
+            self._disconnect()
             raise
-        self._identity = self._identity or found
-        memory = f"{os.path.realpath(self._name)}-shm"
-        self._shared = memory, identify(memory)
-        self.openings += 1
-        return sql
+        self._file_id = self._file_id or current_id
+        shm_path = f"{os.path.realpath(self._name)}-shm"
+        self._shm = shm_path, file_id(shm_path)
+        self.open_count += 1
+        return conn
 
-    def _prepare(self, sql: sqlite3.Connection) -> None:
-        """Make sure that the file is ours, or make it so; several may do this at once."""
-        new = self._is_new(sql)  # before anything is written to another program's file
-        if new and self._identity is not None:
-            raise self.explain(FileFault.LOST, "it was emptied while it was open")
-        (mode,) = sql.execute("PRAGMA journal_mode = WAL").fetchone()
+    def _initialize(self, conn: sqlite3.Connection) -> None:
+        """Enable WAL mode, and create the tables in a new file. Safe to run concurrently."""
+        new = self._is_new(conn)  # first, so that another program's file is never changed
+        if new and self._file_id is not None:
+            raise self.make_error(FileFault.LOST, "it was emptied while it was open")
+        (mode,) = conn.execute("PRAGMA journal_mode = WAL").fetchone()
         if mode != "wal":
-            what = f"SQLite can't use its WAL here ({mode}); a local disk is needed"
-            raise self.explain(FileFault.UNUSABLE, what)
-        sql.execute(f"PRAGMA synchronous = {self.synchronous}")
-        if self._identity is None:
-            _begin(sql)  # even if there is nothing to do: finds out now that it can't be written
-            if self._is_new(sql):
+            detail = f"SQLite cannot use WAL mode here (got {mode}); use a local disk"
+            raise self.make_error(FileFault.UNUSABLE, detail)
+        conn.execute(f"PRAGMA synchronous = {self.synchronous}")
+        if self._file_id is None:
+            _begin(conn)  # also for an existing file, to detect a read-only one now
+            if self._is_new(conn):
                 for statement in self.layout:
-                    sql.execute(statement)
-                sql.execute(f"PRAGMA application_id = {self.application_id}")
-            sql.execute("COMMIT")
+                    conn.execute(statement)
+                conn.execute(f"PRAGMA application_id = {self.application_id}")
+            conn.execute("COMMIT")
 
-    def _is_new(self, sql: sqlite3.Connection) -> bool:
-        (tables,) = sql.execute("SELECT count(*) FROM sqlite_master").fetchone()
-        (owner,) = sql.execute("PRAGMA application_id").fetchone()
+    def _is_new(self, conn: sqlite3.Connection) -> bool:
+        """Return whether the file is still empty. Raise if it belongs to another program."""
+        (tables,) = conn.execute("SELECT count(*) FROM sqlite_master").fetchone()
+        (owner,) = conn.execute("PRAGMA application_id").fetchone()
         if owner != self.application_id and (owner or tables):
-            raise self.explain(FileFault.FOREIGN, FileFault.FOREIGN.value)
+            raise self.make_error(FileFault.FOREIGN, FileFault.FOREIGN.value)
         return bool(owner != self.application_id)
 
-    def _lost(self, found: Identity | None, what: str = "it") -> Exception:
-        """Looked for each time: two files under one name would be two worlds that both grant.
+    def _lost_error(self, current_id: FileId | None, detail: str = "it") -> Exception:
+        """Return the error for a file that was deleted or replaced while it was open.
 
-        So would two of the shared memory, in which SQLite keeps its locks.
+        Every operation checks for this. Clients of the old and of the new file would not see each
+        other, and could both grant a job. The same holds for the -shm file, which has SQLite's
+        locks.
         """
-        how = "replaced" if found else "deleted"
-        return self.explain(FileFault.LOST, f"{what} was {how} while it was open")
+        how = "replaced" if current_id else "deleted"
+        return self.make_error(FileFault.LOST, f"{detail} was {how} while it was open")
 
-    def _drop(self) -> None:
-        sql, self._sql = self._sql, None
-        if sql is not None:
-            with suppress(sqlite3.Error):  # what could not be tidied up, the next one recovers
-                sql.close()
+    def _disconnect(self) -> None:
+        conn, self._conn = self._conn, None
+        if conn is not None:
+            with suppress(sqlite3.Error):  # The next connection recovers from an unclean close.
+                conn.close()
 
-    # -- forks, see `distjob.sqlitefile.forks.Forkable` ------------------------------------------
+    # The `distjob.sqlitefile.forks.Forkable` interface
 
-    def rest(self, seconds: float) -> bool:
-        """Before a fork: close the connection, or tell that it is in use."""
+    def before_fork(self, seconds: float) -> bool:
+        """Close the connection and keep the lock until `after_fork`; False if it is in use."""
         if not self._lock.acquire(timeout=max(seconds, 0)):
             return False
-        if self._user is not None:
+        if self._owner_thread is not None:
             self._lock.release()
             return False
-        self._drop()
+        self._disconnect()
         return True
 
-    def wake(self) -> None:
-        """After a fork: the next use opens it."""
+    def after_fork(self) -> None:
+        """Release the lock. The next use reopens the connection."""
         self._lock.release()
 
-    def abandon(self) -> None:
-        """In a child that inherited it in use: refuse every call."""
-        self._refusal = FileFault.FORKED
-        if self._sql is not None:
-            leak(self._sql)  # closing it would write to the memory and the file that others share
-            self._sql = None
-        FORKS.distrust(self._identity)
-        with suppress(OSError):  # the fork may have come while it was opened
-            FORKS.distrust(identify(self._name))
+    def abandon_in_child(self) -> None:
+        """Make all further calls fail, in a child that inherited the connection while in use."""
+        self._permanent_fault = FileFault.FORKED
+        if self._conn is not None:
+            leak(self._conn)  # Closing it would write to the shared memory and the file.
+            self._conn = None
+        FORKS.mark_unsafe(self._file_id)
+        with suppress(OSError):  # The fork may have happened while the file was being opened.
+            FORKS.mark_unsafe(file_id(self._name))
 
 
-def _begin(sql: sqlite3.Connection) -> sqlite3.Connection:
-    sql.execute("BEGIN IMMEDIATE")
-    return sql
+def _begin(conn: sqlite3.Connection) -> sqlite3.Connection:
+    conn.execute("BEGIN IMMEDIATE")
+    return conn

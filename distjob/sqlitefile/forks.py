@@ -1,11 +1,9 @@
-"""Files with locks of this process's own, across a fork.
+"""Close SQLite connections before a fork, and keep the child away from those that were in use.
 
-SQLite remembers per process which locks it holds on a file. A forked child inherits the memory but
-not the locks: even on connections of its own it would skip locking, and its commits would be lost
-when the parent closes the file (sqlite.org/howtocorrupt.html, 2.6). So files are closed before a
-fork. Decides what is closed, how long a fork waits for that, and what a child may not touch: every
-file that could not be closed, whatever name it is opened by. Must not know what a file is besides
-`Forkable`, nor how a refused child is told.
+SQLite records in process memory which locks it holds on a file. A forked child inherits that memory
+but not the locks. Even on new connections it would skip locking, and its commits would be lost when
+the parent closes the file (sqlite.org/howtocorrupt.html, 2.6). So all files are closed before a
+fork. A file that is in use cannot be closed, and the child must never open it, under any name.
 """
 
 from __future__ import annotations
@@ -18,87 +16,95 @@ from typing import Protocol, TypeAlias
 
 from distjob import clock
 
-Identity: TypeAlias = tuple[int, int]
-"""Of a file: device and inode."""
+FileId: TypeAlias = tuple[int, int]
+"""The device and inode number of a file."""
 
 
-def identify(name: str) -> Identity | None:
-    """Device and inode; None if there is no file."""
+def file_id(name: str) -> FileId | None:
+    """Return the device and inode of the file ``name``, or None if it does not exist."""
     try:
-        found = os.stat(name)  # noqa: PTH116  in each transaction, where a Path would cost more
+        status = os.stat(name)  # noqa: PTH116  runs in each transaction, and Path is slower
     except (FileNotFoundError, NotADirectoryError):
         return None
-    return found.st_dev, found.st_ino
+    return status.st_dev, status.st_ino
 
 
 class Forkable(Protocol):
-    """What can be closed for a fork."""
+    """A file that can be closed for the duration of a fork."""
 
-    def rest(self, seconds: float) -> bool:
-        """Before: close it, waiting at most so long; False if it is in use. `wake` must follow."""
+    def before_fork(self, seconds: float) -> bool:
+        """Close the file, waiting up to ``seconds`` for other threads; False if still in use.
 
-    def wake(self) -> None:
-        """After, in parent and child: what `rest` closed may be opened again."""
+        If the result is True, `after_fork` must be called.
+        """
 
-    def abandon(self) -> None:
-        """In the child: it was in use, so this process must never touch it again."""
+    def after_fork(self) -> None:
+        """Allow the file to be reopened. Called in both the parent and the child."""
+
+    def abandon_in_child(self) -> None:
+        """Disable the file permanently in the child, because it was in use during the fork."""
 
 
-class _Forks:
-    PATIENCE = 0.25
-    """Seconds that a fork waits for calls in other threads; most take less than a millisecond."""
+class _ForkHandler:
+    """The at-fork hooks for all SQLite files of this process."""
+
+    TIMEOUT = 0.25
+    """Seconds that a fork waits for calls in other threads. Most calls take under 1 ms."""
 
     def __init__(self) -> None:
-        self.untrusted: set[Identity] = set()
-        """What a child inherits of them stays open, so that no later file has their numbers."""
-        self._under_way = False
+        self.unsafe_files: set[FileId] = set()
+        """Files that this process must not open.
+
+        Their inherited descriptors stay open, so that no new file can reuse their inode numbers.
+        """
+        self._forking = False
         self._lock = threading.RLock()
         self._files: weakref.WeakSet[Forkable] = weakref.WeakSet()
-        self._resting: list[Forkable] = []
+        self._closed_files: list[Forkable] = []
 
     def add(self, file: Forkable) -> None:
-        """From now on it is closed before each fork, as long as anybody else has it."""
+        """Close ``file`` before each fork from now on. Only a weak reference is kept."""
         with self._lock:
             self._files.add(file)
 
-    def passed(self) -> bool:
-        """Wait for a fork to pass, which threads that take turns would else keep waiting.
+    def wait_for_fork(self) -> bool:
+        """Wait until a fork in another thread has finished, so that busy threads cannot starve it.
 
-        False for the thread that forks: it is in another module's at-fork hook.
+        Return False if the calling thread is the one that forks, from another module's at-fork
+        hook.
         """
-        if not self._under_way:
+        if not self._forking:
             return True
         with self._lock:
-            return not self._under_way
+            return not self._forking
 
-    def distrust(self, found: Identity | None) -> None:
-        """In the child: a file that was in use."""
-        if found is not None:
-            self.untrusted.add(found)
+    def mark_unsafe(self, unsafe_id: FileId | None) -> None:
+        """Record in the child that a file was in use during the fork."""
+        if unsafe_id is not None:
+            self.unsafe_files.add(unsafe_id)
 
     def before(self) -> None:
         self._lock.acquire()
-        self._under_way = True
-        until = clock.monotonic() + self.PATIENCE
-        self._resting.extend(
-            file for file in list(self._files) if file.rest(until - clock.monotonic())
+        self._forking = True
+        deadline = clock.monotonic() + self.TIMEOUT
+        self._closed_files.extend(
+            file for file in list(self._files) if file.before_fork(deadline - clock.monotonic())
         )
 
     def after_in_parent(self) -> None:
-        while self._resting:
-            self._resting.pop().wake()
-        if self._under_way:  # not so where the fork was announced to the child only
-            self._under_way = False
+        while self._closed_files:
+            self._closed_files.pop().after_fork()
+        if self._forking:  # False if only the child's hook was called for this fork.
+            self._forking = False
             self._lock.release()
 
     def after_in_child(self) -> None:
-        for file in set(self._files).difference(self._resting):
-            file.abandon()
+        for file in set(self._files).difference(self._closed_files):
+            file.abandon_in_child()
         self.after_in_parent()
 
 
-FORKS = _Forks()
-"""Of this process."""
+FORKS = _ForkHandler()
 os.register_at_fork(
     before=FORKS.before,
     after_in_parent=FORKS.after_in_parent,
@@ -107,5 +113,5 @@ os.register_at_fork(
 
 
 def leak(inherited: object) -> None:
-    """Never collect it, not even at exit: its end would be felt by the others who share it."""
+    """Keep an object alive forever, even at exit, because its destructor would harm the parent."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(inherited))

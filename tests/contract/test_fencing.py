@@ -46,7 +46,7 @@ class Sites:
     def refuses(self, lease: Lease) -> None:
         """As only fences can."""
         self.old.admit(lease.vm, alone(lease.fence))
-        with pytest.raises(StaleToken, match="was passed on"):
+        with pytest.raises(StaleToken, match="has another holder"):
             self.guard.admit(lease.vm, lease.fence)
 
 

@@ -54,14 +54,16 @@ def bells(folder):
 def test_a_waiter_is_not_woken_by_what_is_none_of_its_business(settings, monkeypatch):
     """The waiter sleeps on while others change the file hundreds of times."""
     looks = []
-    look = feed.SqliteFeed._look
-    monkeypatch.setattr(feed, "_ASLEEP", 900.0)  # as the TTLs: no clock wakes it on a slow machine
+    look = feed.SqliteFeed._poll
+    monkeypatch.setattr(
+        feed, "_FALLBACK_POLL_INTERVAL", 900.0
+    )  # as the TTLs: no clock wakes it on a slow machine
 
     def counted(self, **given):
         looks.append(threading.get_ident())
         return look(self, **given)
 
-    monkeypatch.setattr(feed.SqliteFeed, "_look", counted)
+    monkeypatch.setattr(feed.SqliteFeed, "_poll", counted)
     with (
         Client(open_backend(settings), ttl=900) as one,
         Client(open_backend(settings), ttl=900) as other,
@@ -109,8 +111,8 @@ def test_who_owns_the_folder_gets_no_other_file_of_roots(tmp_path, monkeypatch, 
         path.chmod(mode)
     before = roots.stat()
     monkeypatch.setattr(os, "mkfifo", lambda path, _: put(roots, path))
-    hung = notify.Bell(file, "session")
-    assert hung.number is None
+    hung = notify.WakeupFifo(file, "session")
+    assert hung.fd is None
     hung.close()
     after = roots.stat()
     assert (after.st_mode, after.st_uid) == (before.st_mode, before.st_uid)
@@ -137,16 +139,16 @@ def test_who_opens_the_file_by_a_symbolic_link_is_rung_and_rings(settings, tmp_p
 
 def test_rings_that_are_late_make_nobody_poll(settings, monkeypatch):
     """Who has sent mail may be held up before it rings, until the next mail has come."""
-    ring, late = notify.ring, []
-    monkeypatch.setattr(notify, "ring", lambda *given: late.append(given))
+    ring, late = notify.signal, []
+    monkeypatch.setattr(notify, "signal", lambda *given: late.append(given))
     with closing(open_backend(settings)) as store:
         me = store.open_session(60.0, "me")
-        for number in range(4 * feed._RINGS_NOT):
+        for number in range(4 * feed._MAX_UNSIGNALED):
             store.commit(f"vm-{number}", ABSENT, b"x", me, (me,))
             while number % 2 and late:
                 ring(*late.pop())
             assert store.receive(me, 30.0)
-        assert store.verbs.source._feed.pause() == feed._ASLEEP
+        assert store.verbs.source._feed.pause() == feed._FALLBACK_POLL_INTERVAL
 
 
 def test_who_had_to_wait_hears_of_the_next_while_it_holds(settings, pool):
@@ -170,9 +172,9 @@ def test_a_session_may_end_just_as_another_thread_goes_to_sleep_on_its_bell(sett
         store.close_session(me)
         assert bells(tmp_path) == []
         assert stat.S_ISFIFO(os.fstat(number).st_mode)
-        lent = mail._lent
+        lent = mail._watched_fifo
         assert mail.when_readable() is None
-        assert lent.number is None
+        assert lent.fd is None
 
 
 def test_what_a_killed_waiter_has_left_is_removed_by_the_next_who_comes(settings, tmp_path, waiter):
@@ -191,11 +193,11 @@ def test_without_bells_mail_is_looked_for(settings, tmp_path, monkeypatch, broke
         raise PermissionError
 
     if broken == "nobody rings":
-        monkeypatch.setattr(notify, "ring", lambda *_: None)
+        monkeypatch.setattr(notify, "signal", lambda *_: None)
     else:
         monkeypatch.setattr(os, "mkfifo", refuse)
     with Client(open_backend(settings)) as one, Client(open_backend(settings)) as other:
-        for _ in range(feed._RINGS_NOT + 1):
+        for _ in range(feed._MAX_UNSIGNALED + 1):
             lease = one.begin("vm", Job.MODIFY)
             waiting = threading.Thread(target=lambda: other.begin("vm", Job.MODIFY).end())
             waiting.start()

@@ -64,7 +64,7 @@ def client(path: Path) -> Iterator[Client]:
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A fork waits so long for a call that a machine that is just busy can't be mistaken for it."""
-    monkeypatch.setattr(FORKS, "PATIENCE", LONG)
+    monkeypatch.setattr(FORKS, "TIMEOUT", LONG)
 
 
 def fork(work: Callable[[], object]) -> Callable[[], str]:

@@ -56,8 +56,8 @@ def test_world_writable_folder_is_a_danger(config: Path, folder: Path) -> None:
     folder.chmod(0o777)
     result = doctor("--config", config)
     assert result.exit_code == 1
-    assert f"DANGER  {folder} can be written to by everybody" in result.stdout
-    assert "-> chmod o-w" in result.stdout
+    assert f"DANGER  {folder} is writable by every user" in result.stdout
+    assert "-> run 'chmod o-w" in result.stdout
 
 
 def test_file_that_is_not_a_database_exits_with_78(config: Path, folder: Path) -> None:

@@ -37,7 +37,7 @@ def test_stale_token_says_who_won(guard: fencing.Guard) -> None:
         guard.admit("vm\x00ü", fence(10, Slot.ASYNC))
     again = pickle.loads(pickle.dumps(caught.value))
     assert (again.vm, again.slot, again.token, again.highest) == ("vm\x00ü", "async", 10, 12)
-    for part in ("10", "12", repr("vm\x00ü"), "async slot", "passed on"):
+    for part in ("10", "12", repr("vm\x00ü"), "async slot", "the job has another holder"):
         assert part in str(again)
 
 
@@ -245,7 +245,7 @@ def test_another_task_in_a_body_that_awaits_is_told_what_to_do(guard: fencing.Gu
 
         task = asyncio.create_task(awaits())
         await entered.wait()
-        with pytest.raises(BadRequest, match=r"no await in that body.*asyncio\.to_thread"):
+        with pytest.raises(BadRequest, match=r"do not await in that body.*asyncio\.to_thread"):
             guard.admit("other", sync(1))
         await task
 

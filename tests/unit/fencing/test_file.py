@@ -34,7 +34,7 @@ def test_another_programs_file_is_left_alone(path: Path) -> None:
     other.execute("CREATE TABLE theirs (x)")
     other.close()
     before = path.read_bytes()
-    with pytest.raises(RecordError, match="not the file of a guard"):
+    with pytest.raises(RecordError, match="not a guard's file"):
         Guard(path)
     assert path.read_bytes() == before
 
@@ -80,7 +80,9 @@ def test_what_is_no_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(BadRequest, match="':memory:' cannot be shared"):
             Guard(name)
     os.mkfifo(path)
-    with pytest.raises(BackendUnavailable, match=r"no regular file; not admitted\. It must be a f"):
+    with pytest.raises(
+        BackendUnavailable, match=r"not a regular file; not admitted\. The directory must"
+    ):
         Guard(path)
     assert list(path.parent.iterdir()) == [path]
 
@@ -91,7 +93,7 @@ def test_another_way_to_the_file(path: Path, guard: fencing.Guard, way: Way) -> 
     guard.admit("vm", sync(7))
     with (
         another_way(path, way) as other,
-        pytest.raises(BadRequest, match="others may have other marks"),
+        pytest.raises(BadRequest, match="would see different marks"),
     ):
         Guard(other)
 
@@ -139,7 +141,7 @@ def test_marks_of_before_there_were_fences_are_floors(path: Path) -> None:
 def test_a_mark_of_no_slot_is_damage(path: Path) -> None:
     with closing(sqlite3.connect(path)) as before:
         before.executescript(BEFORE.replace("'async'", "'disk'"))
-    with Guard(path) as guard, pytest.raises(RecordError, match="a mark that is none"):
+    with Guard(path) as guard, pytest.raises(RecordError, match="an invalid mark"):
         guard.admit("vm", sync(12))
 
 

@@ -27,30 +27,30 @@ Connect = Callable[..., Store]
 
 
 def test_missing_directory(connect: Connect, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=f"make the directory {tmp_path}/none"):
+    with pytest.raises(ConfigError, match=f"create the directory {tmp_path}/none"):
         connect(path=tmp_path / "none" / "jobs.db")
 
 
 def test_a_directory_in_place_of_the_file(connect: Connect, path: Path) -> None:
     path.mkdir()
-    with pytest.raises(ConfigError, match=r"it is no regular file: set sqlite\.path"):
+    with pytest.raises(ConfigError, match=r"it is not a regular file: set sqlite\.path"):
         connect()
 
 
 def test_a_fifo_in_place_of_the_file(connect: Connect, path: Path) -> None:
     """SQLite's path is refused if it leads to anything but a file."""
     os.mkfifo(path)
-    with pytest.raises(ConfigError, match=r"it is no regular file: set sqlite\.path"):
+    with pytest.raises(ConfigError, match=r"it is not a regular file: set sqlite\.path"):
         connect()
     path.unlink()
     path.symlink_to("/dev/null")
-    with pytest.raises(ConfigError, match="it is no regular file"):
+    with pytest.raises(ConfigError, match="it is not a regular file"):
         connect()
 
 
 def test_a_path_through_a_file(connect: Connect, path: Path) -> None:
     path.write_text("x")
-    with pytest.raises(ConfigError, match="make the directory"):
+    with pytest.raises(ConfigError, match="create the directory"):
         connect(path=path / "jobs.db")
 
 
@@ -77,7 +77,7 @@ def someone_elses() -> Iterator[Path]:
         folder.chmod(0o700)
 
 
-UNWRITABLE = "run it as the owner, root|must be a writable SQLite file"  # the latter, if not root
+UNWRITABLE = "run as the owner, root|must be a writable SQLite file"  # the latter, if not root
 
 
 @pytest.mark.parametrize(
@@ -87,8 +87,8 @@ UNWRITABLE = "run it as the owner, root|must be a writable SQLite file"  # the l
         ("old.db", "another program's"),
         ("empty.db", UNWRITABLE),
         ("ours.db", UNWRITABLE),
-        ("secret/jobs.db", "let this user into"),
-        ("fifo.db", "it is no regular file"),
+        ("secret/jobs.db", "give this user access to"),
+        ("fifo.db", "it is not a regular file"),
     ],
 )
 def test_unwritable(connect: Connect, someone_elses: Path, file: str, advice: str) -> None:
@@ -136,7 +136,7 @@ def test_network_file_system(connect: Connect, path: Path, monkeypatch: pytest.M
 
 @pytest.mark.parametrize(
     ("way", "advice"),
-    [("hard link", "it has 2 names"), ("mount", "without its folder: mount the folder")],
+    [("hard link", "it has 2 names"), ("mount", "without its directory: mount the directory")],
 )
 def test_another_way_to_the_file(connect: Connect, path: Path, way: Way, advice: str) -> None:
     """There SQLite has a WAL of its own: a job would be granted here and there."""

@@ -47,7 +47,7 @@ def test_locked_for_too_long(connect: Connect, path: Path) -> None:
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
         begun = clock.monotonic()
-        with pytest.raises(BackendUnavailable, match=r"writing for 0\.1 s") as caught:
+        with pytest.raises(BackendUnavailable, match=r"locked for 0\.1 s") as caught:
             store.commit("vm", ABSENT, b"x", session, ())
         assert 0.1 <= clock.monotonic() - begun < 2
         assert not caught.value.unanswered
@@ -59,7 +59,7 @@ def test_never_waits_longer_than_the_ttl(connect: Connect, path: Path) -> None:
     store = connect(busy_timeout=60.0, ttl=0.1)
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
-        with pytest.raises(BackendUnavailable, match=r"writing for 0\.1 s"):
+        with pytest.raises(BackendUnavailable, match=r"locked for 0\.1 s"):
             store.open_session(0.1, "me")
 
 
@@ -190,7 +190,7 @@ def test_a_name_that_is_no_text(connect: Connect, path: Path) -> None:
     assert found.pop("vm") == Versioned(version=2, value=b"\0")
     [(_, left)] = found.items()
     assert isinstance(left, Unreadable)
-    assert "no name of a VM" in left.why
+    assert "not a valid VM name" in left.why
 
 
 def test_corrupt_pages(connect: Connect, path: Path) -> None:
@@ -270,7 +270,7 @@ def test_unanswered_when_the_commit_itself_fails(connect: Connect, applied: bool
             self._sql.close()
 
     file: Any = store.verbs.source.database
-    file._sql = Failing(file._sql)
+    file._conn = Failing(file._conn)
     with pytest.raises(BackendUnavailable, match="disk I/O error") as caught:
         store.commit("vm", ABSENT, b"x", session, ())
     assert caught.value.unanswered is applied

@@ -11,17 +11,17 @@ import pytest
 
 from distjob.config import load, open_backend
 from distjob.sqlitefile import backoff
-from distjob.sqlitefile.backoff import EACH, SHORT, SHORTEST, pause
+from distjob.sqlitefile.backoff import DELAY_PER_USER, FAST_DELAY, MIN_DELAY, sleep_before_retry
 from distjob_sqlite.database import Database
 
 
 @pytest.mark.parametrize(
     ("folder", "waited", "most", "first", "second"),
     [
-        (".", 0.0, 5.0, SHORTEST, SHORTEST),
-        (".", 3.0, 2.0, SHORT, SHORT + 100 * EACH),
-        (".", 4.99, 0.01, SHORT, 0.01),
-        ("none that can be locked", 3.0, 2.0, SHORT, SHORT),
+        (".", 0.0, 5.0, MIN_DELAY, MIN_DELAY),
+        (".", 3.0, 2.0, FAST_DELAY, FAST_DELAY + 100 * DELAY_PER_USER),
+        (".", 4.99, 0.01, FAST_DELAY, 0.01),
+        ("none that can be locked", 3.0, 2.0, FAST_DELAY, FAST_DELAY),
     ],
 )
 def test_of_those_who_have_waited_one_tries_often(
@@ -32,18 +32,18 @@ def test_of_those_who_have_waited_one_tries_often(
     def sleep(seconds):
         slept.append(seconds)
         if len(slept) == 1:
-            pause(file, 100, waited, most)  # another, meanwhile
+            sleep_before_retry(file, 100, waited, most)  # another, meanwhile
 
     monkeypatch.setattr(backoff, "time", SimpleNamespace(sleep=sleep))
-    pause(file, 100, waited, most)
-    pause(file, 100, waited, most)
+    sleep_before_retry(file, 100, waited, most)
+    sleep_before_retry(file, 100, waited, most)
     for seconds, longest in zip(slept, (first, second, first), strict=True):
         assert longest / 2 <= seconds <= longest
 
 
 def test_the_threads_of_a_process_stand_in_line(tmp_path, monkeypatch):
     file, paused = tmp_path / "jobs.db", []
-    monkeypatch.setattr(backoff, "pause", lambda *given: paused.append(given))
+    monkeypatch.setattr(backoff, "sleep_before_retry", lambda *given: paused.append(given))
 
     def paused_before_try(steps):
         paused.clear()
@@ -51,8 +51,8 @@ def test_the_threads_of_a_process_stand_in_line(tmp_path, monkeypatch):
         return bool(paused)
 
     with ThreadPoolExecutor(1) as another:
-        behind, apart = (backoff.pauses(one, 2, 3600.0) for one in (file, tmp_path / "other.db"))
-        with closing(backoff.pauses(file, 2, 3600.0)) as first:
+        behind, apart = (backoff.retries(one, 2, 3600.0) for one in (file, tmp_path / "other.db"))
+        with closing(backoff.retries(file, 2, 3600.0)) as first:
             assert next(first)
             assert not paused_before_try(behind)  # it tries now and then, though the first is stuck
             assert not paused_before_try(behind)
@@ -68,12 +68,14 @@ def test_who_was_interrupted_keeps_no_place_in_line(tmp_path, monkeypatch):
         raise KeyboardInterrupt
 
     with closing(Database(file, 60.0)) as mine, closing(Database(file, 1.0)) as other:
-        monkeypatch.setattr(backoff, "pause", lambda *_: setattr(mine, "_take", interrupt))
+        monkeypatch.setattr(
+            backoff, "sleep_before_retry", lambda *_: setattr(mine, "_acquire", interrupt)
+        )
         with other.transaction(), pytest.raises(KeyboardInterrupt) as kept, mine.transaction():
             pass
-        del mine._take
+        del mine._acquire
         assert kept.traceback
-        assert (os.getpid(), file) not in backoff._LINES
+        assert (os.getpid(), file) not in backoff._QUEUES
 
 
 def test_the_sessions_are_counted_while_another_writes(tmp_path, monkeypatch):
@@ -89,7 +91,7 @@ def test_the_sessions_are_counted_while_another_writes(tmp_path, monkeypatch):
         ExitStack() as writing,
     ):
         *_, me = (store.open_session(600.0, "one") for _ in range(7))
-        monkeypatch.setattr(backoff, "pause", paused)
+        monkeypatch.setattr(backoff, "sleep_before_retry", paused)
         writing.enter_context(other.transaction())
         assert store.keep_alive(me)
     assert counted == [7]

@@ -70,7 +70,7 @@ def home() -> Iterator[Path]:
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """As root, whose folder is not this machine's own; it returns that folder."""
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(paths, "ROOTS", tmp_path / "distjob")
+    monkeypatch.setattr(paths, "ROOT_DIRECTORY", tmp_path / "distjob")
     monkeypatch.delenv("DISTJOB_CONFIG", raising=False)
     return tmp_path / "distjob"
 
@@ -150,7 +150,7 @@ def test_an_xdg_state_home_that_is_not_absolute_is_ignored(
     path = user / ".local" / "state" / "distjob" / "jobs.db"
     assert load().section.path == str(path)
     told = CliRunner().invoke(cli, ["config", "path"]).output
-    why = "XDG_STATE_HOME holds no absolute path" if state else "XDG_STATE_HOME is not set"
+    why = "XDG_STATE_HOME is not an absolute path" if state else "XDG_STATE_HOME is not set"
     assert why in told
 
 
@@ -159,7 +159,7 @@ def test_no_home(variables: dict[str, str]) -> None:
     code, told, said = as_user(COMMAND, "status", **variables)
     assert (code, told, said.count("\n")) == (78, "", 1)
     assert said.startswith("distjob: settings: sqlite: no path is given, and the default")
-    assert said.endswith("holds an absolute path; set sqlite.path, or HOME\n")
+    assert said.endswith("contains an absolute path; set sqlite.path, or HOME\n")
     code, told, said = as_user(CONTROLLER, **variables)
     assert (code, told) == (1, "")
     assert "ConfigError: settings: sqlite: no path is given, and the default" in said
@@ -176,8 +176,8 @@ def test_a_home_in_which_nothing_can_be_made(home: Path) -> None:
     home.chmod(0o700)
     assert (code, told, said.count("\n")) == (78, "", 1)
     folder = home / ".local" / "state" / "distjob"
-    assert "sqlite.path is not set (this is the default of a user who is not root: $HOME/" in said
-    assert f"and the folder {folder} can't be made" in said
+    assert "sqlite.path is not set (this is the default for users other than root: $HOME/" in said
+    assert f"and the directory {folder} cannot be created" in said
     assert f"{home}/.local: Permission denied" in said
     assert "set sqlite.path" in said
 
@@ -189,13 +189,16 @@ def test_a_home_of_somebody_else(home: Path) -> None:
     theirs.chmod(0)
     code, told, said = as_user(COMMAND, "config", "path", HOME=str(theirs))
     assert (code, said) == (0, "")
-    assert f"{theirs}/.local/state/distjob can't be used: Permission denied" in told
+    assert f"{theirs}/.local/state/distjob cannot be used: Permission denied" in told
 
 
 def test_a_home_that_does_not_exist() -> None:
     code, _, said = as_user(COMMAND, "status", HOME="/proc/no home")
     assert code == 78
-    assert "the folder /proc/no home/.local/state/distjob can't be made: /proc/no home: No" in said
+    assert (
+        "the directory /proc/no home/.local/state/distjob cannot be created: /proc/no home: No"
+        in said
+    )
 
 
 def test_a_default_folder_that_cannot_be_written_to(home: Path) -> None:
@@ -203,13 +206,13 @@ def test_a_default_folder_that_cannot_be_written_to(home: Path) -> None:
     folder.mkdir(0o555)
     code, _, said = as_user(COMMAND, "status", XDG_STATE_HOME=str(home))
     assert (code, said.count("\n")) == (78, 1)
-    assert f"and the folder {folder} can't be written to by this user" in said
+    assert f"and the directory {folder} is not writable by this user" in said
     assert "sqlite.path is not set" in said
 
 
 def test_a_file_in_place_of_the_folder(user: Path) -> None:
     (user / ".local").touch()
-    with pytest.raises(ConfigError, match=r"the folder .* can't be made: .*/\.local"):
+    with pytest.raises(ConfigError, match=r"the directory .* cannot be created: .*/\.local"):
         connect()
 
 
@@ -233,7 +236,7 @@ def test_many_make_it_at_once(user: Path) -> None:
 
 
 def test_roots_folder_is_that_of_the_file_hierarchy() -> None:
-    assert Path("/var/lib/distjob") == paths.ROOTS
+    assert Path("/var/lib/distjob") == paths.ROOT_DIRECTORY
 
 
 def test_root(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -248,8 +251,8 @@ def test_root(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_root_makes_one_folder_only(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paths, "ROOTS", root / "below")
-    with pytest.raises(ConfigError, match=r"can't be made: .*No such file"):
+    monkeypatch.setattr(paths, "ROOT_DIRECTORY", root / "below")
+    with pytest.raises(ConfigError, match=r"cannot be created: .*No such file"):
         connect()
     assert not root.exists()
 
@@ -259,8 +262,8 @@ def test_root_makes_one_folder_only(root: Path, monkeypatch: pytest.MonkeyPatch)
 
 def test_the_folder_of_a_path_that_is_configured_is_not_made(root: Path, user: Path) -> None:
     for path in (str(root / "jobs.db"), load().section.path[:]):
-        assert not isinstance(load({"sqlite": {"path": path}}).section.path, paths.Standard)
-        with pytest.raises(ConfigError, match="make the directory"):
+        assert not isinstance(load({"sqlite": {"path": path}}).section.path, paths.DefaultPath)
+        with pytest.raises(ConfigError, match="create the directory"):
             connect({"sqlite": {"path": path}})
         assert not Path(path).parent.exists()
 
@@ -294,7 +297,7 @@ def test_one_file_of_settings_names_one_store_wherever_its_readers_are(
 
 
 def test_a_home_that_nobody_has() -> None:
-    with pytest.raises(ConfigError, match="whose home is meant can't be found out"):
+    with pytest.raises(ConfigError, match="cannot find the home directory"):
         connect({"sqlite": {"path": "~no such user/jobs.db"}})
 
 
@@ -316,12 +319,12 @@ def test_config_path(user: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         f"store: sqlite {path}",
     ]
     assert "$HOME/.local/state/distjob, as XDG_STATE_HOME is not set" in told[3]
-    assert f"{path.parent} is missing, and made when it is first needed" in told[3]
+    assert f"{path.parent} is missing, and will be created on first use" in told[3]
     assert list(user.iterdir()) == []
     connect().close()
     assert "missing" not in lines()[3]
     store = f"store: sqlite {tmp_path / 'jobs.db'}"
-    configured = [store, "  sqlite.path says so", "namespace: default"]
+    configured = [store, "  set by sqlite.path", "namespace: default"]
     given = [f"configuration: {file}", "  set by --config", *configured]
     assert lines("--config", "distjob.yaml") == given
     monkeypatch.setenv("DISTJOB_CONFIG", str(file))
