@@ -58,6 +58,12 @@ def test_a_plan_is_one_schedule() -> None:
     )
 
 
+def test_error_after_timers_delay_a_renewal_past_the_deadline_is_no_violation() -> None:
+    lines: list[str] = []
+    Schedule(BY_NAME["discard"], parse_plan("15 early; 18 early"), trace=lines.append).run()
+    assert any("Gone(" in line for line in lines)
+
+
 def test_nothing_is_missed_by_not_going_on_from_known_states(monkeypatch: Patch) -> None:
     """Without that skipping the same is found, in more steps."""
     doubt_is_not_settled(monkeypatch)

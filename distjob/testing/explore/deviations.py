@@ -135,6 +135,10 @@ def apply_deviation(driver: Driver, deviation: Deviation) -> None:
             driver.pending = []
             driver.fire_timers()
             driver.pending += pending
+            for controller in driver.controllers:
+                session = controller.state.sessions.current
+                if session is not None and not session.is_valid(driver.now):
+                    controller.record_fault("early")  # its renewal was delayed past the deadline
         case "refused" | "lost" | "unheard" | "late":
             driver.network.fail_request(pending.pop(0), kind, number)
         case "deaf" | "missed" | "twice":
