@@ -1,7 +1,7 @@
-"""The docs site: Sphinx, MyST for the pages, autodoc for the reference, furo for its look.
+"""The Sphinx configuration: MyST for the pages, autodoc for the API, and the furo theme.
 
-`make docs` builds it into build/site. A warning is an error, so a link that leads nowhere, a page
-that no index names and a name in a docstring that does not exist break the build.
+`make docs` builds the site into build/site. Warnings are errors, so the build fails on a broken
+link, a page that is in no index, or a docstring that refers to a name that does not exist.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ project = "distjob"
 author = copyright = "The distjob authors"  # noqa: A001  # Sphinx reads it under this name
 release = version = distjob.__version__
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
-suppress_warnings = ["misc.highlighting_failure"]  # examples in JSON and YAML leave things out
+suppress_warnings = ["misc.highlighting_failure"]  # some JSON and YAML examples are incomplete
 linkcheck_timeout = 20
 
 myst_heading_anchors = 4
 myst_enable_extensions = ["deflist", "colon_fence"]
 
-default_role = "py:obj"  # `name` in a docstring is the name of something
+default_role = "py:obj"  # `name` in a docstring refers to a Python object
 napoleon_numpy_docstring = False  # docstrings have Google-style sections
 napoleon_use_ivar = True  # an Attributes section must not describe a field a second time
 autodoc_class_signature = "separated"
 autodoc_default_options = {
     "members": True,
     "undoc-members": True,
-    "exclude-members": "__new__, add_note, args, with_traceback",  # what every exception has
+    "exclude-members": "__new__, add_note, args, with_traceback",  # common to all exceptions
 }
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
@@ -60,50 +60,59 @@ html_theme_options = {"navigation_with_keys": True}
 
 
 def exists(dotted: str) -> bool:
-    """Whether ``dotted`` is a module, or something in one."""
+    """Return whether the name ``dotted`` is an importable module or an attribute of one."""
     parts = dotted.split(".")
-    for cut in range(len(parts), 0, -1):
+    for module_length in range(len(parts), 0, -1):
         try:
-            found: Any = import_module(".".join(parts[:cut]))
+            obj: Any = import_module(".".join(parts[:module_length]))
         except ImportError:
             continue
-        for part in parts[cut:]:
-            if not hasattr(found, part) and part not in getattr(found, "__annotations__", {}):
+        for part in parts[module_length:]:
+            if not hasattr(obj, part) and part not in getattr(obj, "__annotations__", {}):
                 return False
-            found = getattr(found, part, None)
+            obj = getattr(obj, part, None)
         return True
     return False
 
 
-def reference(
+def resolve_reference(
     app: Sphinx, env: BuildEnvironment, node: pending_xref, content: nodes.TextElement
 ) -> nodes.Element | None:
-    """What a name in a docstring leads to, where its module does not tell.
+    """Resolve a reference in a docstring that Sphinx could not resolve.
 
-    A short name leads to the one documented thing that ends with it. A name of ours or of Python's
-    that is on no page is shown, and leads nowhere; it must exist, else it is a warning, and so an
-    error.
+    A short name links to the documented object whose name ends with it, if there is exactly one.
+    An object that exists but is not documented is shown without a link. For any other name, return
+    None, which makes Sphinx warn.
     """
     if node["refdomain"] != "py":
         return None
     target = node["reftarget"].lstrip("~.")
-    found = env.domains.python_domain.find_obj(env, "", "", target, None, 1)
-    if len(found) == 1:
-        ((name, entry),) = found
-        place = app.builder
-        return make_refnode(place, node["refdoc"], entry.docname, entry.node_id, content, name)
-    module, around = node.get("py:module"), node.get("py:class")
-    places = [".".join((module, around)) if module and around else "", module, "distjob", ""]
-    places.append("distjob.rules.ticket")  # of which errors import nothing but types
-    places.append("distjob.backend.migration")  # imported by distjob.store for type checking only
-    known = hasattr(builtins, target) or any(exists(f"{p}.{target}".lstrip(".")) for p in places)
-    return content if known or re.fullmatch(r"[\d.]+", target) else None  # bounds of a setting
+    matches = env.domains.python_domain.find_obj(env, "", "", target, None, 1)
+    if len(matches) == 1:
+        ((name, entry),) = matches
+        return make_refnode(
+            app.builder, node["refdoc"], entry.docname, entry.node_id, content, name
+        )
+    module, class_name = node.get("py:module"), node.get("py:class")
+    scopes = [
+        ".".join((module, class_name)) if module and class_name else "",
+        module,
+        "distjob",
+        "",
+    ]
+    scopes.append("distjob.rules.ticket")  # imported by distjob.errors for type checking only
+    scopes.append("distjob.backend.migration")  # imported by distjob.store for type checking only
+    known = hasattr(builtins, target) or any(
+        exists(f"{scope}.{target}".lstrip(".")) for scope in scopes
+    )
+    is_number = re.fullmatch(r"[\d.]+", target)  # a bound in the annotation of a setting
+    return content if known or is_number else None
 
 
 def protect_attribute_docstrings(app: Sphinx) -> None:
     """Keep napoleon from reading the text before a colon as the type of an attribute.
 
-    Napoleon's listener has priority 500. The listeners around it save and restore the lines.
+    Napoleon's listener has priority 500. The listeners class_name it save and restore the lines.
     """
     saved: list[str] = []
 
@@ -119,5 +128,6 @@ def protect_attribute_docstrings(app: Sphinx) -> None:
 
 
 def setup(app: Sphinx) -> None:
+    """Register the event listeners. Sphinx calls this function."""
     protect_attribute_docstrings(app)
-    app.connect("missing-reference", reference)
+    app.connect("missing-reference", resolve_reference)

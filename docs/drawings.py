@@ -1,6 +1,7 @@
-"""Draws the three drawings of docs/explanation/drawings.md: python docs/drawings.py
+"""Generate the SVG files for docs/explanation/drawings.md: python docs/drawings.py
 
-Which jobs a mask lets in is taken from the code; a test draws them anew and compares.
+The default mask is taken from the code. A test regenerates the drawings and compares them with the
+committed files.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ INK, FAINT, BLUE, GREEN, RED, AMBER = (
     "#8a5a00",
 )
 FILLS = {BLUE: "#e3eefb", GREEN: "#e2f3e8", RED: "#fbe6e4", AMBER: "#fdf1d8", FAINT: "#f1f4f7"}
-RENEWED, DEADLINE = 1 / 3, 0.9
-"""In TTLs: how often a session is renewed, when its holder takes it for lost. As in
+RENEWAL_INTERVAL, DEADLINE = 1 / 3, 0.9
+"""The renewal interval and the lease deadline, in TTLs. They must match
 distjob/protocol/state/session.py."""
 
 
@@ -32,14 +33,14 @@ ARROW = (
 
 
 class Drawing:
-    """An SVG of a fixed width: texts, boxes and arrows, on a ground of its own."""
+    """A fixed-width SVG with text, boxes and lines on a white background."""
 
-    def __init__(self, height: int, title: str, about: str) -> None:
+    def __init__(self, height: int, title: str, description: str) -> None:
         fonts = 'role="img" font-family="system-ui, sans-serif" font-size="14"'
         self.parts = [
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 760 {height}" {fonts}>',
             f"<title>{escape(title)}</title>",
-            f"<desc>{escape(about)}</desc>",
+            f"<desc>{escape(description)}</desc>",
             f'<defs><marker id="a" viewBox="0 0 8 8" refX="7" refY="4" {ARROW}/></marker></defs>',
             f'<rect width="760" height="{height}" rx="8" fill="#ffffff"/>',
         ]
@@ -48,35 +49,37 @@ class Drawing:
         self,
         x: float,
         y: float,
-        words: str,
+        label: str,
         color: str = INK,
         *,
-        at: str = "start",
+        anchor: str = "start",
         bold: bool = False,
     ) -> None:
+        """Add text whose baseline is at ``y``. ``anchor`` is "start", "middle" or "end"."""
         weight = ' font-weight="600"' if bold else ""
-        place = f'x="{x:g}" y="{y:g}" text-anchor="{at}"'
-        self.parts.append(f'<text {place} fill="{color}"{weight}>{escape(words)}</text>')
+        position = f'x="{x:g}" y="{y:g}" text-anchor="{anchor}"'
+        self.parts.append(f'<text {position} fill="{color}"{weight}>{escape(label)}</text>')
 
     def box(
         self,
         x: float,
         y: float,
-        wide: float,
-        high: float,
+        width: float,
+        height: float,
         color: str,
         *lines: str,
         dashed: bool = False,
     ) -> None:
+        """Add a box with centered lines of text, of which the first is a bold title."""
         dashes = ' stroke-dasharray="5 4"' if dashed else ""
         self.parts.append(
-            f'<rect x="{x:g}" y="{y:g}" width="{wide:g}" height="{high:g}" rx="6"'
+            f'<rect x="{x:g}" y="{y:g}" width="{width:g}" height="{height:g}" rx="6"'
             f' fill="{FILLS[color]}" stroke="{color}"{dashes}/>'
         )
-        top = y + high / 2 + 5 - 9 * (len(lines) - 1)
-        for number, line in enumerate(lines):
-            ink = INK if number else color
-            self.text(x + wide / 2, top + 18 * number, line, ink, at="middle", bold=not number)
+        top = y + height / 2 + 5 - 9 * (len(lines) - 1)
+        for index, line in enumerate(lines):
+            ink = INK if index else color
+            self.text(x + width / 2, top + 18 * index, line, ink, anchor="middle", bold=not index)
 
     def line(
         self,
@@ -89,10 +92,11 @@ class Drawing:
         arrow: bool = False,
         dashed: bool = False,
     ) -> None:
-        more = ' marker-end="url(#a)"' * arrow + ' stroke-dasharray="4 4"' * dashed
+        """Add a line from (x, y) to (x2, y2), optionally with an arrowhead at its end."""
+        style = ' marker-end="url(#a)"' * arrow + ' stroke-dasharray="4 4"' * dashed
         self.parts.append(
             f'<line x1="{x:g}" y1="{y:g}" x2="{x2:g}" y2="{y2:g}" stroke="{color}"'
-            f' stroke-width="1.5"{more}/>'
+            f' stroke-width="1.5"{style}/>'
         )
 
     def __str__(self) -> str:
@@ -100,118 +104,124 @@ class Drawing:
 
 
 def slots() -> Drawing:
-    passes = ", ".join(DEFAULT_MASK)
-    kept = [job for job in PLAIN_JOBS if job not in DEFAULT_MASK]
+    """Draw the three slots of a VM, and a mask that blocks one of two queued requests."""
+    allowed = ", ".join(DEFAULT_MASK)
+    blocked = [job for job in PLAIN_JOBS if job not in DEFAULT_MASK]
     drawing = Drawing(
         330,
         "The three slots of a VM, and the mask",
-        f"While a backup runs in the async slot, its mask lets {passes} into the sync slot, and"
-        " keeps the others in the line.",
+        f"While a backup runs in the async slot, its mask allows {allowed} in the sync slot."
+        " Other sync jobs wait in the queue.",
     )
-    drawing.text(20, 32, "The line, oldest first", bold=True)
-    for number, (job, color, words) in enumerate(
-        [("modify", AMBER, "waits: not in the mask"), ("query", GREEN, "passes: is in the mask")]
+    drawing.text(20, 32, "Queue, oldest first", bold=True)
+    for index, (job, color, label) in enumerate(
+        [("modify", AMBER, "waits: not in the mask"), ("query", GREEN, "starts: in the mask")]
     ):
-        drawing.box(20, 52 + 84 * number, 190, 60, color, f"{job} of ctl-{'bc'[number]}", words)
+        drawing.box(20, 52 + 84 * index, 190, 60, color, f"{job} of ctl-{'bc'[index]}", label)
     drawing.box(300, 40, 150, 190, AMBER, "mask", *DEFAULT_MASK)
-    drawing.text(375, 254, "lets in these sync jobs,", FAINT, at="middle")
-    drawing.text(375, 272, "while the async job runs", FAINT, at="middle")
+    drawing.text(375, 254, "allows these sync jobs", FAINT, anchor="middle")
+    drawing.text(375, 272, "while the async job runs", FAINT, anchor="middle")
     drawing.line(212, 82, 294, 82, RED, dashed=True)
-    drawing.text(252, 74, "no", RED, at="middle")
+    drawing.text(252, 74, "no", RED, anchor="middle")
     drawing.line(212, 166, 296, 166, arrow=True)
     drawing.line(452, 110, 526, 110, arrow=True)
-    drawing.text(640, 28, "vm-42", at="middle", bold=True)
+    drawing.text(640, 28, "vm-42", anchor="middle", bold=True)
     drawing.box(530, 40, 215, 205, FAINT)
-    held = {
+    slot_labels = {
         Slot.SYNC: ("free", GREEN),
-        Slot.AGENT: ("free; no mask in its way", GREEN),
+        Slot.AGENT: ("free; ignores the mask", GREEN),
         Slot.ASYNC: ("backup of ctl-a", BLUE),
     }
-    for number, slot in enumerate(Slot):
-        words, color = held[slot]
+    for index, slot in enumerate(Slot):
+        label, color = slot_labels[slot]
         drawing.box(
-            542, 52 + 63 * number, 191, 54, color, f"{slot} slot", words, dashed=color == GREEN
+            542, 52 + 63 * index, 191, 54, color, f"{slot} slot", label, dashed=color == GREEN
         )
-    drawing.text(20, 304, f"Kept out by the default mask: {', '.join(kept)}.", FAINT)
+    drawing.text(20, 304, f"Blocked by the default mask: {', '.join(blocked)}.", FAINT)
     return drawing
 
 
 def session() -> Drawing:
+    """Draw the timeline of a session whose holder freezes."""
     drawing = Drawing(
         340,
         "A session: TTL, deadline, loss",
-        "The holder counts nine tenths of the TTL from before it sent its last renewal; the store"
-        " counts a whole TTL from when it came. So the holder stops before the next is let in.",
+        "The holder counts nine tenths of the TTL from sending its last renewal. The store counts"
+        " a full TTL from receiving it, so the holder stops before the job is granted again.",
     )
-    left, ttl = 120, 300
+    left, ttl_width = 120, 300
 
-    def at(moment: float) -> float:
-        return left + ttl * moment
+    def x_at(ttls: float) -> float:
+        """Convert a time, in TTLs, to an x coordinate."""
+        return left + ttl_width * ttls
 
-    last = 2 * RENEWED
+    last_renewal = 2 * RENEWAL_INTERVAL
     drawing.text(20, 62, "holder", bold=True)
     drawing.text(20, 152, "store", bold=True)
-    drawing.text(20, 242, "next in line", bold=True)
+    drawing.text(20, 242, "next waiter", bold=True)
     for y in (58, 148, 238):
         drawing.line(left, y, 740, y)
-    for number in range(3):
-        drawing.line(at(number * RENEWED), 58, at(number * RENEWED) + 8, 144, arrow=True)
-    drawing.text(at(0) - 4, 106, "renewals,", FAINT, at="end")
-    drawing.text(at(0) - 4, 124, "each TTL / 3", FAINT, at="end")
-    frozen, woken = last + 0.15, last + 1.28
-    drawing.box(at(frozen), 42, ttl * (woken - frozen), 32, AMBER, "frozen")
-    drawing.text(at(last), 34, "last renewal is sent", at="middle")
-    gone = at(last + DEADLINE)
-    drawing.line(gone, 22, gone, 116, RED, dashed=True)
-    drawing.text(gone - 6, 112, f"deadline: {DEADLINE:g} TTL after that", RED, at="end")
-    end = at(last + 1) + 8
+    for index in range(3):
+        drawing.line(
+            x_at(index * RENEWAL_INTERVAL), 58, x_at(index * RENEWAL_INTERVAL) + 8, 144, arrow=True
+        )
+    drawing.text(x_at(0) - 4, 106, "renewals,", FAINT, anchor="end")
+    drawing.text(x_at(0) - 4, 124, "every TTL / 3", FAINT, anchor="end")
+    frozen_at, resumed_at = last_renewal + 0.15, last_renewal + 1.28
+    drawing.box(x_at(frozen_at), 42, ttl_width * (resumed_at - frozen_at), 32, AMBER, "frozen")
+    drawing.text(x_at(last_renewal), 34, "last renewal sent", anchor="middle")
+    deadline_x = x_at(last_renewal + DEADLINE)
+    drawing.line(deadline_x, 22, deadline_x, 116, RED, dashed=True)
+    drawing.text(deadline_x - 6, 112, f"deadline: {DEADLINE:g} TTL later", RED, anchor="end")
+    end = x_at(last_renewal + 1) + 8
     drawing.line(end, 132, end, 250, RED, dashed=True)
-    drawing.line(at(last) + 8, 172, end, 172, BLUE)
-    drawing.text((at(last) + 8 + end) / 2, 190, "TTL, since it came", BLUE, at="middle")
+    drawing.line(x_at(last_renewal) + 8, 172, end, 172, BLUE)
+    drawing.text(
+        (x_at(last_renewal) + 8 + end) / 2, 190, "one TTL after receipt", BLUE, anchor="middle"
+    )
     drawing.text(end + 8, 206, "session ends", RED)
     drawing.box(end + 10, 222, 740 - end - 10, 32, GREEN, "holds")
-    drawing.box(at(0), 222, end - at(0) - 6, 32, FAINT, "waits")
-    drawing.text(740, 34, "wakes up", at="end")
-    drawing.text(740, 92, "lease.lost", RED, at="end")
+    drawing.box(x_at(0), 222, end - x_at(0) - 6, 32, FAINT, "waits")
+    drawing.text(740, 34, "resumes", anchor="end")
+    drawing.text(740, 92, "lease.lost", RED, anchor="end")
     drawing.text(
-        20, 290, "Awake, the holder stops at its deadline, before the store lets in the next."
+        20, 290, "A running holder stops at its deadline, before the job is granted again."
     )
-    drawing.text(
-        20, 312, "Frozen, it can't: what it still writes when it wakes up, the guard refuses."
-    )
+    drawing.text(20, 312, "A frozen holder cannot stop, so the guard must refuse its late writes.")
     return drawing
 
 
-def talks() -> Drawing:
+def components() -> Drawing:
+    """Draw the messages between controllers, store, guard and operators."""
     drawing = Drawing(
         390,
-        "Who talks to whom",
-        "Controllers commit to the store and renew their sessions there; the store wakes them. They"
-        " change the resource, with their fence, past its guard. No two controllers talk.",
+        "The components and their messages",
+        "Controllers send commits and renewals to the store, which sends them wake-ups. Their"
+        " writes to the resource carry a fence and pass through a guard.",
     )
     drawing.box(20, 30, 190, 70, BLUE, "controller ctl-b", "waits for ctl-a")
     drawing.box(20, 150, 190, 70, BLUE, "controller ctl-a", "holds modify on vm-42")
-    record = ("one record for each busy VM", "one session for each controller")
-    drawing.box(500, 60, 240, 130, GREEN, "store", *record)
-    drawing.box(500, 290, 240, 60, FAINT, "people", "distjob ls, serve, Grafana")
+    store_contents = ("one record for each busy VM", "one session for each controller")
+    drawing.box(500, 60, 240, 130, GREEN, "store", *store_contents)
+    drawing.box(500, 290, 240, 60, FAINT, "operators", "distjob ls, serve, Grafana")
     drawing.box(20, 290, 120, 60, AMBER, "guard", "keeps marks")
     drawing.box(250, 290, 120, 60, FAINT, "resource", "disk, host")
     drawing.line(498, 80, 216, 60, arrow=True)
-    drawing.text(355, 58, "wakes, with the record", at="middle")
+    drawing.text(355, 58, "wake-up with the record", anchor="middle")
     drawing.line(212, 165, 494, 130, arrow=True)
-    drawing.text(355, 132, "commits: begin, end", at="middle")
+    drawing.text(355, 132, "commits: begin, end", anchor="middle")
     drawing.line(212, 195, 494, 165, arrow=True)
-    drawing.text(355, 204, "renews: each TTL / 3", at="middle")
+    drawing.text(355, 204, "renewals: every TTL / 3", anchor="middle")
     drawing.line(620, 288, 620, 196, arrow=True, dashed=True)
     drawing.text(630, 246, "read")
     drawing.line(80, 222, 80, 284, AMBER, arrow=True)
-    drawing.text(90, 258, "changes, with its fence", AMBER)
+    drawing.text(90, 258, "writes, with the fence", AMBER)
     drawing.line(142, 320, 244, 320, arrow=True)
     drawing.text(20, 370, "refuses older fences", AMBER)
     return drawing
 
 
-DRAWINGS = {"slots": slots, "session": session, "talks": talks}
+DRAWINGS = {"slots": slots, "session": session, "components": components}
 
 if __name__ == "__main__":
     for name, draw in DRAWINGS.items():

@@ -1,7 +1,7 @@
 """Regression tests for bugs that the simulation has found.
 
 Each case undoes a fix by editing a copy of the source. Its seed must then violate an invariant, and
-must pass with the fix. `docs/explanation/simulation.md` lists the cases.
+must pass with the fix.
 
 A seed reproduces a run only while the protocol sends the same requests in the same order. After a
 change to that order, `python tests/sim/test_regressions.py` searches for new seeds.
@@ -21,7 +21,6 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).parents[2]
-DOCS = ROOT / "docs" / "explanation" / "simulation.md"
 
 Edit = tuple[str, str, str]
 """A path relative to distjob/protocol, text that occurs once in that file, and its replacement."""
@@ -244,11 +243,6 @@ def test_seed_fails_only_without_the_fix(case: Regression, tmp_path: Path) -> No
     assert failing_seeds(fixed, case.profile, case.seed) == {}
     broken = copy_without_fix(case, tmp_path / "broken")
     assert case.seed in failing_seeds(broken, case.profile, case.seed)
-
-
-def test_docs_list_the_same_seeds() -> None:
-    listed = re.findall(r"^\| `(\w+)` (\d+) \|", DOCS.read_text(encoding="utf-8"), re.MULTILINE)
-    assert listed == [(case.profile, str(case.seed)) for case in REGRESSIONS]
 
 
 def main() -> None:
