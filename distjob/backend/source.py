@@ -121,7 +121,7 @@ class Feed(Protocol):
         """Connect, and wait until the server has confirmed the subscription.
 
         Returns:
-            Whether earlier events may have been missed: True unless the feed resumes without loss.
+            Whether earlier events may have been missed. True unless the feed resumes without loss.
 
         Raises:
             Fault: The subscription failed.

@@ -19,7 +19,7 @@ def now(steps: Coroutine[Any, Any, T]) -> T:
     """Run the coroutine ``steps`` to completion without an event loop, and return its result.
 
     Raises:
-        AssertionError: The coroutine suspended. It must wait only through the `Threads` runtime.
+        AssertionError: The coroutine suspended. It must wait only through the ``Threads`` runtime.
     """
     try:
         steps.send(None)
