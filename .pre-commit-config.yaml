@@ -1,4 +1,4 @@
-# `pre-commit install`, once: then each commit is checked as CI does it. Needs `make venv`.
+# Run `make venv` and `pre-commit install` once. Each commit then runs CI's linters and type checker.
 repos:
   - repo: local
     hooks:

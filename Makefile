@@ -1,4 +1,4 @@
-# One word each. `make venv` comes first; PYTHON chooses what it is made of.
+# Run `make venv` first. PYTHON selects its interpreter.
 PYTHON ?= python3
 COUNT ?= 1000
 DEPTH ?= 1
@@ -8,57 +8,57 @@ TTL ?= 3
 FOLDER ?= build/campaigns
 BIN := .venv/bin
 
-help:  ## this list
+help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 10
 
-venv:  ## .venv with all that the others need
+venv:  ## create .venv with all development dependencies
 	$(PYTHON) -m venv .venv && $(BIN)/pip install -q -e '.[dev]'
 
-lint:  ## ruff, and the layers by import-linter
+lint:  ## run ruff and import-linter
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 
-types:  ## mypy --strict
+types:  ## run mypy --strict
 	$(BIN)/mypy
 
-fast:  ## tests/unit: rules, protocol, docs and packaging, in about a minute and without a server
+fast:  ## run the unit tests (about a minute, no server)
 	$(BIN)/python -m pytest --tier all tests/unit -m "not long"
 
-test:  ## the first tier: unit tests, simulation, and one real server of each store
+test:  ## run the first tier: unit tests, simulation, and one real server of each store
 	$(BIN)/python -m pytest
 
-test-all:  ## both tiers: adds clusters, campaigns, browser, libvirt, linters and the slow cases
+test-all:  ## run both tiers: adds clusters, campaigns, browser, libvirt, linters and the slow cases
 	$(BIN)/python -m pytest --tier all
 
-docs:  ## the docs site, in build/site: warnings are errors, links within it are followed
+docs:  ## build the docs in build/site; warnings are errors
 	$(BIN)/python -m sphinx -W --keep-going -n -q -b html docs build/site
 
-links:  ## whether the pages of others that the docs link to are there; needs the net
+links:  ## check external links in the docs (needs network access)
 	$(BIN)/python -m sphinx -W --keep-going -q -b linkcheck docs build/links
 
-bench:  ## the benchmark: make bench STORE=redis://localhost; without STORE of what is configured
+bench:  ## benchmark STORE (such as redis://localhost), or the configured store
 	$(BIN)/distjob bench $(if $(STORE),--store '$(STORE)')
 
-worlds:  ## simulated worlds, COUNT of each profile
+worlds:  ## run COUNT simulations of each profile
 	$(BIN)/python -m distjob.testing.sim.world --count $(COUNT)
 
-explore:  ## all schedules of short scripts with DEPTH deviations (of the main four, if more than 1)
+explore:  ## explore all schedules of short scripts with DEPTH deviations (above 1, only the four main scripts)
 	$(BIN)/python -m distjob.testing.explore --depth $(DEPTH) $(if $(filter-out 1,$(DEPTH)),--main)
 
-campaign:  ## processes and servers killed, stopped, cut off for SECONDS on STORE (redis, etcd-cluster, ...)
+campaign:  ## kill, freeze and partition real processes for SECONDS on STORE (redis, etcd-cluster, ...)
 	DISTJOB_CAMPAIGN="SECONDS=$(SECONDS) SEED=$(SEED) TTL=$(TTL) FOLDER=$(FOLDER)" \
-	$(BIN)/python -m pytest -n 0 -q -s "tests/fault/test_campaign.py::test_guarantees_hold_under_faults[$(or $(STORE),$(error say which store: make campaign STORE=redis))]"
+	$(BIN)/python -m pytest -n 0 -q -s "tests/fault/test_campaign.py::test_guarantees_hold_under_faults[$(or $(STORE),$(error STORE is required, as in make campaign STORE=redis))]"
 
-matrix:  ## oldest and newest client libraries, on each Python from 3.11 that is here
+matrix:  ## test the oldest and newest client libraries on the installed Pythons
 	$(PYTHON) .ci/matrix.py
 
-newest:  ## contracts and faults on the servers of Debian testing, in images that it builds
+newest:  ## run the contract and fault tests on server images built from Debian testing
 	SUITE=testing TAG=testing deploy/build-images.sh
 	DISTJOB_REDIS_IMAGE=distjob-redis:testing DISTJOB_ETCD_IMAGE=distjob-etcd:testing \
 	DISTJOB_ZOOKEEPER_IMAGE=distjob-zookeeper:testing $(BIN)/python -m pytest --tier all tests/contract tests/fault
 
-package:  ## sdist and wheel, in dist, and the demo from that wheel; TAG=v1.2.3 must be their version
+package:  ## build dist/ and run the demo from the wheel; TAG=v1.2.3 also checks the version
 	test -z "$(TAG)" || test "$(TAG)" = "v$$($(BIN)/python -m hatchling version)"
 	rm -rf dist build/user
 	$(BIN)/python -m hatchling build -d dist

@@ -1,8 +1,7 @@
-"""What the package index shows: the README, without links that lead nowhere there.
+"""Build hook that turns the README into the package's long description.
 
-Links and pictures of the README are relative, as the forge and an unpacked sdist want them; on the
-index they would be dead. Where ``[project.urls]`` names the ``Source``, they are made absolute.
-Where it does not, a link is its text, and a picture is left out.
+The README's relative links would be broken on a package index. If ``[project.urls]`` has a
+``Source``, they are made absolute. Otherwise links are replaced by their text and images removed.
 """
 
 from __future__ import annotations
@@ -17,13 +16,16 @@ _LINK = re.compile(r"(!?)\[([^][]*)\]\((?![a-z]+:|#)([^()\s]+)\)")
 
 
 def for_the_index(readme: str, version: str, source: str) -> str:
-    """``readme`` with its relative links made absolute, below the tag of ``version`` at ``source``.
+    """Return ``readme`` with its relative links rewritten for a package index.
 
-    ``source``: the forge's page of the repository; if it is empty, the links' texts stand alone.
+    Args:
+        readme: The Markdown text.
+        version: The version whose tag the links point to.
+        source: The repository's web address. If empty, links and images are removed.
     """
 
-    def link(found: re.Match[str]) -> str:
-        picture, text, path = found.groups()
+    def link(match: re.Match[str]) -> str:
+        picture, text, path = match.groups()
         if source:
             kind = "raw" if picture else "blob"
             return f"{picture}[{text}]({source.rstrip('/')}/{kind}/v{version}/{path})"
@@ -33,7 +35,7 @@ def for_the_index(readme: str, version: str, source: str) -> str:
 
 
 class ReadmeHook(MetadataHookInterface):
-    """Hatchling calls it for the field ``readme``."""
+    """Provides the dynamic ``readme`` field to Hatchling."""
 
     def update(self, metadata: dict[str, Any]) -> None:
         text = (Path(self.root) / "README.md").read_text(encoding="utf-8")

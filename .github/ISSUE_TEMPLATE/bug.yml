@@ -1,24 +1,24 @@
-name: Something is wrong
-description: distjob does something else than its pages say. A wrong grant is a vulnerability, see SECURITY.md.
+name: Bug report
+description: distjob does not behave as documented. Report a wrong grant privately; see SECURITY.md.
 labels: [bug]
 body:
   - type: textarea
     attributes:
-      label: What happened, and what should have
-      description: The error's whole text. It names the VM, who is in the way, and what to do; it shows no secret.
+      label: Actual and expected behavior
+      description: Include the full error message. It contains no secrets.
     validations: {required: true}
   - type: textarea
     attributes:
-      label: How to see it
-      description: "A program on SQLite or `backend: memory`, if it can be seen there."
+      label: Steps to reproduce
+      description: "If possible, a program that uses SQLite or `backend: memory`."
     validations: {required: true}
   - type: textarea
     attributes:
-      label: What distjob doctor says
+      label: Output of distjob doctor
       description: The output of `distjob doctor --config distjob.yaml`.
       render: text
   - type: input
     attributes:
       label: Versions
-      description: Of distjob (`distjob --version`), Python, the store, the client library.
+      description: distjob (`distjob --version`), Python, the store and its client library.
     validations: {required: true}

@@ -1,15 +1,15 @@
-name: Something is missing
-description: What you want to do, and what keeps you from it.
+name: Feature request
+description: Describe a use case that distjob does not support.
 labels: [idea]
 body:
   - type: textarea
     attributes:
-      label: What you want to do
+      label: Use case
     validations: {required: true}
   - type: textarea
     attributes:
-      label: What you do today instead
+      label: Current workaround
   - type: textarea
     attributes:
-      label: What may not change
-      description: A guarantee that you rely on, a store that must have it, too.
+      label: Constraints
+      description: Guarantees that you rely on, and stores that must support the feature.

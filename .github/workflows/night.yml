@@ -1,5 +1,5 @@
-# Each night: more simulated worlds than a change has time for, a campaign on each kind of store with
-# faults of that night, and the links to others' pages.
+# Nightly checks that are too slow for each change: many simulation runs, a fault campaign with a new
+# seed on each store, and external links.
 name: night
 on:
   schedule: [{cron: "17 2 * * *"}]

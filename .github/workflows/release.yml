@@ -1,5 +1,5 @@
-# A tag v1.2.3 builds the sdist and the wheel, tries them, and publishes them. No secret is
-# stored: the package index trusts this workflow (trusted publishing), in the environment "release".
+# Build, test and publish the sdist and wheel for a tag such as v1.2.3. The upload uses trusted
+# publishing from the environment "release", so no secret is stored.
 name: release
 on:
   push: {tags: ["v*"]}

@@ -1,4 +1,4 @@
-# What a forge runs for each change: the words of the Makefile, and what CONTRIBUTING.md says of CI.
+# Checks for each push and pull request on GitHub. CONTRIBUTING.md describes what .ci/run does.
 name: test
 on:
   push: {branches: [main]}
@@ -28,10 +28,10 @@ jobs:
       - uses: actions/checkout@v4
         with: {persist-credentials: false, fetch-depth: 0}  # the upgrade tests run the released commits
       - uses: actions/setup-python@v5
-        with: {python-version: "3.12"}  # the version of the host's packages, from which images are built
+        with: {python-version: "3.12"}  # must match the host's apt packages, from which images are built
       - run: .ci/run
 
-  matrix:  # oldest and newest client libraries, each Python
+  matrix:  # oldest and newest client libraries on each Python
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:

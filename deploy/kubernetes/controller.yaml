@@ -1,4 +1,4 @@
-# A controller of yours in Kubernetes, with Redis; docs/howto/kubernetes.md says why each line is there.
+# A template for your controller on Redis. Replace the image. See docs/howto/kubernetes.md.
 #
 #   kubectl create namespace distjob
 #   kubectl -n distjob create secret generic distjob-store --from-literal=redis-url=rediss://user:password@host/0
@@ -30,9 +30,9 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: controller, app.kubernetes.io/part-of: distjob}
     spec:
-      # So that an image whose user is not root can read the secret.
+      # Lets a non-root user read the secret.
       securityContext: {fsGroup: 65532}
-      # Until SIGKILL: as long as the longest step that must not be cut short.
+      # Time until SIGKILL. Set it to the longest step that must not be interrupted.
       terminationGracePeriodSeconds: 90
       containers:
         - name: controller
@@ -40,7 +40,7 @@ spec:
           env:
             - {name: DISTJOB_CONFIG, value: /etc/distjob/distjob.yaml}
           resources:
-            # No limit of the CPU: who is throttled can't renew its session in time.
+            # No CPU limit: a throttled controller may miss its session renewals.
             requests: {cpu: 250m, memory: 128Mi}
             limits: {memory: 512Mi}
           volumeMounts:

@@ -1,13 +1,13 @@
-# `distjob serve` in Kubernetes, for controllers of any kind:
+# Runs `distjob serve` in Kubernetes. The controllers may run anywhere.
 #
 #   kubectl create namespace distjob
 #   kubectl -n distjob create secret generic distjob-serve --from-file=tokens
 #   kubectl apply -f deploy/kubernetes/distjob-serve.yaml
 #   kubectl -n distjob port-forward service/distjob-serve 8642:8642
 #
-# The image is that of deploy/serve/Dockerfile; name the one that you pushed. Anybody who reaches
-# the Service may look: the NetworkPolicy lets in its own namespace alone, and an ingress before it
-# has to ask who it is and to encrypt. Secrets of the store: mount them, and name them by K_file.
+# Build the image from deploy/serve/Dockerfile, push it, and set its name below. Anyone who reaches
+# the Service can view all jobs, so the NetworkPolicy admits only this namespace. An ingress must add
+# authentication and TLS. Mount the store's secrets, and name them in settings such as url_file.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -16,7 +16,7 @@ metadata:
   labels: {app.kubernetes.io/name: distjob-serve, app.kubernetes.io/part-of: distjob}
 data:
   distjob.yaml: |
-    namespace: prod  # the same as that of the controllers
+    namespace: prod  # must match the controllers' namespace
     backend: redis
     controller: serve
     redis:
@@ -29,7 +29,7 @@ metadata:
   namespace: distjob
   labels: {app.kubernetes.io/name: distjob-serve, app.kubernetes.io/part-of: distjob}
 spec:
-  # Each is one more client that looks at the store.
+  # Each replica polls the store separately.
   replicas: 1
   selector:
     matchLabels: {app.kubernetes.io/name: distjob-serve}

@@ -1,8 +1,8 @@
-# promtool test rules alerts.test.yaml: a store that is killed under a controller, second by second.
+# Tests for alerts.yaml. Run: promtool test rules alerts.test.yaml
 rule_files: [alerts.yaml]
 evaluation_interval: 5s
 tests:
-  - name: the store is killed at 60 s; TTL 30 s; the session is lost at 87 s; it is back at 180 s
+  - name: the store is killed at 60 s; TTL 30 s; the session is lost at 87 s; the store returns at 180 s
     interval: 5s
     input_series:
       - series: 'distjob_renewals_failed_total{instance="ctl-a"}'
@@ -18,27 +18,27 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: ctl-a}
             exp_annotations:
-              summary: "ctl-a can't renew its session: its jobs are about to be lost"
-              what_to_do: Look at the store and the network. distjob doctor tells what it sees from there.
+              summary: "ctl-a cannot renew its session and is about to lose its jobs"
+              what_to_do: Check the store and the network. Run distjob doctor on that host.
       - {eval_time: 85s, alertname: DistjobLeaseLost, exp_alerts: []}
       - eval_time: 95s
         alertname: DistjobLeaseLost
         exp_alerts:
           - exp_labels: {severity: critical, instance: ctl-a, type: modify}
             exp_annotations:
-              summary: "ctl-a lost modify jobs: their session has ended"
-              what_to_do: Another may be at the same VM by now. Look for pauses and network trouble.
+              summary: "ctl-a lost modify jobs because its session ended"
+              what_to_do: Another controller may be changing the same VM. Look for process pauses and network faults.
       - {eval_time: 120s, alertname: DistjobNoSession, exp_alerts: []}
       - eval_time: 155s
         alertname: DistjobNoSession
         exp_alerts:
           - exp_labels: {severity: critical, instance: ctl-a}
             exp_annotations:
-              summary: "ctl-a has no session: it holds nothing and can begin nothing"
-              what_to_do: Look at the store and the network; its log names the last error.
+              summary: "ctl-a has no session and cannot hold or begin jobs"
+              what_to_do: Check the store and the network. The controller's log has the last error.
       - {eval_time: 195s, alertname: DistjobNoSession, exp_alerts: []}
       - {eval_time: 240s, alertname: DistjobStoreDown, exp_alerts: []}
-  - name: a job that is held for very long, and a backup that may take as long
+  - name: a modify job alerts after an hour, but a backup does not
     interval: 1m
     input_series:
       - series: 'distjob_longest_held_seconds{instance="ctl-a", type="modify"}'
@@ -52,10 +52,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: ctl-a, type: modify}
             exp_annotations:
-              summary: ctl-a holds a modify job for more than an hour
-              what_to_do: distjob ls --sort age shows which. If its holder hangs, end it, or distjob evict.
+              summary: ctl-a has held a modify job for more than an hour
+              what_to_do: Find the job with distjob ls --sort age. If the holder hangs, stop it or run distjob evict.
       - {eval_time: 90m, alertname: DistjobLongJobHeldVeryLong, exp_alerts: []}
-  - name: nobody is there
+  - name: no target exports metrics
     interval: 1m
     input_series: []
     alert_rule_test:
@@ -65,5 +65,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: nobody exports the metrics of distjob
-              what_to_do: Look whether the controllers run, and whether they are scraped.
+              summary: no target exports distjob metrics
+              what_to_do: Check that the controllers are running and are being scraped.

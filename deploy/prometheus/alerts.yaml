@@ -1,5 +1,5 @@
-# Rules to begin with, for what distjob.hooks.metrics exports, and distjob serve. Prometheus:
-# rule_files: [alerts.yaml]. They are tested by alerts.test.yaml: promtool test rules alerts.test.yaml
+# Example alerts for the metrics of distjob.hooks.metrics and distjob serve. Load them with
+# rule_files: [alerts.yaml], and test them with: promtool test rules alerts.test.yaml
 groups:
   - name: distjob
     rules:
@@ -7,80 +7,80 @@ groups:
         expr: sum by (instance) (increase(distjob_renewals_failed_total[1m])) > 2
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} can't renew its session: its jobs are about to be lost"
-          what_to_do: Look at the store and the network. distjob doctor tells what it sees from there.
+          summary: "{{ $labels.instance }} cannot renew its session and is about to lose its jobs"
+          what_to_do: Check the store and the network. Run distjob doctor on that host.
       - alert: DistjobNoSession
         expr: distjob_session_up == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no session: it holds nothing and can begin nothing"
-          what_to_do: Look at the store and the network; its log names the last error.
+          summary: "{{ $labels.instance }} has no session and cannot hold or begin jobs"
+          what_to_do: Check the store and the network. The controller's log has the last error.
       - alert: DistjobStoreErrors
         expr: sum by (instance) (rate(distjob_store_errors_total[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the store fails {{ $labels.instance }} again and again"
-          what_to_do: The label verb says at what; the log, at DEBUG, each error.
+          summary: "store requests from {{ $labels.instance }} fail repeatedly"
+          what_to_do: The verb label shows which requests fail. LogHook logs each error at DEBUG.
       - alert: DistjobHeldVeryLong
         expr: max by (type, instance) (distjob_longest_held_seconds{type!~"async.*"}) > 3600
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} holds a {{ $labels.type }} job for more than an hour"
-          what_to_do: distjob ls --sort age shows which. If its holder hangs, end it, or distjob evict.
+          summary: "{{ $labels.instance }} has held a {{ $labels.type }} job for more than an hour"
+          what_to_do: Find the job with distjob ls --sort age. If the holder hangs, stop it or run distjob evict.
       - alert: DistjobLongJobHeldVeryLong
         expr: max by (type, instance) (distjob_longest_held_seconds{type=~"async.*"}) > 86400
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs an {{ $labels.type }} job for more than a day"
+          summary: "{{ $labels.instance }} has run an {{ $labels.type }} job for more than a day"
           what_to_do: distjob status shows its phase and progress; distjob abort asks it to stop.
       - alert: DistjobGone
         expr: absent(distjob_session_up)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: nobody exports the metrics of distjob
-          what_to_do: Look whether the controllers run, and whether they are scraped.
+          summary: no target exports distjob metrics
+          what_to_do: Check that the controllers are running and are being scraped.
       - alert: DistjobServeBlind
         expr: distjob_serve_store_up == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "distjob serve on {{ $labels.instance }} does not reach the store"
-          what_to_do: What its page shows is old. Look at the store and the network.
+          summary: "distjob serve on {{ $labels.instance }} cannot reach the store"
+          what_to_do: The page shows stale data. Check the store and the network.
       - alert: DistjobUnreadable
         expr: max(distjob_serve_unreadable) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the records of {{ $value }} VMs can't be read: no job begins there"
-          what_to_do: distjob ls says of which, why, and what to do.
+          summary: "{{ $value }} VMs have unreadable records, so no job can begin on them"
+          what_to_do: Run distjob ls to see the VMs and the reasons.
       - alert: DistjobUnowned
         expr: max(distjob_serve_unowned) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} async jobs have no owner"
-          what_to_do: distjob ls --orphans, then adopt or discard them.
+          what_to_do: List them with distjob ls --orphans, then adopt or discard them.
       - alert: DistjobLeaseLost
         expr: sum by (type, instance) (increase(distjob_lost_total{how="session"}[10m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} lost {{ $labels.type }} jobs: their session has ended"
-          what_to_do: Another may be at the same VM by now. Look for pauses and network trouble.
+          summary: "{{ $labels.instance }} lost {{ $labels.type }} jobs because its session ended"
+          what_to_do: Another controller may be changing the same VM. Look for process pauses and network faults.
       - alert: DistjobJobBroken
         expr: sum by (type, instance) (increase(distjob_lost_total{how="force"}[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "somebody has evicted {{ $labels.type }} jobs of {{ $labels.instance }}"
-          what_to_do: See who has run "distjob evict" or "discard", and why.
+          summary: "{{ $labels.type }} jobs of {{ $labels.instance }} were evicted"
+          what_to_do: Check the log for who ran distjob evict or distjob discard, and why.
       - alert: DistjobOrphan
         expr: sum by (type) (increase(distjob_evicted_total{how="orphaned"}[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.type }} jobs have lost their owner"
-          what_to_do: distjob ls --orphans, then adopt or discard them.
+          what_to_do: List them with distjob ls --orphans, then adopt or discard them.
       - alert: DistjobRenewalsLate
         expr: >-
           histogram_quantile(0.99, sum by (le, instance)
@@ -88,7 +88,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} renews its session late; at 0.57 its jobs are lost"
+          summary: "{{ $labels.instance }} renews its session late; a delay of 0.57 TTL loses its jobs"
           what_to_do: Look for long pauses of the process and a slow store, or raise session.ttl.
       - alert: DistjobWaitsInVain
         expr: >-
@@ -96,5 +96,5 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "many {{ $labels.type }} jobs are not granted in time, or refused"
+          summary: "many {{ $labels.type }} requests time out or are refused"
           what_to_do: distjob ls shows who holds the VMs, and for how long.

@@ -1,10 +1,11 @@
-# An image of `distjob serve`, which is the command `distjob` with all stores:
+# An image of the `distjob` command with all backends. It runs `distjob serve` by default, on all
+# addresses of the container, so publish the port only on loopback:
 #
 #   docker build -f deploy/serve/Dockerfile -t distjob-serve .
 #   docker run --rm -p 127.0.0.1:8642:8642 -v ./distjob.yaml:/etc/distjob/distjob.yaml:ro distjob-serve
 #   docker run --rm -v ./distjob.yaml:/etc/distjob/distjob.yaml:ro distjob-serve ls
 #
-# Where no registry is reached: deploy/build-images.sh python, and here
+# Without access to a registry, run "deploy/build-images.sh python" and build with
 # --build-arg BASE=distjob-python:debian.
 ARG BASE=docker.io/library/python:3.13-slim-bookworm
 

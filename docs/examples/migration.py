@@ -1,11 +1,11 @@
-"""A migration that passes from the source's controller to the destination's, phase by phase.
+"""A migration whose job passes from the source's controller to the destination's.
 
-    python migration.py source SETTINGS.yaml VM       begins, copies, hands over
-    python migration.py destination SETTINGS.yaml VM  adopts, finishes
+    python migration.py source SETTINGS.yaml VM       begin the job, copy memory, detach
+    python migration.py destination SETTINGS.yaml VM  adopt the job and finish it
 
-The job keeps its slot, mask and phase while nobody owns it, and the adopter gets a larger token. If
-the source dies before it hands over, the job stays as an orphan in its phase: the destination then
-knows how far it came, and cleans up. Somebody may ask for an abort at any time: distjob abort VM.
+The job keeps its slot, mask and phase while it has no owner, and the new owner gets a larger token.
+If the source dies before it detaches, the job becomes an orphan; the destination reads its phase
+and cleans up. "distjob abort VM" asks the source to stop.
 """
 
 import sys
@@ -17,7 +17,7 @@ OUT = AsyncJob.MIGRATION_OUT
 
 
 def source(jobs: distjob.Client, vm: str) -> str:
-    """libvirt's Begin and Perform."""
+    """Run libvirt's Begin and Perform phases, then detach the job. Return a status message."""
     with jobs.begin_async(vm, OUT, api="migrate", on_owner_loss="orphan") as migration:
         migration.allow(Job.QUERY, Job.SUSPEND, Job.MIGRATION_OP)
         migration.set_phase("perform")
@@ -28,18 +28,18 @@ def source(jobs: distjob.Client, vm: str) -> str:
             if migration.abort_requested:
                 return f"aborted: {migration.abort_requested.reason}"  # the block ends the job
         migration.set_phase("finish")
-        migration.detach()  # from here on it is whose adopts it
+        migration.detach()  # the destination can adopt the job now
     return "handed over"
 
 
 def destination(jobs: distjob.Client, vm: str) -> str:
-    """libvirt's Finish and Confirm, once the source has handed over, or has died."""
+    """Adopt the job and run libvirt's Finish and Confirm phases. Return a status message."""
     try:
         migration = jobs.adopt(vm, OUT, api="finish migration")
-    except NotOwner as at_work:
-        return f"not yet: {at_work}"
-    except WrongJob as nothing:
-        return f"there is nothing to finish: {nothing}"
+    except NotOwner as error:
+        return f"not yet: {error}"
+    except WrongJob as error:
+        return f"there is nothing to finish: {error}"
     with migration:
         if migration.phase != "finish":
             return f"the source died in phase {migration.phase!r}: cleaned up"
@@ -49,11 +49,11 @@ def destination(jobs: distjob.Client, vm: str) -> str:
 
 
 def copy_memory(vm: str, fence: Fence) -> None:
-    print(f"{vm}: copies memory, token {fence.token}")
+    print(f"{vm}: copying memory, token {fence.token}")
 
 
 def resume(vm: str, fence: Fence) -> None:
-    print(f"{vm}: runs here, token {fence.token}")
+    print(f"{vm}: resumed, token {fence.token}")
 
 
 if __name__ == "__main__":

@@ -59,9 +59,9 @@ def test_no_change_is_lost_and_a_dead_controller_is_succeeded(compose: Compose) 
     told = f"{done.stdout}{done.stderr}{compose('logs', '--tail', '20').stdout}"
     assert done.returncode == 0, told
     for line in (
-        "b: killed in round 5, the VM suspended; answers: False",
-        "found suspended by the next, and resumed: 1 time",
-        "the VM has 45056 KiB more, by 44 rounds of 1024 KiB; it runs: True",
+        "b: killed in round 5 with the VM suspended; responds: False",
+        "resumed by the next holder: 1 time",
+        "the VM grew by 45056 KiB in 44 rounds of 1024 KiB; running: True",
         "left in the store: nothing",
     ):
         assert line in done.stdout, told

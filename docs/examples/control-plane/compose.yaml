@@ -1,12 +1,12 @@
-# Three controllers that share a VM, one of which is killed: see README.md beside this file.
+# Three controllers share a VM, and one of them is killed. See README.md in this folder.
 x-python: &python
   image: ${DISTJOB_LIBVIRT_IMAGE:-distjob-libvirt:debian}
   init: true
   working_dir: /src/docs/examples/control-plane
   volumes: &volumes
-    - ../../..:/src:ro                                 # distjob itself, and this folder
-    - ${CONTROL_PLANE_SITE:?see README.md}:/site:ro    # what it needs
-    - marks:/marks                                     # the guard's, at the VM's side
+    - ../../..:/src:ro                                 # distjob and this example
+    - ${CONTROL_PLANE_SITE:?see README.md}:/site:ro    # dependencies
+    - marks:/marks                                     # the guard's file
   environment: &environment
     PYTHONPATH: /src:/src/backends:/usr/lib/python3/dist-packages:/site
     PYTHONDONTWRITEBYTECODE: "1"
@@ -25,12 +25,12 @@ services:
     command: [redis-server, --appendonly, "yes", --appendfsync, always, --maxmemory-policy, noeviction, --protected-mode, "no"]
     healthcheck: {test: [CMD, redis-cli, ping], interval: 1s, retries: 60}
 
-  libvirtd:  # its test driver is a VM that needs no hypervisor: all connections see the same one
+  libvirtd:  # the test driver needs no hypervisor, and all connections share its VM
     image: ${DISTJOB_LIBVIRT_IMAGE:-distjob-libvirt:debian}
     init: true
     command: ["libvirtd", "--listen", "--config", "/src/docs/examples/control-plane/libvirtd.conf"]
     environment:
-      LIBVIRT_DRIVER_DIR: /nowhere  # no other driver
+      LIBVIRT_DRIVER_DIR: /nowhere  # load no other driver
     volumes: ["../../..:/src:ro"]
     healthcheck:
       test: [CMD, python3, -c, "import libvirt; libvirt.open('test+tcp://127.0.0.1/default')"]

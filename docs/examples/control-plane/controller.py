@@ -1,6 +1,6 @@
-"""A controller: it gives the VM 1 MiB more, round after round, each as four calls under one job.
+"""A controller that adds 1 MiB to the VM in each round, with four calls under one job.
 
-With DIES_IN_ROUND it is killed in that round, when the VM is suspended and not changed yet.
+If DIES_IN_ROUND is set, it kills itself in that round, between suspending and changing the VM.
 """
 
 from __future__ import annotations
@@ -20,24 +20,23 @@ from distjob.hooks.metrics import Metrics
 from distjob.libvirt import Domains
 
 ROUNDS = 20
-FIRST = 2097152
-"""KiB that the test driver's VM has at first."""
-MORE = 1024
-"""KiB that it gets in a round."""
+INITIAL_KIB = 2097152
+"""The initial memory of the test driver's VM."""
+KIB_PER_ROUND = 1024
 MARKS = Path("/marks")
 CONTROLLERS = 3
 
 
-def all_are_here() -> None:
-    """Wait for the others, so that all work at the same time."""
-    (MARKS / f"{socket.gethostname()}.is-here").touch()
-    while len(list(MARKS.glob("*.is-here"))) < CONTROLLERS:
+def wait_for_other_controllers() -> None:
+    """Block until all controllers have started, so that they compete for the VM."""
+    (MARKS / f"{socket.gethostname()}.started").touch()
+    while len(list(MARKS.glob("*.started"))) < CONTROLLERS:
         time.sleep(0.05)
 
 
 def main() -> None:
-    rounds = Counter("control_plane_rounds", "Rounds that were done")
-    resumed = Counter("control_plane_resumed", "Rounds that found the VM as a dead one had left it")
+    rounds = Counter("control_plane_rounds", "Completed rounds")
+    resumed = Counter("control_plane_resumed", "Rounds that found the VM suspended")
     dies_in = int(os.environ.get("DIES_IN_ROUND", "0"))
     start_http_server(9464)
     vm = libvirt.open(os.environ["LIBVIRT_URI"]).lookupByName("test")
@@ -46,7 +45,7 @@ def main() -> None:
         Guard(MARKS / "marks.db") as guard,
     ):
         dom = Domains(jobs, guard=guard).domain(vm)
-        all_are_here()
+        wait_for_other_controllers()
         for number in range(1, ROUNDS + 1):
             with dom.job("modify", api=f"grow, round {number}") as held:
                 if held.state[0] == libvirt.VIR_DOMAIN_PAUSED:
@@ -55,10 +54,10 @@ def main() -> None:
                 dom.suspend()
                 if number == dies_in:
                     os.kill(os.getpid(), signal.SIGKILL)
-                dom.setMemory(dom.info()[2] + MORE)
+                dom.setMemory(dom.info()[2] + KIB_PER_ROUND)
                 dom.resume()
             rounds.inc()
-        signal.pause()  # to be asked for its metrics
+        signal.pause()  # keep serving metrics
 
 
 if __name__ == "__main__":

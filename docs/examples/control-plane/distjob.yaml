@@ -1,4 +1,4 @@
-# For the controllers of the example. A short TTL: the death of one of them is to be noticed soon.
+# Settings for the example's controllers. The TTL is short, so that the killed one's job expires soon.
 namespace: control-plane
 session: {ttl: 3}
 backend: redis
