@@ -1,15 +1,15 @@
-"""What distjob is tested with, for authors of backends and of controllers, too.
+"""Test tools for distjob itself, for backend authors and for programs that use distjob.
 
-    contract/     StoreContract: the pytest suite that every backend must pass (needs pytest)
-    explore/      every schedule of a short script with a few deviations
-    campaign/     real processes and servers, killed and cut off; what they were told, judged
-    replay.py     libvirt's recorded traces, played through the client on any store
-    bench/        what ``distjob bench`` measures, and beside what
-    memory.py     MemoryServer, MemoryStore: the smallest store that passes it
-    changed.py    the lock of a MemoryServer's users, and the bells of those who listen
-    inprocess.py  ``backend: memory``, for the tests of programs that use distjob
-    onloop.py     an asyncio store or client, used from threads: blocking tests run on asyncio, too
-    sim/          simulated worlds: the protocol in virtual time, under faults drawn by seed
+    memory.py        the in-memory store, which is also the smallest example of a backend
+    inprocess.py     ``backend: memory``, for the tests of programs that use distjob
+    contract/        the pytest suites that every backend must pass (requires pytest)
+    replay.py        replays recorded libvirt traces through the client, on any store
+    sync_adapter.py  blocking wrappers for asyncio stores and clients, so that one test covers both
+    sim/             simulates the protocol in virtual time, with random faults from a seed
+    explore/         runs every schedule of a short script, up to a bounded number of deviations
+    engine/          the code that sim/ and explore/ share
+    campaign/        injects faults into real processes and servers, and checks the history
 
-Nothing here is imported by `distjob` itself, but for the bench by its command.
+bench.py, onloop.py and world.py are deprecated aliases. The rest of `distjob` imports this package
+only for ``backend: memory`` and for ``distjob bench``.
 """

@@ -1,7 +1,7 @@
-"""``backend: memory``: for the tests of programs that use distjob, with no server and no file.
+"""The ``memory`` backend, for testing programs that use distjob without a server or a file.
 
-Clients of one process that name the same store, and the same namespace, share jobs; whatever else
-is promised, waking and losing included, is as on a real store. Nothing of it outlives the process.
+Clients in one process share jobs if they use the same store name and namespace. Waiting, wake-ups
+and lost leases behave as on a real store. All data is lost when the process exits.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _SERVERS: dict[tuple[str, str], MemoryServer] = {}
 
 
 class MemorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Which store of this process it is."""
+    """The ``memory`` section of the settings, which selects a store in this process."""
 
     name: Annotated[
         str,
@@ -33,23 +33,25 @@ class MemorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     ] = "default"
 
 
-async def _source(
+async def _open_source(
     settings: MemorySettings,
     namespace: str,
-    ttl: float,  # noqa: ARG001  sessions are told theirs
+    ttl: float,  # noqa: ARG001  each session gets its TTL when it is opened
     world: World,
-    shard: int,  # noqa: ARG001  there is one
+    shard: int,  # noqa: ARG001  this backend has only one shard
 ) -> Source:
+    """Connect to the `MemoryServer` for this name and namespace, creating it on first use."""
     server = _SERVERS.setdefault((settings.name, namespace), MemoryServer())
     return MemorySource(server, world)
 
 
-def _section(url: str) -> Mapping[str, str]:
-    right = "memory://name"
-    parts = url_parts(url, right)
+def _section_from_url(url: str) -> Mapping[str, str]:
+    """Convert a ``memory://name`` URL to a settings section."""
+    url_format = "memory://name"
+    parts = url_parts(url, url_format)
     if len(parts.hosts) > 1 or parts.login or parts.path:
-        raise Mistake("", f"must be {right}")
+        raise Mistake("", f"must be {url_format}")
     return dict(zip(("name",), parts.hosts, strict=False))
 
 
-backend = Backend(settings=MemorySettings, source=_source, urls={"memory": _section})
+backend = Backend(settings=MemorySettings, source=_open_source, urls={"memory": _section_from_url})

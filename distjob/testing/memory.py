@@ -1,13 +1,15 @@
-"""The smallest store: a dict, sessions with deadlines, mailboxes.
+"""An in-memory store: a dict of values, sessions with deadlines, and an event queue per session.
 
-`MemoryServer` decides what each verb does. It takes no lock, starts no thread and asks only the
-clock it was given, so that a simulated world can drive it in virtual time. `MemorySource` is one
-client's way to it in real time, and the smallest model of a backend; never use both at once.
+`MemoryServer` implements the store operations. It takes no lock, starts no thread and reads only
+the clock that it is given, so a simulation can drive it in virtual time. `MemorySource` connects
+one client to a server in real time, and is the smallest example of a backend. Do not call a server
+directly while sources use it, unless you hold its ``changed`` lock.
 """
 
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from typing import Self, TypeVar
 
@@ -20,7 +22,7 @@ from distjob.backend.settling import Settling
 from distjob.backend.source import Feed
 from distjob.backend.tasks import Tasks
 from distjob.backend.threads import Threads
-from distjob.backend.world import World
+from distjob.backend.world import Bell, World
 from distjob.store import (
     ABSENT,
     Committed,
@@ -34,30 +36,57 @@ from distjob.store import (
     Versioned,
     Woken,
 )
-from distjob.testing.changed import Changed
 
 T = TypeVar("T")
 TTL = 30.0
-"""Seconds: what the stores here take for the TTL of their sessions, which may be any other."""
-_NOTHING = Versioned(version=ABSENT, value=None)
+"""The nominal session TTL in seconds that is passed to `OpenStore`. Sessions may use any TTL."""
+_NO_VALUE = Versioned(version=ABSENT, value=None)
+
+
+class _NotifyingLock:
+    """A lock around each server operation that can also wake all listening clients.
+
+    It is a thread lock because the clients of one server may run in different event loops. It is
+    held only briefly.
+    """
+
+    def __init__(self) -> None:
+        self.bells: set[Bell] = set()
+        """The wake-up events of the listening clients."""
+        self._lock = threading.Lock()
+
+    def notify_all(self) -> None:
+        """Wake all listening clients. The caller must hold the lock."""
+        for bell in self.bells:
+            bell.ring()
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._lock.release()
 
 
 class _Session(msgspec.Struct):
-    """Until when a session lives, what it was sent, and whose end it wants to hear of."""
+    """A session's deadline, its undelivered events, and the sessions whose end it watches."""
 
     ttl: float
     owner: str
     deadline: float
-    mail: list[Event] = []
+    events: list[Event] = []
     watched: set[str] = set()
 
 
 class MemoryServer:
-    """The state that all clients share; its methods are the verbs of `distjob.store.Store`."""
+    """The state that all clients share, with the operations of `distjob.store.Store`.
+
+    Args:
+        clock: Returns the current time in seconds. The default is the monotonic clock.
+    """
 
     def __init__(self, clock: Callable[[], float] = clock.monotonic) -> None:
-        self.changed = Changed()
-        """Of the sources on it. The server itself never touches it."""
+        self.changed = _NotifyingLock()
+        """The lock that sources hold around each call. The server itself never takes it."""
         self._clock = clock
         self._version = ABSENT
         self._values: dict[str, Versioned] = {}
@@ -65,17 +94,21 @@ class MemoryServer:
         self._opened = 0
 
     def open_session(self, ttl: float, owner: str) -> str:
-        """Begin a session; ids are counted, so that a simulated history reads well."""
+        """Open a session that expires ``ttl`` seconds after its last renewal, and return its id.
+
+        Ids are sequential, so that simulation traces are easy to read. ``owner`` is for display
+        only.
+        """
         self._opened += 1
         session = f"session-{self._opened}"
         self._sessions[session] = _Session(ttl, owner, self._clock() + ttl)
         return session
 
     def keep_alive(self, session: str) -> bool:
-        """Renew ``session`` for its full TTL; False if it has ended."""
-        if (found := self._alive(session)) is None:
+        """Renew ``session`` for its full TTL. Return False if the session has ended."""
+        if (state := self._alive(session)) is None:
             return False
-        found.deadline = self._clock() + found.ttl
+        state.deadline = self._clock() + state.ttl
         return True
 
     def close_session(self, session: str) -> None:
@@ -83,33 +116,36 @@ class MemoryServer:
         self._sessions.pop(session, None)
 
     def read(self, vm: str) -> Versioned:
-        """The current value of ``vm``."""
-        return self._values.get(vm, _NOTHING)
+        """Return the current value and version of ``vm``."""
+        return self._values.get(vm, _NO_VALUE)
 
     def commit(
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
     ) -> Reply:
-        """Compare and set, and wake; see `distjob.store.Store.commit`."""
+        """Compare-and-set the value of ``vm`` and queue a wake-up for each session in ``wake``.
+
+        See `distjob.store.Store.commit` for the arguments and replies.
+        """
         if self._alive(author) is None:
             return Gone(sessions=frozenset({author}))
         current = self.read(vm)
         if current.version != expected:
             return Stale(version=current.version, value=current.value)
-        mailboxes = {session: self._alive(session) for session in wake}
-        if gone := frozenset(session for session, found in mailboxes.items() if found is None):
+        recipients = {session: self._alive(session) for session in wake}
+        if gone := frozenset(session for session, state in recipients.items() if state is None):
             return Gone(sessions=gone)
         self._version += 1
         if value is None:
             self._values.pop(vm, None)
         else:
             self._values[vm] = Versioned(version=self._version, value=value)
-        for found in mailboxes.values():
-            if found is not None:
-                found.mail.append(Woken(vm=vm, version=self._version, value=value))
+        for state in recipients.values():
+            if state is not None:
+                state.events.append(Woken(vm=vm, version=self._version, value=value))
         return Committed(version=self._version)
 
     def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone:
-        """Put ``line`` behind the value of ``vm``; see `distjob.store.Store.append`."""
+        """Append the log entry ``line`` to a VM's value; see `distjob.store.Store.append`."""
         if self._alive(author) is None:
             return Gone(sessions=frozenset({author}))
         current = self.read(vm)
@@ -120,10 +156,13 @@ class MemoryServer:
         return current
 
     def remaining(self, sessions: Collection[str], watcher: str = "") -> dict[str, float]:
-        """Seconds until each of ``sessions`` ends; ``watcher`` will be sent their `Ended`."""
+        """Return the seconds until each of ``sessions`` expires, or 0.0 if it has ended.
+
+        The session ``watcher``, if given, receives an `Ended` event when one of them ends later.
+        """
         now = self._clock()
         left = {
-            session: found.deadline - now if (found := self._alive(session)) else 0.0
+            session: state.deadline - now if (state := self._alive(session)) else 0.0
             for session in sessions
         }
         if (watching := self._alive(watcher)) is not None:
@@ -131,38 +170,54 @@ class MemoryServer:
         return left
 
     def take(self, session: str) -> list[Event]:
-        """Empty the mailbox of ``session``; nothing if that has ended."""
-        if (found := self._alive(session)) is None:
+        """Remove and return the pending events of ``session``. An ended session has none."""
+        if (state := self._alive(session)) is None:
             return []
-        ended = {watched for watched in found.watched if self._alive(watched) is None}
-        found.watched -= ended
-        events = [*found.mail, *(Ended(session=watched) for watched in sorted(ended))]
-        found.mail.clear()
+        ended = {watched for watched in state.watched if self._alive(watched) is None}
+        state.watched -= ended
+        events = [*state.events, *(Ended(session=watched) for watched in sorted(ended))]
+        state.events.clear()
         return events
 
     def quiet_for(self, session: str) -> float:
-        """Seconds in which `take` gives nothing unless a verb is called; infinite if for ever."""
-        found = self._alive(session)
-        watched = found.watched if found else ()
+        """Return the seconds until the first session that ``session`` watches expires.
+
+        Until then, only another operation can produce an event for `take`. The result is infinite
+        if ``session`` watches no other session.
+        """
+        state = self._alive(session)
+        watched = state.watched if state else ()
         return min(self.remaining(watched).values(), default=math.inf)
 
     def scan(self) -> list[tuple[str, Versioned]]:
-        """All VMs that have a value."""
+        """Return the name and value of every VM that has a value."""
         return list(self._values.items())
 
     def _alive(self, session: str) -> _Session | None:
-        found = self._sessions.get(session)
-        if found is not None and found.deadline <= self._clock():
-            del self._sessions[session]  # a clock that is set back must not revive it
+        """Return the state of ``session``, or None if it has ended."""
+        state = self._sessions.get(session)
+        if state is not None and state.deadline <= self._clock():
+            del self._sessions[session]  # so that setting the clock back cannot revive it
             return None
-        return found
+        return state
 
 
 class MemorySource:
-    """One client's `distjob.backend.source.Source` on a `MemoryServer` in the same process."""
+    """One client's connection to a `MemoryServer` in the same process.
+
+    The methods are documented in `distjob.backend.source.Source`.
+
+    Args:
+        server: The shared state.
+        world: The I/O runtime, which is either blocking or asyncio.
+    """
 
     guarantees = Guarantees(
-        reach="process", wakes="push", ends="told", durable=False, versions_survive_loss=False
+        reach="process",
+        wakes="push",
+        ends="told",
+        durable=False,
+        versions_survive_loss=False,
     )
 
     def __init__(self, server: MemoryServer, world: World) -> None:
@@ -172,12 +227,12 @@ class MemorySource:
         self._feed = MemoryFeed(server, world)
 
     async def open(self, ttl: float, owner: str) -> str:
-        session = await self._do(lambda: self._server.open_session(ttl, owner))
+        session = await self._run_locked(lambda: self._server.open_session(ttl, owner))
         self._feed.listen(session)
         return session
 
     async def renew(self, session: str) -> bool:
-        alive = await self._do(lambda: self._server.keep_alive(session))
+        alive = await self._run_locked(lambda: self._server.keep_alive(session))
         if not alive:
             self._forget(session)
         return alive
@@ -187,15 +242,15 @@ class MemorySource:
             self._server.close_session(session)
             self._server.changed.notify_all()
 
-        await self._do(end)
+        await self._run_locked(end)
         self._forget(session)
 
     async def settle(self, session: str) -> None:
         self._settling.settle(session)
-        await self._do(lambda: None)
+        await self._run_locked(lambda: None)
 
     async def read(self, vm: str) -> Versioned:
-        return await self._do(lambda: self._server.read(vm))
+        return await self._run_locked(lambda: self._server.read(vm))
 
     async def commit(
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
@@ -212,26 +267,33 @@ class MemorySource:
         return await self._unless_settled(author, lambda: self._server.append(vm, line, author))
 
     async def _unless_settled(self, author: str, change: Callable[[], T]) -> T | Settled:
+        """Run ``change``, or return `Settled` if ``author`` was settled in the meantime."""
         mark = self._settling.mark(author)
-        return await self._do(
+        return await self._run_locked(
             lambda: change() if mark is self._settling.mark(author) else Settled()
         )
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
-        return await self._do(lambda: self._server.remaining(sessions, watcher=self._feed.newest()))
+        return await self._run_locked(
+            lambda: self._server.remaining(sessions, watcher=self._feed.newest())
+        )
 
     async def scan(self) -> AsyncIterator[tuple[str, Versioned]]:
-        for found in await self._do(self._server.scan):
-            yield found
+        for entry in await self._run_locked(self._server.scan):
+            yield entry
 
     async def feeds(self) -> Collection[Feed]:
         return (self._feed,)
 
     async def let_go(self) -> None:
-        """There is nothing to let go of."""
+        """Do nothing, because there is no connection to close."""
 
-    async def _do(self, call: Callable[[], T]) -> T:
-        """What ``call`` returns, in its turn: the server's lock may be held by another thread."""
+    async def _run_locked(self, call: Callable[[], T]) -> T:
+        """Run ``call`` under the server's lock and return its result.
+
+        Another thread may hold the lock, so the call must not run on an event loop. Calls run in
+        the order in which they were made.
+        """
 
         def locked() -> T:
             with self._server.changed:
@@ -240,12 +302,21 @@ class MemorySource:
         return await self._world.aside(locked, lane="memory")
 
     def _forget(self, session: str) -> None:
+        """Drop the client-side state of a session that has ended."""
         self._feed.deafen(session)
         self._settling.end(session)
 
 
 class MemoryFeed(Feed):
-    """Takes the mail of our sessions out of the server, which rings the bell of the world."""
+    """Fetches the events of one client's sessions from a `MemoryServer`.
+
+    The methods without a docstring are documented in `distjob.backend.source.Feed`.
+
+    Args:
+        server: The shared state.
+        world: The I/O runtime. Its wake-up event (``bell``) is set when new events may be
+            available.
+    """
 
     def __init__(self, server: MemoryServer, world: World) -> None:
         self._server = server
@@ -253,18 +324,18 @@ class MemoryFeed(Feed):
         self._sessions: list[str] = []
 
     def listen(self, session: str) -> None:
-        """Take what comes for ``session``."""
+        """Start fetching the events of ``session``."""
         with self._server.changed:
             self._sessions.append(session)
 
     def deafen(self, session: str) -> None:
-        """``session`` has ended."""
+        """Stop fetching the events of ``session``, which has ended."""
         with self._server.changed:
             if session in self._sessions:
                 self._sessions.remove(session)
 
     def newest(self) -> str:
-        """The session that hears of the ends of others; "" if there is none."""
+        """Return the newest session, which receives the `Ended` events, or "" if there is none."""
         return self._sessions[-1] if self._sessions else ""
 
     async def open(self) -> bool:
@@ -283,12 +354,14 @@ class MemoryFeed(Feed):
         return events
 
     async def prod(self) -> None:
-        """Each look is answered."""
+        """Do nothing: a ping is unnecessary, because there is no connection that could fail."""
 
     def pause(self) -> float:
         with self._server.changed:
-            ends = self._server.remaining(self._sessions).values()
-            return min((*ends, *map(self._server.quiet_for, self._sessions)), default=math.inf)
+            seconds_left = self._server.remaining(self._sessions).values()
+            return min(
+                (*seconds_left, *map(self._server.quiet_for, self._sessions)), default=math.inf
+            )
 
     async def close(self) -> None:
         with self._server.changed:
@@ -296,7 +369,11 @@ class MemoryFeed(Feed):
 
 
 class MemoryStore(Blocking):
-    """The blocking `distjob.store.Store` on a `MemoryServer`."""
+    """A blocking `distjob.store.Store` on a `MemoryServer`.
+
+    Args:
+        server: The shared state. Stores on the same server share values and sessions.
+    """
 
     def __init__(self, server: MemoryServer) -> None:
         world = Threads()
@@ -304,7 +381,11 @@ class MemoryStore(Blocking):
 
 
 class AsyncMemoryStore(OpenStore):
-    """The same on asyncio, for the event loop that runs."""
+    """A `distjob.store.AsyncStore` on a `MemoryServer`, bound to the running event loop.
+
+    Args:
+        server: The shared state. Stores on the same server share values and sessions.
+    """
 
     def __init__(self, server: MemoryServer) -> None:
         world = Tasks()
@@ -312,5 +393,5 @@ class AsyncMemoryStore(OpenStore):
 
     @classmethod
     async def connect(cls, server: MemoryServer) -> Self:
-        """As every store is connected, by a coroutine."""
+        """Return a new store on ``server``. This is a coroutine, as it is for the other stores."""
         return cls(server)

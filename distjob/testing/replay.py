@@ -1,11 +1,11 @@
-"""Play recorded libvirt traces through the public client: each actor a client with its own session.
+"""Replay recorded libvirt traces through the public client and report the differences.
 
     python -m distjob.testing.replay TRACES.json [--config FILE.yaml] [--asyncio]
 
-A trace is ``{"max_queued": N, "steps": [{"actor", "op", "args", "expect"}]}``, as told in
-docs/reference/semantics.md. After each step it compares the step's own result, libvirt's message
-and which waiters the step let in, by the begin calls that return and, where it can let somebody in,
-by `Client.status`. Without --config it plays on the memory store. Exit status 1 if a trace failed.
+A trace has the form ``{"max_queued": N, "steps": [{"actor", "op", "args", "expect"}]}``; see
+docs/reference/semantics.md. Each actor is a client with its own session. After each step, the
+replay compares the step's result, libvirt's error message and the waiters that were granted a job.
+Without --config it uses the in-memory store. The exit status is 1 if a trace differs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import threading
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from concurrent.futures import TimeoutError as NotDone
+from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -36,66 +36,67 @@ from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from distjob.testing.sync_adapter import ProxyClient
 
 PATIENCE = 20.0
-"""Seconds that a call which must return may take, on a slow machine."""
-AT_A_TIME = 4
-"""Traces that are played at once: with a store on the network most of the time is waiting."""
+"""The timeout in seconds for a call that must return. It is long enough for a slow machine."""
+CONCURRENT_TRACES = 4
+"""The number of traces that run concurrently. With a remote store, a replay mostly waits."""
 Connect = Callable[..., Client]
 
 
 class Difference(AssertionError):
-    """distjob did not do what the trace says."""
+    """distjob behaved differently from the recorded trace."""
 
 
-class Clients:
-    """Clients by actor and limit, each connected once; they tell on which VM they wait."""
+class ClientCache:
+    """A cache of clients, one for each actor and queue limit, that reports when they wait."""
 
     def __init__(self, connect: Connect, stack: ExitStack) -> None:
         self._connect = connect
         self._stack = stack
-        self._made: dict[tuple[str, int], Client] = {}
-        self._making = threading.Lock()
-        self._told: dict[tuple[str, str], Callable[[], None]] = {}
+        self._clients: dict[tuple[str, int], Client] = {}
+        self._lock = threading.Lock()
+        self._wait_callbacks: dict[tuple[str, str], Callable[[], None]] = {}
 
     def __call__(self, actor: str, max_queued: int) -> Client:
+        """Return the client for ``actor`` and ``max_queued``, connecting it on first use."""
         key = (actor, max_queued)
-        with self._making:
-            if key not in self._made:
-                new = self._connect(
+        with self._lock:
+            if key not in self._clients:
+                client = self._connect(
                     controller=actor, max_queued=max_queued, wait=60.0, hooks=[self._hook(actor)]
                 )
-                self._made[key] = self._stack.enter_context(new)
-            return self._made[key]
+                self._clients[key] = self._stack.enter_context(client)
+            return self._clients[key]
 
-    def tell(self, actor: str, vm: str, waits: Callable[[], None]) -> None:
-        """Have ``waits`` called when a begin of ``actor`` has got in line for ``vm``."""
-        self._told[actor, vm] = waits
+    def on_wait(self, actor: str, vm: str, callback: Callable[[], None]) -> None:
+        """Call ``callback`` whenever a request of ``actor`` joins the queue of ``vm``."""
+        self._wait_callbacks[actor, vm] = callback
 
     def _hook(self, actor: str) -> Hook:
         def hook(event: Event) -> None:
             if isinstance(event, Waiting):
-                self._told[actor, event.vm]()
+                self._wait_callbacks[actor, event.vm]()
 
         return hook
 
 
 class Actor:
-    """One of a trace's actors: the leases that it holds, and the begin call it is in."""
+    """An actor of a trace, with the leases that it holds and its pending begin call."""
 
     def __init__(self, client: Client, pool: ThreadPoolExecutor) -> None:
         self.client = client
         self.leases: dict[str, Lease] = {}
         self.call: Future[Lease | None] | None = None
         self.slot = ""
-        self.news: SimpleQueue[str] = SimpleQueue()
-        """Of the begin call: that it waits, or returns."""
+        self.progress: SimpleQueue[str] = SimpleQueue()
+        """The progress of the pending begin call: "waits" or "returns"."""
         self._pool = pool
 
     def begin(self, vm: str, op: str, args: list[str], api: str) -> None:
-        """Call the client in a thread of its own, as it may wait."""
+        """Start the begin call ``op`` in another thread, because the call may block."""
         self.slot = {"begin_agent": "agent", "begin_async": "async"}.get(op, "sync")
-        self.news = news = SimpleQueue[str]()
+        self.progress = progress = SimpleQueue[str]()
         self.call = self._pool.submit(self._begin, vm, op, args, api)
-        self.call.add_done_callback(lambda _: news.put("returns"))
+        self.call.add_done_callback(lambda _: progress.put("returns"))
 
     def _begin(self, vm: str, op: str, args: list[str], api: str) -> Lease | None:
         match op:
@@ -111,16 +112,20 @@ class Actor:
                 return self.parent(args[0]).nested(api=api)
 
     def parent(self, kind: str) -> AsyncJobLease:
+        """Return the actor's async job lease, which must be of type ``kind``."""
         lease = self.leases["async"]
         if getattr(lease, "kind", None) != kind:
-            raise Difference(f"the actor holds {lease}, the trace names a step of {kind!r}")
+            raise Difference(f"the trace nests a job in {kind!r}, but the actor holds {lease}")
         return cast("AsyncJobLease", lease)
 
     def collect(self, timeout: float) -> Lease | None:
-        """What the begin call has returned; raises what it raised, or NotDone."""
+        """Wait for the pending begin call, record its lease and return it.
+
+        Raises the call's exception, or `FutureTimeout` after ``timeout`` seconds.
+        """
         call = self.call
         if call is None:
-            raise Difference("no begin call is under way")
+            raise Difference("the actor has no pending begin call")
         call.exception(timeout)
         self.call = None
         if lease := call.result():
@@ -128,10 +133,10 @@ class Actor:
         return lease
 
 
-class Player:
-    """One trace on one VM."""
+class TraceRunner:
+    """Replays one trace on one VM."""
 
-    def __init__(self, trace: dict[str, Any], vm: str, clients: Clients) -> None:
+    def __init__(self, trace: dict[str, Any], vm: str, clients: ClientCache) -> None:
         self.vm = vm
         self.steps: list[dict[str, Any]] = trace["steps"]
         self.max_queued: int = trace["max_queued"]
@@ -139,62 +144,67 @@ class Player:
         self._pool = ThreadPoolExecutor(len(names), "actor")
         self.actors = {n: Actor(clients(n, self.max_queued), self._pool) for n in names}
         for name, actor in self.actors.items():
-            clients.tell(name, vm, lambda actor=actor: actor.news.put("waits"))  # type: ignore[misc]
-        self._watch = next(iter(self.actors.values())).client
-        self._line: list[str] = []
-        """The actors that waited after the last step: nobody else touches this VM."""
+            clients.on_wait(name, vm, lambda actor=actor: actor.progress.put("waits"))  # type: ignore[misc]
+        self._observer = next(iter(self.actors.values())).client
+        self._queued: list[str] = []
+        """The actors that were waiting after the last step. No other client uses this VM."""
 
     def play(self) -> None:
-        """Raises Difference, naming the step."""
+        """Run all steps. Raise `Difference`, with the step's number, at the first mismatch."""
         try:
             for number, step in enumerate(self.steps):
                 try:
                     self._step(step["actor"], step["op"], step["args"], step["expect"])
-                except (Difference, DistjobError, NotDone) as error:
-                    told = f"{step['actor']} {step['op']} {' '.join(map(str, step['args']))}"
-                    raise Difference(f"step {number} ({told.strip()}): {error!r}") from error
+                except (Difference, DistjobError, FutureTimeout) as error:
+                    description = f"{step['actor']} {step['op']} {' '.join(map(str, step['args']))}"
+                    raise Difference(f"step {number} ({description.strip()}): {error!r}") from error
         finally:
             self._finish()
             self._pool.shutdown()
 
     def _step(self, name: str, op: str, args: list[Any], expect: dict[str, Any]) -> None:
+        """Run one step for the actor ``name`` and compare the outcome with ``expect``."""
         actor = self.actors[name]
-        before = self._line
+        before = self._queued
         if op.startswith("begin"):
             actor.begin(self.vm, op, args, f"api-{name}")
             result, message = self._outcome(name)
-            _same("result", result, expect["result"])
-            _same("message", message, expect.get("message"))
+            _expect_equal("result", result, expect["result"])
+            _expect_equal("message", message, expect.get("message"))
         elif op == "set_mask":
             cast("AsyncJobLease", actor.leases["async"]).allow(*args[0])
-            _same("mask", [*map(str, self._watch.status(self.vm).mask or ())], expect["mask"])
+            _expect_equal(
+                "mask", [*map(str, self._observer.status(self.vm).mask or ())], expect["mask"]
+            )
         else:
             slot = {"end": "sync", "end_agent": "agent", "end_async": "async"}[op]
             actor.leases.pop(slot).end()
-        if op.startswith("begin"):  # lets nobody in; if it did, the look after the next end says so
-            still = before + [name] * bool(actor.call)
-            let_in = [waiter for waiter in before if self._returned(waiter)]
+        if op.startswith("begin"):
+            # A begin never grants a job to another waiter, so the store is not read here.
+            # If it did, the status check after the next end would detect it.
+            still_queued = before + [name] * bool(actor.call)
+            granted = [waiter for waiter in before if self._returned(waiter)]
         else:
-            still = self._waiting() if before else []
-            let_in = [waiter for waiter in before if waiter not in still]
-        self._line = still
+            still_queued = self._waiting() if before else []
+            granted = [waiter for waiter in before if waiter not in still_queued]
+        self._queued = still_queued
         if one_of := expect.get("granted_one_of"):
             oldest = next(waiter for waiter in before if waiter in one_of)
-            if oldest not in let_in or not set(let_in) <= set(one_of):
-                raise Difference(f"let in: {let_in}, the oldest of {one_of} is {oldest}")
+            if oldest not in granted or not set(granted) <= set(one_of):
+                raise Difference(f"granted: {granted}, but the oldest of {one_of} is {oldest}")
         else:
-            _same("let in", sorted(let_in), expect["granted"])
-        for waiter in let_in:
+            _expect_equal("granted", sorted(granted), expect["granted"])
+        for waiter in granted:
             self.actors[waiter].collect(PATIENCE)
 
     def _outcome(self, name: str) -> tuple[str, str | None]:
-        """Of a begin call: it returns or raises, or stands in the queue."""
+        """Wait until the actor's begin call finishes or queues. Return its result and message."""
         actor = self.actors[name]
         try:
-            if actor.news.get(timeout=PATIENCE) == "waits":
+            if actor.progress.get(timeout=PATIENCE) == "waits":
                 return "waiting", None
         except Empty:
-            raise Difference("the begin call neither returns nor waits") from None
+            raise Difference("the begin call neither returned nor joined the queue") from None
         try:
             lease = actor.collect(PATIENCE)
         except QueueFull as full:
@@ -206,12 +216,12 @@ class Player:
         return call is None or call.done()
 
     def _waiting(self) -> list[str]:
-        """The actors that wait, oldest first."""
-        waiters: Sequence[JobStatus] = self._watch.status(self.vm).waiters
+        """Return the names of the waiting actors, oldest first."""
+        waiters: Sequence[JobStatus] = self._observer.status(self.vm).waiters
         return [waiter.api.removeprefix("api-") for waiter in waiters]
 
     def _finish(self) -> None:
-        """End what is held, steps before their async job, until nobody waits any more."""
+        """End all jobs until the VM is idle. Nested jobs end before their async job."""
         order = ("sync", "agent", "async")
         while held := [
             (order.index(slot), name) for name, a in self.actors.items() for slot in a.leases
@@ -222,42 +232,48 @@ class Player:
             for name, actor in self.actors.items():
                 if actor.call and name not in waiting:
                     actor.collect(PATIENCE)
-        if not self._watch.status(self.vm).idle:
-            raise Difference(f"left behind: {self._watch.status(self.vm)}")
+        if not self._observer.status(self.vm).idle:
+            raise Difference(f"the VM is not idle at the end: {self._observer.status(self.vm)}")
 
 
-def _same(what: str, got: object, expected: object) -> None:
-    if got != expected:
-        raise Difference(f"{what}: {got!r}, libvirt: {expected!r}")
+def _expect_equal(label: str, actual: object, expected: object) -> None:
+    if actual != expected:
+        raise Difference(f"{label}: {actual!r}, libvirt: {expected!r}")
 
 
 def replay(traces: Sequence[dict[str, Any]], connect: Connect) -> list[str]:
-    """Play each trace on a VM of its own, some at a time; returns what differed, a line each.
+    """Replay each trace on its own VM, several traces at a time.
 
-    ``connect`` makes a client of the arguments ``controller``, ``max_queued``, ``wait``, ``hooks``.
+    Args:
+        traces: The decoded traces.
+        connect: Creates a client from the keyword arguments ``controller``, ``max_queued``,
+            ``wait`` and ``hooks``.
+
+    Returns:
+        One line for each trace that differed.
     """
     run = uuid.uuid4().hex[:8]
 
     def play(number: int) -> str | None:
         trace = traces[number]
         try:
-            Player(trace, f"replay-{run}-{number}", clients).play()
+            TraceRunner(trace, f"replay-{run}-{number}", clients).play()
         except Difference as difference:
             return f"trace {number} (seed {trace.get('seed', '-')}): {difference}"
         return None
 
-    with ExitStack() as stack, ThreadPoolExecutor(AT_A_TIME) as pool:
-        clients = Clients(connect, stack)
-        return [told for told in pool.map(play, range(len(traces))) if told]
+    with ExitStack() as stack, ThreadPoolExecutor(CONCURRENT_TRACES) as pool:
+        clients = ClientCache(connect, stack)
+        return [description for description in pool.map(play, range(len(traces))) if description]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command; returns its exit status."""
+    """Run the command and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m distjob.testing.replay", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("traces", type=Path, help="JSON file with a list of traces")
-    parser.add_argument("--config", help="settings of the store to play on")
-    parser.add_argument("--asyncio", action="store_true", help="by distjob.aio's client")
+    parser.add_argument("--config", help="settings file of the store (default: in-memory store)")
+    parser.add_argument("--asyncio", action="store_true", help="use the asyncio client")
     options = parser.parse_args(arguments)
     traces = json.loads(options.traces.read_text())
     server = MemoryServer()
@@ -265,7 +281,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     def connect(**arguments: Any) -> Any:
         if options.asyncio:
-            return ProxyClient(_opens_async(settings, server), **arguments)
+            return ProxyClient(_async_store_factory(settings, server), **arguments)
         store = open_backend(settings) if settings else MemoryStore(server)
         return Client(store, **arguments)
 
@@ -276,9 +292,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 1 if differences else 0
 
 
-def _opens_async(
+def _async_store_factory(
     settings: Settings | None, server: MemoryServer
 ) -> Callable[[], Awaitable[AsyncStore]]:
+    """Return a function that opens the configured asyncio store, or else one on ``server``."""
     if settings:
         return partial(open_backend_async, settings)
     return partial(AsyncMemoryStore.connect, server)

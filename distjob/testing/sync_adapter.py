@@ -1,6 +1,6 @@
-"""An asyncio store, or client, used from threads: so blocking tests are run on asyncio, too.
+"""Blocking wrappers for asyncio stores and clients, so that blocking tests also cover asyncio.
 
-Each call is a task of an event loop that runs in a thread of its own; the caller waits for it.
+Each call runs as a task on an event loop in a background thread, and the caller waits for it.
 """
 
 from __future__ import annotations
@@ -29,30 +29,37 @@ from distjob.store import (
 )
 
 T = TypeVar("T")
-PATIENCE = 20.0
-"""Seconds that a call has to return once what it was asked of was closed."""
+CLOSE_TIMEOUT = 20.0
+"""The seconds that a pending call gets to finish after its store or client was closed."""
 
 
 class LoopThread:
-    """An event loop in a thread; warnings of tasks that were left behind are collected in it."""
+    """An event loop in a background thread. It records leaked tasks and unhandled errors."""
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
-        self.complaints: list[str] = []
-        self.loop.set_exception_handler(lambda _, told: self.complaints.append(str(told)))
+        self.errors: list[str] = []
+        """The reports that the loop's exception handler has received."""
+        self.loop.set_exception_handler(lambda _, context: self.errors.append(str(context)))
         self._calls: set[asyncio.Task[Any]] = set()
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self.loop.run_forever, name="loop", daemon=True)
         self._thread.start()
 
-    def run(self, steps: Coroutine[Any, Any, T]) -> T:
-        """Run ``steps`` as a task; if the waiting thread is interrupted, the task is cancelled."""
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run ``coroutine`` as a task and return its result.
+
+        The task is cancelled if the calling thread is interrupted.
+
+        Raises:
+            BackendUnavailable: The loop is closed, or was closed during the call.
+        """
         if self.loop.is_closed():
-            steps.close()
+            coroutine.close()
             raise BackendUnavailable("the event loop was closed")
-        if self.gone:
-            return now(steps)  # to be refused
-        future = asyncio.run_coroutine_threadsafe(self._called(steps), self.loop)
+        if self.in_forked_child:
+            return now(coroutine)  # the store detects the fork and raises without suspending
+        future = asyncio.run_coroutine_threadsafe(self._track_call(coroutine), self.loop)
         try:
             return future.result()
         except CancelledError as error:
@@ -62,74 +69,78 @@ class LoopThread:
             raise
 
     @property
-    def gone(self) -> bool:
-        """Whether this is a forked child, which has no such thread."""
+    def in_forked_child(self) -> bool:
+        """Whether this process is a forked child, in which the loop's thread does not exist."""
         return os.getpid() != self._pid
 
-    def soon(self, call: Callable[[], object]) -> None:
-        """Have ``call`` called in the loop."""
+    def call_soon(self, call: Callable[[], object]) -> None:
+        """Schedule ``call`` on the loop. Do nothing if the loop is closed."""
         if not self.loop.is_closed():
             self.loop.call_soon_threadsafe(call)
 
-    async def _called(self, steps: Coroutine[Any, Any, T]) -> T:
+    async def _track_call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Await ``coroutine``, and register the task as a pending call meanwhile."""
         task = asyncio.current_task()
         assert task is not None
         self._calls.add(task)
         try:
-            return await steps
+            return await coroutine
         finally:
             self._calls.discard(task)
 
-    def left(self) -> list[str]:
-        """The tasks that are there, which are ended, and what was complained of.
+    def collect_leaks(self) -> list[str]:
+        """Cancel leaked tasks, and return descriptions of them and of all unhandled errors.
 
-        A call that another thread waits for has its time to come to its end.
+        Calls that other threads are waiting for first get `CLOSE_TIMEOUT` seconds to finish.
         """
-        return [*self.run(self._left()), *self.complaints]
+        return [*self.run(self._drain()), *self.errors]
 
-    async def _left(self) -> list[str]:
+    async def _drain(self) -> list[str]:
         if others := self._calls - {asyncio.current_task()}:
-            await asyncio.wait(others, timeout=PATIENCE)
-        return await _tasks()
+            await asyncio.wait(others, timeout=CLOSE_TIMEOUT)
+        return await _cancel_other_tasks()
 
     def close(self) -> list[str]:
-        """Stop the loop; names what was `left`."""
+        """Stop and close the loop. Return the leaked tasks and errors, as `collect_leaks` does."""
         if self.loop.is_closed():
             return []
-        left = self.left()
+        leaks = self.collect_leaks()
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
         self.loop.run_until_complete(self.loop.shutdown_asyncgens())
         self.loop.close()
-        return left
+        return leaks
 
 
-async def _tasks() -> list[str]:
-    """The tasks that are still there after those that were done have had their turn."""
+async def _cancel_other_tasks() -> list[str]:
+    """Let finishing tasks complete, then cancel all other tasks and return their descriptions."""
     for _ in range(3):
         await asyncio.sleep(0)
-    left = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
-    for task in left:
+    leaks = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
+    for task in leaks:
         task.cancel()
-    await asyncio.gather(*left, return_exceptions=True)
-    return [repr(task) for task in left]
+    await asyncio.gather(*leaks, return_exceptions=True)
+    return [repr(task) for task in leaks]
 
 
 class OnLoop:
-    """The blocking `distjob.store.Store` made of an asyncio one, which ``connect`` opens.
+    """A blocking `distjob.store.Store` that wraps an asyncio store.
 
-    In a loop of its own, or in the one of ``thread``, which several may share.
+    Args:
+        connect: Opens the asyncio store. It is called on the event loop.
+        thread: An event loop to share with other stores. By default, the store starts its own
+            loop, and `close` asserts that no task was leaked.
     """
 
     def __init__(
         self, connect: Callable[[], Awaitable[AsyncStore]], thread: LoopThread | None = None
     ) -> None:
         self._thread = thread or LoopThread()
-        self._own = thread is None
+        self._owns_thread = thread is None
         try:
             self.store = self._thread.run(_awaited(connect))
         except BaseException:
-            if self._own:
+            if self._owns_thread:
                 self._thread.close()
             raise
         if not hasattr(self.store, "settle"):
@@ -168,81 +179,87 @@ class OnLoop:
         return self._thread.run(self.store.receive(session, timeout))
 
     def interrupt(self) -> None:
-        self._thread.soon(self.store.interrupt)
+        self._thread.call_soon(self.store.interrupt)
 
     def scan(self) -> Iterator[Entry]:
-        pages = self.store.scan()
-        while (found := self._thread.run(_next(pages))) is not None:
-            yield found
+        entries = self.store.scan()
+        while (entry := self._thread.run(_next(entries))) is not None:
+            yield entry
 
     def close(self) -> None:
         if self._thread.loop.is_closed():
             return
         self._thread.run(self.store.close())
-        if self._own:
-            left = self._thread.close()
-            assert not left, left
+        if self._owns_thread:
+            leaks = self._thread.close()
+            assert not leaks, leaks
 
 
 class Proxy:
-    """An object of a loop, used from threads: what is asked of it, or called, is done in the loop.
+    """A blocking wrapper that runs an object's attribute reads and method calls on an event loop.
 
-    Leases, and whatever else is entered by ``async with``, can be entered by ``with``.
+    A result that supports ``async with``, such as a lease, is wrapped too and supports ``with``.
     """
 
-    def __init__(self, thread: LoopThread, thing: Any) -> None:
+    def __init__(self, thread: LoopThread, target: Any) -> None:
         self._thread = thread
-        self._thing = thing
+        self._target = target
 
     def __getattr__(self, name: str) -> Any:
-        if inspect.isfunction(getattr(type(self._thing), name, None)):  # no need to ask the loop
-            found = getattr(self._thing, name)
+        # looking up a method is safe in any thread
+        if inspect.isfunction(getattr(type(self._target), name, None)):
+            attribute = getattr(self._target, name)
         else:
-            found = self._thread.run(_get(self._thing, name))
-        if not callable(found):
-            return found
+            attribute = self._thread.run(_get(self._target, name))
+        if not callable(attribute):
+            return attribute
 
-        def call(*args: Any, **named: Any) -> Any:
-            result = self._thread.run(_call(found, args, named))
+        def call(*args: Any, **kwargs: Any) -> Any:
+            result = self._thread.run(_call(attribute, args, kwargs))
             return Proxy(self._thread, result) if hasattr(result, "__aenter__") else result
 
         return call
 
     def __getitem__(self, key: Any) -> Any:
-        return Proxy(self._thread, self._thing[key])
+        return Proxy(self._thread, self._target[key])
 
     def __enter__(self) -> Self:
-        self._thread.run(self._thing.__aenter__())
+        self._thread.run(self._target.__aenter__())
         return self
 
-    def __exit__(self, *raised: Any) -> Any:
-        return self._thread.run(self._thing.__aexit__(*raised))
+    def __exit__(self, *exc_info: Any) -> Any:
+        return self._thread.run(self._target.__aexit__(*exc_info))
 
     def __repr__(self) -> str:
-        return repr(self._thing)
+        return repr(self._target)
 
 
 class ProxyClient(Proxy):
-    """The blocking `distjob.Client` made of an asyncio one, in a loop of its own."""
+    """An `AsyncClient` on its own event loop, with the blocking API of `distjob.Client`.
+
+    Args:
+        connect: Opens the asyncio store.
+        **settings: Keyword arguments for `AsyncClient`.
+    """
 
     def __init__(self, connect: Callable[[], Awaitable[AsyncStore]], **settings: Any) -> None:
         thread = LoopThread()
         try:
-            super().__init__(thread, thread.run(_opened(connect, settings)))
+            super().__init__(thread, thread.run(_open_client(connect, settings)))
         except BaseException:
             thread.close()
             raise
 
     def close(self) -> None:
-        """As `Client.close`; then nothing may be left in the loop."""
-        self._thread.run(self._thing.close())
-        if self._thread.gone:
+        """Close the client, and assert that it leaked no task and caused no unhandled error."""
+        self._thread.run(self._target.close())
+        if self._thread.in_forked_child:
             return
-        left = self._thread.left()
-        assert not left, left
+        leaks = self._thread.collect_leaks()
+        assert not leaks, leaks
 
-    def __exit__(self, *raised: Any) -> None:
-        """End the loop, too: what the client made can't be asked any more."""
+    def __exit__(self, *exc_info: Any) -> None:
+        """Close the client and the loop. The client's leases cannot be used afterwards."""
         if self._thread.loop.is_closed():
             return
         try:
@@ -251,7 +268,7 @@ class ProxyClient(Proxy):
             self._thread.close()
 
 
-async def _opened(
+async def _open_client(
     connect: Callable[[], Awaitable[AsyncStore]], settings: dict[str, Any]
 ) -> AsyncClient:
     store = await connect()
@@ -263,12 +280,12 @@ async def _opened(
     return await client
 
 
-async def _get(thing: Any, name: str) -> Any:
-    return getattr(thing, name)
+async def _get(target: Any, name: str) -> Any:
+    return getattr(target, name)
 
 
-async def _call(method: Any, args: Any, named: Any) -> Any:
-    result = method(*args, **named)
+async def _call(method: Any, args: Any, kwargs: Any) -> Any:
+    result = method(*args, **kwargs)
     return await result if inspect.isawaitable(result) else result
 
 
@@ -276,6 +293,6 @@ async def _awaited(connect: Callable[[], Awaitable[T]]) -> T:
     return await connect()
 
 
-async def _next(pages: Any) -> Entry | None:
-    found: Entry | None = await anext(pages, None)
-    return found
+async def _next(entries: Any) -> Entry | None:
+    entry: Entry | None = await anext(entries, None)
+    return entry

@@ -1,4 +1,4 @@
-"""The fault contract on the stores that have no server: SQLite and memory."""
+"""Run the fault contract on the stores that have no server: SQLite and memory."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class SqliteHarness(Harness):
         "restart": "a file has no server",
         "freeze": "a file has no server",
         "secured": "a file has no network",
-        "small": "a full disk is for the whole process: tests/unit/backends/sqlite/test_file.py",
-        "ends": "a file tells nobody of an end: its time is known",
+        "small": "a full disk affects the whole process; see unit/backends/sqlite/test_file.py",
+        "ends": "SQLite sends no Ended events; clients compute the expiry time",
     }
 
     def __init__(self, path: Path) -> None:
@@ -33,10 +33,10 @@ class SqliteHarness(Harness):
         return "sqlite", {"path": str(self._path), "busy_timeout": at.timeout}
 
     def reformat(self, namespace: str) -> None:
-        """Of all its namespaces."""
+        """Mark the whole file, and so all its namespaces, as having a future format."""
         del namespace
-        with closing(sqlite3.connect(self._path)) as file, file:
-            file.execute("UPDATE meta SET schema = 99")
+        with closing(sqlite3.connect(self._path)) as database, database:
+            database.execute("UPDATE meta SET schema = 99")
 
 
 class TestSqliteFaults(FaultContract):
@@ -47,14 +47,14 @@ class TestSqliteFaults(FaultContract):
 
 class MemoryHarness(Harness):
     cannot = {  # noqa: RUF012
-        "network": "it is in the memory of this process",
-        "restart": "it ends with this process",
-        "freeze": "it hangs with this process",
-        "reformat": "it has no format",
-        "namespaces": "each server is one",
-        "secured": "it has no network",
-        "small": "it is full when this process is",
-        "fork": "a child's is another one",
+        "network": "the memory store has no network",
+        "restart": "the memory store has no server process",
+        "freeze": "the memory store has no server process",
+        "reformat": "the memory store has no format version",
+        "namespaces": "each MemoryServer holds one namespace",
+        "secured": "the memory store has no network",
+        "small": "the memory store has no size limit",
+        "fork": "a forked child gets a separate copy of the memory store",
     }
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
-"""Stores that are broken, one for each of some sentences: the fault contract sees it.
+"""Check that the fault contract fails on deliberately broken stores.
 
-That the sentences hold for the same stores as they are is shown by the contract's own runs.
+Each store here violates one rule. The normal contract runs show that the unmodified stores pass.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ from distjob.testing.memory import AsyncMemoryStore, MemoryFeed, MemoryServer, M
 from support.servers import EtcdNode
 
 CONTRACT = FaultContract()
-BROKEN = (AssertionError, pytest.fail.Exception)
+TEST_FAILURES = (AssertionError, pytest.fail.Exception)
 
 
-class Honest(Blocking):
-    """A store of which one verb is to be broken."""
+class BaseStore(Blocking):
+    """A working store. Each subclass breaks one operation."""
 
     def __init__(self, store: Any) -> None:
         super().__init__(store.verbs)
 
 
-class DeniesWhatMayBe(Honest):
-    """Says that nothing was made when a reply was lost."""
+class HidesUnknownOutcome(BaseStore):
+    """Reports a commit as not applied when its reply was lost."""
 
-    def commit(self, *given: Any) -> Reply:
+    def commit(self, *args: Any) -> Reply:
         try:
-            return super().commit(*given)
+            return super().commit(*args)
         except BackendUnavailable as error:
             raise BackendUnavailable(str(error)) from error
 
 
-class SendsTwice(Honest):
-    """Sees to it that what was sent is made."""
+class ResendsCommit(BaseStore):
+    """Sends a commit a second time when its reply was lost."""
 
     def commit(
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
@@ -56,8 +56,8 @@ class SendsTwice(Honest):
             raise
 
 
-class DoubtsItsReading(Honest):
-    """Says of a read, too, that something may have been made."""
+class MarksReadsUnanswered(BaseStore):
+    """Reports a failed read as a change that may have been applied."""
 
     def read(self, vm: str) -> Versioned:
         try:
@@ -66,13 +66,13 @@ class DoubtsItsReading(Honest):
             raise BackendUnavailable(str(error), unanswered=True) from error
 
 
-class SettlesNothing(Honest):
+class IgnoresSettle(BaseStore):
     def settle(self, session: str) -> None:
-        """Return at once."""
+        """Return without settling."""
 
 
-class KeepsOldMail(Honest):
-    """Gives what is left of a session to the next one."""
+class KeepsOldEvents(BaseStore):
+    """Delivers the undelivered events of a closed session to the next session."""
 
     def __init__(self, store: Any) -> None:
         super().__init__(store)
@@ -100,10 +100,10 @@ def proxy(etcd_server: EtcdNode) -> Iterator[Proxy]:
 
 @pytest.fixture
 def connect(proxy: Proxy, fresh_namespace: str) -> Iterator[Callable[..., Store]]:
-    """Opens a store on etcd, behind the proxy; ``broken`` says how."""
+    """Yield a function that opens an etcd store through the proxy and wraps it in ``broken``."""
     stores: list[Store] = []
 
-    def connect(broken: type[Honest], timeout: float = 2.0) -> Store:
+    def connect(broken: type[BaseStore], timeout: float = 2.0) -> Store:
         at = At(address=proxy.address, namespace=fresh_namespace, ttl=10.0, timeout=timeout)
         stores.append(EtcdHarness().opened(at))
         return broken(stores[-1])
@@ -113,54 +113,60 @@ def connect(proxy: Proxy, fresh_namespace: str) -> Iterator[Callable[..., Store]
         store.close()
 
 
-@pytest.mark.parametrize("broken", [DeniesWhatMayBe, SendsTwice])
-def test_a_lost_reply(connect: Callable[..., Store], proxy: Proxy, broken: type[Honest]) -> None:
-    with pytest.raises(BROKEN):
-        CONTRACT.test_a_lost_reply_is_unanswered_and_applied_once(
+@pytest.mark.parametrize("broken", [HidesUnknownOutcome, ResendsCommit])
+def test_contract_detects_mishandled_lost_reply(
+    connect: Callable[..., Store], proxy: Proxy, broken: type[BaseStore]
+) -> None:
+    with pytest.raises(TEST_FAILURES):
+        CONTRACT.test_commit_with_lost_reply_is_unanswered_and_applied_once(
             lambda _, timeout: connect(broken, timeout), proxy, "silent"
         )
 
 
-def test_reading(connect: Callable[..., Store], proxy: Proxy) -> None:
-    with pytest.raises(BROKEN):
-        CONTRACT.test_reading_is_never_unanswered(
-            lambda _, timeout: connect(DoubtsItsReading, timeout), proxy
+def test_contract_detects_read_reported_as_unanswered(
+    connect: Callable[..., Store], proxy: Proxy
+) -> None:
+    with pytest.raises(TEST_FAILURES):
+        CONTRACT.test_failed_read_is_never_unanswered(
+            lambda _, timeout: connect(MarksReadsUnanswered, timeout), proxy
         )
 
 
-def test_a_settling(connect: Callable[..., Store], proxy: Proxy) -> None:
-    with pytest.raises(BROKEN):
-        CONTRACT.test_a_commit_that_is_held_back_arrives_after_a_settling_and_is_not_made(
-            lambda _, timeout: connect(SettlesNothing, timeout), proxy
+def test_contract_detects_settle_that_does_nothing(
+    connect: Callable[..., Store], proxy: Proxy
+) -> None:
+    with pytest.raises(TEST_FAILURES):
+        CONTRACT.test_delayed_commit_arriving_after_settle_is_not_applied(
+            lambda _, timeout: connect(IgnoresSettle, timeout), proxy
         )
 
 
-def test_wake_ups_of_an_earlier_session() -> None:
+def test_contract_detects_wake_ups_of_previous_session() -> None:
     server = MemoryServer()
 
-    with pytest.raises(BROKEN):
-        CONTRACT.test_wake_ups_of_an_earlier_session_are_dropped(
-            lambda: KeepsOldMail(MemoryStore(server))
+    with pytest.raises(TEST_FAILURES):
+        CONTRACT.test_new_session_does_not_receive_wake_ups_of_previous_session(
+            lambda: KeepsOldEvents(MemoryStore(server))
         )
 
 
-def test_a_forked_child(
+def test_contract_detects_store_that_ignores_fork(
     tmp_path: Path, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class SqliteHarness(Harness):
         def section(self, at: At) -> tuple[str, dict[str, Any]]:
             return "sqlite", {"path": str(tmp_path / "jobs.db"), "busy_timeout": at.timeout}
 
-    unaware = "from distjob.backend.life import Life\nLife.forked = False\n"
-    monkeypatch.setattr(forks, "_THREADS", unaware + forks._THREADS)
-    with pytest.raises(BROKEN, match="a child has used the store of its parent"):
-        CONTRACT.test_a_forked_child_does_not_hang_nor_disturb(
-            SqliteHarness(), fresh_namespace, "verbs"
+    disable_fork_check = "from distjob.backend.life import Life\nLife.forked = False\n"
+    monkeypatch.setattr(forks, "_BLOCKING_SCRIPT", disable_fork_check + forks._BLOCKING_SCRIPT)
+    with pytest.raises(TEST_FAILURES, match="a child has used the store of its parent"):
+        CONTRACT.test_forked_child_neither_hangs_nor_disturbs_parent(
+            SqliteHarness(), fresh_namespace, "use"
         )
 
 
-def test_a_cancelled_receive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of a feed that awaits something when it has taken an event out."""
+def test_contract_detects_event_lost_by_cancelled_receive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The broken feed awaits after it has dequeued events, so a cancellation loses them."""
     server, take = MemoryServer(), MemoryFeed.take
 
     @asynccontextmanager
@@ -171,12 +177,12 @@ def test_a_cancelled_receive(monkeypatch: pytest.MonkeyPatch) -> None:
         finally:
             await store.close()
 
-    async def careless(self: MemoryFeed) -> Sequence[tuple[str, Event]]:
+    async def take_then_sleep(self: MemoryFeed) -> Sequence[tuple[str, Event]]:
         events = await take(self)
         await asyncio.sleep(0.02)
         return events
 
     monkeypatch.setattr(cancelled, "PATIENCE", 2.0)
-    monkeypatch.setattr(MemoryFeed, "take", careless)
-    with pytest.raises((*BROKEN, TimeoutError)):
-        CONTRACT.test_a_cancelled_receive_loses_no_event(opened)
+    monkeypatch.setattr(MemoryFeed, "take", take_then_sleep)
+    with pytest.raises((*TEST_FAILURES, TimeoutError)):
+        CONTRACT.test_cancelled_receive_loses_no_event(opened)

@@ -1,4 +1,8 @@
-"""The suites that every backend must pass: its healthy days, and its bad ones.
+"""The pytest suites that every backend must pass.
+
+`StoreContract` tests a store whose servers are healthy. `FaultContract` tests it with lost replies,
+hanging servers and cancelled tasks. Both test the `distjob.store.Store` interface and know nothing
+about jobs. To use a suite, subclass it::
 
     class TestMyStore(StoreContract):
         @pytest.fixture
@@ -11,15 +15,15 @@
             for store in stores:
                 store.close()
 
-``connect`` gives each call a new store, of another client, on the same namespace; each test must
-get an empty namespace. What a store claims in its `Guarantees` it must let be tested: the fixtures
-``settings``, ``restart``, ``lose``, ``fail_over``, ``entries`` and ``asked`` say how. Knows nothing
-of jobs.
+Each call of ``connect`` must return a new store on the same namespace, as a separate client would
+get. Each test must get an empty namespace. Every claim in the store's `Guarantees` is tested, and
+some claims need one of the fixtures ``settings``, ``restart``, ``lose``, ``fail_over``, ``entries``
+and ``asked``.
 
-    store.py       `StoreContract`, and its fixtures
-    values.py appending.py sessions.py settling.py wakeups.py claims.py   its tests, by subject
-    faults/        `FaultContract`: lost replies, servers that hang, cancelled tasks
-    helpers.py     what they share; for a backend's own tests, too
+    store.py    `StoreContract` and its fixtures
+    values.py, appending.py, sessions.py, settling.py, wakeups.py, claims.py    its tests
+    faults/     `FaultContract` and its tests
+    helpers.py  shared helpers, which a backend's own tests may also use
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Claims: what a store says in its `Guarantees`, held against what it does."""
+"""Contract tests that check a store's behaviour against the claims in its `Guarantees`."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from distjob.testing.contract.helpers import (
     wait_until_ended,
 )
 
-_READ_ELSEWHERE = """
+_READ_VERSION_SCRIPT = """
 import json, sys
 from distjob.config import load, open_backend
 store = open_backend(load(json.loads(sys.argv[1])))
 print(store.read("vm").version)
 store.close()
 """
-_OPEN_AND_DIE = """
+_OPEN_SESSION_SCRIPT = """
 import json, os, sys
 from distjob.config import load, open_backend
 store = open_backend(load(json.loads(sys.argv[1])))
@@ -43,34 +43,44 @@ os._exit(0)
 
 
 class Claims:
-    """Each field of `Guarantees` has its test; a claim that needs a server's help, its fixture."""
+    """Tests for the fields of `Guarantees`. A test passes trivially if its claim is not made.
 
-    def test_reach(self, store: Store, me: str, settings: Mapping[str, Any] | None) -> None:
-        """That other hosts reach it, too, is the server's; here another process does."""
+    The fixtures come from `StoreContract`. ``me`` is the id of a live session on ``store``, and
+    ``asked`` counts the server's requests.
+    """
+
+    def test_value_is_visible_to_another_process(
+        self, store: Store, me: str, settings: Mapping[str, Any] | None
+    ) -> None:
+        """Access from other hosts depends on the server's setup and is not tested."""
         if store.guarantees.reach == "process":
             return
         assert settings is not None, "the store claims reach: override the fixture `settings`"
         version = committed(store, "vm", b"x", me)
-        command = [sys.executable, "-c", _READ_ELSEWHERE, json.dumps(settings)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
-        assert int(done.stdout) == version
+        command = [sys.executable, "-c", _READ_VERSION_SCRIPT, json.dumps(settings)]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+        assert int(result.stdout) == version
 
-    def test_durable(self, connect: Connect, restart: Callable[[], None] | None) -> None:
+    def test_durable_store_keeps_values_and_versions_after_restart(
+        self, connect: Connect, restart: Callable[[], None] | None
+    ) -> None:
         store = connect()
         if not store.guarantees.durable:
             return
         assert restart is not None, "the store claims `durable`: override the fixture `restart`"
         me = store.open_session(TTL, "me")
-        kept = {f"vm-{n}": committed(store, f"vm-{n}", b"%d" % n, me) for n in range(20)}
+        versions = {f"vm-{n}": committed(store, f"vm-{n}", b"%d" % n, me) for n in range(20)}
         last = committed(store, "vm-0", None, me)
-        del kept["vm-0"]
+        del versions["vm-0"]
         store.close()
         restart()
-        again = connect()
-        assert {vm: again.read(vm).version for vm, _ in again.scan()} == kept
-        assert committed(again, "vm-0", b"x", again.open_session(TTL, "me")) > last
+        reopened = connect()
+        assert {vm: reopened.read(vm).version for vm, _ in reopened.scan()} == versions
+        assert committed(reopened, "vm-0", b"x", reopened.open_session(TTL, "me")) > last
 
-    def test_versions_survive_loss(self, connect: Connect, lose: Callable[[], None] | None) -> None:
+    def test_versions_keep_increasing_after_data_loss(
+        self, connect: Connect, lose: Callable[[], None] | None
+    ) -> None:
         store = connect()
         if not store.guarantees.versions_survive_loss:
             return
@@ -79,33 +89,35 @@ class Claims:
         last = max(increment(store, "vm", me, 50))
         store.close()
         lose()
-        again = connect()
-        assert list(again.scan()) == []
-        assert not again.keep_alive(me)
-        assert committed(again, "vm", b"x", again.open_session(TTL, "me")) > last
+        reopened = connect()
+        assert list(reopened.scan()) == []
+        assert not reopened.keep_alive(me)
+        assert committed(reopened, "vm", b"x", reopened.open_session(TTL, "me")) > last
 
-    def test_failover(self, connect: Connect, fail_over: Callable[[], None] | None) -> None:
-        """Another server takes over, and the store goes on; with all it had, if it says so."""
+    def test_store_keeps_working_after_failover(
+        self, connect: Connect, fail_over: Callable[[], None] | None
+    ) -> None:
+        """A store that claims "quorum" failover must also keep all values and sessions."""
         store = connect()
         claimed = store.guarantees.failover
         if claimed == "none":
             return
         assert fail_over is not None, "the store claims `failover`: override `fail_over`"
         me = store.open_session(3 * TTL, "me")
-        kept = {f"vm-{n}": committed(store, f"vm-{n}", b"%d" % n, me) for n in range(10)}
+        versions = {f"vm-{n}": committed(store, f"vm-{n}", b"%d" % n, me) for n in range(10)}
         fail_over()
         assert try_until(lambda: store.read("vm-0")) is not None
         if claimed == "quorum":
             assert try_until(lambda: store.keep_alive(me))
-            assert {vm: store.read(vm).version for vm, _ in store.scan()} == kept
+            assert {vm: store.read(vm).version for vm, _ in store.scan()} == versions
             author = me
         else:
             author = try_until(lambda: store.open_session(TTL, "me"))
-        again = try_until(lambda: committed(store, "vm-0", b"again", author))
-        assert again > kept["vm-0"]
-        assert connect().read("vm-0") == Versioned(version=again, value=b"again")
+        version = try_until(lambda: committed(store, "vm-0", b"again", author))
+        assert version > versions["vm-0"]
+        assert connect().read("vm-0") == Versioned(version=version, value=b"again")
 
-    def test_ends_are_told(self, connect: Connect) -> None:
+    def test_watcher_receives_ended_when_session_is_closed(self, connect: Connect) -> None:
         store, other = connect(), connect()
         if store.guarantees.ends != "told":
             return
@@ -118,13 +130,14 @@ class Claims:
         assert receiving.seconds < 2
         assert store.remaining([watched]) == {watched: 0.0}
 
-    def test_grace(self, store: Store, short: float, settings: Mapping[str, Any] | None) -> None:
-        """A process that dies leaves a session that lives no longer than is said."""
+    def test_session_of_killed_process_expires_within_ttl_plus_grace(
+        self, store: Store, short: float, settings: Mapping[str, Any] | None
+    ) -> None:
         if store.guarantees.reach == "process":
             return
         assert settings is not None, "the store claims reach: override the fixture `settings`"
         settings = {"session": {"ttl": max(short, 2.0)}, **settings}
-        command = [sys.executable, "-c", _OPEN_AND_DIE, json.dumps(settings), str(short)]
+        command = [sys.executable, "-c", _OPEN_SESSION_SCRIPT, json.dumps(settings), str(short)]
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         ) as process:
@@ -133,12 +146,12 @@ class Claims:
                 session = process.stdout.readline().strip()
                 assert store.remaining([session])[session] > 0
             finally:
-                begun = clock.monotonic()
+                killed_at = clock.monotonic()
                 process.kill()
         wait_until_ended(store, session, PATIENCE + short + store.guarantees.grace)
-        assert clock.monotonic() - begun < short + store.guarantees.grace + 1
+        assert clock.monotonic() - killed_at < short + store.guarantees.grace + 1
 
-    def test_idle_vms_leave_no_more_than_is_said(
+    def test_idle_vm_leaves_only_the_declared_entries(
         self, store: Store, me: str, entries: Callable[[], int] | None
     ) -> None:
         if entries is None:
@@ -149,10 +162,10 @@ class Claims:
         for number in range(20):
             committed(store, f"vm-{number}", b"x", me)
             committed(store, f"vm-{number}", None, me)
-        left = 20 if store.guarantees.idle == "an empty node" else 0
-        assert entries() == before + left
+        leftover = 20 if store.guarantees.idle == "an empty node" else 0
+        assert entries() == before + leftover
 
-    def test_largest_value(self, store: Store, me: str) -> None:
+    def test_value_above_size_limit_is_refused(self, store: Store, me: str) -> None:
         if (largest := store.guarantees.largest_value) is None:
             return
         reply = store.commit("vm", ABSENT, b"x" * largest, me, (me,))
@@ -163,7 +176,7 @@ class Claims:
         assert store.read("vm") == Versioned(version=reply.version, value=value)
         assert store.keep_alive(me)
 
-    def test_push_means_that_nobody_asks(
+    def test_push_store_delivers_wake_ups_without_polling(
         self, store: Store, me: str, asked: Callable[[], int] | None
     ) -> None:
         if store.guarantees.wakes != "push" or store.guarantees.reach == "process":

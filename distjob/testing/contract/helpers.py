@@ -1,7 +1,4 @@
-"""What the tests of the contract share: how long to wait, and a few steps on a `Store`.
-
-The steps are public: a backend's own tests may use them, too.
-"""
+"""Timeouts and helper functions for the contract tests. A backend's own tests may use them too."""
 
 from __future__ import annotations
 
@@ -26,15 +23,31 @@ T = TypeVar("T")
 Connect = Callable[[], Store]
 
 TTL = 30.0
-"""Of sessions that are to outlive their test."""
+"""The TTL in seconds for sessions that must outlive their test."""
 SHORT = 0.3
-"""Of sessions that are to end in it, where the store can keep such; see the fixture `short`."""
+"""The TTL in seconds for sessions that should expire in a test. The ``short`` fixture raises it
+to the store's minimum.
+"""
 PATIENCE = 20.0
-"""Seconds after which something that had to happen counts as never happening."""
+"""The timeout in seconds for an event that must happen."""
 
 
 def committed(store: Store, vm: str, value: bytes | None, author: str, *wake: str) -> int:
-    """Write ``value`` over whatever is there; the new version."""
+    """Overwrite the value of ``vm``, retrying on conflicts.
+
+    Args:
+        store: The store to write to.
+        vm: The VM's name.
+        value: The new value, or None to remove the value.
+        author: The session that commits.
+        *wake: The sessions to wake.
+
+    Returns:
+        The new version.
+
+    Raises:
+        AssertionError: The commit was refused for a reason other than a stale version.
+    """
     while True:
         reply = store.commit(vm, store.read(vm).version, value, author, wake)
         if isinstance(reply, Committed):
@@ -43,49 +56,101 @@ def committed(store: Store, vm: str, value: bytes | None, author: str, *wake: st
 
 
 def increment(store: Store, vm: str, author: str, times: int) -> list[int]:
-    """Count up in ``vm`` by compare-and-set, with no more reads than needed; the versions."""
-    seen: Versioned | Stale = store.read(vm)
+    """Increment the decimal counter in the value of ``vm`` by compare-and-set.
+
+    Only the first attempt reads the value. Later attempts use the previous reply.
+
+    Args:
+        store: The store to write to.
+        vm: The VM's name.
+        author: The session that commits.
+        times: The number of increments.
+
+    Returns:
+        The version of each successful commit.
+
+    Raises:
+        AssertionError: A commit was refused for a reason other than a stale version.
+    """
+    current: Versioned | Stale = store.read(vm)
     versions: list[int] = []
     while len(versions) < times:
-        value = b"%d" % (int(seen.value or b"0") + 1)
-        reply = store.commit(vm, seen.version, value, author, ())
+        value = b"%d" % (int(current.value or b"0") + 1)
+        reply = store.commit(vm, current.version, value, author, ())
         if isinstance(reply, Committed):
             versions.append(reply.version)
-            seen = Versioned(version=reply.version, value=value)
+            current = Versioned(version=reply.version, value=value)
         else:
             assert isinstance(reply, Stale), reply
-            seen = reply
+            current = reply
     return versions
 
 
 def wait_until_ended(store: Store, session: str, patience: float = PATIENCE) -> None:
-    """Ask for ``session`` until it has ended; often, as some stores can't tell when it will."""
-    until = clock.monotonic() + patience
+    """Poll until ``session`` has ended.
+
+    The poll interval is at most 0.1 s, because some stores cannot predict when a session expires.
+
+    Args:
+        store: The store to poll.
+        session: The session's id.
+        patience: The timeout in seconds, 20 by default.
+
+    Raises:
+        AssertionError: The session is still alive after the timeout.
+    """
+    deadline = clock.monotonic() + patience
     pause = threading.Event()
     while (left := store.remaining([session])[session]) > 0:
-        assert clock.monotonic() < until, "the session never ended"
+        assert clock.monotonic() < deadline, "the session never ended"
         pause.wait(min(left + 0.005, 0.1))
 
 
 def try_until(call: Callable[[], T]) -> T:
-    """What ``call`` returns, once the store can be reached again."""
-    until = clock.monotonic() + PATIENCE
+    """Retry ``call`` every 0.1 s while it raises `BackendUnavailable`.
+
+    Args:
+        call: A store operation without arguments.
+
+    Returns:
+        The first result of ``call``.
+
+    Raises:
+        AssertionError: The store is still unavailable after `PATIENCE` seconds.
+    """
+    deadline = clock.monotonic() + PATIENCE
     pause = threading.Event()
     while True:
         try:
             return call()
         except BackendUnavailable:
-            assert clock.monotonic() < until, "the store did not come back"
+            assert clock.monotonic() < deadline, (
+                f"the store is still unavailable after {PATIENCE} s"
+            )
             pause.wait(0.1)
 
 
 def receive_woken(store: Store, session: str, last: int, vm: str = "") -> list[Woken]:
-    """All wake-ups of ``session`` up to the one of version ``last``, of ``vm`` if it is named."""
-    until = clock.monotonic() + PATIENCE
+    """Receive events until a wake-up with version ``last`` or later arrives.
+
+    Args:
+        store: The store that opened ``session``.
+        session: The session that receives.
+        last: The version to wait for.
+        vm: The VM that the awaited wake-up must be for. By default, any VM.
+
+    Returns:
+        All wake-ups that were received, in order.
+
+    Raises:
+        AssertionError: The wake-up did not arrive within `PATIENCE` seconds, or the store sent
+            `Ended` for a live session.
+    """
+    deadline = clock.monotonic() + PATIENCE
     woken: list[Woken] = []
     while not any(event.version >= last and vm in ("", event.vm) for event in woken):
-        left = until - clock.monotonic()
-        assert left > 0, f"no wake-up of version {last}; there were {woken}"
+        left = deadline - clock.monotonic()
+        assert left > 0, f"no wake-up with version {last} arrived; received {woken}"
         for event in store.receive(session, left):
             if isinstance(event, Woken):
                 woken.append(event)
@@ -97,24 +162,25 @@ def receive_woken(store: Store, session: str, last: int, vm: str = "") -> list[W
 
 
 class Receiving:
-    """A `receive` that is under way in a thread; ``seconds`` is how long it took."""
+    """A `Store.receive` call in a background thread. ``seconds`` is set to its duration."""
 
     def __init__(self, store: Store, session: str, timeout: float) -> None:
         self.seconds = 0.0
-        self._run = (store, session, timeout)
-        self._begun = threading.Event()
+        self._args = (store, session, timeout)
+        self._started = threading.Event()
         self._pool = ThreadPoolExecutor(1)
         self._future = self._pool.submit(self._receive)
-        self._begun.wait(PATIENCE)
+        self._started.wait(PATIENCE)
 
     def _receive(self) -> Sequence[object]:
-        store, session, timeout = self._run
-        begun = clock.monotonic()
-        self._begun.set()
+        store, session, timeout = self._args
+        start = clock.monotonic()
+        self._started.set()
         events = store.receive(session, timeout)
-        self.seconds = clock.monotonic() - begun
+        self.seconds = clock.monotonic() - start
         return events
 
     def result(self) -> Sequence[object]:
+        """Wait for the call to finish and return its events."""
         with self._pool:
             return self._future.result(PATIENCE)

@@ -1,4 +1,4 @@
-"""Sessions: how they live and end, and that nothing is committed by or for one that has ended."""
+"""Contract tests for opening, renewing and ending sessions, and for commits that name them."""
 
 from __future__ import annotations
 
@@ -18,13 +18,17 @@ from distjob.testing.contract.helpers import (
     wait_until_ended,
 )
 
-GARBAGE_SESSIONS = ("", "*", "no such session", "a\0b", "\N{SNOWMAN}", "x" * 1000, "' OR 1=1 --")
+UNKNOWN_SESSIONS = ("", "*", "no such session", "a\0b", "\N{SNOWMAN}", "x" * 1000, "' OR 1=1 --")
 
 
 class Sessions:
-    """They end with their TTL or when closed, for ever; their values stay."""
+    """A session ends permanently when it expires or is closed. The values that it wrote remain.
 
-    def test_session_ids_are_never_used_twice(self, store: Store, connect: Connect) -> None:
+    The fixtures come from `StoreContract`. ``me`` is the id of a live session on ``store``, and
+    ``short`` is a TTL that expires during a test.
+    """
+
+    def test_session_ids_are_never_reused(self, store: Store, connect: Connect) -> None:
         other = connect()
         ids = []
         for number in range(25):
@@ -40,32 +44,32 @@ class Sessions:
         if store.guarantees.ends == "timed":
             assert store.remaining([session])[session] > TTL - 5
 
-    def test_remaining_names_what_was_asked(self, store: Store, me: str) -> None:
+    def test_remaining_returns_exactly_the_requested_sessions(self, store: Store, me: str) -> None:
         assert dict(store.remaining([])) == {}
-        left = store.remaining((me, *GARBAGE_SESSIONS))
-        assert set(left) == {me, *GARBAGE_SESSIONS}
+        left = store.remaining((me, *UNKNOWN_SESSIONS))
+        assert set(left) == {me, *UNKNOWN_SESSIONS}
         assert 0 < left[me] <= TTL
-        assert {left[session] for session in GARBAGE_SESSIONS} == {0.0}
+        assert {left[session] for session in UNKNOWN_SESSIONS} == {0.0}
 
-    @pytest.mark.parametrize("garbage", GARBAGE_SESSIONS)
-    def test_an_unknown_session_has_ended(self, store: Store, me: str, garbage: str) -> None:
-        assert not store.keep_alive(garbage)
-        store.close_session(garbage)
-        gone = Gone(sessions=frozenset({garbage}))
-        assert store.commit("vm", ABSENT, b"x", garbage, ()) == gone
-        assert store.commit("vm", ABSENT, b"x", me, (garbage,)) == gone
+    @pytest.mark.parametrize("unknown", UNKNOWN_SESSIONS)
+    def test_unknown_session_is_treated_as_ended(self, store: Store, me: str, unknown: str) -> None:
+        assert not store.keep_alive(unknown)
+        store.close_session(unknown)
+        gone = Gone(sessions=frozenset({unknown}))
+        assert store.commit("vm", ABSENT, b"x", unknown, ()) == gone
+        assert store.commit("vm", ABSENT, b"x", me, (unknown,)) == gone
 
-    def test_a_session_ends_by_itself_for_ever(
+    def test_session_without_renewal_expires_permanently(
         self, store: Store, connect: Connect, short: float
     ) -> None:
         other = connect()
-        asked = clock.monotonic()
+        before_open = clock.monotonic()
         session = store.open_session(short, "me")
-        begun = clock.monotonic()
+        opened_at = clock.monotonic()
         wait_until_ended(other, session)
         ended = clock.monotonic()
-        assert 0.9 * short < ended - asked
-        assert ended - begun < short + store.guarantees.grace + 2
+        assert 0.9 * short < ended - before_open
+        assert ended - opened_at < short + store.guarantees.grace + 2
         for _ in range(2):
             assert not store.keep_alive(session)
             assert store.remaining([session]) == {session: 0.0}
@@ -74,12 +78,13 @@ class Sessions:
         store.close_session(session)
         assert store.open_session(short, "me") != session
 
-    def test_whatever_is_asked_first_the_session_has_ended(
+    def test_expiry_is_detected_by_whichever_operation_comes_first(
         self, store: Store, connect: Connect, me: str, short: float
     ) -> None:
         ended = [store.open_session(short, "x") for _ in range(4)]
         renewed, author, woken, closed = ended
-        if store.guarantees.ends == "told":  # by the server, whoever asks
+        # the server expires sessions itself, so polling does not trigger the expiry
+        if store.guarantees.ends == "told":
             other = connect()
             for session in ended:
                 wait_until_ended(other, session, PATIENCE + short + store.guarantees.grace)
@@ -97,89 +102,101 @@ class Sessions:
         self, store: Store, connect: Connect, short: float
     ) -> None:
         other = connect()
-        for longer in (2, 8, 32):  # on a busy machine a renewal may come too late
-            ttl = max(short, longer * SHORT)
-            if self._renewed_for(1.5 * ttl, store, other, ttl):
+        # on a busy machine a renewal may be late; then retry with a longer TTL
+        for factor in (2, 8, 32):
+            ttl = max(short, factor * SHORT)
+            if self._check_renewals(1.5 * ttl, store, other, ttl):
                 return
-        raise AssertionError("this machine is too busy: each pause lasted longer than a TTL")
+        raise AssertionError("the machine is too busy: a renewal was late for every TTL tried")
 
-    def _renewed_for(self, seconds: float, store: Store, other: Store, ttl: float) -> bool:
-        """Whether each renewal was sent in time; then it must have been for the full TTL."""
+    def _check_renewals(self, seconds: float, store: Store, other: Store, ttl: float) -> bool:
+        """Renew a session for ``seconds``, and assert that each renewal restores the full TTL.
+
+        Return False if a renewal was so late that the session may have expired.
+        """
         session = store.open_session(ttl, "me")
-        begun = renewed = clock.monotonic()
-        while clock.monotonic() - begun < seconds:
+        opened_at = renewed = clock.monotonic()
+        while clock.monotonic() - opened_at < seconds:
             threading.Event().wait(ttl / 3)
             sent = clock.monotonic()
             alive = store.keep_alive(session)
             left = other.remaining([session])[session]
-            seen = clock.monotonic()
-            if seen - renewed >= ttl:
+            checked_at = clock.monotonic()
+            if checked_at - renewed >= ttl:
                 return False
             assert alive
             assert 0 < left <= ttl
             if store.guarantees.ends == "timed":
-                assert left >= ttl - (seen - sent) - 0.01
+                assert left >= ttl - (checked_at - sent) - 0.01
             renewed = sent
         return True
 
-    def test_close_session_ends_it_now(self, store: Store, connect: Connect, me: str) -> None:
+    def test_close_session_ends_session_immediately(
+        self, store: Store, connect: Connect, me: str
+    ) -> None:
         store.close_session(me)
         assert connect().remaining([me]) == {me: 0.0}
         assert not store.keep_alive(me)
         store.close_session(me)
 
-    def test_close_does_not_end_sessions(self, connect: Connect) -> None:
-        closing, staying = connect(), connect()
-        session = closing.open_session(TTL, "me")
-        version = committed(closing, "vm", b"x", session)
-        closing.close()
-        assert staying.remaining([session])[session] > 0
-        me = staying.open_session(TTL, "me")
-        assert isinstance(staying.commit("other", ABSENT, b"x", me, (session,)), Committed)
-        assert staying.read("vm") == Versioned(version=version, value=b"x")
+    def test_closing_store_does_not_end_its_sessions(self, connect: Connect) -> None:
+        closed_store, open_store = connect(), connect()
+        session = closed_store.open_session(TTL, "me")
+        version = committed(closed_store, "vm", b"x", session)
+        closed_store.close()
+        assert open_store.remaining([session])[session] > 0
+        me = open_store.open_session(TTL, "me")
+        assert isinstance(open_store.commit("other", ABSENT, b"x", me, (session,)), Committed)
+        assert open_store.read("vm") == Versioned(version=version, value=b"x")
 
-    def test_values_outlive_their_author(self, store: Store, me: str) -> None:
+    def test_value_remains_after_its_author_session_ends(self, store: Store, me: str) -> None:
         version = committed(store, "vm", b"x", me)
         store.close_session(me)
         assert store.read("vm") == Versioned(version=version, value=b"x")
 
-    # -- gone: author, then version, then whom to wake ------------------------------------------
+    # A commit checks the author first, then the version, then the sessions to wake.
 
-    def test_gone_names_exactly_the_ended_sessions(
+    def test_gone_reply_lists_exactly_the_ended_sessions(
         self, connect: Connect, me: str, short: float
     ) -> None:
         other = connect()
-        living = other.open_session(TTL, "living")
+        live = other.open_session(TTL, "living")
         closed = other.open_session(TTL, "closed")
         other.close_session(closed)
         expired = other.open_session(short, "expired")
         wait_until_ended(other, expired)
-        reply = other.commit("vm", ABSENT, b"x", me, (living, closed, me, expired))
+        reply = other.commit("vm", ABSENT, b"x", me, (live, closed, me, expired))
         assert reply == Gone(sessions=frozenset({closed, expired}))
 
-    def test_gone_changes_nothing(self, store: Store, connect: Connect, me: str) -> None:
+    def test_commit_refused_as_gone_neither_writes_nor_wakes(
+        self, store: Store, connect: Connect, me: str
+    ) -> None:
         other = connect()
-        living = other.open_session(TTL, "living")
+        live = other.open_session(TTL, "living")
         first = committed(store, "vm", b"one", me)
         for value in (b"two", None):
-            reply = store.commit("vm", first, value, me, (living, "ended"))
+            reply = store.commit("vm", first, value, me, (live, "ended"))
             assert reply == Gone(sessions=frozenset({"ended"}))
         assert store.read("vm") == Versioned(version=first, value=b"one")
-        second = committed(store, "other vm", b"three", me, living)
-        woken = receive_woken(other, living, second)
+        second = committed(store, "other vm", b"three", me, live)
+        woken = receive_woken(other, live, second)
         assert woken == [Woken(vm="other vm", version=second, value=b"three")]
 
-    def test_stale_changes_nothing(self, store: Store, connect: Connect, me: str) -> None:
+    def test_commit_refused_as_stale_neither_writes_nor_wakes(
+        self, store: Store, connect: Connect, me: str
+    ) -> None:
         other = connect()
-        living = other.open_session(TTL, "living")
+        live = other.open_session(TTL, "living")
         first = committed(store, "vm", b"one", me)
-        reply = store.commit("vm", ABSENT, b"two", me, (living,))
+        reply = store.commit("vm", ABSENT, b"two", me, (live,))
         assert reply == Stale(version=first, value=b"one")
-        second = committed(store, "other vm", b"three", me, living)
-        woken = receive_woken(other, living, second)
+        second = committed(store, "other vm", b"three", me, live)
+        woken = receive_woken(other, live, second)
         assert woken == [Woken(vm="other vm", version=second, value=b"three")]
 
-    def test_order_of_refusals(self, store: Store, me: str) -> None:
+    def test_commit_checks_author_then_version_then_sessions_to_wake(
+        self, store: Store, me: str
+    ) -> None:
         version = committed(store, "vm", b"one", me)
         for expected in (ABSENT, version):
             reply = store.commit("vm", expected, b"two", "ended", ("ended too", me))

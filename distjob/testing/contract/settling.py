@@ -1,4 +1,7 @@
-"""Settling: what a session has sent is brought to an end, and what it sends afterwards is not."""
+"""Contract tests for `Store.settle`.
+
+When `settle` returns, every commit that the session sent earlier has been applied or never will be.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,12 @@ from distjob.testing.contract.helpers import PATIENCE, TTL, Connect, committed, 
 
 
 class Settling:
-    """It changes nothing but what is under way; see also `distjob.testing.contract.faults`."""
+    """`settle` affects only commits in flight. `FaultContract` tests it with delayed requests.
 
-    def test_settling_changes_nothing_that_was_made(self, store: Store, me: str) -> None:
+    The fixtures come from `StoreContract`. ``me`` is the id of a live session on ``store``.
+    """
+
+    def test_settle_keeps_applied_commits_and_the_session(self, store: Store, me: str) -> None:
         version = committed(store, "vm", b"x", me, me)
         for _ in range(2):
             store.settle(me)
@@ -23,7 +29,7 @@ class Settling:
         assert store.keep_alive(me)
         assert store.remaining([me])[me] > 0
 
-    def test_commits_after_it_are_made(self, store: Store, me: str) -> None:
+    def test_commit_after_settle_is_applied(self, store: Store, me: str) -> None:
         store.settle(me)
         first = committed(store, "vm", b"one", me)
         for _ in range(3):
@@ -32,7 +38,7 @@ class Settling:
         assert isinstance(reply, Committed)
         assert store.commit("vm", first, b"three", me, ()) == Stale(reply.version, b"two")
 
-    def test_of_a_session_that_has_ended(self, store: Store, me: str) -> None:
+    def test_settle_of_ended_session_does_not_revive_it(self, store: Store, me: str) -> None:
         ended = store.open_session(TTL, "ended")
         store.settle(ended)
         store.close_session(ended)
@@ -42,37 +48,39 @@ class Settling:
             assert store.commit("vm", ABSENT, b"x", session, ()) == Gone(frozenset({session}))
         committed(store, "vm", b"x", me)
 
-    def test_it_is_of_that_session_only(self, connect: Connect, me: str) -> None:
+    def test_settle_does_not_affect_other_sessions(self, connect: Connect, me: str) -> None:
         other = connect()
-        theirs = other.open_session(TTL, "other")
-        version = committed(other, "vm", b"x", theirs)
-        other.settle(theirs)
+        other_session = other.open_session(TTL, "other")
+        version = committed(other, "vm", b"x", other_session)
+        other.settle(other_session)
         store = connect()
-        mine = store.open_session(TTL, "mine")
-        assert isinstance(store.commit("vm", version, b"y", mine, (theirs, me)), Committed)
+        session = store.open_session(TTL, "mine")
+        assert isinstance(
+            store.commit("vm", version, b"y", session, (other_session, me)), Committed
+        )
 
     @pytest.mark.parametrize("value", [b"x", None])
-    def test_what_is_under_way_is_made_or_never_will_be(
+    def test_commit_refused_as_settled_is_not_applied(
         self, store: Store, me: str, value: bytes | None
     ) -> None:
-        """Commits of many threads, and settlings among them: whoever has settled knows."""
+        """Four threads commit in a loop while the main thread settles their session."""
         stop = threading.Event()
 
         def commit(vm: str) -> None:
-            seen = store.read(vm)
+            current = store.read(vm)
             while not stop.is_set():
-                reply = store.commit(vm, seen.version, value, me, ())
+                reply = store.commit(vm, current.version, value, me, ())
                 if isinstance(reply, Settled):
-                    assert store.read(vm).version == seen.version, "it was refused, and made"
+                    assert store.read(vm).version == current.version, "a refused commit was applied"
                 else:
-                    seen = store.read(vm)
+                    current = store.read(vm)
 
         with ThreadPoolExecutor(4) as pool:
-            running = [pool.submit(commit, f"vm-{number}") for number in range(4)]
+            futures = [pool.submit(commit, f"vm-{number}") for number in range(4)]
             try:
                 for _ in range(20):
                     store.settle(me)
             finally:
                 stop.set()
-            for future in running:
+            for future in futures:
                 future.result(PATIENCE)

@@ -1,4 +1,4 @@
-"""The contract of healthy servers: each sentence of `distjob.store`, as a test."""
+"""`StoreContract`, which tests each rule of `distjob.store` against healthy servers."""
 
 from __future__ import annotations
 
@@ -18,11 +18,16 @@ from distjob.testing.contract.wakeups import WakeUps
 
 
 class StoreContract(Claims, WakeUps, Settling, Sessions, Appending, Values):
-    """Subclass it, override `connect`, and let pytest collect the subclass."""
+    """The tests that every store must pass while its servers are healthy.
+
+    Subclass it, override the `connect` fixture, and let pytest collect the subclass. Override the
+    fixtures that return None if the store's `Guarantees` require them; a failing test names the
+    fixture.
+    """
 
     @pytest.fixture
     def connect(self) -> Connect:
-        """A callable that returns a new `Store` on the namespace of this test."""
+        """Return a function that opens a new `Store` on this test's namespace."""
         msg = "override the fixture `connect`"
         raise NotImplementedError(msg)
 
@@ -37,46 +42,51 @@ class StoreContract(Claims, WakeUps, Settling, Sessions, Appending, Values):
 
     @pytest.fixture
     def restart(self) -> Callable[[], None] | None:
-        """A callable that restarts the server; stores from before need not work afterwards."""
+        """Return a function that restarts the server. Stores that were open may stop working."""
         return None
 
     @pytest.fixture
     def lose(self) -> Callable[[], None] | None:
-        """A callable that makes the server lose all its data."""
+        """Return a function that makes the server lose all its data."""
         return None
 
     @pytest.fixture
     def fail_over(self) -> Callable[[], None] | None:
-        """A callable that ends the server which leads; returns when another has taken over."""
+        """Return a function that stops the leader and waits until another server takes over."""
         return None
 
     @pytest.fixture
     def settings(self) -> Mapping[str, Any] | None:
-        """What a settings file would hold, for other processes to open the same namespace.
+        """Return the contents of a settings file with which other processes open this namespace.
 
-        Their ``session.ttl`` is short, unless it is given here.
+        These processes use a short ``session.ttl`` unless the settings contain one.
         """
         return None
 
     @pytest.fixture
     def entries(self) -> Callable[[], int] | None:
-        """A callable that counts all that the namespace holds in the store: keys, rows, nodes."""
+        """Return a function that counts the namespace's keys, rows or nodes in the store."""
         return None
 
     @pytest.fixture
     def asked(self) -> Callable[[], int] | None:
-        """A callable that returns how many requests the server has had, its own among them."""
+        """Return a function that counts the requests that the server has received so far.
+
+        The count may include the function's own requests.
+        """
         return None
 
     @pytest.fixture
     def short(self, store: Store) -> float:
-        """The TTL of a session that is to end in the test."""
+        """Return a TTL in seconds for a session that should expire during the test."""
         return max(SHORT, store.guarantees.shortest_ttl)
 
     @pytest.fixture
     def store(self, connect: Connect) -> Store:
+        """Return an open store."""
         return connect()
 
     @pytest.fixture
     def me(self, store: Store) -> str:
+        """Open a session on ``store`` that outlives the test, and return its id."""
         return store.open_session(TTL, "me")

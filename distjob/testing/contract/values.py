@@ -1,4 +1,4 @@
-"""Values and versions: what `commit`, `read` and `scan` do, alone and with many at once."""
+"""Contract tests for values and versions: `commit`, `read` and `scan`, also under concurrency."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from distjob.testing.contract.helpers import (
     receive_woken,
 )
 
-ODD_NAMES = (
+UNUSUAL_NAMES = (
     "a", "A", "a ", " a", "a\0", "a\0\0", "\0a", "a\nb", "a\rb", "\t", "/", "a/b", "../a", ".",
     "..", "*", "a*", "[a]", "{a}", "{a}b", "a:b", "a%b", "a_b", "\\", '"',
     "'; DROP TABLE record; --",
@@ -27,30 +27,37 @@ ODD_NAMES = (
     "\N{LATIN SMALL LETTER E WITH ACUTE}", "x" * 256, "x" * 255 + "y",
     "\N{PILE OF POO}" * 63 + "abc",
 )  # fmt: skip
-ODD_VALUES = (b"", b"\0", b"0", b"None", bytes(range(256)), b"\xff\xfe", b"x" * 1_000_000)
+UNUSUAL_VALUES = (b"", b"\0", b"0", b"None", bytes(range(256)), b"\xff\xfe", b"x" * 1_000_000)
 
 
 class Values:
-    """Compare-and-set on opaque bytes; versions that rise over all VMs."""
+    """A store offers compare-and-set on opaque bytes, with versions that increase across VMs.
 
-    def test_a_vm_without_a_value_is_absent(self, store: Store) -> None:
+    The fixtures come from `StoreContract`. ``me`` is the id of a live session on ``store``.
+    """
+
+    def test_read_of_unknown_vm_returns_absent(self, store: Store) -> None:
         assert store.read("vm") == Versioned(version=ABSENT, value=None)
 
-    def test_commit_on_absent_then_read(self, store: Store, connect: Connect, me: str) -> None:
+    def test_first_commit_is_visible_to_all_clients(
+        self, store: Store, connect: Connect, me: str
+    ) -> None:
         reply = store.commit("vm", ABSENT, b"one", me, ())
         assert isinstance(reply, Committed)
         assert reply.version > ABSENT
         for reader in (store, connect()):
             assert reader.read("vm") == Versioned(version=reply.version, value=b"one")
 
-    def test_commit_on_the_current_version(self, store: Store, me: str) -> None:
+    def test_commit_with_current_version_replaces_value(self, store: Store, me: str) -> None:
         first = committed(store, "vm", b"one", me)
         reply = store.commit("vm", first, b"two", me, ())
         assert isinstance(reply, Committed)
         assert reply.version > first
         assert store.read("vm") == Versioned(version=reply.version, value=b"two")
 
-    def test_stale_brings_the_current_value(self, store: Store, me: str) -> None:
+    def test_commit_with_wrong_version_returns_stale_with_current_value(
+        self, store: Store, me: str
+    ) -> None:
         first = committed(store, "vm", b"one", me)
         second = committed(store, "vm", b"two", me)
         for expected in (ABSENT, first, second + 1):
@@ -59,12 +66,12 @@ class Values:
                 assert reply == Stale(version=second, value=b"two")
         assert store.read("vm") == Versioned(version=second, value=b"two")
 
-    def test_stale_on_an_absent_vm(self, store: Store, me: str) -> None:
+    def test_commit_with_version_on_absent_vm_returns_stale(self, store: Store, me: str) -> None:
         assert store.commit("vm", 7, b"one", me, ()) == Stale(version=ABSENT, value=None)
         assert store.commit("vm", 7, None, me, ()) == Stale(version=ABSENT, value=None)
         assert list(store.scan()) == []
 
-    def test_none_removes(self, store: Store, me: str) -> None:
+    def test_commit_of_none_removes_value(self, store: Store, me: str) -> None:
         first = committed(store, "vm", b"one", me)
         reply = store.commit("vm", first, None, me, ())
         assert isinstance(reply, Committed)
@@ -74,30 +81,31 @@ class Values:
         assert store.commit("vm", first, b"x", me, ()) == Stale(version=ABSENT, value=None)
         assert store.commit("vm", reply.version, b"x", me, ()) == Stale(version=ABSENT, value=None)
 
-    def test_none_on_absent_is_a_commit_like_others(self, store: Store, me: str) -> None:
+    def test_commit_of_none_on_absent_vm_gets_new_version(self, store: Store, me: str) -> None:
         first = committed(store, "vm", b"one", me)
         reply = store.commit("other", ABSENT, None, me, ())
         assert isinstance(reply, Committed)
         assert reply.version > first
         assert store.read("other") == Versioned(version=ABSENT, value=None)
 
-    def test_versions_rise_across_vms_clients_and_recreation(
+    def test_versions_increase_across_vms_clients_and_removals(
         self, store: Store, connect: Connect, me: str
     ) -> None:
         other = connect()
-        you = other.open_session(TTL, "you")
+        other_session = other.open_session(TTL, "you")
         versions: list[tuple[str, int]] = []
         for value in (b"x", None, b"x", b"x", None):
             for vm in ("vm-1", "vm-2"):
                 versions.append((vm, committed(store, vm, value, me)))
-                versions.append((vm, committed(other, vm, value, you)))
-        apart = ("vm-1", "vm-2") if store.guarantees.versions == "shard" else ("vm-1 vm-2",)
-        for together in apart:
-            risen = [version for vm, version in versions if vm in together]
-            assert risen == sorted(set(risen))
+                versions.append((vm, committed(other, vm, value, other_session)))
+        per_shard = store.guarantees.versions == "shard"
+        groups = [("vm-1",), ("vm-2",)] if per_shard else [("vm-1", "vm-2")]
+        for group in groups:
+            group_versions = [version for vm, version in versions if vm in group]
+            assert group_versions == sorted(set(group_versions))
 
-    @pytest.mark.parametrize("value", ODD_VALUES, ids=lambda value: repr(value[:10]))
-    def test_every_value_comes_back(self, store: Store, me: str, value: bytes) -> None:
+    @pytest.mark.parametrize("value", UNUSUAL_VALUES, ids=lambda value: repr(value[:10]))
+    def test_unusual_value_is_returned_unchanged(self, store: Store, me: str, value: bytes) -> None:
         version = committed(store, "vm", value, me, me)
         assert store.read("vm") == Versioned(version=version, value=value)
         assert dict(store.scan()) == {"vm": Versioned(version=version, value=value)}
@@ -106,34 +114,35 @@ class Values:
         assert woken.vm == "vm"
         assert woken.value in (value, None)
 
-    def test_names_are_kept_apart(self, store: Store, connect: Connect, me: str) -> None:
+    def test_unusual_vm_names_do_not_collide(self, store: Store, connect: Connect, me: str) -> None:
         expected = {}
-        for name in ODD_NAMES:
+        for name in UNUSUAL_NAMES:
             reply = store.commit(name, ABSENT, name.encode(), me, ())
             assert isinstance(reply, Committed), name
             expected[name] = Versioned(version=reply.version, value=name.encode())
         for reader in (store, connect()):
-            assert {name: reader.read(name) for name in ODD_NAMES} == expected
+            assert {name: reader.read(name) for name in UNUSUAL_NAMES} == expected
             assert dict(reader.scan()) == expected
-        for name, found in expected.items():  # one by one: wake-ups may be merged
+        for name, previous in expected.items():  # one at a time, because wake-ups may be merged
             version = committed(store, name, b"woken", me, me)
-            assert version > found.version
+            assert version > previous.version
             woken = receive_woken(store, me, version, name)
-            assert {event.vm for event in woken} <= set(ODD_NAMES)
+            assert {event.vm for event in woken} <= set(UNUSUAL_NAMES)
             assert woken[-1] == Woken(vm=name, version=version, value=b"woken")
 
-    def test_scan_gives_each_value_once(self, store: Store, me: str) -> None:
+    def test_scan_returns_each_value_once(self, store: Store, me: str) -> None:
         for number in range(500):
             store.commit(f"vm-{number}", ABSENT, b"%d" % number, me, ())
-            assert number % 100 or store.keep_alive(me)  # it takes its time on a busy machine
+            # on a busy machine the loop can outlast the TTL
+            assert number % 100 or store.keep_alive(me)
         committed(store, "vm-0", None, me)
-        found = list(store.scan())
-        assert len(found) == 499
-        assert {vm: value.value for vm, value in found if isinstance(value, Versioned)} == {
+        entries = list(store.scan())
+        assert len(entries) == 499
+        assert {vm: value.value for vm, value in entries if isinstance(value, Versioned)} == {
             f"vm-{number}": b"%d" % number for number in range(1, 500)
         }
 
-    def test_scan_while_others_write(self, store: Store, me: str) -> None:
+    def test_scan_returns_all_vms_while_values_are_removed(self, store: Store, me: str) -> None:
         for number in range(300):
             store.commit(f"vm-{number:03}", ABSENT, b"", me, ())
             assert number % 100 or store.keep_alive(me)
@@ -145,11 +154,11 @@ class Values:
         assert len(seen) == 300
         assert list(store.scan()) == []
 
-    # -- many at once -------------------------------------------------------------------------
+    # Concurrent commits
 
     @pytest.fixture
     def restless(self) -> Iterator[None]:
-        """Threads give way a thousand times more often, so that races show in little time."""
+        """Make threads switch 1,000 times more often, so that races appear quickly."""
         before = sys.getswitchinterval()
         sys.setswitchinterval(5e-6)
         yield
@@ -157,29 +166,29 @@ class Values:
 
     @pytest.mark.usefixtures("restless")
     @pytest.mark.parametrize("clients", [8, 2, 1])
-    def test_no_increment_is_lost(self, connect: Connect, clients: int) -> None:
+    def test_concurrent_increments_are_not_lost(self, connect: Connect, clients: int) -> None:
         stores = [connect() for _ in range(clients)]
         sessions = [store.open_session(60.0, "counter") for store in stores]
         with ThreadPoolExecutor(8) as pool:
-            running = [
+            futures = [
                 pool.submit(increment, stores[n % clients], "vm", sessions[n % clients], 50)
                 for n in range(8)
             ]
-            versions = [future.result() for future in running]
+            versions = [future.result() for future in futures]
         assert stores[0].read("vm").value == b"400"
-        assert all(own == sorted(own) for own in versions)
-        assert len({version for own in versions for version in own}) == 400
+        assert all(thread_versions == sorted(thread_versions) for thread_versions in versions)
+        assert len({version for thread_versions in versions for version in thread_versions}) == 400
 
     @pytest.mark.usefixtures("restless")
-    def test_one_of_many_wins(self, connect: Connect) -> None:
+    def test_exactly_one_concurrent_commit_succeeds(self, connect: Connect) -> None:
         stores = [connect() for _ in range(4)]
         sessions = [store.open_session(TTL, "racer") for store in stores]
-        together = threading.Barrier(4)
+        barrier = threading.Barrier(4)
 
         def race(number: int) -> list[bool]:
             won = []
             for vm in range(25):
-                together.wait(PATIENCE)
+                barrier.wait(PATIENCE)
                 reply = stores[number].commit(f"vm-{vm}", ABSENT, b"x", sessions[number], ())
                 won.append(isinstance(reply, Committed))
             return won

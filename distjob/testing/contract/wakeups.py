@@ -1,4 +1,4 @@
-"""Wake-ups: whom a commit wakes, how soon, and how a `receive` ends."""
+"""Contract tests for wake-ups: which sessions a commit wakes, and when `receive` returns."""
 
 from __future__ import annotations
 
@@ -19,34 +19,38 @@ from distjob.testing.contract.helpers import (
 
 
 class WakeUps:
-    """The last of each VM always arrives, in order, at those it was for."""
+    """Wake-ups for a VM arrive in order and only at the named sessions. The last one always does.
 
-    def test_exactly_the_named_sessions_are_woken(self, connect: Connect) -> None:
+    The fixtures come from `StoreContract`. ``me`` is the id of a live session on ``store``. The
+    arguments of ``committed`` after the author are the sessions to wake.
+    """
+
+    def test_commit_wakes_exactly_the_named_sessions(self, connect: Connect) -> None:
         stores = [connect() for _ in range(3)]
         first, second, bystander = (store.open_session(TTL, "waiter") for store in stores)
-        one = committed(stores[2], "vm-1", b"one", bystander, first, second)
-        two = committed(stores[2], "vm-2", b"two", bystander, bystander)
-        woken = [Woken(vm="vm-1", version=one, value=b"one")]
-        assert receive_woken(stores[0], first, one) == woken
-        assert receive_woken(stores[1], second, one) == woken
-        assert receive_woken(stores[2], bystander, two) == [
-            Woken(vm="vm-2", version=two, value=b"two")
+        first_version = committed(stores[2], "vm-1", b"one", bystander, first, second)
+        second_version = committed(stores[2], "vm-2", b"two", bystander, bystander)
+        woken = [Woken(vm="vm-1", version=first_version, value=b"one")]
+        assert receive_woken(stores[0], first, first_version) == woken
+        assert receive_woken(stores[1], second, first_version) == woken
+        assert receive_woken(stores[2], bystander, second_version) == [
+            Woken(vm="vm-2", version=second_version, value=b"two")
         ]
 
-    def test_a_session_is_woken_by_its_own_commit(self, store: Store, me: str) -> None:
+    def test_session_can_be_woken_by_its_own_commit(self, store: Store, me: str) -> None:
         version = committed(store, "vm", b"x", me, me)
         assert receive_woken(store, me, version) == [Woken(vm="vm", version=version, value=b"x")]
 
-    def test_a_removal_wakes_without_a_value(self, store: Store, me: str) -> None:
+    def test_removal_sends_wake_up_without_value(self, store: Store, me: str) -> None:
         committed(store, "vm", b"x", me)
         version = committed(store, "vm", None, me, me)
         assert receive_woken(store, me, version) == [Woken(vm="vm", version=version, value=None)]
 
-    def test_naming_a_session_twice_is_no_error(self, store: Store, me: str) -> None:
+    def test_naming_a_session_twice_still_wakes_it(self, store: Store, me: str) -> None:
         version = committed(store, "vm", b"x", me, me, me)
         assert receive_woken(store, me, version)[-1].version == version
 
-    def test_wake_ups_of_one_vm_rise_and_the_last_arrives(
+    def test_wake_ups_of_one_vm_arrive_in_order_including_the_last(
         self, store: Store, connect: Connect, me: str
     ) -> None:
         waiter = connect()
@@ -58,14 +62,14 @@ class WakeUps:
         for event in woken:
             assert event.value in (b"%d" % versions.index(event.version), None)
 
-    def test_a_wake_up_is_received_once(self, store: Store, me: str) -> None:
+    def test_wake_up_is_delivered_only_once(self, store: Store, me: str) -> None:
         first = committed(store, "vm", b"x", me, me)
         receive_woken(store, me, first)
         assert store.keep_alive(me)
         second = committed(store, "vm", b"x", me, me)
         assert [event.version for event in receive_woken(store, me, second)] == [second]
 
-    def test_a_wake_up_ends_a_receive_under_way(self, store: Store, connect: Connect) -> None:
+    def test_wake_up_ends_pending_receive(self, store: Store, connect: Connect) -> None:
         waiter = connect()
         waiting = waiter.open_session(TTL, "waiter")
         me = store.open_session(TTL, "me")
@@ -75,58 +79,60 @@ class WakeUps:
         assert receiving.result() == [Woken(vm="vm", version=version, value=b"x")]
         assert receiving.seconds < 2
 
-    def test_wake_ups_under_load_all_arrive(self, connect: Connect) -> None:
-        """Two clients pass a ball to and fro; one lost wake-up and they would stop."""
+    def test_no_wake_up_is_lost_when_clients_alternate(self, connect: Connect) -> None:
+        """Two clients take turns to commit and wake each other. One lost wake-up blocks both."""
         stores = [connect(), connect()]
         sessions = [store.open_session(30.0, "player") for store in stores]
 
-        def play(number: int) -> None:
+        def take_turns(number: int) -> None:
             store, version = stores[number], ABSENT
             for turn in range(number, 100, 2):
                 if turn:
-                    version = _woken_with(store, sessions[number], b"%d" % turn)
+                    version = _wait_for_value(store, sessions[number], b"%d" % turn)
                 reply = store.commit(
                     "vm", version, b"%d" % (turn + 1), sessions[number], (sessions[1 - number],)
                 )
                 assert isinstance(reply, Committed)
 
         with ThreadPoolExecutor(2) as pool:
-            list(pool.map(play, range(2)))
+            list(pool.map(take_turns, range(2)))
         assert stores[0].read("vm").value == b"100"
 
-    def test_receive_waits_no_longer_than_its_timeout(self, store: Store, me: str) -> None:
+    def test_receive_without_events_returns_at_timeout(self, store: Store, me: str) -> None:
         for timeout in (0.0, 0.2):
-            begun = clock.monotonic()
+            start = clock.monotonic()
             assert list(store.receive(me, timeout)) == []
-            assert timeout * 0.9 <= clock.monotonic() - begun < timeout + 2
+            assert timeout * 0.9 <= clock.monotonic() - start < timeout + 2
 
-    def test_interrupt_ends_a_receive_under_way(self, store: Store, me: str) -> None:
+    def test_interrupt_ends_pending_receive(self, store: Store, me: str) -> None:
         receiving = Receiving(store, me, PATIENCE)
         store.interrupt()
         assert receiving.result() == []
         assert receiving.seconds < 2
 
-    def test_interrupt_before_ends_the_next_receive_only(self, store: Store, me: str) -> None:
+    def test_early_interrupt_ends_only_the_next_receive(self, store: Store, me: str) -> None:
         store.interrupt()
-        begun = clock.monotonic()
+        start = clock.monotonic()
         assert list(store.receive(me, PATIENCE)) == []
-        assert clock.monotonic() - begun < 2
-        begun = clock.monotonic()
+        assert clock.monotonic() - start < 2
+        start = clock.monotonic()
         assert list(store.receive(me, 0.2)) == []
-        assert clock.monotonic() - begun >= 0.18
+        assert clock.monotonic() - start >= 0.18
 
-    def test_verbs_go_on_while_one_receives(self, store: Store, me: str) -> None:
+    def test_pending_receive_does_not_block_other_operations(self, store: Store, me: str) -> None:
         receiving = Receiving(store, me, PATIENCE)
-        begun = clock.monotonic()
+        start = clock.monotonic()
         versions = increment(store, "vm", me, 10)
         assert store.keep_alive(me)
         assert store.read("vm").version == versions[-1]
-        assert clock.monotonic() - begun < 5
+        assert clock.monotonic() - start < 5
         store.interrupt()
         assert receiving.result() == []
 
-    def test_a_watched_session_that_ends(self, store: Store, connect: Connect, me: str) -> None:
-        """`Ended` may come or not; if it does, the session has ended."""
+    def test_end_of_watched_session_causes_no_false_events(
+        self, store: Store, connect: Connect, me: str
+    ) -> None:
+        """`Ended` is optional. If it arrives, `receive_woken` checks that the session has ended."""
         other = connect()
         watched = other.open_session(TTL, "watched")
         assert store.remaining([watched])[watched] > 0
@@ -135,9 +141,10 @@ class WakeUps:
         receive_woken(store, me, version)
 
 
-def _woken_with(store: Store, session: str, value: bytes) -> int:
-    until = clock.monotonic() + PATIENCE
-    while (left := until - clock.monotonic()) > 0:
+def _wait_for_value(store: Store, session: str, value: bytes) -> int:
+    """Wait for a wake-up for a commit that wrote ``value``, and return its version."""
+    deadline = clock.monotonic() + PATIENCE
+    while (left := deadline - clock.monotonic()) > 0:
         events: Iterable[object] = store.receive(session, left)
         for event in events:
             if isinstance(event, Woken) and (event.value or store.read(event.vm).value) == value:

@@ -54,8 +54,8 @@ class TestEtcdFaults(FaultContract):
         raises=AssertionError,
         strict=False,  # the abort depends on what gRPC's threads do at the moment of the fork
     )
-    def test_a_forked_child_is_told_on_asyncio(self, harness: Harness, namespace: str) -> None:
-        super().test_a_forked_child_is_told_on_asyncio(harness, namespace)
+    def test_forked_child_cannot_use_asyncio_store(self, harness: Harness, namespace: str) -> None:
+        super().test_forked_child_cannot_use_asyncio_store(harness, namespace)
 
     @pytest.fixture
     def harness(

@@ -74,9 +74,9 @@ class Balancer(Proxy):
         self._targets = itertools.cycle([(server.host, server.port) for server in servers])
         super().__init__(next(self._targets))
 
-    def _welcome(self) -> None:
+    def _accept_client(self) -> None:
         self._target = next(self._targets)
-        super()._welcome()
+        super()._accept_client()
 
 
 @pytest.mark.parametrize("count", [1, 2])

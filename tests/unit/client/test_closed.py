@@ -165,7 +165,7 @@ class StuckAsyncStore(Stuck, AsyncMemoryStore):
 
 
 def store_of(client: Any) -> Any:
-    return client._thing._store if isinstance(client, ProxyClient) else client._store
+    return client._target._store if isinstance(client, ProxyClient) else client._store
 
 
 def refusal(call: Callable[[Any], object], asked: Any) -> BaseException | None:
@@ -195,7 +195,7 @@ def test_so_does_a_lease_of_it(client: Any, name: str) -> None:
     other = client.begin("other", "modify", agent="query")
     client.close()
     for lease in (job, step, other):
-        if name in methods(type(getattr(lease, "_thing", lease))):
+        if name in methods(type(getattr(lease, "_target", lease))):
             error = refusal(OF_LEASES[name], lease)
             assert type(error) is ClientClosed
             assert f"VM {lease.vm!r}: {lease.job} (token {lease.token})" in str(error)
@@ -287,7 +287,7 @@ def test_a_loss_is_told_by_a_client_that_closes_before_its_threads_woke(
 def close_under(client: Any) -> None:
     """Of a client whose calls are under way: the proxy's own would end them, too."""
     if isinstance(client, ProxyClient):
-        client._thread.run(client._thing.close())
+        client._thread.run(client._target.close())
     else:
         client.close()
 
@@ -327,7 +327,7 @@ def test_so_does_a_wait_for_an_abort(client: Any) -> None:
 
 def test_it_waits_for_no_sweep(client: Any, server: MemoryServer) -> None:
     """A sweep of a slow store may take minutes, in which nobody would renew what is held."""
-    state, store = getattr(client, "_thing", client)._state, store_of(client)
+    state, store = getattr(client, "_target", client)._state, store_of(client)
     lease = client.begin("vm", "modify")
     let_sweep(client)
     until(lambda: 0.0 < state.cleanup.sweep_at < inf)
@@ -340,7 +340,7 @@ def test_it_waits_for_no_sweep(client: Any, server: MemoryServer) -> None:
 
 
 def let_sweep(client: Any) -> None:
-    thing = getattr(client, "_thing", client)
+    thing = getattr(client, "_target", client)
 
     async def now() -> None:
         thing._state.cleanup.sweep_at = 0.0
@@ -354,7 +354,7 @@ def let_sweep(client: Any) -> None:
 
 
 def watched(job: Any) -> bool:
-    return bool(getattr(job, "_thing", job)._held.watchers)
+    return bool(getattr(job, "_target", job)._held.watchers)
 
 
 @pytest.mark.parametrize("name", ["begin", "begin_agent", "begin_async"])

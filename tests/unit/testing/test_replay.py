@@ -1,4 +1,4 @@
-"""The replay command: what it prints, and that it can fail."""
+"""Test the output and exit status of ``python -m distjob.testing.replay``."""
 
 import json
 from pathlib import Path
@@ -11,8 +11,8 @@ TRACES = Path(__file__).parents[2] / "vectors" / "libvirt-9.0.0-traces.json"
 
 
 @pytest.fixture
-def some(tmp_path):
-    """The first traces, each time changed by the test."""
+def write_traces(tmp_path):
+    """Return a function that writes the first four traces, edited by ``change``, to a file."""
 
     def write(change=lambda traces: None):
         traces = json.loads(TRACES.read_text())[:4]
@@ -24,33 +24,33 @@ def some(tmp_path):
     return write
 
 
-def test_it_closes_with_the_count(some, capsys):
-    assert main([some()]) == 0
+def test_matching_traces_print_only_the_summary(write_traces, capsys):
+    assert main([write_traces()]) == 0
     assert capsys.readouterr().out == "4 passed, 0 failed\n"
 
 
-def test_on_a_configured_store(some, capsys, tmp_path):
+def test_traces_pass_on_store_from_config_file(write_traces, capsys, tmp_path):
     config = tmp_path / "distjob.yaml"
     config.write_text(f"sqlite: {{path: {tmp_path / 'jobs.db'}}}\n")
-    assert main([some(), "--config", str(config)]) == 0
+    assert main([write_traces(), "--config", str(config)]) == 0
     assert capsys.readouterr().out == "4 passed, 0 failed\n"
 
 
 @pytest.mark.parametrize(
-    ("key", "value", "told"),
+    ("key", "value", "expected"),
     [
         ("result", "refused", "result: 'granted', libvirt: 'refused'"),
-        ("granted", ["E"], "let in: [], libvirt: ['E']"),
+        ("granted", ["E"], "granted: [], libvirt: ['E']"),
         ("message", "no", "message: None, libvirt: 'no'"),
     ],
 )
-def test_a_difference_names_trace_step_and_what_differs(some, capsys, key, value, told):
+def test_mismatch_reports_trace_step_and_values(write_traces, capsys, key, value, expected):
     def change(traces):
         traces[1]["steps"][0]["expect"][key] = value
 
-    assert main([some(change)]) == 1
+    assert main([write_traces(change)]) == 1
     first, last = capsys.readouterr().out.splitlines()
     assert last == "3 passed, 1 failed"
     assert first.startswith("trace 1 (seed ")
     assert "step 0 (" in first
-    assert told in first
+    assert expected in first

@@ -1,4 +1,4 @@
-"""The fixtures of the fault contract, and steps that its tests share."""
+"""Fixtures and helpers for the tests of `FaultContract`."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from distjob.testing.contract.helpers import PATIENCE
 from distjob.testing.sync_adapter import LoopThread, OnLoop
 
 TTL = 10.0
-"""Seconds, of sessions that outlive their test."""
+"""The TTL in seconds for sessions that must outlive their test."""
 TIMEOUT = 2.0
-"""Seconds that a store waits for an answer, if a test does not say otherwise."""
-SETTLED = 1.0
-"""Seconds in which what was on its way has arrived."""
+"""The default request timeout of a store, in seconds."""
+DELIVERY_TIME = 1.0
+"""The seconds within which a delayed request reaches the server once it is released."""
 
 
 class Connect(Protocol):
-    """Opens a store, which is closed after the test."""
+    """The type of the ``connect`` fixture: opens a store that is closed after the test."""
 
     def __call__(
         self,
@@ -43,29 +43,34 @@ class Connect(Protocol):
     ) -> Store: ...
 
 
-class Faults:
-    """What the tests ask for. `harness` is to be overridden."""
+class FaultFixtures:
+    """The fixtures of the fault tests. A subclass must override `harness`."""
 
     @pytest.fixture
     def harness(self) -> Harness:
-        """The server, and what can be done to it."""
+        """Return the `Harness` that locates and controls the server."""
         msg = "override the fixture `harness`"
         raise NotImplementedError(msg)
 
     @pytest.fixture
     def namespace(self) -> str:
+        """Return a unique namespace for this test."""
         return f"faults-{secrets.token_hex(6)}"
 
     @pytest.fixture(params=["threads", "asyncio"])
     def connect(
         self, request: pytest.FixtureRequest, harness: Harness, namespace: str
     ) -> Iterator[Connect]:
-        """Opens stores: blocking ones, or such as each call is a task of a loop that they share."""
-        ours = namespace
-        with ExitStack() as closing:
+        """Yield a function that opens a store, by default directly on the harness's server.
+
+        Each test runs twice: with blocking stores, and with asyncio stores that share one event
+        loop and are wrapped in the blocking interface.
+        """
+        default_namespace = namespace
+        with ExitStack() as stack:
             thread = LoopThread() if request.param == "asyncio" else None
             if thread is not None:
-                closing.callback(ended, thread)
+                stack.callback(close_loop, thread)
 
             def connect(
                 address: str = "",
@@ -77,7 +82,7 @@ class Faults:
             ) -> Store:
                 at = At(
                     address=address or harness.address,
-                    namespace=namespace or ours,
+                    namespace=namespace or default_namespace,
                     ttl=ttl,
                     timeout=timeout,
                     more=more,
@@ -87,26 +92,26 @@ class Faults:
                     if thread is None
                     else OnLoop(partial(harness.opened_async, at), thread)
                 )
-                closing.callback(store.close)
+                stack.callback(store.close)
                 return store
 
             yield connect
 
     @pytest.fixture
     def proxy(self, harness: Harness) -> Iterator[Proxy]:
-        """Leads to the server, and loses what it is told to lose."""
+        """Yield a TCP proxy to the server that can drop or delay traffic."""
         harness.need("network")
         with Proxy((harness.host, harness.port)) as proxy:
             yield proxy
 
     @pytest.fixture
     def through(self, connect: Connect, proxy: Proxy) -> Store:
-        """A store behind the proxy."""
+        """Return a store that is connected through ``proxy``."""
         return connect(proxy.address)
 
     @pytest.fixture
     def opened(self, harness: Harness, namespace: str) -> Callable[..., Any]:
-        """In a running loop: ``async with opened(address) as store``."""
+        """Return a factory of asyncio stores, used as ``async with opened(address) as store``."""
 
         @asynccontextmanager
         async def opened(address: str = "", timeout: float = TIMEOUT) -> AsyncIterator[AsyncStore]:
@@ -122,42 +127,47 @@ class Faults:
         return opened
 
 
-def ended(thread: LoopThread) -> None:
-    """End a loop, in which nothing may be left."""
-    left = thread.close()
-    assert not left, left
+def close_loop(thread: LoopThread) -> None:
+    """Close the event loop, and assert that it had no leaked task or unhandled error."""
+    leaks = thread.close()
+    assert not leaks, leaks
 
 
-def failed(verb: Callable[[], object]) -> BackendUnavailable:
-    """What ``verb`` raises."""
+def failed(operation: Callable[[], object]) -> BackendUnavailable:
+    """Assert that ``operation`` raises `BackendUnavailable`, and return the error."""
     with pytest.raises(BackendUnavailable) as caught:
-        verb()
+        operation()
     return caught.value
 
 
-async def async_failed(verb: Coroutine[Any, Any, object]) -> BackendUnavailable:
-    """What ``verb`` raises."""
+async def async_failed(operation: Coroutine[Any, Any, object]) -> BackendUnavailable:
+    """Assert that awaiting ``operation`` raises `BackendUnavailable`, and return the error."""
     with pytest.raises(BackendUnavailable) as caught:
-        await verb
+        await operation
     return caught.value
 
 
-def received(store: Store, session: str, *until: Event | type[Event]) -> list[Event]:
-    """Events, up to the first that is one of these or of these kinds, whatever is raised."""
+def receive_until(store: Store, session: str, *until: Event | type[Event]) -> list[Event]:
+    """Receive until one of the events or event types in ``until`` arrives. Return all events.
+
+    `BackendUnavailable` is ignored. The wait fails after `PATIENCE` seconds.
+    """
     events: list[Event] = []
-    end = clock.monotonic() + PATIENCE
+    deadline = clock.monotonic() + PATIENCE
     while not any(event in until or type(event) in until for event in events):
-        assert clock.monotonic() < end, f"none of {until} came; there were {events}"
+        assert clock.monotonic() < deadline, f"none of {until} arrived; received {events}"
         with suppress(BackendUnavailable):
             events += store.receive(session, 1.0)
     return events
 
 
-def made(store: Store, vm: str, author: str, *wake: str, value: bytes | None = b"x") -> int:
-    """Write ``value`` over whatever is there, again until it is answered; the new version."""
-    end = clock.monotonic() + PATIENCE
+def commit_with_retry(
+    store: Store, vm: str, author: str, *wake: str, value: bytes | None = b"x"
+) -> int:
+    """Overwrite the value of ``vm``, retrying on conflicts and outages. Return the new version."""
+    deadline = clock.monotonic() + PATIENCE
     while True:
-        assert clock.monotonic() < end, "the store did not come back"
+        assert clock.monotonic() < deadline, f"no commit succeeded within {PATIENCE} s"
         try:
             reply = store.commit(vm, store.read(vm).version, value, author, wake)
         except BackendUnavailable:
@@ -168,25 +178,25 @@ def made(store: Store, vm: str, author: str, *wake: str, value: bytes | None = b
 
 
 def woken_or_missed(events: list[Event], version: int) -> bool:
-    """Whether who got ``events`` knows that there is ``version``."""
+    """Return whether ``events`` has a wake-up for ``version`` or later, or a `Missed` event."""
     return any(
         isinstance(event, Missed) or (isinstance(event, Woken) and event.version >= version)
         for event in events
     )
 
 
-def play(steps: Coroutine[Any, Any, None]) -> None:
-    """Run ``steps`` in a loop, where no task may be left, nor a complaint."""
+def run_checked(scenario: Coroutine[Any, Any, None]) -> None:
+    """Run ``scenario`` in a new event loop. Assert that it leaks no task and no unhandled error."""
 
-    async def watched() -> None:
-        complaints: list[str] = []
+    async def run_and_check() -> None:
+        errors: list[str] = []
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, told: complaints.append(str(told)))
-        await asyncio.wait_for(steps, 3 * PATIENCE)
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        assert not left, left
+        loop.set_exception_handler(lambda _, context: errors.append(str(context)))
+        await asyncio.wait_for(scenario, 3 * PATIENCE)
+        leaks = asyncio.all_tasks() - {asyncio.current_task()}
+        assert not leaks, leaks
         gc.collect()
         await asyncio.sleep(0)
-        assert not complaints, complaints
+        assert not errors, errors
 
-    asyncio.run(watched())
+    asyncio.run(run_and_check())

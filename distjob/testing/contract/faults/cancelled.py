@@ -1,4 +1,4 @@
-"""What asyncio adds: verbs that are cancelled at any moment, and loops that are not the store's."""
+"""Fault tests for asyncio stores: cancellation at any point, and use from another event loop."""
 
 from __future__ import annotations
 
@@ -12,45 +12,53 @@ from typing import TYPE_CHECKING
 import pytest
 
 from distjob.store import ABSENT, AsyncStore, Committed, Event, Settled, Stale, Woken
-from distjob.testing.contract.faults.base import TTL, Faults, async_failed, play
+from distjob.testing.contract.faults.base import TTL, FaultFixtures, async_failed, run_checked
 from distjob.testing.contract.helpers import PATIENCE
 
 if TYPE_CHECKING:
     from distjob.testing.contract.faults.proxy import Proxy
 
-IDLE = 0.05
-"""Seconds after which whoever receives has looked, and waits."""
+RECEIVE_STARTUP = 0.05
+"""The seconds after which a `receive` has checked for events and is waiting."""
 Opened = Callable[..., AbstractAsyncContextManager[AsyncStore]]
 
 
-class Cancelled(Faults):
-    """It disturbs no neighbour, loses no event, leaves no task, thread or connection."""
+class Cancellation(FaultFixtures):
+    """Cancellation affects no other call, loses no event, and leaks no task, thread or connection.
 
-    def test_a_cancelled_commit_disturbs_no_neighbour(self, opened: Opened) -> None:
-        async def steps() -> None:
+    ``opened`` opens an asyncio store. `BackendUnavailable.unanswered` means that a change may have
+    been applied.
+    """
+
+    def test_cancelled_commit_does_not_affect_concurrent_commits(self, opened: Opened) -> None:
+        async def scenario() -> None:
             async with opened(timeout=TTL) as store:
-                me = await store.open_session(TTL, "me")
-                for turns in range(6):
-                    replies = await half_cancelled(store, me, f"vm-{turns}", turns)
-                    await asyncio.wait_for(store.settle(me), PATIENCE)
+                session = await store.open_session(TTL, "me")
+                for iterations in range(6):
+                    replies = await commit_and_cancel_half(
+                        store, session, f"vm-{iterations}", iterations
+                    )
+                    await asyncio.wait_for(store.settle(session), PATIENCE)
                     for vm, reply in replies.items():
-                        found = await store.read(vm)
+                        result = await store.read(vm)
                         if isinstance(reply, Committed):
-                            assert found.version == reply.version
+                            assert result.version == reply.version
                         else:
                             assert isinstance(reply, asyncio.CancelledError), reply
-                        again = await store.commit(vm, found.version, b"y", me, ())
-                        assert isinstance(again, Committed), "it is known after a settling"
+                        next_reply = await store.commit(vm, result.version, b"y", session, ())
+                        assert isinstance(next_reply, Committed), "the value changed after settle"
 
-        play(steps())
+        run_checked(scenario())
 
-    def test_so_it_is_when_nothing_is_answered(self, opened: Opened, proxy: Proxy) -> None:
-        async def steps() -> None:
+    def test_cancelled_commit_does_not_affect_others_while_network_stalls(
+        self, opened: Opened, proxy: Proxy
+    ) -> None:
+        async def scenario() -> None:
             async with opened(proxy.address, timeout=TTL) as store:
-                me = await store.open_session(TTL, "me")
+                session = await store.open_session(TTL, "me")
                 proxy.stall()
                 commits = [
-                    asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", me, ()))
+                    asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", session, ()))
                     for number in range(20)
                 ]
                 await asyncio.sleep(0.2)
@@ -61,123 +69,129 @@ class Cancelled(Faults):
                 replies = await asyncio.gather(*commits[1::2])
                 assert {type(reply) for reply in replies} == {Committed}
 
-        play(steps())
+        run_checked(scenario())
 
-    def test_a_cancelled_receive_loses_no_event(self, opened: Opened) -> None:
-        async def steps() -> None:
+    def test_cancelled_receive_loses_no_event(self, opened: Opened) -> None:
+        async def scenario() -> None:
             async with opened() as store, opened() as other:
-                me = await store.open_session(3 * TTL, "me")
-                you = await other.open_session(3 * TTL, "you")
-                await store.receive(me, 0.0)
-                seen: list[Event] = []
+                session = await store.open_session(3 * TTL, "me")
+                other_session = await other.open_session(3 * TTL, "you")
+                await store.receive(session, 0.0)
+                received: list[Event] = []
                 sent: list[Event] = []
-                for turn in range(40):
-                    receiving = asyncio.create_task(store.receive(me, PATIENCE))
-                    if turn % 2:
-                        await asyncio.sleep(IDLE)
-                    commit = other.commit(f"vm-{turn}", ABSENT, b"x", you, (me,))
+                for attempt in range(40):
+                    receiving = asyncio.create_task(store.receive(session, PATIENCE))
+                    if attempt % 2:
+                        await asyncio.sleep(RECEIVE_STARTUP)
+                    commit = other.commit(f"vm-{attempt}", ABSENT, b"x", other_session, (session,))
                     committing = asyncio.create_task(commit)
-                    if turn % 2:
+                    if attempt % 2:
                         await asyncio.wait([committing])
-                    for _ in range(turn // 2):  # at every moment of its way, and of its arrival
+                    # vary the point in the delivery at which the receive is cancelled
+                    for _ in range(attempt // 2):
                         await asyncio.sleep(0)
                     receiving.cancel()
                     reply = await committing
                     assert isinstance(reply, Committed)
-                    sent.append(Woken(f"vm-{turn}", reply.version, b"x"))
+                    sent.append(Woken(f"vm-{attempt}", reply.version, b"x"))
                     await asyncio.wait([receiving])
                     if not receiving.cancelled():
-                        seen += receiving.result()
+                        received += receiving.result()
                     async with asyncio.timeout(PATIENCE):
-                        while len(seen) < len(sent):  # of several at once the first may be left out
-                            seen += await store.receive(me, 1.0)
-                assert seen == sent
+                        # wait now, because a later wake-up may replace an undelivered one
+                        while len(received) < len(sent):
+                            received += await store.receive(session, 1.0)
+                assert received == sent
 
-        play(steps())
+        run_checked(scenario())
 
-    def test_verbs_that_are_cancelled_anywhere_leave_the_store_usable(self, opened: Opened) -> None:
-        async def steps() -> None:
+    def test_store_stays_usable_after_operations_are_cancelled(self, opened: Opened) -> None:
+        async def scenario() -> None:
             async with opened() as store:
-                me = await store.open_session(TTL, "me")
-                for turns in range(10):
-                    verbs = [
-                        asyncio.create_task(verb)
-                        for verb in (
+                session = await store.open_session(TTL, "me")
+                for iterations in range(10):
+                    operations = [
+                        asyncio.create_task(operation)
+                        for operation in (
                             store.open_session(1.0, "x"),
-                            store.keep_alive(me),
+                            store.keep_alive(session),
                             store.read("vm"),
-                            store.commit("vm", ABSENT, None, me, (me,)),
-                            store.remaining([me, "x"]),
-                            store.receive(me, PATIENCE),
-                            store.settle(me),
+                            store.commit("vm", ABSENT, None, session, (session,)),
+                            store.remaining([session, "x"]),
+                            store.receive(session, PATIENCE),
+                            store.settle(session),
                             store.close_session("none"),
                         )
                     ]
-                    for _ in range(turns):
+                    for _ in range(iterations):
                         await asyncio.sleep(0.0005)
-                    for verb in verbs:
-                        verb.cancel()
-                    await asyncio.gather(*verbs, return_exceptions=True)
-                await store.settle(me)
-                seen = await store.read("vm")
-                reply = await store.commit("vm", seen.version, b"last", me, (me,))
+                    for operation in operations:
+                        operation.cancel()
+                    await asyncio.gather(*operations, return_exceptions=True)
+                await store.settle(session)
+                current = await store.read("vm")
+                reply = await store.commit("vm", current.version, b"last", session, (session,))
                 assert isinstance(reply, Committed)
                 async with asyncio.timeout(PATIENCE):
-                    while Woken("vm", reply.version, b"last") not in await store.receive(me, 1.0):
+                    while Woken("vm", reply.version, b"last") not in await store.receive(
+                        session, 1.0
+                    ):
                         pass
 
-        play(steps())
+        run_checked(scenario())
 
-    def test_a_connecting_that_is_cancelled_leaves_nothing(self, opened: Opened) -> None:
-        async def steps() -> None:
-            for patience in (0.0, 0.0005, 0.001, 0.005, 0.02):
+    def test_cancelled_connect_leaks_no_task_or_thread(self, opened: Opened) -> None:
+        async def scenario() -> None:
+            for timeout in (0.0, 0.0005, 0.001, 0.005, 0.02):
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(patience), opened():
+                    async with asyncio.timeout(timeout), opened():
                         pass
             async with opened() as store:
                 assert (await store.read("vm")).version == ABSENT
 
         before = set(threading.enumerate())
-        play(steps())
-        for one in set(threading.enumerate()) - before:
-            one.join(PATIENCE)
-            assert not one.is_alive(), f"{one.name} is left"
+        run_checked(scenario())
+        for thread in set(threading.enumerate()) - before:
+            thread.join(PATIENCE)
+            assert not thread.is_alive(), f"thread {thread.name} was leaked"
 
-    def test_so_it_is_when_the_server_is_silent(self, opened: Opened, proxy: Proxy) -> None:
-        async def steps() -> None:
+    def test_cancelled_connect_to_silent_server_leaks_no_task(
+        self, opened: Opened, proxy: Proxy
+    ) -> None:
+        async def scenario() -> None:
             proxy.stall()
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.2), opened(proxy.address):
                     pass
             proxy.flow()
 
-        play(steps())
+        run_checked(scenario())
 
-    def test_a_close_that_is_cancelled_closes(self, opened: Opened) -> None:
-        async def steps() -> None:
-            for turns in range(5):
+    def test_cancelled_close_still_closes_store(self, opened: Opened) -> None:
+        async def scenario() -> None:
+            for iterations in range(5):
                 async with opened() as store:
-                    me = await store.open_session(TTL, "me")
+                    session = await store.open_session(TTL, "me")
                     closing = asyncio.create_task(store.close())
-                    for _ in range(turns):
+                    for _ in range(iterations):
                         await asyncio.sleep(0)
                     closing.cancel()
                     await asyncio.wait([closing])
-                    if turns:
-                        assert "closed" in str(await async_failed(store.keep_alive(me)))
+                    if iterations:
+                        assert "closed" in str(await async_failed(store.keep_alive(session)))
 
-        play(steps())
+        run_checked(scenario())
 
-    def test_close_ends_what_is_under_way(self, opened: Opened, proxy: Proxy) -> None:
-        """By an error of ours: nobody has cancelled these tasks."""
+    def test_close_fails_pending_operations(self, opened: Opened, proxy: Proxy) -> None:
+        """Their tasks were not cancelled, so they must not raise `CancelledError`."""
 
-        async def steps() -> None:
+        async def scenario() -> None:
             async with opened(proxy.address, timeout=TTL) as store:
-                me = await store.open_session(TTL, "me")
-                receiving = asyncio.create_task(store.receive(me, 3 * PATIENCE))
+                session = await store.open_session(TTL, "me")
+                receiving = asyncio.create_task(store.receive(session, 3 * PATIENCE))
                 proxy.stall()
                 commits = [
-                    asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", me, ()))
+                    asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", session, ()))
                     for number in range(3)
                 ]
                 reading = asyncio.create_task(store.read("vm"))
@@ -191,35 +205,42 @@ class Cancelled(Faults):
                 assert not (await async_failed(_result(reading))).unanswered
                 proxy.flow()
 
-        play(steps())
+        run_checked(scenario())
 
-    def test_another_loop_is_told(self, opened: Opened) -> None:
-        async def elsewhere(store: AsyncStore) -> None:
-            for verb in (store.read("vm"), store.receive("x", 1.0), store.close()):
-                assert "event loop" in str(await async_failed(verb))
+    def test_use_from_another_event_loop_is_refused(self, opened: Opened) -> None:
+        async def use_in_other_loop(store: AsyncStore) -> None:
+            for operation in (store.read("vm"), store.receive("x", 1.0), store.close()):
+                assert "event loop" in str(await async_failed(operation))
 
-        async def steps() -> None:
+        async def scenario() -> None:
             async with opened() as store:
-                await asyncio.to_thread(asyncio.run, elsewhere(store))
+                await asyncio.to_thread(asyncio.run, use_in_other_loop(store))
                 assert (await store.read("vm")).value is None
 
-        play(steps())
+        run_checked(scenario())
 
 
-async def half_cancelled(store: AsyncStore, me: str, vm: str, turns: int) -> dict[str, object]:
-    """What ten commits return; each other one is cancelled after some turns of the loop."""
+async def commit_and_cancel_half(
+    store: AsyncStore, session: str, vm: str, iterations: int
+) -> dict[str, object]:
+    """Start ten commits and cancel every second one after ``iterations`` event loop iterations.
+
+    Return each commit's reply or exception by VM name.
+    """
     commits = {
-        f"{vm}-{number}": asyncio.create_task(store.commit(f"{vm}-{number}", ABSENT, b"x", me, ()))
+        f"{vm}-{number}": asyncio.create_task(
+            store.commit(f"{vm}-{number}", ABSENT, b"x", session, ())
+        )
         for number in range(10)
     }
-    for _ in range(turns):
+    for _ in range(iterations):
         await asyncio.sleep(0)
     for commit in list(commits.values())[::2]:
         commit.cancel()
-    found = await asyncio.gather(*commits.values(), return_exceptions=True)
-    assert not any(isinstance(reply, Settled | Stale) for reply in found)
-    assert all(isinstance(reply, Committed) for reply in found[1::2])
-    return dict(zip(commits, found, strict=True))
+    result = await asyncio.gather(*commits.values(), return_exceptions=True)
+    assert not any(isinstance(reply, Settled | Stale) for reply in result)
+    assert all(isinstance(reply, Committed) for reply in result[1::2])
+    return dict(zip(commits, result, strict=True))
 
 
 async def _result(task: asyncio.Task[object]) -> object:

@@ -1,4 +1,4 @@
-"""What the author of a store writes for `FaultContract`: where a server is, and how to hurt it."""
+"""The interface through which `FaultContract` locates and disrupts a backend's server."""
 
 from __future__ import annotations
 
@@ -17,45 +17,60 @@ Ability = Literal[
 
 
 class At(msgspec.Struct, frozen=True, kw_only=True):
-    """How one store is connected."""
+    """The connection parameters of one store."""
 
     address: str
-    """"host:port", of the server or of a proxy that leads to it."""
+    """The "host:port" of the server, or of a proxy in front of it."""
     namespace: str
     ttl: float
+    """The session TTL in seconds."""
     timeout: float
+    """The request timeout in seconds."""
     more: Mapping[str, Any] = {}
-    """Keys of the section besides, as `Harness.secured` gives them."""
+    """Extra keys for the backend's settings section, such as those from `Harness.secured`."""
 
 
 class Harness:
-    """One server of the store's, shared by many tests: each leaves it as it was.
+    """Locates and controls a test server. A backend author subclasses it.
 
-    Override what there is; what there is not, say in `cannot`.
+    Many tests share the server, and each test restores its state. Override `section` and the
+    methods for the abilities that the server has, and list the other abilities in `cannot`:
+
+    - "network": clients connect by TCP, so a proxy can be put in front of `host` and `port`.
+    - "restart": `stop` and `start`.
+    - "freeze": `freeze` and `thaw`.
+    - "reformat", "secured", "small": the methods with these names.
+    - "namespaces": one server can hold several namespaces.
+    - "fork": another process can open the store from `settings` and then fork.
+    - "ends": the store sends `Ended` as soon as a session ends.
     """
 
     cannot: Mapping[Ability, str] = {}
-    """What the store, or its server, has not, each with the reason: its tests are skipped."""
+    """The missing abilities, each with a reason. Tests that need one of them are skipped."""
     host, port = "127.0.0.1", 0
-    """Of the server; "network": proxies lead to it."""
+    """The server's address. Proxies forward to it."""
     ends_of_a_forked_child: Sequence[int] = (7,)
-    """Exit codes on asyncio; more than 7 where the client library may crash in the fork itself."""
+    """The accepted exit codes of a child that is forked while an asyncio store is open.
+
+    The child normally exits with 7. Add other codes if the client library can crash during the
+    fork.
+    """
 
     def section(self, at: At) -> tuple[str, Mapping[str, Any]]:
-        """The name of the backend, and its section in a settings file."""
+        """Return the backend's name and its settings section for the parameters ``at``."""
         raise NotImplementedError
 
     def opened(self, at: At) -> Store:
-        """A blocking store."""
+        """Open and return a blocking store with the parameters ``at``."""
         return open_backend(load(self.settings(at)))
 
     async def opened_async(self, at: At) -> AsyncStore:
-        """The same for the event loop that runs."""
+        """Open and return an asyncio store with the parameters ``at``, on the running loop."""
         settings: Settings = load(self.settings(at))
         return await open_backend_async(settings)
 
     def settings(self, at: At) -> Mapping[str, Any]:
-        """What a settings file would hold."""
+        """Return the contents of a complete settings file for the parameters ``at``."""
         name, section = self.section(at)
         return {
             "backend": name,
@@ -64,54 +79,65 @@ class Harness:
             name: {**section, **at.more},
         }
 
-    # -- what can be done to the server --------------------------------------------------------
+    # Server controls, which a subclass implements
 
     def stop(self) -> None:
-        """End it without warning; "restart"."""
+        """Kill the server without a clean shutdown. Required for the ability "restart"."""
         raise NotImplementedError
 
     def start(self) -> None:
-        """Have it run again, with its data; returns when it is ready."""
+        """Start the stopped server with its previous data, and wait until it is ready."""
         raise NotImplementedError
 
     def freeze(self) -> None:
-        """Have it hang, as by SIGSTOP; "freeze"."""
+        """Make the server hang, for example with SIGSTOP. Required for the ability "freeze"."""
         raise NotImplementedError
 
     def thaw(self) -> None:
-        """Have it go on."""
+        """Resume the server after `freeze`."""
         raise NotImplementedError
 
     def reformat(self, namespace: str) -> None:
-        """Write into the server that a future release keeps ``namespace``; "reformat"."""
+        """Mark ``namespace`` as having format 99, as if a future release had written it.
+
+        Required for the ability "reformat".
+        """
         raise NotImplementedError
 
     def secured(self) -> Secured:
-        """A server that speaks TLS, and asks for a certificate of the client's; "secured"."""
+        """Return a server that requires TLS and a client certificate.
+
+        Required for the ability "secured".
+        """
         raise NotImplementedError
 
     def small(self) -> str:
-        """The address of a server that is full after some ten megabytes; "small"."""
+        """Return the address of a server that is full after about 10 MB of data.
+
+        Required for the ability "small".
+        """
         raise NotImplementedError
 
-    # -- for the tests -------------------------------------------------------------------------
+    # Helpers for the tests
 
     @property
     def address(self) -> str:
-        """As clients name the server."""
+        """The server's address as "host:port"."""
         return f"{self.host}:{self.port}"
 
     def need(self, *abilities: Ability) -> None:
-        """Skip the test where one of them is not there."""
+        """Skip the current test if one of ``abilities`` is listed in `cannot`."""
         for ability in abilities:
             if ability in self.cannot:
                 pytest.skip(f"{ability}: {self.cannot[ability]}")
 
 
 class Secured(msgspec.Struct, frozen=True, kw_only=True):
-    """A server with TLS, and keys of the section that do and do not let in."""
+    """A server that requires TLS, with valid and invalid client settings."""
 
     address: str
+    """The server's "host:port"."""
     right: Mapping[str, Any]
+    """Keys for the backend's settings section with which a client can connect."""
     wrong: Sequence[Mapping[str, Any]]
-    """Another CA, no certificate of one's own, no TLS, ..."""
+    """Alternatives that must fail, such as another CA, no client certificate, or no TLS."""

@@ -1,4 +1,4 @@
-"""Commits that hang on their way, and a settling that overtakes them: none arrives late."""
+"""Fault tests for delayed requests: a change that arrives after `Store.settle` is not applied."""
 
 from __future__ import annotations
 
@@ -7,91 +7,100 @@ import threading
 from distjob import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Store, Versioned
-from distjob.testing.contract.appending import append, lines_of
-from distjob.testing.contract.faults.base import SETTLED, TTL, Connect, Faults, failed
+from distjob.testing.contract.appending import append, log_entries
+from distjob.testing.contract.faults.base import DELIVERY_TIME, TTL, Connect, FaultFixtures, failed
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob.testing.contract.faults.replies import LOST, SHORT
+from distjob.testing.contract.faults.replies import SHORT_TIMEOUT, TARGET_VM
 from distjob.testing.contract.helpers import PATIENCE, try_until
 
 
-class Late(Faults):
-    """After a settling, what is seen is so."""
+class DelayedRequests(FaultFixtures):
+    """After `settle` returns, no earlier request of the session can change a value.
 
-    def test_a_commit_that_is_held_back_arrives_after_a_settling_and_is_not_made(
+    ``failed`` returns the `BackendUnavailable` that a call raises. Its ``unanswered`` flag means
+    that the change may have been applied. ``through`` is a store that is connected through
+    ``proxy``.
+    """
+
+    def test_delayed_commit_arriving_after_settle_is_not_applied(
         self, connect: Connect, proxy: Proxy
     ) -> None:
-        store = connect(proxy.address, timeout=SHORT)
-        me = store.open_session(TTL, "me")
-        proxy.hold_next_request(holding=LOST.encode())
-        assert failed(lambda: store.commit(LOST, ABSENT, b"late", me, ())).unanswered
-        assert proxy.holding.is_set(), "the request never came to the proxy"
+        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
+        session = store.open_session(TTL, "me")
+        proxy.hold_next_request(holding=TARGET_VM.encode())
+        assert failed(lambda: store.commit(TARGET_VM, ABSENT, b"late", session, ())).unanswered
+        assert proxy.holding.is_set(), "the request never reached the proxy"
         proxy.cut()
-        try_until(lambda: store.settle(me))
-        assert try_until(lambda: store.read(LOST)) == Versioned(version=ABSENT, value=None)
+        try_until(lambda: store.settle(session))
+        assert try_until(lambda: store.read(TARGET_VM)) == Versioned(version=ABSENT, value=None)
         proxy.release()
-        stays(store, LOST, None)
-        try_until(lambda: store.commit(LOST, ABSENT, b"next", me, ()))
-        assert try_until(lambda: store.read(LOST)).value == b"next"
-        assert try_until(lambda: store.keep_alive(me))
+        assert_value_stays(store, TARGET_VM, None)
+        try_until(lambda: store.commit(TARGET_VM, ABSENT, b"next", session, ()))
+        assert try_until(lambda: store.read(TARGET_VM)).value == b"next"
+        assert try_until(lambda: store.keep_alive(session))
 
-    def test_a_line_that_is_held_back_arrives_after_a_settling_and_is_not_there(
+    def test_delayed_append_arriving_after_settle_is_not_applied(
         self, connect: Connect, proxy: Proxy
     ) -> None:
-        store = connect(proxy.address, timeout=SHORT)
-        me = store.open_session(TTL, "me")
-        assert isinstance(store.commit(LOST, ABSENT, b"one", me, ()), Committed)
+        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
+        session = store.open_session(TTL, "me")
+        assert isinstance(store.commit(TARGET_VM, ABSENT, b"one", session, ()), Committed)
         proxy.hold_next_request(holding=b"a late line")
-        assert failed(lambda: store.append(LOST, b"a late line", me)).unanswered
-        assert proxy.holding.is_set(), "the request never came to the proxy"
+        assert failed(lambda: store.append(TARGET_VM, b"a late line", session)).unanswered
+        assert proxy.holding.is_set(), "the request never reached the proxy"
         proxy.cut()
-        try_until(lambda: store.settle(me))
-        assert try_until(lambda: store.read(LOST)).value == b"one"
+        try_until(lambda: store.settle(session))
+        assert try_until(lambda: store.read(TARGET_VM)).value == b"one"
         proxy.release()
-        stays(store, LOST, b"one")
-        assert lines_of(append_once(store, LOST, b"next", me).value) == [b"next"]
+        assert_value_stays(store, TARGET_VM, b"one")
+        assert log_entries(append_once(store, TARGET_VM, b"next", session).value) == [b"next"]
 
-    def test_what_was_made_is_seen_after_a_settling(self, through: Store, proxy: Proxy) -> None:
-        me = through.open_session(TTL, "me")
-        for _ in range(5):  # some servers give up a request with its connection
-            proxy.drop_next_reply(to=LOST.encode())
-            assert failed(lambda: through.commit(LOST, ABSENT, b"one", me, ())).unanswered
-            try_until(lambda: through.settle(me))
-            found = try_until(lambda: through.read(LOST))
-            stays(through, LOST, found.value)
-            if found.value == b"one":
+    def test_commit_with_lost_reply_has_final_outcome_after_settle(
+        self, through: Store, proxy: Proxy
+    ) -> None:
+        session = through.open_session(TTL, "me")
+        for _ in range(5):  # some servers abort a request when its connection closes
+            proxy.drop_next_reply(to=TARGET_VM.encode())
+            assert failed(lambda: through.commit(TARGET_VM, ABSENT, b"one", session, ())).unanswered
+            try_until(lambda: through.settle(session))
+            current = try_until(lambda: through.read(TARGET_VM))
+            assert_value_stays(through, TARGET_VM, current.value)
+            if current.value == b"one":
                 return
-        raise AssertionError("none of the commits was made")
+        raise AssertionError("none of the commits was applied")
 
-    def test_a_settling_that_was_lost_is_sent_again(self, connect: Connect, proxy: Proxy) -> None:
-        """Whether it was carried out or not, what follows the next one is made."""
-        store = connect(proxy.address, timeout=SHORT)
-        me = store.open_session(TTL, "me")
+    def test_commits_succeed_after_timed_out_settle_is_retried(
+        self, connect: Connect, proxy: Proxy
+    ) -> None:
+        """This must hold whether or not the server executed the first `settle`."""
+        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
+        session = store.open_session(TTL, "me")
         proxy.stall()
-        failed(lambda: store.settle(me))
+        failed(lambda: store.settle(session))
         proxy.flow()
-        try_until(lambda: store.settle(me))
-        until = clock.monotonic() + TTL / 2
-        while not isinstance(store.commit("vm", ABSENT, b"x", me, ()), Committed):
-            assert clock.monotonic() < until, "a settling that was given up still overtakes"
+        try_until(lambda: store.settle(session))
+        deadline = clock.monotonic() + TTL / 2
+        while not isinstance(store.commit("vm", ABSENT, b"x", session, ()), Committed):
+            assert clock.monotonic() < deadline, "the timed-out settle still blocks commits"
 
 
 def append_once(store: Store, vm: str, line: bytes, author: str) -> Versioned:
     """Append ``line`` and return the value. After a timeout, retry only if the line is missing."""
-    until = clock.monotonic() + PATIENCE
+    deadline = clock.monotonic() + PATIENCE
     while True:
-        assert clock.monotonic() < until, "the store did not accept the append"
+        assert clock.monotonic() < deadline, "the store did not accept the append"
         try:
             return append(store, vm, line, author)
         except BackendUnavailable:
             try_until(lambda: store.settle(author))
-        found = try_until(lambda: store.read(vm))
-        if line in lines_of(found.value):
-            return found
+        current = try_until(lambda: store.read(vm))
+        if line in log_entries(current.value):
+            return current
 
 
-def stays(store: Store, vm: str, value: bytes | None) -> None:
-    """What was held back has arrived by now, and has changed nothing."""
-    until = clock.monotonic() + SETTLED
-    while clock.monotonic() < until:
+def assert_value_stays(store: Store, vm: str, value: bytes | None) -> None:
+    """Assert that ``vm`` keeps ``value`` for as long as a released request needs to arrive."""
+    deadline = clock.monotonic() + DELIVERY_TIME
+    while clock.monotonic() < deadline:
         assert try_until(lambda: store.read(vm)).value == value
         threading.Event().wait(0.05)

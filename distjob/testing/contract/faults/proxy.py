@@ -1,7 +1,8 @@
-"""A TCP proxy on loopback that loses what it is told to lose: requests, replies, connections.
+"""A TCP proxy on loopback that drops or delays requests, replies and connections on command.
 
-One thread moves all bytes; every switch is set in that thread, so that it holds from the moment
-its call returns. What a client sends at once counts as one request. Knows no protocol.
+One thread forwards all bytes and also executes the commands, so a command is in effect when its
+method returns. The proxy knows no protocol: the data of one ``recv`` from a client counts as one
+request.
 """
 
 from __future__ import annotations
@@ -17,137 +18,147 @@ from typing import Self
 
 
 class Proxy:
-    """Forwards 127.0.0.1:``port`` to ``target`` until it is closed."""
+    """Forwards connections from 127.0.0.1:``port`` to a server until it is closed.
+
+    Args:
+        target: The server's host and port.
+    """
 
     def __init__(self, target: tuple[str, int]) -> None:
         self._target = target
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
-        self._poke, self._poked = socket.socketpair()
-        self._orders: queue.SimpleQueue[tuple[Callable[[], None], threading.Event]]
-        self._orders = queue.SimpleQueue()
+        self._wakeup_writer, self._wakeup_reader = socket.socketpair()
+        self._commands: queue.SimpleQueue[tuple[Callable[[], None], threading.Event]]
+        self._commands = queue.SimpleQueue()
         self._selector = selectors.DefaultSelector()
-        self._selector.register(self._poked, selectors.EVENT_READ)
+        self._selector.register(self._wakeup_reader, selectors.EVENT_READ)
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._peers: dict[socket.socket, socket.socket] = {}
         self._clients: set[socket.socket] = set()
-        self._doomed: set[socket.socket] = set()
-        self._lose_request: bytes | None = None
-        self._lose_reply: bytes | None = None
-        self._silent = False
-        """Whether a connection whose reply was dropped stays, as one that hangs."""
+        self._muted_servers: set[socket.socket] = set()
+        """Connections to the server whose replies are dropped."""
+        self._drop_request_pattern: bytes | None = None
+        self._drop_reply_pattern: bytes | None = None
+        self._keep_open = False
+        """Whether a connection stays open after its reply was dropped, so that it appears to hang.
+        """
         self._stalled = False
         self._closed = False
-        self._hold: bytes | None = None
+        self._hold_pattern: bytes | None = None
         self.requests = 0
-        """How often something has come from a client."""
+        """The number of requests that clients have sent."""
         self._held: list[tuple[socket.socket, socket.socket, bytes]] = []
+        """The delayed requests, as (client socket, server socket, data)."""
         self.holding = threading.Event()
-        """Set when the request that was to be held is."""
+        """Set when `hold_next_request` has caught its request."""
         self.dropped = threading.Event()
-        """Set when the request or reply that was to be dropped has been."""
+        """Set when a request or reply has been dropped."""
         self._thread = threading.Thread(target=self._run, name="proxy", daemon=True)
         self._thread.start()
 
     def drop_next_reply(self, to: bytes = b"") -> None:
-        """Forward the next request that holds ``to``, swallow its reply, cut the connection."""
+        """Forward the next request that contains ``to``, drop its reply and disconnect."""
 
         def arm() -> None:
-            self._lose_reply, self._silent = to, False
+            self._drop_reply_pattern, self._keep_open = to, False
 
-        self._order(arm)
+        self._execute(arm)
 
     def swallow_replies(self, to: bytes = b"") -> None:
-        """Forward the next request that holds ``to``, and nothing in return until `cut`."""
+        """Forward the next request that contains ``to``, then drop all replies on its connection.
+
+        The connection stays open until `cut` is called.
+        """
 
         def arm() -> None:
-            self._lose_reply, self._silent = to, True
+            self._drop_reply_pattern, self._keep_open = to, True
 
-        self._order(arm)
+        self._execute(arm)
 
     def drop_next_request(self, holding: bytes = b"") -> None:
-        """Swallow the next request that holds ``holding`` and cut the connection."""
+        """Drop the next request that contains ``holding`` and close its connection."""
 
         def arm() -> None:
-            self._lose_request = holding
+            self._drop_request_pattern = holding
 
-        self._order(arm)
+        self._execute(arm)
 
     @property
     def address(self) -> str:
-        """As clients name it."""
+        """The "host:port" to which clients connect."""
         return f"127.0.0.1:{self.port}"
 
     def hold_next_request(self, holding: bytes = b"") -> None:
-        """Keep the next request that holds ``holding``; its connection hangs from then on."""
+        """Delay the next request containing ``holding`` until `release`. Its connection hangs."""
 
         def arm() -> None:
-            self._hold = holding
+            self._hold_pattern = holding
 
-        self._order(arm)
+        self._execute(arm)
 
     def release(self) -> None:
-        """Send on what was held, late. Nothing else that was sent on its connection arrives."""
+        """Send the delayed requests to the server. Later data on their connections is lost."""
 
         def release() -> None:
             for _, server, data in self._held:
                 server.sendall(data)
 
-        self._order(release)
+        self._execute(release)
 
     def stall(self) -> None:
-        """Forward nothing, accept nobody, cut nothing: a cable that was pulled."""
+        """Stop forwarding and accepting, but keep connections open, as in a network partition."""
 
         def stop() -> None:
             self._stalled = True
 
-        self._order(stop)
+        self._execute(stop)
 
     def flow(self) -> None:
-        """End `stall`; what was sent meanwhile arrives late."""
+        """Resume after `stall`. Data that was sent in the meantime is delivered late."""
 
-        def go() -> None:
+        def resume() -> None:
             self._stalled = False
 
-        self._order(go)
+        self._execute(resume)
 
     def cut(self) -> None:
-        """End all connections; new ones are welcome. What is held may still be released."""
-        self._order(self._cut_all)
+        """Close all connections, but accept new ones. Delayed requests can still be released."""
+        self._execute(self._cut_all)
 
     def refuse(self) -> None:
-        """End all connections and refuse new ones."""
+        """Close all connections and refuse new ones."""
 
         def refuse() -> None:
             self._cut_all()
             self._selector.unregister(self._listener)
             self._listener.close()
 
-        self._order(refuse)
+        self._execute(refuse)
 
     def accept(self) -> None:
-        """End `refuse`, on the same port."""
+        """Accept connections again after `refuse`, on the same port."""
 
         def accept() -> None:
             self._listener = socket.create_server(("127.0.0.1", self.port))
             self._selector.register(self._listener, selectors.EVENT_READ)
 
-        self._order(accept)
+        self._execute(accept)
 
     def close(self) -> None:
-        """Cut everything and end the thread."""
+        """Close all connections and stop the proxy's thread."""
 
         def end() -> None:
             self._cut_all()
             self._closed = True
 
-        self._order(end)
+        self._execute(end)
         self._thread.join()
         for client, server, _ in self._held:
             client.close()
             server.close()
-        for one in (self._listener, self._poke, self._poked):
-            one.close()
+        for sock in (self._listener, self._wakeup_writer, self._wakeup_reader):
+            sock.close()
         self._selector.close()
 
     def __enter__(self) -> Self:
@@ -161,28 +172,30 @@ class Proxy:
     ) -> None:
         self.close()
 
-    def _order(self, order: Callable[[], None]) -> None:
+    def _execute(self, command: Callable[[], None]) -> None:
+        """Run ``command`` in the proxy's thread and wait until it has finished."""
         done = threading.Event()
-        self._orders.put((order, done))
-        self._poke.send(b"!")
+        self._commands.put((command, done))
+        self._wakeup_writer.send(b"!")
         done.wait()
 
     def _run(self) -> None:
         while not self._closed:
             ready = [key.fileobj for key, _ in self._selector.select()]
-            if self._poked in ready or self._stalled:
-                self._poked.recv(1)
-                order, done = self._orders.get()
-                order()
+            if self._wakeup_reader in ready or self._stalled:
+                self._wakeup_reader.recv(1)
+                command, done = self._commands.get()
+                command()
                 done.set()
                 continue
-            for one in ready:
-                if one is self._listener:
-                    self._welcome()
-                elif isinstance(one, socket.socket) and one in self._peers:
-                    self._forward(one)
+            for sock in ready:
+                if sock is self._listener:
+                    self._accept_client()
+                elif isinstance(sock, socket.socket) and sock in self._peers:
+                    self._forward(sock)
 
-    def _welcome(self) -> None:
+    def _accept_client(self) -> None:
+        """Accept a client and connect it to the server."""
         client, _ = self._listener.accept()
         try:
             server = socket.create_connection(self._target)
@@ -191,53 +204,57 @@ class Proxy:
             return
         self._clients.add(client)
         self._peers |= {client: server, server: client}
-        for one in (client, server):
-            self._selector.register(one, selectors.EVENT_READ)
+        for sock in (client, server):
+            self._selector.register(sock, selectors.EVENT_READ)
 
-    def _forward(self, one: socket.socket) -> None:
+    def _forward(self, sock: socket.socket) -> None:
+        """Read from ``sock``, then forward, drop or delay the data."""
         try:
-            data = one.recv(1 << 16)
+            data = sock.recv(1 << 16)
         except OSError:
             data = b""
-        self.requests += bool(data) and one in self._clients
-        lost = bool(data) and self._lost(one, data)
-        if not data or (lost and not (self._silent and one in self._doomed)):
-            self._cut(one)
-        if not data or lost:
+        self.requests += bool(data) and sock in self._clients
+        drop = bool(data) and self._should_drop(sock, data)
+        if not data or (drop and not (self._keep_open and sock in self._muted_servers)):
+            self._cut(sock)
+        if not data or drop:
             return
-        if self._hold is not None and one in self._clients and self._hold in data:
-            self._hold = None
-            self._held.append((one, self._peers[one], data))
-            self._let_go(one)
+        if self._hold_pattern is not None and sock in self._clients and self._hold_pattern in data:
+            self._hold_pattern = None
+            self._held.append((sock, self._peers[sock], data))
+            self._detach(sock)
             self.holding.set()
             return
-        with contextlib.suppress(OSError):  # its own end will be read and cut
-            self._peers[one].sendall(data)
+        with contextlib.suppress(OSError):  # a broken peer is closed when it is next read
+            self._peers[sock].sendall(data)
 
-    def _lost(self, one: socket.socket, data: bytes) -> bool:
-        lost = False
-        if one not in self._clients:
-            lost = one in self._doomed
-        elif self._lose_request is not None and self._lose_request in data:
-            self._lose_request, lost = None, True
-        elif self._lose_reply is not None and self._lose_reply in data:
-            self._lose_reply = None
-            self._doomed.add(self._peers[one])
-        if lost:
+    def _should_drop(self, sock: socket.socket, data: bytes) -> bool:
+        """Return whether ``data`` from ``sock`` must be dropped. A pattern matches only once."""
+        drop = False
+        if sock not in self._clients:
+            drop = sock in self._muted_servers
+        elif self._drop_request_pattern is not None and self._drop_request_pattern in data:
+            self._drop_request_pattern, drop = None, True
+        elif self._drop_reply_pattern is not None and self._drop_reply_pattern in data:
+            self._drop_reply_pattern = None
+            self._muted_servers.add(self._peers[sock])
+        if drop:
             self.dropped.set()
-        return lost
+        return drop
 
-    def _cut(self, one: socket.socket) -> None:
-        for end in self._let_go(one):
+    def _cut(self, sock: socket.socket) -> None:
+        """Close ``sock`` and its peer."""
+        for end in self._detach(sock):
             end.close()
 
-    def _let_go(self, one: socket.socket) -> tuple[socket.socket, socket.socket]:
-        ends = one, self._peers[one]
+    def _detach(self, sock: socket.socket) -> tuple[socket.socket, socket.socket]:
+        """Stop forwarding between ``sock`` and its peer, and return both sockets, still open."""
+        ends = sock, self._peers[sock]
         for end in ends:
             self._selector.unregister(end)
             del self._peers[end]
             self._clients.discard(end)
-            self._doomed.discard(end)
+            self._muted_servers.discard(end)
         return ends
 
     def _cut_all(self) -> None:

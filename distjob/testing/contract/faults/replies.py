@@ -1,4 +1,7 @@
-"""Requests and replies that are lost: what may have been made is unanswered, and only that."""
+"""Fault tests for lost requests and replies.
+
+`BackendUnavailable.unanswered` must be true if a change may have been applied, and false otherwise.
+"""
 
 from __future__ import annotations
 
@@ -12,133 +15,149 @@ from distjob.store import ABSENT, Committed, Missed, Stale, Store, Woken
 from distjob.testing.contract.faults.base import (
     TTL,
     Connect,
-    Faults,
+    FaultFixtures,
+    commit_with_retry,
     failed,
-    made,
-    received,
+    receive_until,
     woken_or_missed,
 )
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import try_until
 
-LOST = "lost-on-its-way"
-"""A VM's name, by which the proxy knows what is about it."""
-SHORT = 0.5
-"""Seconds, of a store that is to give up soon."""
+TARGET_VM = "lost-on-its-way"
+"""A distinctive VM name by which the proxy recognizes the request to drop or delay."""
+SHORT_TIMEOUT = 0.5
+"""The request timeout in seconds for tests that wait for a timeout."""
 
 
-def unanswered(verb: Callable[[], object]) -> bool:
-    """Whether ``verb`` fails so; it may also not fail."""
+def unanswered(operation: Callable[[], object]) -> bool:
+    """Return whether ``operation`` fails with an unknown outcome. Return False if it succeeds."""
     try:
-        verb()
+        operation()
     except BackendUnavailable as error:
         return error.unanswered
     return False
 
 
-class Replies(Faults):
-    """Nothing is sent twice, nothing is said to be made, or not to be, that may be otherwise."""
+class Replies(FaultFixtures):
+    """A store never sends a change twice, and never reports an uncertain outcome as certain.
 
-    @pytest.mark.parametrize("how", ["cut", "silent"])
-    def test_a_lost_reply_is_unanswered_and_applied_once(
-        self, connect: Connect, proxy: Proxy, how: str
+    ``through`` is a store that is connected through ``proxy``. ``failed`` returns the
+    `BackendUnavailable` that a call raises.
+    """
+
+    @pytest.mark.parametrize("failure", ["cut", "silent"])
+    def test_commit_with_lost_reply_is_unanswered_and_applied_once(
+        self, connect: Connect, proxy: Proxy, failure: str
     ) -> None:
-        store = connect(proxy.address, timeout=SHORT)
-        me = store.open_session(TTL, "me")
-        for _ in range(5):  # some servers give up a request with its connection
+        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
+        session = store.open_session(TTL, "me")
+        for _ in range(5):  # some servers abort a request when its connection closes
             proxy.dropped.clear()
-            (proxy.drop_next_reply if how == "cut" else proxy.swallow_replies)(to=LOST.encode())
-            assert failed(lambda: store.commit(LOST, ABSENT, b"one", me, (me,))).unanswered
-            assert proxy.dropped.is_set(), "the request never came to the proxy"
+            (proxy.drop_next_reply if failure == "cut" else proxy.swallow_replies)(
+                to=TARGET_VM.encode()
+            )
+            assert failed(
+                lambda: store.commit(TARGET_VM, ABSENT, b"one", session, (session,))
+            ).unanswered
+            assert proxy.dropped.is_set(), "the request never reached the proxy"
             proxy.cut()
-            found = try_until(lambda: store.read(LOST))
-            if found.value is not None:
+            current = try_until(lambda: store.read(TARGET_VM))
+            if current.value is not None:
                 break
-        assert found.value == b"one"
-        reply = try_until(lambda: store.commit(LOST, ABSENT, b"two", me, ()))
-        assert reply == Stale(found.version, b"one")
-        events = received(store, me, Missed, Woken(LOST, found.version, b"one"))
-        assert woken_or_missed(events, found.version)
-        versions = {found.version}
-        for _ in range(5):  # it may fall into the gap that the cut has left
-            versions.add(version := made(store, LOST, me, me, value=b"three"))
-            events += received(store, me, Missed, Woken(LOST, version, b"three"))
-            if events[-1] == Woken(LOST, version, b"three"):
+        assert current.value == b"one"
+        reply = try_until(lambda: store.commit(TARGET_VM, ABSENT, b"two", session, ()))
+        assert reply == Stale(current.version, b"one")
+        events = receive_until(store, session, Missed, Woken(TARGET_VM, current.version, b"one"))
+        assert woken_or_missed(events, current.version)
+        versions = {current.version}
+        for _ in range(5):  # the wake-up may be lost while the store is still reconnecting
+            versions.add(
+                version := commit_with_retry(store, TARGET_VM, session, session, value=b"three")
+            )
+            events += receive_until(store, session, Missed, Woken(TARGET_VM, version, b"three"))
+            if events[-1] == Woken(TARGET_VM, version, b"three"):
                 break
-        assert events[-1] == Woken(LOST, version, b"three")
-        told = {event.version for event in events if isinstance(event, Woken)}
-        assert told <= versions, "it was made once more"
+        assert events[-1] == Woken(TARGET_VM, version, b"three")
+        woken_versions = {event.version for event in events if isinstance(event, Woken)}
+        assert woken_versions <= versions, "the commit was applied twice"
 
-    def test_a_lost_request_changes_nothing(self, through: Store, proxy: Proxy) -> None:
-        me = through.open_session(TTL, "me")
-        proxy.drop_next_request(holding=LOST.encode())
-        assert failed(lambda: through.commit(LOST, ABSENT, b"one", me, (me,))).unanswered
-        assert proxy.dropped.is_set(), "the request never came to the proxy"
-        assert try_until(lambda: through.read(LOST)).value is None
-        assert isinstance(try_until(lambda: through.commit(LOST, ABSENT, b"x", me, ())), Committed)
-
-    def test_an_answer_that_takes_too_long_is_unanswered(
-        self, connect: Connect, proxy: Proxy
+    def test_commit_with_lost_request_is_unanswered_and_not_applied(
+        self, through: Store, proxy: Proxy
     ) -> None:
-        store = connect(proxy.address, timeout=SHORT)
-        me = store.open_session(TTL, "me")
-        proxy.stall()
-        begun = clock.monotonic()
-        assert failed(lambda: store.commit("vm", ABSENT, b"one", me, ())).unanswered
-        assert clock.monotonic() - begun < TTL / 2, "the session would have been lost"
-        proxy.flow()
-        assert try_until(lambda: store.keep_alive(me))
+        session = through.open_session(TTL, "me")
+        proxy.drop_next_request(holding=TARGET_VM.encode())
+        assert failed(
+            lambda: through.commit(TARGET_VM, ABSENT, b"one", session, (session,))
+        ).unanswered
+        assert proxy.dropped.is_set(), "the request never reached the proxy"
+        assert try_until(lambda: through.read(TARGET_VM)).value is None
+        assert isinstance(
+            try_until(lambda: through.commit(TARGET_VM, ABSENT, b"x", session, ())), Committed
+        )
 
-    def test_reading_is_never_unanswered(self, connect: Connect, proxy: Proxy) -> None:
-        """It may even be sent again."""
-        store = connect(proxy.address, timeout=SHORT)
-        me = store.open_session(TTL, "me")
-        made(store, LOST, me)
-        proxy.drop_next_reply(to=LOST.encode())
-        assert not unanswered(lambda: store.read(LOST))
-        assert proxy.dropped.is_set(), "the request never came to the proxy"
-        verbs: tuple[Callable[[], object], ...] = (
-            lambda: store.read(LOST),
+    def test_commit_that_times_out_is_unanswered(self, connect: Connect, proxy: Proxy) -> None:
+        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
+        session = store.open_session(TTL, "me")
+        proxy.stall()
+        start = clock.monotonic()
+        assert failed(lambda: store.commit("vm", ABSENT, b"one", session, ())).unanswered
+        assert clock.monotonic() - start < TTL / 2, "the timeout is too long to keep the session"
+        proxy.flow()
+        assert try_until(lambda: store.keep_alive(session))
+
+    def test_failed_read_is_never_unanswered(self, connect: Connect, proxy: Proxy) -> None:
+        """A read changes nothing, so the store may also retry it."""
+        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
+        session = store.open_session(TTL, "me")
+        commit_with_retry(store, TARGET_VM, session)
+        proxy.drop_next_reply(to=TARGET_VM.encode())
+        assert not unanswered(lambda: store.read(TARGET_VM))
+        assert proxy.dropped.is_set(), "the request never reached the proxy"
+        operations: tuple[Callable[[], object], ...] = (
+            lambda: store.read(TARGET_VM),
             lambda: store.remaining(["x"]),
             lambda: list(store.scan()),
         )
-        for verb in verbs:
-            assert try_until(lambda: store.read(LOST)).value == b"x"
+        for operation in operations:
+            assert try_until(lambda: store.read(TARGET_VM)).value == b"x"
             proxy.stall()
-            assert not failed(verb).unanswered
+            assert not failed(operation).unanswered
             proxy.flow()
 
-    @pytest.mark.parametrize("verb", ["open_session", "keep_alive", "close_session"])
-    def test_verbs_of_sessions_that_are_lost_are_unanswered(
-        self, connect: Connect, proxy: Proxy, verb: str
+    @pytest.mark.parametrize("operation", ["open_session", "keep_alive", "close_session"])
+    def test_session_operation_that_times_out_is_unanswered(
+        self, connect: Connect, proxy: Proxy, operation: str
     ) -> None:
-        store = connect(proxy.address, timeout=SHORT)
-        me = store.open_session(TTL, "me")
+        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
+        session = store.open_session(TTL, "me")
         call: dict[str, Callable[[], object]] = {
             "open_session": lambda: store.open_session(TTL, "me"),
-            "keep_alive": lambda: store.keep_alive(me),
-            "close_session": lambda: store.close_session(me),
+            "keep_alive": lambda: store.keep_alive(session),
+            "close_session": lambda: store.close_session(session),
         }
         proxy.stall()
-        assert failed(call[verb]).unanswered
+        assert failed(call[operation]).unanswered
         proxy.flow()
-        alive = try_until(lambda: store.keep_alive(me))
-        assert alive or verb == "close_session"
+        alive = try_until(lambda: store.keep_alive(session))
+        assert alive or operation == "close_session"
 
-    def test_what_could_not_be_sent_is_not_unanswered(self, connect: Connect, proxy: Proxy) -> None:
-        store = connect(proxy.address, timeout=SHORT)
-        me = store.open_session(TTL, "me")
+    def test_request_that_was_never_sent_is_not_unanswered(
+        self, connect: Connect, proxy: Proxy
+    ) -> None:
+        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
+        session = store.open_session(TTL, "me")
         proxy.refuse()
-        failed(lambda: store.read("vm"))  # the connection is noticed to be gone
-        verbs: tuple[Callable[[], object], ...] = (
-            lambda: store.commit("vm", ABSENT, b"one", me, ()),
-            lambda: store.keep_alive(me),
+        failed(lambda: store.read("vm"))  # makes the store notice that the connection is closed
+        operations: tuple[Callable[[], object], ...] = (
+            lambda: store.commit("vm", ABSENT, b"one", session, ()),
+            lambda: store.keep_alive(session),
             lambda: store.open_session(TTL, "me"),
-            lambda: store.close_session(me),
-            lambda: store.settle(me),
+            lambda: store.close_session(session),
+            lambda: store.settle(session),
             lambda: store.read("vm"),
         )
-        for verb in verbs:
-            assert not failed(verb).unanswered
+        for operation in operations:
+            assert not failed(operation).unanswered
         proxy.accept()
         assert try_until(lambda: store.read("vm")).value is None

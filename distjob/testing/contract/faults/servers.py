@@ -1,4 +1,4 @@
-"""Servers that are not there, are something else, hang, are full, or keep another's format."""
+"""Fault tests for servers that are down, hanging, full, of the wrong kind or of a newer format."""
 
 from __future__ import annotations
 
@@ -13,108 +13,130 @@ import pytest
 from distjob import clock, deadline
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob.store import ABSENT, Committed, Store, Versioned, Woken
-from distjob.testing.contract.faults.base import TTL, Connect, Faults, failed, made, received
+from distjob.testing.contract.faults.base import (
+    TTL,
+    Connect,
+    FaultFixtures,
+    commit_with_retry,
+    failed,
+    receive_until,
+)
 from distjob.testing.contract.faults.harness import Harness
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import committed, try_until
 
-SAID = (b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", b"-ERR unknown command\r\n", b"\xff\xff\xff\xff")
-FULL = 400
-"""Values of a hundred kilobytes after which a small server is full, at the latest."""
+FOREIGN_RESPONSES = (
+    b"",
+    b"HTTP/1.1 400 Bad Request\r\n\r\n",
+    b"-ERR unknown command\r\n",
+    b"\xff\xff\xff\xff",
+)
+VALUES_TO_FILL = 400
+"""The number of 100 kB values that is certain to fill the server from `Harness.small`."""
 
 
-class Servers(Faults):
-    """What is wrong is told soon, by whose fault it is, and with the server's name."""
+class Servers(FaultFixtures):
+    """A server problem is reported promptly, with the right error type and the server's address.
 
-    def test_nobody_listens(self, harness: Harness, connect: Connect) -> None:
+    ``failed`` returns the `BackendUnavailable` that a call raises. Its ``unanswered`` flag means
+    that a change may have been applied.
+    """
+
+    def test_connect_to_closed_port_fails_and_names_address(
+        self, harness: Harness, connect: Connect
+    ) -> None:
         harness.need("network")
-        with Proxy((harness.host, harness.port)) as nobody:
-            nobody.refuse()
-            begun = clock.monotonic()
-            error = failed(lambda: connect(nobody.address, timeout=1.0))
-            assert clock.monotonic() - begun < TTL / 2
+        with Proxy((harness.host, harness.port)) as closed_port:
+            closed_port.refuse()
+            start = clock.monotonic()
+            error = failed(lambda: connect(closed_port.address, timeout=1.0))
+            assert clock.monotonic() - start < TTL / 2
             assert not error.unanswered
-            assert nobody.address in str(error)
-            nobody.accept()
+            assert closed_port.address in str(error)
+            closed_port.accept()
 
-    @pytest.mark.parametrize("says", SAID, ids=lambda says: repr(says[:5]))
-    def test_something_else_listens(self, harness: Harness, connect: Connect, says: bytes) -> None:
+    @pytest.mark.parametrize("response", FOREIGN_RESPONSES, ids=lambda response: repr(response[:5]))
+    def test_connect_to_wrong_kind_of_server_fails_and_names_address(
+        self, harness: Harness, connect: Connect, response: bytes
+    ) -> None:
         harness.need("network")
-        with talking(says) as address:
-            begun = clock.monotonic()
+        with fake_server(response) as address:
+            start = clock.monotonic()
             with pytest.raises(DistjobError, match=address) as caught:
                 connect(address, timeout=1.0)
-            assert clock.monotonic() - begun < TTL / 2
+            assert clock.monotonic() - start < TTL / 2
             assert isinstance(caught.value, BackendUnavailable | ConfigError)
 
-    def test_a_server_that_hangs_is_given_up_in_time(
-        self, harness: Harness, connect: Connect
-    ) -> None:
+    def test_requests_to_hanging_server_time_out(self, harness: Harness, connect: Connect) -> None:
         harness.need("freeze")
         store = connect(timeout=1.0)
-        me = store.open_session(3 * TTL, "me")
+        session = store.open_session(3 * TTL, "me")
         harness.freeze()
         try:
-            begun = clock.monotonic()
+            start = clock.monotonic()
             assert not failed(lambda: store.read("vm")).unanswered
-            failed(lambda: store.keep_alive(me))
-            assert clock.monotonic() - begun < TTL / 2
+            failed(lambda: store.keep_alive(session))
+            assert clock.monotonic() - start < TTL / 2
         finally:
             harness.thaw()
-        made(store, "vm", me)
+        commit_with_retry(store, "vm", session)
 
-    def test_nobody_is_kept_for_longer_than_he_waits(
+    def test_caller_deadline_overrides_longer_request_timeout(
         self, harness: Harness, connect: Connect
     ) -> None:
-        """Though one answer may take as long as the time-out, and a call needs several."""
+        """The deadline covers all requests together, although each may take 8 s by itself."""
         harness.need("freeze")
         store = connect(timeout=8.0)
-        me = store.open_session(3 * TTL, "me")
+        session = store.open_session(3 * TTL, "me")
         store.read("vm")
         harness.freeze()
-        begun = clock.monotonic()
-        deadline.wait_until(begun + 0.5)
+        start = clock.monotonic()
+        deadline.wait_until(start + 0.5)
         try:
-            assert failed(lambda: store.commit("vm", ABSENT, b"x", me, ())).unanswered
-            for verb in (
-                lambda: store.settle(me),
+            assert failed(lambda: store.commit("vm", ABSENT, b"x", session, ())).unanswered
+            for operation in (
+                lambda: store.settle(session),
                 lambda: store.read("vm"),
-                lambda: store.remaining([me]),
-                lambda: store.commit("other", ABSENT, b"x", me, ()),
+                lambda: store.remaining([session]),
+                lambda: store.commit("other", ABSENT, b"x", session, ()),
             ):
-                assert not failed(verb).unanswered, "there was no time left to ask"
-            assert clock.monotonic() - begun < 4.0
+                assert not failed(operation).unanswered, "a request was sent after the deadline"
+            assert clock.monotonic() - start < 4.0
         finally:
             deadline.wait_until(inf)
             harness.thaw()
-        assert try_until(lambda: store.keep_alive(me))
+        assert try_until(lambda: store.keep_alive(session))
 
-    def test_a_full_server_still_lets_jobs_end(self, harness: Harness, connect: Connect) -> None:
+    def test_full_server_still_allows_reads_renewals_and_removals(
+        self, harness: Harness, connect: Connect
+    ) -> None:
         harness.need("small")
         store = connect(harness.small())
-        me = store.open_session(3 * TTL, "me")
-        held = store.commit("vm", ABSENT, b"x", me, (me,))
+        session = store.open_session(3 * TTL, "me")
+        held = store.commit("vm", ABSENT, b"x", session, (session,))
         assert isinstance(held, Committed)
-        error = failed(lambda: fill(store, me))
+        error = failed(lambda: fill(store, session))
         assert str(error)
         assert store.read("vm") == Versioned(held.version, b"x")
-        assert store.keep_alive(me)
-        assert isinstance(store.commit("vm", held.version, None, me, ()), Committed)
+        assert store.keep_alive(session)
+        assert isinstance(store.commit("vm", held.version, None, session, ()), Committed)
 
-    def test_tls_with_certificates_of_both_sides(self, harness: Harness, connect: Connect) -> None:
+    def test_mutual_tls_accepts_valid_and_rejects_invalid_settings(
+        self, harness: Harness, connect: Connect
+    ) -> None:
         harness.need("secured")
         server = harness.secured()
-        exercise(connect(server.address, **server.right))
+        check_basic_operations(connect(server.address, **server.right))
         for wrong in server.wrong:
-            begun = clock.monotonic()
+            start = clock.monotonic()
             with pytest.raises(DistjobError) as caught:
                 connect(server.address, timeout=1.0, **wrong)
             assert isinstance(caught.value, BackendUnavailable | ConfigError)
-            assert clock.monotonic() - begun < TTL
+            assert clock.monotonic() - start < TTL
 
-    # -- what is in it ---------------------------------------------------------------------------
+    # Stored data
 
-    def test_another_format_is_refused(
+    def test_namespace_with_unknown_format_is_refused(
         self, harness: Harness, connect: Connect, namespace: str
     ) -> None:
         harness.need("reformat")
@@ -123,71 +145,72 @@ class Servers(Faults):
         with pytest.raises(ConfigError, match=r"(format|layout) 99.*(format|layout) \d"):
             connect()
 
-    @pytest.mark.parametrize("more", ["x", ".vm", "-_"])
-    def test_namespaces_are_kept_apart(
-        self, harness: Harness, connect: Connect, namespace: str, more: str
+    @pytest.mark.parametrize("suffix", ["x", ".vm", "-_"])
+    def test_namespaces_with_common_prefix_are_isolated(
+        self, harness: Harness, connect: Connect, namespace: str, suffix: str
     ) -> None:
-        """Also where the name of one begins with another's."""
         harness.need("namespaces")
-        short, long = connect(namespace=namespace), connect(namespace=namespace + more)
-        mine, theirs = short.open_session(TTL, "mine"), long.open_session(TTL, "theirs")
-        for vm in ("vm", more, f"{more}/vm", f"../{namespace}/vm"):
-            committed(long, vm, b"theirs", theirs)
-            assert short.read(vm) == Versioned(ABSENT, None)
-        assert list(short.scan()) == []
-        version = committed(short, "vm", b"mine", mine)
-        assert dict(short.scan()) == {"vm": Versioned(version, b"mine")}
-        assert {long.read(vm).value for vm, _ in long.scan()} == {b"theirs"}
+        store, other = connect(namespace=namespace), connect(namespace=namespace + suffix)
+        session, other_session = store.open_session(TTL, "mine"), other.open_session(TTL, "theirs")
+        for vm in ("vm", suffix, f"{suffix}/vm", f"../{namespace}/vm"):
+            committed(other, vm, b"theirs", other_session)
+            assert store.read(vm) == Versioned(ABSENT, None)
+        assert list(store.scan()) == []
+        version = committed(store, "vm", b"mine", session)
+        assert dict(store.scan()) == {"vm": Versioned(version, b"mine")}
+        assert {other.read(vm).value for vm, _ in other.scan()} == {b"theirs"}
 
-    def test_a_large_value_comes_back(self, connect: Connect) -> None:
-        """It need not come with its wake-up."""
+    def test_large_value_is_returned_unchanged(self, connect: Connect) -> None:
+        """The wake-up may omit the value."""
         store = connect()
-        me = store.open_session(TTL, "me")
+        session = store.open_session(TTL, "me")
         value = b"x" * min(store.guarantees.largest_value or 1_000_000, 1_000_000)
-        version = committed(store, "vm", value, me, me)
-        told = received(store, me, Woken("vm", version, value), Woken("vm", version, None))
-        assert len(told) == 1
+        version = committed(store, "vm", value, session, session)
+        events = receive_until(
+            store, session, Woken("vm", version, value), Woken("vm", version, None)
+        )
+        assert len(events) == 1
         assert store.read("vm") == Versioned(version, value)
         assert dict(store.scan()) == {"vm": Versioned(version, value)}
-        assert store.commit("vm", version, None, me, ()) is not None
+        assert store.commit("vm", version, None, session, ()) is not None
 
 
-def exercise(store: Store) -> None:
-    """What a client does in its life."""
-    me = store.open_session(TTL, "me")
-    assert try_until(lambda: store.keep_alive(me))
-    version = committed(store, "vm", b"x", me, me)
-    received(store, me, Woken("vm", version, b"x"))
+def check_basic_operations(store: Store) -> None:
+    """Check that sessions, commits, wake-ups and scans work on ``store``."""
+    session = store.open_session(TTL, "me")
+    assert try_until(lambda: store.keep_alive(session))
+    version = committed(store, "vm", b"x", session, session)
+    receive_until(store, session, Woken("vm", version, b"x"))
     assert [vm for vm, _ in store.scan()] == ["vm"]
-    store.commit("vm", version, None, me, ())
-    store.close_session(me)
-    assert store.remaining([me]) == {me: 0.0}
+    store.commit("vm", version, None, session, ())
+    store.close_session(session)
+    assert store.remaining([session]) == {session: 0.0}
 
 
 def fill(store: Store, author: str) -> None:
-    """Until it raises."""
-    for number in range(FULL):
+    """Commit large values until the server is full and the store raises."""
+    for number in range(VALUES_TO_FILL):
         store.commit(f"big-{number}", ABSENT, b"x" * 100_000, author, ())
 
 
 @contextmanager
-def talking(says: bytes) -> Iterator[str]:
-    """The address of a server that answers whatever it is told with ``says``."""
-    with ExitStack() as links, socket.create_server(("127.0.0.1", 0)) as listener:
+def fake_server(response: bytes) -> Iterator[str]:
+    """Run a TCP server that answers every connection with ``response``. Yield its address."""
+    with ExitStack() as connections, socket.create_server(("127.0.0.1", 0)) as listener:
 
         def serve() -> None:
             while True:
                 try:
-                    link = links.enter_context(listener.accept()[0])
-                    link.settimeout(0.2)
-                    link.recv(1000)
-                    link.sendall(says)
+                    connection = connections.enter_context(listener.accept()[0])
+                    connection.settimeout(0.2)
+                    connection.recv(1000)
+                    connection.sendall(response)
                 except TimeoutError:
                     continue
                 except OSError:
                     return
 
-        thread = threading.Thread(target=serve, name="talking", daemon=True)
+        thread = threading.Thread(target=serve, name="fake-server", daemon=True)
         thread.start()
         try:
             yield f"127.0.0.1:{listener.getsockname()[1]}"
