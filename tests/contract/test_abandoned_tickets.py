@@ -1,7 +1,7 @@
-"""No job is held by nobody: what a store brings back, and nobody has, is taken out again.
+"""Tests that a client removes its own tickets that reappear in a record.
 
-A store may lose an acknowledged write (a fail-over of Redis does), and with it the end of a job:
-the record names a ticket of a session that lives, and whose client knows nothing of it any more.
+A store may lose an acknowledged write, as Redis does in a failover. If that write ended a job, the
+record again contains a ticket of a live session whose client no longer knows the ticket.
 """
 
 from __future__ import annotations
@@ -21,49 +21,49 @@ STORES = ("memory", "memory+asyncio", "redis")
 on_some_stores = pytest.mark.parametrize("open_store", STORES, indirect=True)
 
 
-def bring_back(open_store: Opener, vm: str, done: Callable[[], object]) -> None:
-    """The record of ``vm`` is again what it was before ``done``."""
+def lose_write(open_store: Opener, vm: str, write: Callable[[], object]) -> None:
+    """Call ``write``, then restore the previous record of ``vm``, as if the write had been lost."""
     store = open_store()
     before = store.read(vm).value
-    done()
-    author = store.open_session(30.0, "who takes over")
+    write()
+    author = store.open_session(30.0, "restorer")
     reply = store.commit(vm, store.read(vm).version, before, author, ())
     assert isinstance(reply, Committed)
     store.close()
 
 
 @on_some_stores
-def test_an_end_that_the_store_has_lost_keeps_nobody_waiting(
-    clients: Clients, open_store: Opener
-) -> None:
+def test_lost_end_does_not_block_later_requests(clients: Clients, open_store: Opener) -> None:
     a, b = clients("ctl-a", ttl=30.0), clients("ctl-b", ttl=30.0)
-    bring_back(open_store, "vm", a.begin("vm", Job.MODIFY).end)
+    lose_write(open_store, "vm", a.begin("vm", Job.MODIFY).end)
     b.begin("vm", Job.MODIFY, wait=10).end()
-    bring_back(open_store, "vm", a.begin_async("vm", AsyncJob.BACKUP).end)
+    lose_write(open_store, "vm", a.begin_async("vm", AsyncJob.BACKUP).end)
     a.begin("vm", Job.MODIFY, wait=10).end()
     assert a.status("vm").idle
 
 
 @on_some_stores
-def test_whoever_only_looks_takes_it_out(clients: Clients, open_store: Opener) -> None:
+def test_list_removes_the_clients_own_abandoned_ticket(
+    clients: Clients, open_store: Opener
+) -> None:
     a, b = clients("ctl-a", ttl=30.0), clients("ctl-b", ttl=30.0)
-    bring_back(open_store, "vm", a.begin("vm", Job.MODIFY).end)
+    lose_write(open_store, "vm", a.begin("vm", Job.MODIFY).end)
     assert not b.status("vm").idle
     a.list()
     until(lambda: b.status("vm").idle)
 
 
 @on_some_stores
-def test_a_detached_job_is_detached_again(clients: Clients, open_store: Opener) -> None:
+def test_lost_detach_is_repeated(clients: Clients, open_store: Opener) -> None:
     a, b = clients("ctl-a", ttl=30.0), clients("ctl-b", ttl=30.0)
-    bring_back(open_store, "vm", a.begin_async("vm", AsyncJob.BACKUP).detach)
-    assert not left(b)
+    lose_write(open_store, "vm", a.begin_async("vm", AsyncJob.BACKUP).detach)
+    assert not why_ownerless(b)
     a.status("vm")
-    until(lambda: left(b) == "detached")
+    until(lambda: why_ownerless(b) == "detached")
     b.adopt("vm", AsyncJob.BACKUP).end()
 
 
-def left(jobs: Client) -> Any:
-    """How the async job came to have no owner."""
-    found = jobs.status("vm").long
-    return found and found.left
+def why_ownerless(client: Client) -> Any:
+    """Return why the async job has no owner; None if it has one or there is no such job."""
+    async_job = client.status("vm").long
+    return async_job and async_job.left

@@ -1,4 +1,4 @@
-"""The whole life of an async job, on every store: what its owner and others see of it."""
+"""Tests of the life cycle of an async job, as seen by its owner and by others, on every store."""
 
 from __future__ import annotations
 
@@ -23,23 +23,28 @@ from distjob.testing.replay import PATIENCE
 from support.leases import keep
 from support.wait import until
 
-OUT = AsyncJob.MIGRATION_OUT
+MIGRATION_OUT = AsyncJob.MIGRATION_OUT
 
 
-def test_phase_and_progress_are_seen_by_all(clients):
+def test_phase_and_progress_are_visible_to_other_clients(clients):
     a, b = clients("a"), clients("b")
-    job = a.begin_async("vm", OUT)
+    job = a.begin_async("vm", MIGRATION_OUT)
     assert (job.phase, job.progress, job.abort_requested) == ("", None, None)
     job.set_phase("perform")
     job.set_progress(1, 8, "GiB")
-    seen = b.status("vm").long
-    assert (seen.phase, seen.progress, seen.left) == ("perform", Progress(1.0, 8.0, "GiB"), None)
-    for done in range(2, 8):  # more often than is written: the last is, in the background
+    holder = b.status("vm").long
+    assert (holder.phase, holder.progress, holder.left) == (
+        "perform",
+        Progress(1.0, 8.0, "GiB"),
+        None,
+    )
+    # Progress writes are rate-limited; the last value is written in the background.
+    for done in range(2, 8):
         job.set_progress(done, 8, "GiB")
     assert job.progress.done == 7
     until(lambda: b.status("vm").long.progress.done == 7)
     job.set_progress(8, 8, "GiB")
-    job.set_phase("finish")  # takes with it what was not written yet
+    job.set_phase("finish")  # also writes the pending progress
     assert b.status("vm").long.progress.done == 8
     with pytest.raises(JobTimeout, match="phase finish"):
         b.begin("vm", Job.MODIFY, wait=0.0)
@@ -49,38 +54,39 @@ def test_phase_and_progress_are_seen_by_all(clients):
             call()
 
 
-def test_an_abort_reaches_the_owner_at_once(clients, pool):
+def test_abort_request_reaches_the_owner_without_a_renewal(clients, pool):
     a, b = clients("a"), clients("b", ttl=60)
     with pytest.raises(WrongJob, match="there is no async job to"):
         b.abort("vm")
-    job = a.begin_async("vm", OUT, api="migrate")
-    heard, told = pool.submit(job.wait_abort), threading.Event()
-    job.on_abort(lambda request: told.set())
-    asked = b.abort("vm", reason="maintenance")
-    assert (asked.job, asked.controller, asked.token) == ("async migration out", "a", job.token)
-    request = heard.result(3.0)  # a third of the TTL: nobody had to renew for it
+    job = a.begin_async("vm", MIGRATION_OUT, api="migrate")
+    abort_waiter, notified = pool.submit(job.wait_abort), threading.Event()
+    job.on_abort(lambda request: notified.set())
+    target = b.abort("vm", reason="maintenance")
+    assert (target.job, target.controller, target.token) == ("async migration out", "a", job.token)
+    request = abort_waiter.result(3.0)  # less than the renewal interval, a third of the TTL
     assert (request.by.controller, request.reason) == ("b", "maintenance")
-    assert told.wait(PATIENCE)
+    assert notified.wait(PATIENCE)
     assert job.abort_requested == request == b.status("vm").long.abort
-    b.abort("vm", reason="another one")  # the first stands
+    b.abort("vm", reason="another one")  # the first request is kept
     assert b.status("vm").long.abort == request
-    late = threading.Event()
-    job.on_abort(lambda request: late.set())
-    assert late.is_set()
+    late_callback_ran = threading.Event()
+    job.on_abort(lambda request: late_callback_ran.set())
+    assert late_callback_ran.is_set()
     job.end()
     assert a.list() == []
 
 
-def test_an_abort_is_asked_for_in_the_midst_of_a_step(clients, pool):
+def test_abort_can_be_requested_during_a_nested_job(clients, pool):
     a, b = clients("a"), clients("b", ttl=60)
-    job = a.begin_async("vm", OUT, api="migrate")
-    heard = pool.submit(job.wait_abort)
+    job = a.begin_async("vm", MIGRATION_OUT, api="migrate")
+    abort_waiter = pool.submit(job.wait_abort)
     with job.nested():
-        waiting = pool.submit(b.begin, "vm", Job.ABORT)  # which is still a job as any other
+        # A job of type ABORT still has to wait, like any other.
+        waiting = pool.submit(b.begin, "vm", Job.ABORT)
         until(lambda: b.status("vm").waiters)
-        asked = b.abort("vm", reason="maintenance")
-        assert (asked.ticket, asked.abort) == (b.status("vm").long.ticket, None)
-        assert heard.result(PATIENCE).reason == "maintenance"
+        target = b.abort("vm", reason="maintenance")
+        assert (target.ticket, target.abort) == (b.status("vm").long.ticket, None)
+        assert abort_waiter.result(PATIENCE).reason == "maintenance"
         assert a.abort("vm").abort == job.abort_requested
         assert not waiting.done()
     waiting.result(PATIENCE).end()
@@ -88,44 +94,48 @@ def test_an_abort_is_asked_for_in_the_midst_of_a_step(clients, pool):
     assert a.list() == []
 
 
-def test_an_async_job_may_not_want_to_be_asked(clients):
+def test_abort_is_refused_while_the_mask_excludes_it(clients):
     a, b = clients("a"), clients("b")
-    job = a.begin_async("vm", OUT, mask=["query"], api="migrate")
+    job = a.begin_async("vm", MIGRATION_OUT, mask=["query"], api="migrate")
     with pytest.raises(
         JobTimeout, match=r"mask \(query, destroy\) does not allow an abort"
-    ) as told:
+    ) as caught:
         b.abort("vm")
-    assert told.value.libvirt_text == "cannot acquire state change lock (held by monitor=migrate)"
-    assert [holder.token for holder in told.value.blockers] == [job.token]
+    assert caught.value.libvirt_text == "cannot acquire state change lock (held by monitor=migrate)"
+    assert [holder.token for holder in caught.value.blockers] == [job.token]
     job.allow(Job.ABORT)
     assert b.abort("vm").token == job.token
     job.end()
 
 
-def test_who_looked_a_minute_ago_does_not_hit_the_next_job(clients):
+def test_stale_ticket_argument_does_not_affect_the_next_job(clients):
     a, b = clients("a"), clients("b")
-    a.begin_async("vm", OUT).detach()
-    seen = b.status("vm").long.ticket
+    a.begin_async("vm", MIGRATION_OUT).detach()
+    old_ticket = b.status("vm").long.ticket
     for call in (b.abort, b.discard):
-        assert call("vm", ticket=seen).ticket == seen
-    a.begin_async("vm", OUT).detach()
-    adopt = partial(b.adopt, kind=OUT)
+        assert call("vm", ticket=old_ticket).ticket == old_ticket
+    a.begin_async("vm", MIGRATION_OUT).detach()
+    adopt = partial(b.adopt, kind=MIGRATION_OUT)
     for call in (b.abort, b.discard, adopt):
-        with pytest.raises(WrongJob, match=f"{seen} .it has ended or has a new owner.; found"):
-            call("vm", ticket=seen)
-    now = b.status("vm").long
-    assert now.abort is None
-    with b.adopt("vm", OUT, ticket=now.ticket) as heir, pytest.raises(WrongJob):
-        b.abort("vm", ticket=now.ticket)
-    assert heir.abort_requested is None
+        with pytest.raises(
+            WrongJob, match=f"{old_ticket} .it has ended or has a new owner.; found"
+        ):
+            call("vm", ticket=old_ticket)
+    current = b.status("vm").long
+    assert current.abort is None
+    with b.adopt("vm", MIGRATION_OUT, ticket=current.ticket) as adopted, pytest.raises(WrongJob):
+        b.abort("vm", ticket=current.ticket)
+    assert adopted.abort_requested is None
     for call in (b.abort, b.discard, adopt):
-        with pytest.raises(WrongJob, match=f"there is no async job to.*{now.ticket} .it has ended"):
-            call("vm", ticket=now.ticket)
+        with pytest.raises(
+            WrongJob, match=f"there is no async job to.*{current.ticket} .it has ended"
+        ):
+            call("vm", ticket=current.ticket)
 
 
-def test_nobody_asks_for_an_abort(clients, pool):
+def test_wait_abort_without_a_request_times_out_or_raises_at_end(clients, pool):
     a = clients("a")
-    job = a.begin_async("vm", OUT)
+    job = a.begin_async("vm", MIGRATION_OUT)
     assert job.wait_abort(0.05) is None
     waiting = pool.submit(job.wait_abort)
     job.end()
@@ -133,44 +143,48 @@ def test_nobody_asks_for_an_abort(clients, pool):
         waiting.result(PATIENCE)
 
 
-def test_detach_and_adopt(clients, pool):
+def test_detached_job_keeps_its_state_and_is_adopted_by_one_client(clients, pool):
     a, b = clients("a"), clients("b")
-    job = a.begin_async("vm", OUT)
+    job = a.begin_async("vm", MIGRATION_OUT)
     job.allow(Job.QUERY, Job.SUSPEND)
     job.set_phase("prepare")
     with pytest.raises(NotOwner, match="its owner is alive"):
-        b.adopt("vm", OUT)
+        b.adopt("vm", MIGRATION_OUT)
     with pytest.raises(NotOwner, match="its owner is alive"):
         b.discard("vm")
     job.detach()
     assert job.ended
     assert not job.lost
-    [left] = b.orphans()
-    assert (left.long.left, left.long.alive, left.long.phase) == (Left.DETACHED, False, "prepare")
+    [orphan] = b.orphans()
+    assert (orphan.long.left, orphan.long.alive, orphan.long.phase) == (
+        Left.DETACHED,
+        False,
+        "prepare",
+    )
     with pytest.raises(JobTimeout, match="detached: adopt or discard it"):
         b.begin("vm", Job.MODIFY, wait=0.0)
-    b.begin("vm", Job.SUSPEND).end()  # its mask is in force
+    b.begin("vm", Job.SUSPEND).end()  # the detached job's mask still applies
     for call in (job.end, job.nested, job.allow, job.detach):
         with pytest.raises(NotOwner):
             call()
     with pytest.raises(WrongJob, match="no async backup to adopt"):
         b.adopt("vm", AsyncJob.BACKUP)
-    calls = [pool.submit(client.adopt, "vm", OUT) for client in (a, b, a, b)]
+    calls = [pool.submit(client.adopt, "vm", MIGRATION_OUT) for client in (a, b, a, b)]
     assert sum(call.exception(PATIENCE) is None for call in calls) == 1
     assert all(isinstance(call.exception(), NotOwner | None) for call in calls)
-    [heir] = [call.result() for call in calls if not call.exception()]
-    assert heir.token > job.token
-    assert heir.phase == "prepare"
-    with heir.nested() as step:
-        assert step.token > heir.token
+    [adopted] = [call.result() for call in calls if not call.exception()]
+    assert adopted.token > job.token
+    assert adopted.phase == "prepare"
+    with adopted.nested() as step:
+        assert step.token > adopted.token
     assert not a.orphans()
-    heir.end()
+    adopted.end()
     assert a.list() == []
 
 
-def test_the_owner_closes(clients):
+def test_close_releases_or_orphans_async_jobs_by_their_policy(clients):
     a, b = clients("a"), clients("b")
-    keep(a.begin_async("freed", OUT)).set_phase("perform")
+    keep(a.begin_async("freed", MIGRATION_OUT)).set_phase("perform")
     job = a.begin_async("kept", AsyncJob.BACKUP, on_owner_loss="orphan")
     job.set_phase("copy")
     step = job.nested()
@@ -182,20 +196,23 @@ def test_the_owner_closes(clients):
     assert [holder.slot for holder in orphan.holders] == [Slot.ASYNC]
     b.abort("kept", reason="not any more")
     assert b.try_begin("kept", Job.MODIFY) is None
-    with b.adopt("kept", "backup") as heir:
-        assert heir.abort_requested.reason == "not any more"
-        assert heir.phase == "copy"
-        assert heir.token > job.token
-        heir.detach()
+    with b.adopt("kept", "backup") as adopted:
+        assert adopted.abort_requested.reason == "not any more"
+        assert adopted.phase == "copy"
+        assert adopted.token > job.token
+        adopted.detach()
     assert b.discard("kept").phase == "copy"
     assert b.list() == []
     with pytest.raises(WrongJob, match="no async job to discard"):
         b.discard("kept")
 
 
-def left_by_the_dead(a, open_store):
-    """An async job that outlives its owner, "kept", and one that does not, "freed"."""
-    dead, ttl = open_store(), max(0.3, a.guarantees.shortest_ttl)
+def create_expired_async_jobs(a, open_store):
+    """Create async jobs of an expired session, and return the store that opened the session.
+
+    The job on the VM "kept" outlives its owner; the job on "freed" does not.
+    """
+    owner_store, ttl = open_store(), max(0.3, a.guarantees.shortest_ttl)
     from distjob.rules.async_job import confirm
     from distjob.rules.codec import encode
     from distjob.rules.jobs import Job as Type
@@ -203,7 +220,7 @@ def left_by_the_dead(a, open_store):
     from distjob.rules.record import JobRecord
     from distjob.rules.ticket import Owner, Ticket
 
-    session = dead.open_session(ttl, "dead")
+    session = owner_store.open_session(ttl, "dead")
     for vm, policy in (("kept", OnOwnerLoss.ORPHAN), ("freed", OnOwnerLoss.RELEASE)):
         ticket = Ticket(
             id=f"{session}.{vm}",
@@ -212,34 +229,34 @@ def left_by_the_dead(a, open_store):
             api="x",
             asked=0.0,
             job=Type.ASYNC,
-            kind=OUT,
+            kind=MIGRATION_OUT,
             on_owner_loss=policy,
         )
         _, record = JobRecord().request(ticket, wall=0.0)
-        dead.commit(vm, 0, encode(confirm(record, ticket.id)), session, ())
+        owner_store.commit(vm, 0, encode(confirm(record, ticket.id)), session, ())
     if a.guarantees.ends == "told":
-        dead.close_session(session)
+        owner_store.close_session(session)
     until(lambda: not a.status("kept").long.alive)
-    return dead
+    return owner_store
 
 
-def test_the_owner_dies(clients, open_store):
+def test_session_expiry_releases_or_orphans_async_jobs_by_their_policy(clients, open_store):
     a = clients("a")
-    dead = left_by_the_dead(a, open_store)
+    owner_store = create_expired_async_jobs(a, open_store)
     with pytest.raises(WrongJob):
-        a.adopt("freed", OUT)
+        a.adopt("freed", MIGRATION_OUT)
     assert [vm.vm for vm in a.orphans()] == ["kept"]
     with pytest.raises(JobTimeout, match="orphaned: adopt or discard it"):
         a.begin("kept", Job.MODIFY, wait=0.05)
-    heir = a.adopt("kept", OUT)
-    heir.end()
+    adopted = a.adopt("kept", MIGRATION_OUT)
+    adopted.end()
     assert a.list() == []
-    dead.close()
+    owner_store.close()
 
 
-def test_sweeping_removes_what_the_dead_have_left(clients, open_store):
+def test_sweep_removes_expired_jobs_but_not_orphans_or_live_jobs(clients, open_store):
     a, b = clients("a"), clients("b")
-    dead = left_by_the_dead(a, open_store)
+    owner_store = create_expired_async_jobs(a, open_store)
     with a.begin("living", Job.MODIFY) as lease:
         [swept] = b.sweep()
         assert (swept.vm, [job.controller for job in swept.holders]) == ("freed", ["dead"])
@@ -248,19 +265,19 @@ def test_sweeping_removes_what_the_dead_have_left(clients, open_store):
         lease.check()
     a.discard("kept")
     assert a.list() == []
-    dead.close()
+    owner_store.close()
 
 
-def test_an_operator_breaks_a_job(clients, pool):
+def test_evicting_a_holder_invalidates_its_lease_and_grants_the_next_waiter(clients, pool):
     a, b = clients("a"), clients("b", ttl=60)
     lost = threading.Event()
     held = a.begin("vm", Job.MODIFY)
     held.on_lost(lost.set)
-    next_one = pool.submit(b.begin, "vm", Job.QUERY)
+    next_waiter = pool.submit(b.begin, "vm", Job.QUERY)
     until(lambda: b.status("vm").waiters)
-    [broken] = b.evict("vm", [holder.ticket for holder in b.status("vm").holders])
-    assert (broken.job, broken.token, broken.controller) == ("modify", held.token, "a")
-    lease = next_one.result(PATIENCE)
+    [evicted] = b.evict("vm", [holder.ticket for holder in b.status("vm").holders])
+    assert (evicted.job, evicted.token, evicted.controller) == ("modify", held.token, "a")
+    lease = next_waiter.result(PATIENCE)
     assert lease.token > held.token
     assert lost.wait(PATIENCE)
     for call in (held.check, held.end):
@@ -268,7 +285,7 @@ def test_an_operator_breaks_a_job(clients, pool):
             call()
     lease.check()
     lease.end()
-    assert b.evict("vm", [broken.ticket]) == []
+    assert b.evict("vm", [evicted.ticket]) == []
     assert b.list() == []
 
 
@@ -282,7 +299,7 @@ def test_an_evicted_holder_is_notified_before_its_next_renewal(clients):
         lease.check()
 
 
-def test_who_waits_and_is_evicted_is_refused_and_told_why(clients, pool, open_store):
+def test_evicted_waiter_raises_job_evicted_with_the_reason(clients, pool, open_store):
     a, b, c = clients("a"), clients("b", ttl=60), clients("eve")
     held = a.begin("vm", Job.MODIFY)
     calls = [pool.submit(client.begin, "vm", Job.QUERY) for client in (a, b, b)]
@@ -300,14 +317,16 @@ def test_who_waits_and_is_evicted_is_refused_and_told_why(clients, pool, open_st
     lease.end()
     assert c.list() == []
     store = open_store()
-    until(lambda: list(store.scan()) == [])  # what they were told is not there any more, either
+    until(lambda: list(store.scan()) == [])  # the eviction notices are removed too
     store.close()
 
 
-def test_a_mask_given_at_begin_is_in_force_from_the_grant(clients, pool):
+def test_mask_passed_to_begin_async_applies_from_the_grant(clients, pool):
     a, b = clients("a"), clients("b")
     lease = a.begin("vm", Job.MODIFY)
-    waiting = pool.submit(b.begin_async, "vm", OUT, mask=["suspend"], on_owner_loss="orphan")
+    waiting = pool.submit(
+        b.begin_async, "vm", MIGRATION_OUT, mask=["suspend"], on_owner_loss="orphan"
+    )
     until(lambda: a.status("vm").waiters)
     suspends = pool.submit(a.begin, "vm", Job.SUSPEND)
     queries = pool.submit(a.begin, "vm", Job.QUERY)
@@ -318,13 +337,13 @@ def test_a_mask_given_at_begin_is_in_force_from_the_grant(clients, pool):
     waiting.result(PATIENCE).end()
     queries.result(PATIENCE).end()
     with pytest.raises(BadRequest, match="mask must be a list of jobs"):
-        a.begin_async("vm", OUT, mask="suspend")
+        a.begin_async("vm", MIGRATION_OUT, mask="suspend")
     assert a.list() == []
 
 
-def test_with_an_async_job_go_its_steps(clients, pool):
+def test_evicting_an_async_job_also_evicts_its_nested_jobs(clients, pool):
     a, b = clients("a"), clients("b")
-    job = a.begin_async("vm", OUT, on_owner_loss="orphan")
+    job = a.begin_async("vm", MIGRATION_OUT, on_owner_loss="orphan")
     step = job.nested()
     waiting = pool.submit(job.nested)
     until(lambda: b.status("vm").waiters)
@@ -339,11 +358,11 @@ def test_with_an_async_job_go_its_steps(clients, pool):
     assert b.list() == []
 
 
-def test_what_can_not_be(clients):
+def test_invalid_arguments_raise_bad_request(clients):
     a = clients("a")
-    job = a.begin_async("vm", OUT)
-    wrong = (
-        lambda: a.begin_async("other", OUT, on_owner_loss="keep"),
+    job = a.begin_async("vm", MIGRATION_OUT)
+    invalid_calls = (
+        lambda: a.begin_async("other", MIGRATION_OUT, on_owner_loss="keep"),
         lambda: job.set_phase("two\nlines"),
         lambda: job.set_progress(-1),
         lambda: job.set_progress(float("nan")),
@@ -357,7 +376,7 @@ def test_what_can_not_be(clients):
         lambda: a.evict("vm", "ticket"),
         lambda: job.wait_abort(-1),
     )
-    for call in wrong:
+    for call in invalid_calls:
         with pytest.raises(BadRequest):
             call()
     assert len(a.list()) == 1

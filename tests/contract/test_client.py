@@ -1,4 +1,4 @@
-"""The blocking client, on every store: what a controller sees of it."""
+"""Tests of the client API, as a controller uses it, on every store."""
 
 from __future__ import annotations
 
@@ -31,21 +31,31 @@ from support.leases import keep
 from support.wait import until
 
 VECTORS = Path(__file__).parent.parent / "vectors"
-ODD_NAMES = ["/", "a/b", "nul\0", "line\nbreak", "\U0001f512", " ", "x" * 255, "é" * 127, "*?[]{}"]
+UNUSUAL_NAMES = [
+    "/",
+    "a/b",
+    "nul\0",
+    "line\nbreak",
+    "\U0001f512",
+    " ",
+    "x" * 255,
+    "é" * 127,
+    "*?[]{}",
+]
 
 
-def waiting(client, vm):
+def queued_controllers(client, vm):
     return [waiter.controller for waiter in client.status(vm).waiters]
 
 
 @pytest.mark.timeout(400)
 @pytest.mark.second_tier
-def test_libvirt_did_the_same(open_store, request):
-    """Every trace on each kind of store: half of them on asyncio; of the clusters, every fifth."""
+def test_replayed_libvirt_traces_give_the_same_results(open_store, request):
+    """Each API (blocking, asyncio) replays half of the traces; clusters replay every fifth."""
     traces = json.loads((VECTORS / "libvirt-9.0.0-traces.json").read_text())
     kind = request.node.callspec.params["open_store"]
-    taken = slice(None, None, 5) if "-" in kind else slice("asyncio" in kind, None, 2)
-    assert replay(traces[taken], open_store.client) == []
+    selection = slice(None, None, 5) if "-" in kind else slice("asyncio" in kind, None, 2)
+    assert replay(traces[selection], open_store.client) == []
 
 
 def test_a_job_is_held_from_begin_to_end(clients):
@@ -64,7 +74,7 @@ def test_a_job_is_held_from_begin_to_end(clients):
     assert b.list() == []
 
 
-def test_tokens_rise_from_grant_to_grant(clients):
+def test_tokens_increase_with_each_grant(clients):
     a, b = clients("a"), clients("b")
     tokens = []
     for client in [a, b, a, a, b]:
@@ -85,8 +95,8 @@ def test_ending_twice_is_an_error_and_changes_nothing(clients):
     assert len(a.status("vm").holders) == 1
 
 
-def leases_of(client):
-    """Of each kind, each of a VM of its own."""
+def begin_every_kind(client):
+    """Return one lease of each kind, each on a different VM."""
     return [
         client.begin("one", Job.MODIFY),
         client.try_begin("two", Job.MODIFY),
@@ -96,27 +106,27 @@ def leases_of(client):
     ]
 
 
-def test_a_lease_that_was_ended_or_lost_runs_no_body(clients):
+def test_entering_an_ended_or_lost_lease_raises_before_the_body_runs(clients):
     a, b = clients("a"), clients("b")
-    ended, entered = leases_of(a), []
+    ended, entered = begin_every_kind(a), []
     for lease in ended:
         lease.end()
         with pytest.raises(NotOwner, match=rf"'{lease.vm}'.*ended already"), lease:
-            entered.append(f"{lease!r} is no job")
-    [left] = a.list()  # the step's async job
-    b.evict(left.vm, [holder.ticket for holder in left.holders])
-    lost = leases_of(a)
+            entered.append(f"{lease!r} was entered")
+    [remaining] = a.list()  # the nested job's parent
+    b.evict(remaining.vm, [holder.ticket for holder in remaining.holders])
+    lost = begin_every_kind(a)
     for vm in b.list():
         b.evict(vm.vm, [holder.ticket for holder in vm.holders])
     for lease in lost:
         until(lambda lease=lease: lease.lost)
         with pytest.raises(LeaseLost, match=rf"'{lease.vm}'.*removed by force"), lease:
-            entered.append(f"{lease!r} is no job")
+            entered.append(f"{lease!r} was entered")
     assert entered == []
     assert b.list() == []
 
 
-def test_a_job_is_held_for_so_long_only(clients):
+def test_job_is_released_when_its_hold_limit_expires(clients):
     a, b = clients("a"), clients("b")
     hung = a.begin("vm", Job.MODIFY, hold=0.3)
     b.begin("vm", Job.MODIFY, wait=PATIENCE).end()
@@ -126,12 +136,12 @@ def test_a_job_is_held_for_so_long_only(clients):
     assert a.list() == []
 
 
-def test_the_store_may_be_asked_whether_a_job_is_held(clients):
+def test_check_with_ask_reads_the_state_from_the_store(clients):
     a, b = clients("a", ttl=60), clients("b")
     lease = a.begin("vm", Job.MODIFY)
     lease.check(ask=True)
     b.evict("vm", [b.status("vm").holders[0].ticket])
-    with pytest.raises(LeaseLost, match="removed by force"):  # heard of, or not
+    with pytest.raises(LeaseLost, match="removed by force"):  # even if no wake-up has arrived yet
         lease.check(ask=True)
     lease = a.begin("vm", Job.MODIFY)
     lease.end()
@@ -139,25 +149,25 @@ def test_the_store_may_be_asked_whether_a_job_is_held(clients):
         lease.check(ask=True)
 
 
-def test_whoever_waits_is_let_in_at_the_end_and_in_order(clients, pool):
+def test_waiters_are_granted_in_arrival_order(clients, pool):
     holder = clients("holder")
     lease = holder.begin("vm", Job.MODIFY)
     calls = []
     for name in ("one", "two", "three"):
         calls.append(pool.submit(clients(name).begin, "vm", Job.MODIFY))
-        until(lambda name=name: name in waiting(holder, "vm"))
-    last = lease.token
-    for call, left in zip(calls, (["two", "three"], ["three"], []), strict=True):
+        until(lambda name=name: name in queued_controllers(holder, "vm"))
+    last_token = lease.token
+    for call, remaining in zip(calls, (["two", "three"], ["three"], []), strict=True):
         lease.end()
         lease = call.result(PATIENCE)
-        assert waiting(holder, "vm") == left
-        assert lease.token > last
-        last = lease.token
+        assert queued_controllers(holder, "vm") == remaining
+        assert lease.token > last_token
+        last_token = lease.token
     lease.end()
     assert holder.list() == []
 
 
-CASES = {
+TIMEOUT_CASES = {
     "sync blocked by sync": ("modify", lambda c: c.begin("vm", "modify")),
     "query blocked by sync": ("modify", lambda c: c.begin("vm", "query")),
     "modify blocked by async": ("async", lambda c: c.begin("vm", "modify")),
@@ -172,12 +182,12 @@ CASES = {
 }
 
 
-def test_a_timeout_says_what_libvirt_says_and_more(clients):
+def test_timeout_message_matches_libvirt_and_names_the_blocker(clients):
     holder, waiter = clients("ctl-h"), clients("ctl-w", wait=0.05)
     vectors = json.loads((VECTORS / "libvirt-9.0.0-timeouts.json").read_text())
-    assert {case["case"] for case in vectors} == set(CASES)
+    assert {case["case"] for case in vectors} == set(TIMEOUT_CASES)
     for case in vectors:
-        setup, call = CASES[case["case"]]
+        setup, call = TIMEOUT_CASES[case["case"]]
         held = []
         if "async" in setup:
             held.append(holder.begin_async("vm", AsyncJob.MIGRATION_OUT, api="api-holder"))
@@ -194,20 +204,20 @@ def test_a_timeout_says_what_libvirt_says_and_more(clients):
         assert "Timed out during operation: " + error.libvirt_text == case["message"]
         assert str(error).startswith(error.libvirt_text)
         [blocker] = error.blockers
-        for fact in (
+        for detail in (
             "'vm'",
             "ctl-h",
             f"pid {os.getpid()}",
             "held for 0.",
             f"token {blocker.token}",
         ):
-            assert fact in str(error)
+            assert detail in str(error)
         for lease in reversed(held):
             lease.end()
     assert holder.list() == []
 
 
-def test_both_slots_in_one_request_and_both_named(clients):
+def test_request_for_sync_and_agent_job_holds_both_slots(clients):
     a, b = clients("a"), clients("b", wait=0.05)
     with a.begin("vm", "modify", agent=AgentJob.MODIFY, api="x"):
         assert [h.slot for h in b.status("vm").holders] == [Slot.SYNC, Slot.AGENT]
@@ -218,7 +228,7 @@ def test_both_slots_in_one_request_and_both_named(clients):
     assert a.list() == []
 
 
-def test_async_job_steps_and_mask(clients, pool):
+def test_async_job_admits_only_nested_jobs_and_jobs_in_its_mask(clients, pool):
     a, b = clients("a"), clients("b")
     with a.begin_async("vm", AsyncJob.MIGRATION_OUT) as migration:
         assert b.status("vm").mask == (Job.QUERY, Job.DESTROY, Job.ABORT)
@@ -228,7 +238,7 @@ def test_async_job_steps_and_mask(clients, pool):
             assert step.token > migration.token
             assert b.try_begin("vm", Job.QUERY) is None
         modify = pool.submit(b.begin, "vm", Job.MODIFY)
-        until(lambda: waiting(a, "vm") == ["b"])
+        until(lambda: queued_controllers(a, "vm") == ["b"])
         migration.allow(Job.MODIFY)
         lease = modify.result(PATIENCE)
         assert b.status("vm").mask == (Job.DESTROY, Job.MODIFY)
@@ -241,12 +251,12 @@ def test_async_job_steps_and_mask(clients, pool):
     assert a.list() == []
 
 
-def test_a_step_that_waits_goes_with_its_job(clients, pool):
+def test_waiting_nested_job_fails_when_its_async_job_ends(clients, pool):
     a, b = clients("a"), clients("b")
     migration = a.begin_async("vm", "save")
     query = b.begin("vm", "query")
     step = pool.submit(migration.nested)
-    until(lambda: waiting(b, "vm") == ["a"])
+    until(lambda: queued_controllers(b, "vm") == ["a"])
     migration.end()
     with pytest.raises(NotOwner, match=r"'vm'.*step of save"):
         step.result(PATIENCE)
@@ -254,11 +264,11 @@ def test_a_step_that_waits_goes_with_its_job(clients, pool):
     assert a.list() == []
 
 
-def test_max_queued(clients, pool):
+def test_max_queued_refuses_further_requests_except_destroy(clients, pool):
     a, b = clients("a", max_queued=2), clients("b", max_queued=2)
     lease = a.begin("vm", "modify", api="x")
     second = pool.submit(b.begin, "vm", "modify")
-    until(lambda: waiting(a, "vm") == ["b"])
+    until(lambda: queued_controllers(a, "vm") == ["b"])
     for call in (a.begin, a.try_begin):
         with pytest.raises(QueueFull, match=r"held by monitor=x\) due to max_queued limit") as full:
             call("vm", "query")
@@ -269,13 +279,13 @@ def test_max_queued(clients, pool):
     assert a.list() == []
 
 
-def test_closing_ends_at_once_what_was_held_and_waited_for(clients, pool):
+def test_close_releases_all_jobs_without_waiting_for_the_ttl(clients, pool):
     a, b, c = clients("a"), clients("b", ttl=60), clients("c", ttl=60)
     held = [b.begin("vm", "modify"), b.begin_async("other", "save"), b.begin("third", "query")]
     first = pool.submit(c.begin, "vm", "modify")
-    until(lambda: waiting(a, "vm") == ["c"])
+    until(lambda: queued_controllers(a, "vm") == ["c"])
     second = pool.submit(a.begin, "vm", "modify")
-    until(lambda: waiting(a, "vm") == ["c", "a"])
+    until(lambda: queued_controllers(a, "vm") == ["c", "a"])
     started = clock.monotonic()
     b.close()
     lease = first.result(PATIENCE)
@@ -294,37 +304,37 @@ def test_closing_ends_at_once_what_was_held_and_waited_for(clients, pool):
             call()
 
 
-def test_closing_tells_who_waits_in_another_thread(clients, pool):
+def test_close_raises_client_closed_in_a_waiting_thread(clients, pool):
     a, b = clients("a"), clients("b")
     with a.begin("vm", "modify"):
         call = pool.submit(b.begin, "vm", "modify")
-        until(lambda: waiting(a, "vm") == ["b"])
+        until(lambda: queued_controllers(a, "vm") == ["b"])
         b.close()
         with pytest.raises(ClientClosed):
             call.result(PATIENCE)
-        assert waiting(a, "vm") == []
+        assert queued_controllers(a, "vm") == []
 
 
-def test_many_threads_and_clients_take_turns(clients, pool):
-    team = [clients(f"ctl-{number}", wait=60) for number in range(4)]
-    inside, rounds, tokens = threading.Lock(), 12, []
+def test_contending_threads_and_clients_never_hold_the_job_together(clients, pool):
+    controllers = [clients(f"ctl-{number}", wait=60) for number in range(4)]
+    critical_section, rounds, tokens = threading.Lock(), 12, []
 
     def work(client):
         for _ in range(rounds):
             with client.begin("vm", "modify") as lease:
-                assert inside.acquire(blocking=False), "two hold the job"
+                assert critical_section.acquire(blocking=False), "two threads hold the job"
                 tokens.append(lease.token)
-                inside.release()
+                critical_section.release()
 
-    for call in [pool.submit(work, team[number % 4]) for number in range(8)]:
+    for call in [pool.submit(work, controllers[number % 4]) for number in range(8)]:
         call.result(60)
     assert len(tokens) == 8 * rounds
     assert tokens == sorted(set(tokens))
-    assert team[0].list() == []
+    assert controllers[0].list() == []
 
 
-@pytest.mark.parametrize("vm", ODD_NAMES, ids=ascii)
-def test_any_name_of_1_to_255_bytes(clients, vm):
+@pytest.mark.parametrize("vm", UNUSUAL_NAMES, ids=ascii)
+def test_any_vm_name_of_1_to_255_bytes_is_accepted(clients, vm):
     a, b = clients("a"), clients("b")
     with a.begin(vm, "modify"):
         assert b.try_begin(vm, "modify") is None
@@ -335,7 +345,7 @@ def test_any_name_of_1_to_255_bytes(clients, vm):
 
 
 @pytest.mark.parametrize("vm", ["", "x" * 256, "é" * 128, "\ud800", b"vm", None, 7], ids=ascii)
-def test_any_other_name_is_refused(clients, vm):
+def test_invalid_vm_name_raises_bad_request(clients, vm):
     a = clients("a")
     for call in (a.begin, a.try_begin):
         with pytest.raises(BadRequest):
@@ -348,7 +358,7 @@ def test_any_other_name_is_refused(clients, vm):
         a.status(vm)
 
 
-def test_arguments_that_can_not_be(clients, open_store):
+def test_invalid_arguments_raise_bad_request(clients, open_store):
     a = clients("a")
     for job in ("modfy", "async", "async nested", None):
         with pytest.raises(BadRequest, match="'vm'"):
@@ -369,7 +379,7 @@ def test_arguments_that_can_not_be(clients, open_store):
     assert a.list() == []
 
 
-def test_a_broken_record_is_an_error_and_never_a_grant(clients, open_store):
+def test_corrupt_record_raises_record_error_and_is_not_overwritten(clients, open_store):
     a = clients("a")
     store = open_store()
     session = store.open_session(10.0, "vandal")
@@ -389,11 +399,11 @@ def test_a_broken_record_is_an_error_and_never_a_grant(clients, open_store):
     assert a.list() == []
 
 
-def test_a_record_that_breaks_while_a_job_is_held_or_waited_for(clients, open_store, pool):
+def test_corrupting_a_record_raises_record_error_for_holder_and_waiter(clients, open_store, pool):
     a, b = clients("a"), clients("b", ttl=1.0, wait=30)
     lease = a.begin("vm", "modify")
     call = pool.submit(b.begin, "vm", "modify")
-    until(lambda: waiting(a, "vm") == ["b"])
+    until(lambda: queued_controllers(a, "vm") == ["b"])
     store = open_store()
     session = store.open_session(10.0, "vandal")
     store.commit("vm", store.read("vm").version, b"garbage", session, ())
@@ -407,36 +417,36 @@ def test_a_record_that_breaks_while_a_job_is_held_or_waited_for(clients, open_st
     until(lambda: keep(b.try_begin("vm", "modify")))
 
 
-def test_what_is_left_of_a_dead_controller_is_void_within_ttl_and_a_second(clients, open_store):
-    """A session that nobody renews, as after kill -9: holder, next in line and third in line."""
-    dead = [open_store() for _ in range(3)]
-    promised = dead[0].guarantees
-    ttl = max(1.0, promised.shortest_ttl)
+def test_tickets_of_crashed_controllers_expire_within_ttl_plus_one_second(clients, open_store):
+    """The sessions of the holder and of two waiters are never renewed, as after ``kill -9``."""
+    crashed_stores = [open_store() for _ in range(3)]
+    guarantees = crashed_stores[0].guarantees
+    ttl = max(1.0, guarantees.shortest_ttl)
     a = clients("a", ttl=ttl)
     from distjob.rules.codec import decode, encode
     from distjob.rules.ticket import Owner, Ticket
 
     owner = Owner("dead", "host", 1)
-    for number, store in enumerate(dead):
+    for number, store in enumerate(crashed_stores):
         session = store.open_session(ttl, "dead")
-        died = clock.monotonic()
-        now = store.read("vm")
+        crashed_at = clock.monotonic()
+        current = store.read("vm")
         ticket = Ticket(
             id=f"{session}.1", session=session, owner=owner, api="x", asked=0.0, job=Job.MODIFY
         )
-        record = decode("vm", now.version, now.value).request(ticket, wall=0.0)[1]
-        store.commit("vm", now.version, encode(record), session, ())
+        record = decode("vm", current.version, current.value).request(ticket, wall=0.0)[1]
+        store.commit("vm", current.version, encode(record), session, ())
         assert len(a.status("vm").waiters) == number
     with a.begin("vm", "modify", wait=30):
-        assert clock.monotonic() - died < ttl + promised.grace + 1
+        assert clock.monotonic() - crashed_at < ttl + guarantees.grace + 1
         assert [holder.controller for holder in a.status("vm").holders] == ["a"]
     assert a.list() == []
-    for store in dead:
+    for store in crashed_stores:
         store.close()
 
 
 @pytest.mark.forks
-def test_a_forked_copy_refuses_to_work(clients, request):
+def test_client_and_lease_raise_client_closed_in_a_forked_child(clients, request):
     if "etcd" in (kind := request.node.callspec.params["open_store"]) and "asyncio" in kind:
         pytest.skip("gRPC's asyncio does not survive a fork: see docs/howto/asyncio.md")
     a = clients("a")
@@ -444,50 +454,51 @@ def test_a_forked_copy_refuses_to_work(clients, request):
     read, write = os.pipe()
     pid = os.fork()
     if pid == 0:  # pragma: no cover  the child
-        told = []
+        messages = []
         for call in (lambda: a.begin("x", "modify"), lease.end, lease.check, a.list):
             try:
                 call()
             except ClientClosed as error:
-                told.append(str(error))
+                messages.append(str(error))
         if not lease.lost or lease.remaining:
-            told.append("the child holds its parent's job")
+            messages.append("the child holds its parent's job")
         a.close()
-        os.write(write, json.dumps(told).encode())
+        os.write(write, json.dumps(messages).encode())
         os._exit(0)
     os.close(write)
     assert os.waitpid(pid, 0)[1] == 0
     with os.fdopen(read, encoding="utf-8") as pipe:
-        told = json.load(pipe)
-    assert len(told) == 4
+        messages = json.load(pipe)
+    assert len(messages) == 4
     assert all(
-        f"belongs to process {os.getpid()}" in text and "connect again" in text for text in told
+        f"belongs to process {os.getpid()}" in text and "connect again" in text for text in messages
     )
     lease.end()
     assert a.list() == []
 
 
-def test_a_body_that_raises_still_ends_the_job(clients):
+def test_exception_in_the_with_block_still_ends_the_job(clients):
     a = clients("a")
     with pytest.raises(KeyError, match="mine"), a.begin("vm", "modify"):
         raise KeyError("mine")
     assert a.list() == []
 
 
-def test_three_background_threads_whatever_the_number_of_leases(clients):
-    clients("first").begin("vm", "query").end()  # some libraries keep a thread of theirs
+def test_background_threads_do_not_grow_with_the_number_of_leases(clients):
+    # Some driver libraries start a permanent thread on first use.
+    clients("first").begin("vm", "query").end()
     before = set(threading.enumerate())
     a = clients("a")
     a.begin("vm", "modify").end()
-    its = set(threading.enumerate()) - before
-    on_asyncio = isinstance(a, ProxyClient)  # then it is a task
-    names = {thread.name for thread in its}
+    client_threads = set(threading.enumerate()) - before
+    on_asyncio = isinstance(a, ProxyClient)  # uses tasks instead of threads
+    names = {thread.name for thread in client_threads}
     assert names.issuperset(BACKGROUND_LOOPS) != on_asyncio
     leases = [a.begin(f"vm-{number}", "modify") for number in range(50)]
-    assert set(threading.enumerate()) - before == its
+    assert set(threading.enumerate()) - before == client_threads
     for lease in leases:
         lease.end()
     a.__exit__(None, None, None)
-    for thread in its:
+    for thread in client_threads:
         thread.join(PATIENCE)
         assert not thread.is_alive()

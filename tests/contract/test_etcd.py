@@ -1,4 +1,4 @@
-"""The etcd store, against the contract, on a real server and on three."""
+"""Run the store contract on etcd, with a single server and with a cluster of three."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from distjob_etcd import EtcdRecipe, EtcdSettings
 from support.backends.etcd import opened, opened_async
 from support.servers import EtcdCluster, EtcdNode
 
-PATIENT = 10.0
-"""Seconds; of a machine that is busy with other tests."""
+TIMEOUT = 10.0
+"""In seconds. Generous, because the machine may be busy with other tests."""
 
 
-class OnEtcd(StoreContract):
-    """What one node and three have in common."""
+class EtcdContract(StoreContract):
+    """The fixtures that the single-server and cluster tests share."""
 
     @pytest.fixture
     def endpoints(self) -> list[str]:
@@ -37,7 +37,7 @@ class OnEtcd(StoreContract):
 
     @pytest.fixture
     def section(self, endpoints: list[str]) -> EtcdSettings:
-        return EtcdSettings(endpoints=tuple(endpoints), timeout=PATIENT)
+        return EtcdSettings(endpoints=tuple(endpoints), timeout=TIMEOUT)
 
     @pytest.fixture
     def connect(self, section: EtcdSettings, fresh_namespace: str) -> Iterator[Connect]:
@@ -53,15 +53,15 @@ class OnEtcd(StoreContract):
 
     @pytest.fixture
     def settings(self, endpoints: list[str], fresh_namespace: str) -> Mapping[str, Any]:
-        etcd = {"endpoints": endpoints, "timeout": PATIENT}
-        common = {"namespace": fresh_namespace, "session": {"ttl": PATIENT}}
+        etcd = {"endpoints": endpoints, "timeout": TIMEOUT}
+        common = {"namespace": fresh_namespace, "session": {"ttl": TIMEOUT}}
         return {**common, "backend": "etcd", "etcd": etcd}
 
     @pytest.fixture
     def entries(self, node: EtcdNode, fresh_namespace: str) -> Callable[[], int]:
         def entries() -> int:
-            said = node.cli("get", "--prefix", "--keys-only", f"distjob/{fresh_namespace}/")
-            return len(said.split())
+            output = node.cli("get", "--prefix", "--keys-only", f"distjob/{fresh_namespace}/")
+            return len(output.split())
 
         return entries
 
@@ -70,13 +70,13 @@ class OnEtcd(StoreContract):
         def asked() -> int:
             with urllib.request.urlopen(f"http://{node.address}/metrics", timeout=10) as page:
                 text = page.read().decode()
-            found = re.findall(r"(?m)^grpc_server_msg_received_total\{.*\} (\S+)$", text)
-            return round(sum(map(float, found)))
+            counts = re.findall(r"(?m)^grpc_server_msg_received_total\{.*\} (\S+)$", text)
+            return round(sum(map(float, counts)))
 
         return asked
 
 
-class TestEtcd(OnEtcd):
+class TestEtcd(EtcdContract):
     @pytest.fixture
     def node(self, etcd_server: EtcdNode) -> EtcdNode:
         return etcd_server
@@ -103,24 +103,24 @@ class TestEtcd(OnEtcd):
 
 
 @pytest.mark.second_tier
-class TestEtcdWithAChannelOfTheUsers(TestEtcd):
-    """GRPC's own defaults: its retries, and messages of 4 MiB; one channel for all stores."""
+class TestEtcdWithUserChannel(TestEtcd):
+    """All stores share one channel with gRPC's defaults: retries, and messages of up to 4 MiB."""
 
     @pytest.fixture
     def section(self, endpoints: list[str]) -> Iterator[EtcdSettings]:
         with grpc.insecure_channel(endpoints[0]) as channel:
-            yield EtcdRecipe(client=channel, timeout=PATIENT)
+            yield EtcdRecipe(client=channel, timeout=TIMEOUT)
 
 
-class OnAsyncio(OnEtcd):
-    """Each store with channels of its own."""
+class OnAsyncio(EtcdContract):
+    """Runs the contract on the asyncio store. Each store has its own channels."""
 
     @pytest.fixture
     def loop(self) -> Iterator[LoopThread]:
         thread = LoopThread()
         yield thread
-        left = thread.close()
-        assert not left, left
+        leftovers = thread.close()
+        assert not leftovers, leftovers
 
     @pytest.fixture
     def connect(
@@ -142,20 +142,20 @@ class TestEtcdOnAsyncio(OnAsyncio, TestEtcd):
 
 
 @pytest.mark.second_tier
-class TestEtcdOnAsyncioByARecipe(OnAsyncio, TestEtcd):
-    """The user makes the channels, with gRPC's own defaults."""
+class TestEtcdOnAsyncioWithRecipe(OnAsyncio, TestEtcd):
+    """The user's function creates the channels, with gRPC's defaults."""
 
     @pytest.fixture
     def section(self, endpoints: list[str]) -> EtcdSettings:
         def make(channels: Any, name: str) -> Any:
-            made.append(channels)
+            factory_calls.append(channels)
             return channels.insecure_channel(name)
 
-        made: list[Any] = []
-        return EtcdRecipe(endpoints=tuple(endpoints), timeout=PATIENT, make=make)
+        factory_calls: list[Any] = []
+        return EtcdRecipe(endpoints=tuple(endpoints), timeout=TIMEOUT, make=make)
 
 
-class TestEtcdCluster(OnEtcd):
+class TestEtcdCluster(EtcdContract):
     @pytest.fixture
     def node(self, etcd_cluster: EtcdCluster) -> EtcdNode:
         return etcd_cluster.nodes[0]

@@ -1,4 +1,4 @@
-"""Nobody waits for the dead: whoever asks for a job looks whether those in its way live."""
+"""Tests that the tickets of expired sessions are removed and do not block requests."""
 
 from __future__ import annotations
 
@@ -14,37 +14,37 @@ from support.leases import keep
 from support.wait import until
 
 Clients = Callable[..., Client]
-in_threads = pytest.mark.parametrize("open_store", KINDS, indirect=True)
-"""For tests that reach into the client."""
+blocking_api_only = pytest.mark.parametrize("open_store", KINDS, indirect=True)
+"""For tests that access the client's private state."""
 
 
-def test_who_does_not_wait_looks_whether_the_holder_lives(
+def test_begin_without_waiting_removes_expired_blockers(
     clients: Clients, open_store: Opener
 ) -> None:
-    jobs = clients("ctl", ttl=30.0)
+    client = clients("ctl", ttl=30.0)
     left_by_the_dead(open_store(), "vm", 1)
-    jobs.begin("vm", Job.MODIFY, wait=0).end()
+    client.begin("vm", Job.MODIFY, wait=0).end()
     left_by_the_dead(open_store(), "vm", 4)
-    jobs.begin("vm", Job.MODIFY, wait=0).end()
-    assert jobs.list() == []
+    client.begin("vm", Job.MODIFY, wait=0).end()
+    assert client.list() == []
 
 
-def test_a_timeout_names_the_living(clients: Clients, open_store: Opener) -> None:
-    jobs, other = clients("ctl", ttl=30.0), clients("other", ttl=30.0)
+def test_timeout_lists_only_live_blockers(clients: Clients, open_store: Opener) -> None:
+    client, other = clients("ctl", ttl=30.0), clients("other", ttl=30.0)
     left_by_the_dead(open_store(), "vm", 1, job=None, agent=AgentJob.MODIFY)
     with other.begin("vm", Job.MODIFY), pytest.raises(JobTimeout, match="other") as caught:
-        jobs.begin("vm", Job.MODIFY, agent=AgentJob.MODIFY, wait=0)
+        client.begin("vm", Job.MODIFY, agent=AgentJob.MODIFY, wait=0)
     assert [holder.ticket.owner.controller for holder in caught.value.blockers] == ["other"]
-    assert jobs.list() == []
+    assert client.list() == []
 
 
 @pytest.mark.second_tier
-def test_a_sweep_takes_out_all_of_the_dead_and_nobody_else(
+def test_sweep_removes_all_expired_tickets_and_no_others(
     clients: Clients, open_store: Opener
 ) -> None:
-    jobs, other = clients("ctl", ttl=30.0), clients("other", ttl=30.0)
-    held = keep(jobs.begin("held", Job.MODIFY))
-    detached = jobs.begin_async("detached", "backup")
+    client, other = clients("ctl", ttl=30.0), clients("other", ttl=30.0)
+    held = keep(client.begin("held", Job.MODIFY))
+    detached = client.begin_async("detached", "backup")
     detached.detach()
     for number in range(30):
         left_by_the_dead(open_store(), f"vm-{number:02}", 1 + number % 3)
@@ -56,18 +56,18 @@ def test_a_sweep_takes_out_all_of_the_dead_and_nobody_else(
     assert other.sweep() == []
 
 
-@in_threads
-def test_one_client_of_a_namespace_sweeps(clients: Clients, open_store: Opener) -> None:
-    """And another does when that one has gone."""
+@blocking_api_only
+def test_only_one_client_of_a_namespace_sweeps(clients: Clients, open_store: Opener) -> None:
+    """Another client takes over when the sweeping client closes."""
     first, second = clients("first", ttl=30.0), clients("second", ttl=30.0)
     left_by_the_dead(open_store(), "vm", 2)
-    let_sweep(first)
+    trigger_sweep(first)
     assert second.list() == []
     left_by_the_dead(open_store(), "vm", 2)
-    let_sweep(second)
-    assert [vm.vm for vm in first.list()] == ["vm"], "it is the first one's to sweep"
+    trigger_sweep(second)
+    assert [vm.vm for vm in first.list()] == ["vm"], "only the first client may sweep"
     first.close()
-    let_sweep(second)
+    trigger_sweep(second)
     assert second.list() == []
     second.close()
     store = open_store()
@@ -75,34 +75,34 @@ def test_one_client_of_a_namespace_sweeps(clients: Clients, open_store: Opener) 
     store.close()
 
 
-def let_sweep(jobs: Client) -> None:
-    """Let it be this client's turn, and wait for the end of that."""
-    jobs._state.cleanup.sweep_at = 0.0
-    jobs._state.cleanup.housekeeping_wakeup.set()
-    jobs._store.interrupt()
-    until(lambda: 0.0 < jobs._state.cleanup.sweep_at < inf)
+def trigger_sweep(client: Client) -> None:
+    """Make the client's periodic sweep due now, and wait until the attempt has finished."""
+    client._state.cleanup.sweep_at = 0.0
+    client._state.cleanup.housekeeping_wakeup.set()
+    client._store.interrupt()
+    until(lambda: 0.0 < client._state.cleanup.sweep_at < inf)
 
 
-@in_threads
-def test_what_is_lost_here_is_ended_in_the_store(clients: Clients) -> None:
-    """Others need not wait for the rest of its TTL."""
-    jobs, other = clients("ctl", ttl=30.0), clients("other", ttl=30.0)
-    lease = keep(jobs.begin("vm", Job.MODIFY))
-    session = jobs._state.session
+@blocking_api_only
+def test_locally_lost_session_is_closed_in_the_store(clients: Clients) -> None:
+    """Other clients need not wait for the rest of the session's TTL."""
+    client, other = clients("ctl", ttl=30.0), clients("other", ttl=30.0)
+    lease = keep(client.begin("vm", Job.MODIFY))
+    session = client._state.session
     assert session is not None
-    jobs._state.lose_session(session, "as if it could not be renewed in time")
-    jobs._store.interrupt()  # who listens for wake-ups looks at the rest thrice in a TTL
+    client._state.lose_session(session, "as if it could not be renewed in time")
+    client._store.interrupt()  # Otherwise the receiver would only notice after a third of the TTL.
     until(lambda: not other.status("vm").holders[0].alive)
     assert lease.lost
 
 
 @pytest.mark.second_tier
-def test_many_jobs_are_all_free_when_their_client_has_closed(
+def test_close_releases_many_jobs_without_logging_evictions(
     clients: Clients, caplog: pytest.LogCaptureFixture
 ) -> None:
-    jobs, other = clients("ctl", ttl=30.0), clients("other", ttl=30.0)
-    leases = [keep(jobs.begin(f"vm-{number}", Job.MODIFY)) for number in range(60)]
-    jobs.close()
+    client, other = clients("ctl", ttl=30.0), clients("other", ttl=30.0)
+    leases = [keep(client.begin(f"vm-{number}", Job.MODIFY)) for number in range(60)]
+    client.close()
     assert other.list() == []
-    assert "was removed" not in caplog.text, "it was told that it has closed"
+    assert "was removed" not in caplog.text, "closing was logged as an eviction"
     assert all(lease.lost for lease in leases)

@@ -1,8 +1,9 @@
-"""Who was stopped for longer than its session lived is refused at the resource, on every store.
+"""Tests that a guard refuses a holder whose session has expired, on every store.
 
-The old holder's session is ended behind its back, as it ends when its process is stopped; whether
-its client has noticed says nothing of what is on its way to the resource already. Each is shown,
-too, to be let in where marks of slots are compared for themselves, as guards once did.
+Each test closes the old holder's session in the store, which has the same effect as pausing its
+process for longer than the TTL. Whether the client notices does not matter, because a write may
+already be in transit to the resource. The tests also show that a guard that compared each slot
+separately would admit the stale write.
 """
 
 from __future__ import annotations
@@ -29,44 +30,44 @@ from distjob.fencing import Guard
 from distjob.testing.replay import PATIENCE
 from support.leases import keep
 
-OUT = AsyncJob.MIGRATION_OUT
+MIGRATION_OUT = AsyncJob.MIGRATION_OUT
 
 
-class Sites:
-    """The same resource twice: guarded by whole fences, and by each slot for itself."""
+class Guards:
+    """Two guards for one resource: one compares whole fences, the other each slot separately."""
 
     def __init__(self, folder: Path) -> None:
         self.guard = Guard(folder / "marks.db", volatile=True)
-        self.old = Guard(folder / "old.db", volatile=True)
+        self.per_slot = Guard(folder / "old.db", volatile=True)
 
     def write(self, lease: Lease) -> None:
         self.guard.admit(lease.vm, lease.fence)
-        self.old.admit(lease.vm, alone(lease.fence))
+        self.per_slot.admit(lease.vm, own_slots_only(lease.fence))
 
-    def refuses(self, lease: Lease) -> None:
-        """As only fences can."""
-        self.old.admit(lease.vm, alone(lease.fence))
+    def assert_refused(self, lease: Lease) -> None:
+        """Assert that the real guard refuses ``lease``, although the per-slot guard admits it."""
+        self.per_slot.admit(lease.vm, own_slots_only(lease.fence))
         with pytest.raises(StaleToken, match="has another holder"):
             self.guard.admit(lease.vm, lease.fence)
 
 
-def alone(fence: Fence) -> Fence:
-    """The same grant, which says nothing of other slots than its own."""
+def own_slots_only(fence: Fence) -> Fence:
+    """Return the same grant's fence without its information about other slots."""
     floors = {slot: fence.token if slot in fence.own else 1 for slot in Slot}
     return Fence(fence.own, *floors.values())
 
 
 @pytest.fixture
-def sites(tmp_path: Path) -> Iterator[Sites]:
-    sites = Sites(tmp_path)
-    yield sites
-    sites.guard.close()
-    sites.old.close()
+def guards(tmp_path: Path) -> Iterator[Guards]:
+    guards = Guards(tmp_path)
+    yield guards
+    guards.guard.close()
+    guards.per_slot.close()
 
 
 @pytest.fixture
-def ends(open_store: Any) -> Iterator[Callable[[Client], None]]:
-    """Ends the session of the client that holds the VM."""
+def expire_holder(open_store: Any) -> Iterator[Callable[[Client], None]]:
+    """Return a function that closes the session of the VM's holder, which it finds via a client."""
     store = open_store()
 
     def end(client: Client) -> None:
@@ -78,76 +79,80 @@ def ends(open_store: Any) -> Iterator[Callable[[Client], None]]:
     store.close()
 
 
-def test_a_migration_that_slept_while_another_modified(clients, sites, ends):
+def test_expired_async_job_is_refused_after_a_new_sync_job(clients, guards, expire_holder):
     a, b = clients("a"), clients("b")
-    migration = keep(a.begin_async("vm", OUT))
-    ends(b)
+    migration = keep(a.begin_async("vm", MIGRATION_OUT))
+    expire_holder(b)
     with b.begin("vm", Job.MODIFY, wait=PATIENCE) as modify:
-        sites.write(modify)
-        sites.refuses(migration)
-        sites.write(modify)
+        guards.write(modify)
+        guards.assert_refused(migration)
+        guards.write(modify)
 
 
-def test_a_modification_that_slept_while_another_migrated(clients, sites, ends):
+def test_expired_sync_job_is_refused_after_a_new_async_job(clients, guards, expire_holder):
     a, b = clients("a"), clients("b")
     modify = keep(a.begin("vm", Job.MODIFY))
-    ends(b)
-    with b.begin_async("vm", OUT, wait=PATIENCE) as migration:
-        sites.write(migration)
-        sites.refuses(modify)
+    expire_holder(b)
+    with b.begin_async("vm", MIGRATION_OUT, wait=PATIENCE) as migration:
+        guards.write(migration)
+        guards.assert_refused(modify)
         with migration.nested() as step:
-            sites.write(step)
-            sites.write(migration)  # its own calls go on beside its step
+            guards.write(step)
+            guards.write(migration)  # the async job may still write during its nested job
 
 
-def test_a_step_that_slept_while_its_job_was_adopted(clients, sites, ends):
+def test_expired_nested_job_is_refused_after_its_async_job_is_adopted(
+    clients, guards, expire_holder
+):
     a, b = clients("a"), clients("b")
-    migration = keep(a.begin_async("vm", OUT, on_owner_loss=OnOwnerLoss.ORPHAN))
+    migration = keep(a.begin_async("vm", MIGRATION_OUT, on_owner_loss=OnOwnerLoss.ORPHAN))
     step = keep(migration.nested())
-    sites.write(step)
-    ends(b)
-    with b.adopt("vm", OUT) as adopted:
-        sites.write(adopted)
-        sites.refuses(step)
+    guards.write(step)
+    expire_holder(b)
+    with b.adopt("vm", MIGRATION_OUT) as adopted:
+        guards.write(adopted)
+        guards.assert_refused(step)
         with pytest.raises(StaleToken):
-            sites.guard.admit("vm", migration.fence)
+            guards.guard.admit("vm", migration.fence)
 
 
-def test_an_owner_that_slept_while_a_query_was_let_in(clients, sites, ends):
-    """The job that it has lost is nobody's, but goes on to keep others out."""
+def test_expired_owner_of_an_orphan_is_refused_after_a_query(clients, guards, expire_holder):
+    """The orphan has no owner, but still blocks the jobs that its mask excludes."""
     a, b = clients("a"), clients("b")
-    migration = keep(a.begin_async("vm", OUT, on_owner_loss=OnOwnerLoss.ORPHAN))
-    ends(b)
+    migration = keep(a.begin_async("vm", MIGRATION_OUT, on_owner_loss=OnOwnerLoss.ORPHAN))
+    expire_holder(b)
     with pytest.raises(JobTimeout, match="orphaned: adopt or discard it"):
         b.begin("vm", Job.MODIFY, wait=0.05)
     with b.begin("vm", Job.QUERY, wait=PATIENCE) as query:
-        sites.write(query)
-        sites.refuses(migration)
+        guards.write(query)
+        guards.assert_refused(migration)
     b.discard("vm")
 
 
-def test_both_slots_that_slept_while_another_migrated(clients, sites, ends):
+def test_expired_sync_and_agent_job_is_refused_after_a_new_async_job(
+    clients, guards, expire_holder
+):
     a, b = clients("a"), clients("b")
     both = keep(a.begin("vm", Job.MODIFY, agent=AgentJob.MODIFY))
-    ends(b)
-    with b.begin_async("vm", OUT, wait=PATIENCE) as migration:
-        sites.write(migration)
-        sites.refuses(both)
+    expire_holder(b)
+    with b.begin_async("vm", MIGRATION_OUT, wait=PATIENCE) as migration:
+        guards.write(migration)
+        guards.assert_refused(both)
 
 
-def test_whoever_holds_is_never_refused(clients, sites):
-    """Side by side, in any order, as often as they like."""
+def test_current_holders_are_always_admitted(clients, guards):
+    """Concurrent holders may write in any order and any number of times."""
     a, b = clients("a"), clients("b")
     with (
         a.begin_agent("vm", AgentJob.MODIFY) as agent,
-        a.begin_async("vm", OUT) as migration,
+        a.begin_async("vm", MIGRATION_OUT) as migration,
         b.begin("vm", Job.QUERY) as query,
     ):
         for lease in (query, agent, migration, query, migration, agent):
-            sites.write(lease)
+            guards.write(lease)
         query.end()
         with migration.nested() as step:
             for lease in (migration, step, agent, migration, step, agent):
-                sites.write(lease)
+                guards.write(lease)
         with pytest.raises(StaleToken):
-            sites.guard.admit("vm", query.fence)
+            guards.guard.admit("vm", query.fence)

@@ -1,4 +1,4 @@
-"""One scripted history, step by step: every store must tell it in the same words."""
+"""Run one scripted sequence of operations, which must give the same log on every store."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from distjob.store import Committed, Store
 from support.fixtures.stores import KINDS_AND_APIS
 from support.leases import keep
 
-PATIENCE = 20.0
+TIMEOUT = 20.0
 
-TOLD = """\
+EXPECTED_LOG = """\
 a modify on vm: granted
 b try query on vm: busy
 b query on vm, waiting: in line
@@ -67,73 +67,75 @@ the store holds nothing
 
 
 class History:
-    """Plays the steps and writes down what each came to."""
+    """Runs the steps of the script and logs the outcome of each."""
 
     def __init__(self, clients: Callable[..., Client], open_store: Callable[[], Store]) -> None:
         self.clients = clients
         self.open_store = open_store
         self.a, self.b, self.c = (clients(name) for name in "abc")
-        self.told: list[str] = []
+        self.log: list[str] = []
         self.tokens: list[int] = []
         self.pool = ThreadPoolExecutor(4)
 
-    def step(self, what: str, call: Callable[[], Any]) -> Any:
-        """Do it now; None if it was refused."""
+    def step(self, label: str, call: Callable[[], Any]) -> Any:
+        """Run ``call`` and log its outcome. Return its result, or None if it raised an error."""
         try:
             result = call()
         except DistjobError as error:
             text = getattr(error, "libvirt_text", "")
-            self.told.append(f"{what}: {type(error).__name__}{' ' * bool(text)}{text}")
+            self.log.append(f"{label}: {type(error).__name__}{' ' * bool(text)}{text}")
             return None
         if hasattr(result, "token"):
             self.tokens.append(result.token)
-            self.told.append(f"{what}: granted")
+            self.log.append(f"{label}: granted")
         else:
-            busy = what.split()[1] == "try"
-            self.told.append(f"{what}: busy" if busy else what)
+            busy = label.split()[1] == "try"
+            self.log.append(f"{label}: busy" if busy else label)
         return result
 
-    def line_up(self, what: str, call: Callable[[], Any]) -> Future[Any]:
-        """Begin it in a thread; returns when it is in line."""
+    def enqueue(self, label: str, call: Callable[[], Any]) -> Future[Any]:
+        """Run ``call`` in a thread, and return its future once the request is in the queue."""
         before = len(self.a.status("vm").waiters)
         future = self.pool.submit(call)
-        until, pause = clock.monotonic() + PATIENCE, threading.Event()
+        deadline, pause = clock.monotonic() + TIMEOUT, threading.Event()
         while len(self.a.status("vm").waiters) == before:
-            assert clock.monotonic() < until
+            assert clock.monotonic() < deadline
             assert not future.done(), future.result()
             pause.wait(0.005)
-        self.told.append(f"{what}, waiting: in line")
+        self.log.append(f"{label}, waiting: in line")
         return future
 
-    def let_in(self, what: str, future: Future[Any]) -> Any:
-        return self.step(what, lambda: future.result(PATIENCE))
+    def await_grant(self, label: str, future: Future[Any]) -> Any:
+        return self.step(label, lambda: future.result(TIMEOUT))
 
-    def look(self) -> None:
-        found = self.a.status("vm")
-        if found.idle:
-            self.told.append("vm: idle")
+    def log_status(self) -> None:
+        status = self.a.status("vm")
+        if status.idle:
+            self.log.append("vm: idle")
             return
-        held = " ".join(f"{job.slot}={job.controller}" for job in found.holders)
-        line = " ".join(job.controller for job in found.waiters)
-        self.told.append(f"vm: {held} | {line}".rstrip())
+        held = " ".join(f"{job.slot}={job.controller}" for job in status.holders)
+        queue = " ".join(job.controller for job in status.waiters)
+        self.log.append(f"vm: {held} | {queue}".rstrip())
 
     def sync_and_agent_jobs(self) -> None:
         a, b, c, step = self.a, self.b, self.c, self.step
         first = step("a modify on vm", lambda: a.begin("vm", Job.MODIFY, api="x"))
         step("b try query on vm", lambda: b.try_begin("vm", Job.QUERY))
-        second = self.line_up("b query on vm", lambda: b.begin("vm", Job.QUERY, api="x"))
-        third = self.line_up("c modify on vm", lambda: c.begin("vm", Job.MODIFY, api="x"))
-        ask = step("c agent query on vm", lambda: c.begin_agent("vm", AgentJob.QUERY, api="ask"))
+        second = self.enqueue("b query on vm", lambda: b.begin("vm", Job.QUERY, api="x"))
+        third = self.enqueue("c modify on vm", lambda: c.begin("vm", Job.MODIFY, api="x"))
+        agent_query = step(
+            "c agent query on vm", lambda: c.begin_agent("vm", AgentJob.QUERY, api="ask")
+        )
         step("a agent modify on vm, 0.1 s", lambda: a.begin_agent("vm", AgentJob.MODIFY, wait=0.1))
-        self.look()
+        self.log_status()
         step("a ends modify", first.end)
-        query = self.let_in("b query", second)
-        self.look()
+        query = self.await_grant("b query", second)
+        self.log_status()
         step("b ends query", query.end)
-        modify = self.let_in("c modify", third)
-        step("c ends agent query", ask.end)
+        modify = self.await_grant("c modify", third)
+        step("c ends agent query", agent_query.end)
         step("c ends modify", modify.end)
-        self.look()
+        self.log_status()
 
     def async_job(self) -> None:
         a, b, step = self.a, self.b, self.step
@@ -141,15 +143,15 @@ class History:
         job = step("a migration out on vm", lambda: a.begin_async("vm", out, api="migrate"))
         query = step("b query on vm", lambda: b.begin("vm", Job.QUERY, api="q"))
         step("b modify on vm, 0.1 s", lambda: b.begin("vm", Job.MODIFY, wait=0.1))
-        waits = self.line_up("b modify on vm", lambda: b.begin("vm", Job.MODIFY, api="x"))
+        waiter = self.enqueue("b modify on vm", lambda: b.begin("vm", Job.MODIFY, api="x"))
         step("a step of migration out, 0.1 s", lambda: job.nested(wait=0.1))
         step("b ends query", query.end)
         nested = step("a step of migration out", job.nested)
         step("b try destroy on vm", lambda: b.try_begin("vm", Job.DESTROY))
         step("a ends step", nested.end)
         step("a allows modify", lambda: job.allow(Job.MODIFY))
-        modify = self.let_in("b modify", waits)
-        self.look()
+        modify = self.await_grant("b modify", waiter)
+        self.log_status()
         step("a save on vm, 0.1 s", lambda: a.begin_async("vm", AsyncJob.SAVE, wait=0.1))
         step("b ends modify", modify.end)
         step("b ends modify", modify.end)
@@ -158,43 +160,43 @@ class History:
     def queue_limit(self) -> None:
         d, step = self.clients("d", max_queued=2), self.step
         keep(step("d of 2 modify on vm", lambda: d.begin("vm", Job.MODIFY, api="x")))
-        waits = self.line_up("d of 2 query on vm", lambda: d.begin("vm", Job.QUERY))
+        waiter = self.enqueue("d of 2 query on vm", lambda: d.begin("vm", Job.QUERY))
         step("d of 2 query on vm", lambda: d.begin("vm", Job.QUERY))
         step("d of 2 destroy on vm, 0.1 s", lambda: d.begin("vm", Job.DESTROY, wait=0.1))
         step("d closes", d.close)
-        assert waits.exception(PATIENCE) is not None
-        self.look()
+        assert waiter.exception(TIMEOUT) is not None
+        self.log_status()
 
-    def the_dead(self) -> None:
+    def expired_sessions(self) -> None:
         store, owner = self.open_store(), Owner("dead", "host", 1)
         sessions = [store.open_session(10.0, "dead") for _ in range(2)]
         for session in sessions:
-            seen = store.read("vm")
+            current = store.read("vm")
             ticket = Ticket(
                 id=f"{session}.1", session=session, owner=owner, api="x", asked=0.0, job=Job.MODIFY
             )
-            record = decode("vm", seen.version, seen.value).request(ticket, wall=0.0)[1]
-            reply = store.commit("vm", seen.version, encode(record), session, ())
+            record = decode("vm", current.version, current.value).request(ticket, wall=0.0)[1]
+            reply = store.commit("vm", current.version, encode(record), session, ())
             assert isinstance(reply, Committed)
-        self.told.append("a dead one holds vm, another is next in line")
+        self.log.append("a dead one holds vm, another is next in line")
         for session in sessions:
             store.close_session(session)
         store.close()
         lease = self.step("b modify on vm", lambda: self.b.begin("vm", Job.MODIFY))
         self.step("b ends modify", lease.end)
-        self.look()
+        self.log_status()
 
 
 @pytest.mark.parametrize("open_store", KINDS_AND_APIS, indirect=True)
-def test_every_store_tells_the_same_history(clients, open_store):
-    play = History(clients, open_store)
-    with play.pool:
-        play.sync_and_agent_jobs()
-        play.async_job()
-        play.queue_limit()
-        play.the_dead()
-    if play.tokens == sorted(set(play.tokens)):
-        play.told.append("tokens rose with each grant")
-    if play.a.list() == []:
-        play.told.append("the store holds nothing")
-    assert play.told == TOLD.splitlines()
+def test_script_gives_the_same_log_on_every_store(clients, open_store):
+    history = History(clients, open_store)
+    with history.pool:
+        history.sync_and_agent_jobs()
+        history.async_job()
+        history.queue_limit()
+        history.expired_sessions()
+    if history.tokens == sorted(set(history.tokens)):
+        history.log.append("tokens rose with each grant")
+    if history.a.list() == []:
+        history.log.append("the store holds nothing")
+    assert history.log == EXPECTED_LOG.splitlines()

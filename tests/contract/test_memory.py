@@ -1,4 +1,4 @@
-"""The in-memory store, against the contract."""
+"""Run the store contract on the in-memory store."""
 
 from __future__ import annotations
 
@@ -15,17 +15,19 @@ class TestMemory(StoreContract):
         server = MemoryServer()
         return lambda: MemoryStore(server)
 
-    def test_ended_is_pushed(self, connect: Connect) -> None:
+    def test_watcher_receives_ended_when_a_session_closes_or_expires(
+        self, connect: Connect
+    ) -> None:
         store, other = connect(), connect()
-        me = store.open_session(TTL, "me")
+        watcher = store.open_session(TTL, "me")
         closing, expiring = other.open_session(TTL, "closing"), other.open_session(0.3, "expiring")
         store.remaining([closing, expiring])
         other.close_session(closing)
-        assert store.receive(me, PATIENCE) == [Ended(session=closing)]
-        assert store.receive(me, PATIENCE) == [Ended(session=expiring)]
+        assert store.receive(watcher, PATIENCE) == [Ended(session=closing)]
+        assert store.receive(watcher, PATIENCE) == [Ended(session=expiring)]
 
 
-def test_the_server_runs_in_virtual_time() -> None:
+def test_server_expires_sessions_by_the_injected_clock() -> None:
     now = [100.0]
     server = MemoryServer(clock=lambda: now[0])
     session, watcher = server.open_session(10.0, "me"), server.open_session(1000.0, "watcher")
@@ -38,4 +40,4 @@ def test_the_server_runs_in_virtual_time() -> None:
     assert server.take(watcher) == [Ended(session=session)]
     assert not server.keep_alive(session)
     now[0] -= 10.0
-    assert server.remaining([session]) == {session: 0.0}, "a clock set back revives no session"
+    assert server.remaining([session]) == {session: 0.0}, "a clock reset revived the session"

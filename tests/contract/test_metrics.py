@@ -1,5 +1,4 @@
-"""What Prometheus reads after a day with everything in it: on the memory store and on Redis, for
-the blocking and the asyncio client."""
+"""Tests of the Prometheus metrics after a workload, on the memory store and on Redis."""
 
 from __future__ import annotations
 
@@ -16,16 +15,18 @@ from support.fixtures.telemetry import Samples
 from support.leases import keep
 from support.wait import until
 
-PATIENCE = 20.0
+TIMEOUT = 20.0
 STORES = ["memory", "memory+asyncio", "redis", "redis+asyncio"]
 
 
 @pytest.mark.parametrize("open_store", STORES, indirect=True)
-def test_a_day(open_store: Any, clients: Any, samples: Samples, pool: ThreadPoolExecutor) -> None:
+def test_metrics_count_every_outcome_of_a_job(
+    open_store: Any, clients: Any, samples: Samples, pool: ThreadPoolExecutor
+) -> None:
     other = clients("other")
-    mine = clients("mine", ttl=2.0, max_queued=2, hooks=[samples.metrics])
+    measured = clients("mine", ttl=2.0, max_queued=2, hooks=[samples.metrics])
 
-    with mine.begin("vm", "modify"):  # granted at once
+    with measured.begin("vm", "modify"):  # granted at once
         assert samples("held", type="modify") == 1
     assert samples("held", type="modify") == 0
     assert samples("wait_seconds_count", type="modify", outcome="granted") == 1
@@ -33,36 +34,37 @@ def test_a_day(open_store: Any, clients: Any, samples: Samples, pool: ThreadPool
     assert samples("lost_total", type="modify", how="session") == 0
 
     lease = other.begin("vm", "modify")  # granted after a wait
-    call = pool.submit(mine.begin, "vm", "query")
+    call = pool.submit(measured.begin, "vm", "query")
     until(lambda: samples("waiting", type="query") == 1)
     assert samples("queue_depth_sum", type="query") == 1
     with pytest.raises(QueueFull):
-        mine.begin("vm", "suspend")
+        measured.begin("vm", "suspend")
     assert samples("refused_total", type="suspend") == 1
-    assert samples("timed_out_total", type="suspend") == 0  # a sum needs both
+    # Exported as 0, because a query that adds both counters needs both series.
+    assert samples("timed_out_total", type="suspend") == 0
     lease.end()
-    call.result(PATIENCE).end()
+    call.result(TIMEOUT).end()
     assert samples("waiting", type="query") == 0
     assert samples("wait_seconds_count", type="query", outcome="granted") == 1
 
-    with other.begin("vm", "modify"), pytest.raises(JobTimeout):  # not granted
-        mine.begin("vm", "query", wait=0.05)
+    with other.begin("vm", "modify"), pytest.raises(JobTimeout):  # timed out
+        measured.begin("vm", "query", wait=0.05)
     assert samples("timed_out_total", type="query") == 1
     assert samples("wait_seconds_count", type="query", outcome="timed out") == 1
     assert samples("waiting", type="query") == 0
 
-    lease = mine.begin("vm", "modify")  # broken by another
+    lease = measured.begin("vm", "modify")  # evicted by another client
     other.evict("vm", [job.ticket for job in other.status("vm").holders])
     until(lambda: samples("lost_total", type="modify", how="force") == 1)
     with pytest.raises(LeaseLost):
         lease.end()
-    keep(other.begin("vm", "suspend"))  # broken by us
-    mine.evict("vm", [job.ticket for job in mine.status("vm").holders])
+    keep(other.begin("vm", "suspend"))  # evicted by the measured client
+    measured.evict("vm", [job.ticket for job in measured.status("vm").holders])
     assert samples("evicted_total", type="suspend", how="force") == 1
 
     until(lambda: (samples("keep_alive_late_ratio_count") or 0) >= 1)
 
-    lease = mine.begin("vm", "modify")  # its session ends
+    lease = measured.begin("vm", "modify")  # lost with its session
     session = other.status("vm").holders[0].session
     store = open_store()
     store.close_session(session)
@@ -71,12 +73,12 @@ def test_a_day(open_store: Any, clients: Any, samples: Samples, pool: ThreadPool
     with pytest.raises(LeaseLost):
         lease.end()
 
-    keep(mine.begin("vm", "modify"))
+    keep(measured.begin("vm", "modify"))
     keep(other.begin("waited for", "modify"))
-    call = pool.submit(mine.begin, "waited for", "modify", wait=PATIENCE)
+    call = pool.submit(measured.begin, "waited for", "modify", wait=TIMEOUT)
     until(lambda: samples("waiting", type="modify") == 1)
-    mine.close()  # gives up what it waits for, and loses what it holds
-    assert call.exception(PATIENCE) is not None
+    measured.close()  # cancels the waiting request and loses the held lease
+    assert call.exception(TIMEOUT) is not None
     assert samples("lost_total", type="modify", how="closed") == 1
     assert samples("wait_seconds_count", type="modify", outcome="gave up") == 1
     assert samples("held", type="modify") == samples("waiting", type="modify") == 0
@@ -84,36 +86,41 @@ def test_a_day(open_store: Any, clients: Any, samples: Samples, pool: ThreadPool
 
 
 @pytest.mark.parametrize("open_store", ["memory", "redis"], indirect=True)
-def test_the_dead_are_counted(open_store: Any, clients: Any, samples: Samples) -> None:
-    dead, mine = clients("dead"), clients("mine", hooks=[samples.metrics])
-    keep(dead.begin("vm", "modify"))
-    keep(dead.begin_async("other", "backup", on_owner_loss="orphan"))
+def test_evictions_of_expired_sessions_are_counted(
+    open_store: Any, clients: Any, samples: Samples
+) -> None:
+    expired, measured = clients("dead"), clients("mine", hooks=[samples.metrics])
+    keep(expired.begin("vm", "modify"))
+    keep(expired.begin_async("other", "backup", on_owner_loss="orphan"))
     store = open_store()
-    store.close_session(mine.status("vm").holders[0].session)
+    store.close_session(measured.status("vm").holders[0].session)
     store.close()
-    assert samples("evicted_total", type="async backup", how="orphaned") == 0  # to rise from
-    mine.begin("vm", "query").end()
-    mine.begin("other", "query").end()
+    # The series starts at 0, so that its first increase is visible.
+    assert samples("evicted_total", type="async backup", how="orphaned") == 0
+    measured.begin("vm", "query").end()
+    measured.begin("other", "query").end()
     assert samples("evicted_total", type="modify", how="ended") == 1
-    mine.discard("other")
+    measured.discard("other")
     assert samples("evicted_total", type="async backup", how="orphaned") == 1
     assert samples("evicted_total", type="async backup", how="force") == 1
 
 
 @pytest.mark.parametrize("open_store", ["memory", "redis"], indirect=True)
-def test_ctrl_c_while_it_waits(clients: Any, samples: Samples, pool: ThreadPoolExecutor) -> None:
-    other, mine = clients("other"), clients("mine", hooks=[samples.metrics])
-    me = threading.get_ident()
+def test_keyboard_interrupt_while_waiting_is_counted_as_gave_up(
+    clients: Any, samples: Samples, pool: ThreadPoolExecutor
+) -> None:
+    other, measured = clients("other"), clients("mine", hooks=[samples.metrics])
+    test_thread = threading.get_ident()
 
-    def press() -> None:
+    def send_sigint() -> None:
         until(lambda: samples("waiting", type="query") == 1)
-        signal.pthread_kill(me, signal.SIGINT)
+        signal.pthread_kill(test_thread, signal.SIGINT)
 
     with other.begin("vm", "modify"):
-        pressed = pool.submit(press)
+        sender = pool.submit(send_sigint)
         with pytest.raises(KeyboardInterrupt):
-            mine.begin("vm", "query", wait=PATIENCE)
-        pressed.result(PATIENCE)
+            measured.begin("vm", "query", wait=TIMEOUT)
+        sender.result(TIMEOUT)
         assert samples("waiting", type="query") == 0
         assert samples("wait_seconds_count", type="query", outcome="gave up") == 1
         assert other.status("vm").waiters == ()

@@ -93,16 +93,18 @@ def waiters_of(client):
 
 
 def stored(store):
-    found = store.read("vm")
-    return decode("vm", found.version, found.value)
+    current = store.read("vm")
+    return decode("vm", current.version, current.value)
 
 
 def overfill(store, session, size=5_000):
     """Append tickets of ``session`` until the record is larger than the store's limit."""
     # Each ticket is much larger than a real one, so that few appends are needed.
     for number in range(store.guarantees.largest_value // size + 3):
-        one = ticket(session, number, api=str(number).ljust(size, "x"))
-        store.append("vm", log_entry_for(JobRecord(), JobRecord(queue=(one,)), session), session)
+        waiter_ticket = ticket(session, number, api=str(number).ljust(size, "x"))
+        store.append(
+            "vm", log_entry_for(JobRecord(), JobRecord(queue=(waiter_ticket,)), session), session
+        )
     assert len(encode(stored(store))) > store.guarantees.largest_value
 
 
@@ -156,8 +158,10 @@ def test_end_succeeds_when_one_request_cannot_delete_all_appended_entries(store,
     lease = clients("holder", ttl=15.0).begin("vm", "modify")
     session = store.open_session(LONG, "crowd")
     for number in range(40):
-        one = ticket(session, number, api="x" * 50_000)
-        store.append("vm", log_entry_for(JobRecord(), JobRecord(queue=(one,)), session), session)
+        waiter_ticket = ticket(session, number, api="x" * 50_000)
+        store.append(
+            "vm", log_entry_for(JobRecord(), JobRecord(queue=(waiter_ticket,)), session), session
+        )
     before = stored(store).queue
     lease.end()
     after = stored(store)

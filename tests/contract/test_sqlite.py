@@ -1,4 +1,4 @@
-"""The SQLite store, against the contract."""
+"""Run the store contract on SQLite, and test behaviour that only this store has."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class TestSqlite(StoreContract):
 
         return entries
 
-    def test_namespaces_share_a_file(self, tmp_path: Path, stores: list[Store]) -> None:
+    def test_namespaces_in_one_file_are_isolated(self, tmp_path: Path, stores: list[Store]) -> None:
         settings = SqliteSettings(path=str(tmp_path / "jobs.db"))
         stores += [backends.connect("sqlite", settings, name, 30.0) for name in ("one", "two")]
         sessions = [store.open_session(30.0, "me") for store in stores]
@@ -84,63 +84,68 @@ class TestSqlite(StoreContract):
         assert [store.read("vm").value for store in stores] == [b"1", b"2"]
         assert [len(list(store.scan())) for store in stores] == [1, 1]
 
-    def test_versions_rise_while_the_wall_clock_goes_back(
+    def test_versions_increase_when_the_wall_clock_goes_back(
         self, connect: Connect, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         now = [2_000_000_000.0]
         monkeypatch.setattr(clock, "wall", lambda: now[0])
         store = connect()
-        me = store.open_session(30.0, "me")
+        session = store.open_session(30.0, "me")
         versions = []
         for _ in range(5):
-            versions += [committed(store, vm, b"x", me) for vm in ("vm-1", "vm-2")]
-            versions.append(committed(store, "vm-1", None, me))
+            versions += [committed(store, vm, b"x", session) for vm in ("vm-1", "vm-2")]
+            versions.append(committed(store, "vm-1", None, session))
             now[0] -= 3600
         assert versions == list(range(versions[0], versions[0] + 15))
         now[0] = 3_000_000_000.0
-        assert committed(store, "vm-1", b"x", me) == 3_000_000_000_000_000
+        assert committed(store, "vm-1", b"x", session) == 3_000_000_000_000_000
 
-    def test_mail_of_the_next_session_is_not_overlooked(self, connect: Connect) -> None:
+    def test_receive_for_an_old_session_does_not_consume_wakeups_of_a_new_one(
+        self, connect: Connect
+    ) -> None:
         store = connect()
         old, new = store.open_session(30.0, "old"), store.open_session(30.0, "new")
         version = committed(store, "vm", b"x", new, new)
         assert list(store.receive(old, 0.0)) == []
         assert [woken.version for woken in receive_woken(store, new, version)] == [version]
 
-    def test_a_commit_that_waits_for_its_turn_is_overtaken_by_a_settling(
+    def test_settle_rejects_commits_that_wait_for_the_write_lock(
         self, tmp_path: Path, connect: Connect
     ) -> None:
-        """Another process writes; one commit tries again and again, and on asyncio the other one is
-        in the lane behind it.
+        """Another connection holds the write lock, so the commits keep retrying.
+
+        On asyncio only one commit retries, and the other is queued behind it.
         """
         store = connect()
-        me = store.open_session(30.0, "me")
-        sent = marked(store)
+        session = store.open_session(30.0, "me")
+        started = track_started_commits(store)
         with closing(sqlite3.connect(tmp_path / "jobs.db", isolation_level=None)) as other:
             other.execute("BEGIN IMMEDIATE")
             with ThreadPoolExecutor(2) as pool:
-                replies = [pool.submit(store.commit, "vm", 0, b"late", me, ()) for _ in range(2)]
+                replies = [
+                    pool.submit(store.commit, "vm", 0, b"late", session, ()) for _ in range(2)
+                ]
                 for _ in replies:
-                    assert sent.acquire(timeout=PATIENCE)
-                store.settle(me)
+                    assert started.acquire(timeout=PATIENCE)
+                store.settle(session)
                 other.execute("ROLLBACK")
                 assert [reply.result(PATIENCE) for reply in replies] == [Settled(), Settled()]
         assert store.read("vm").version == 0
-        committed(store, "vm", b"x", me)
+        committed(store, "vm", b"x", session)
 
 
-def marked(store: Any) -> threading.Semaphore:
-    """Released for each commit that is sent: it remembers then what was settled before."""
+def track_started_commits(store: Any) -> threading.Semaphore:
+    """Return a semaphore that is released whenever a commit has read its settle marker."""
     settling: Any = getattr(store, "verbs", getattr(store, "store", None)).source._settling
-    sent, mark = threading.Semaphore(0), settling.mark
+    started, mark = threading.Semaphore(0), settling.mark
 
-    def marking(session: str) -> object:
-        found = mark(session)
-        sent.release()
-        return found
+    def tracking_mark(session: str) -> object:
+        marker = mark(session)
+        started.release()
+        return marker
 
-    settling.mark = marking
-    return sent
+    settling.mark = tracking_mark
+    return started
 
 
 class TestSqliteOnAsyncio(TestSqlite):

@@ -1,4 +1,4 @@
-"""SQLite's bells: who waits sleeps until it is meant, and nothing of them is left."""
+"""Tests of the FIFOs ("bell" files) that wake SQLite waiters, and of their cleanup."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from distjob.store import ABSENT
 from distjob_sqlite import feed, notify
 from support.wait import until
 
-WAITER = """
+WAITER_SCRIPT = """
 import sys, time
 from distjob import Job, connect
 with connect({"sqlite": {"path": sys.argv[1]}, "session": {"ttl": 3}}) as jobs:
@@ -38,7 +38,7 @@ def settings(tmp_path):
 @pytest.fixture
 def waiter(tmp_path):
     child = subprocess.Popen(
-        [sys.executable, "-c", WAITER, str(tmp_path / "jobs.db")],
+        [sys.executable, "-c", WAITER_SCRIPT, str(tmp_path / "jobs.db")],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     )  # fmt: skip
     assert child.stdout.readline() == "connected\n"
@@ -47,163 +47,170 @@ def waiter(tmp_path):
     child.communicate()
 
 
-def bells(folder):
+def fifo_paths(folder):
     return list(folder.glob("jobs.db-bell-*"))
 
 
-def test_a_waiter_is_not_woken_by_what_is_none_of_its_business(settings, monkeypatch):
-    """The waiter sleeps on while others change the file hundreds of times."""
-    looks = []
-    look = feed.SqliteFeed._poll
-    monkeypatch.setattr(
-        feed, "_FALLBACK_POLL_INTERVAL", 900.0
-    )  # as the TTLs: no clock wakes it on a slow machine
+def test_waiter_is_not_woken_by_changes_to_other_vms(settings, monkeypatch):
+    """The waiter keeps sleeping while another client changes the database hundreds of times."""
+    polling_threads = []
+    original_poll = feed.SqliteFeed._poll
+    # As long as the TTLs, so that no timer wakes the waiter on a slow machine.
+    monkeypatch.setattr(feed, "_FALLBACK_POLL_INTERVAL", 900.0)
 
-    def counted(self, **given):
-        looks.append(threading.get_ident())
-        return look(self, **given)
+    def counting_poll(self, **kwargs):
+        polling_threads.append(threading.get_ident())
+        return original_poll(self, **kwargs)
 
-    monkeypatch.setattr(feed.SqliteFeed, "_poll", counted)
+    monkeypatch.setattr(feed.SqliteFeed, "_poll", counting_poll)
     with (
-        Client(open_backend(settings), ttl=900) as one,
+        Client(open_backend(settings), ttl=900) as client,
         Client(open_backend(settings), ttl=900) as other,
     ):
-        lease = one.begin("vm", Job.MODIFY)
+        lease = client.begin("vm", Job.MODIFY)
         held = []
         waiting = threading.Thread(target=lambda: held.append(other.begin("vm", Job.MODIFY)))
         waiting.start()
-        until(lambda: one.status("vm").waiters)
-        looks.clear()
+        until(lambda: client.status("vm").waiters)
+        polling_threads.clear()
         for number in range(200):
-            one.begin(f"vm-{number}", Job.MODIFY).end()
-        assert looks.count(waiting.ident) <= 2
+            client.begin(f"vm-{number}", Job.MODIFY).end()
+        assert polling_threads.count(waiting.ident) <= 2
         lease.end()
         waiting.join(30)
         assert held[0].token
         held[0].end()
 
 
-def test_a_bell_may_be_rung_by_who_may_write_the_file_and_goes_with_its_client(settings, tmp_path):
+def test_fifo_has_the_database_permissions_and_is_removed_on_close(settings, tmp_path):
     with Client(open_backend(settings)) as jobs:
         jobs.begin("vm", Job.MODIFY).end()
-        (hung,) = bells(tmp_path)
-        mode, file = hung.stat().st_mode, (tmp_path / "jobs.db").stat().st_mode
+        (fifo,) = fifo_paths(tmp_path)
+        mode, database_mode = fifo.stat().st_mode, (tmp_path / "jobs.db").stat().st_mode
         assert stat.S_ISFIFO(mode)
-        assert stat.S_IMODE(mode) == stat.S_IMODE(file) & 0o666
-    assert bells(tmp_path) == []
+        assert stat.S_IMODE(mode) == stat.S_IMODE(database_mode) & 0o666
+    assert fifo_paths(tmp_path) == []
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root may give a file away")
-def test_the_files_owner_may_ring_for_root(settings, tmp_path):
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a file's owner")
+def test_fifo_created_by_root_belongs_to_the_database_owner(settings, tmp_path):
     with Client(open_backend(settings)):
         os.chown(tmp_path / "jobs.db", 65534, 65534)
         with Client(open_backend(settings)):
-            owners = {(notify.stat().st_uid, notify.stat().st_gid) for notify in bells(tmp_path)}
+            owners = {(path.stat().st_uid, path.stat().st_gid) for path in fifo_paths(tmp_path)}
     assert owners == {(0, 0), (65534, 65534)}
 
 
-@pytest.mark.parametrize("put", [os.symlink, os.link])
-def test_who_owns_the_folder_gets_no_other_file_of_roots(tmp_path, monkeypatch, put):
-    """He may put it in the place of the bell that was just made."""
-    file, roots = tmp_path / "jobs.db", tmp_path / "root's"
-    for path, mode in ((file, 0o666), (roots, 0o600)):
+@pytest.mark.parametrize("make_link", [os.symlink, os.link])
+def test_link_in_place_of_the_fifo_does_not_change_the_target_file(
+    tmp_path, monkeypatch, make_link
+):
+    """The directory's owner could replace a new FIFO with a link to a file that belongs to root."""
+    file, protected_file = tmp_path / "jobs.db", tmp_path / "root's"
+    for path, mode in ((file, 0o666), (protected_file, 0o600)):
         path.touch()
         path.chmod(mode)
-    before = roots.stat()
-    monkeypatch.setattr(os, "mkfifo", lambda path, _: put(roots, path))
-    hung = notify.WakeupFifo(file, "session")
-    assert hung.fd is None
-    hung.close()
-    after = roots.stat()
+    before = protected_file.stat()
+    monkeypatch.setattr(os, "mkfifo", lambda path, _: make_link(protected_file, path))
+    fifo = notify.WakeupFifo(file, "session")
+    assert fifo.fd is None
+    fifo.close()
+    after = protected_file.stat()
     assert (after.st_mode, after.st_uid) == (before.st_mode, before.st_uid)
 
 
-def test_who_opens_the_file_by_a_symbolic_link_is_rung_and_rings(settings, tmp_path):
-    """Nobody receives meanwhile: who is awake may find its mail before the ring."""
+def test_signals_reach_a_client_that_opened_the_database_through_a_symlink(settings, tmp_path):
+    """The test never calls `receive`, which could find the wake-up without a signal."""
     link = tmp_path / "elsewhere" / "link.db"
     link.parent.mkdir()
     link.symlink_to(tmp_path / "jobs.db")
     with (
-        closing(open_backend(settings)) as one,
+        closing(open_backend(settings)) as client,
         closing(open_backend(load({"sqlite": {"path": str(link)}}))) as other,
     ):
-        sessions = {store: store.open_session(60.0, "me") for store in (one, other)}
-        for number, (sender, receiver) in enumerate([(one, other), (other, one)]):
-            rung = select.poll()
-            rung.register(receiver.verbs.source._feed.when_readable(), select.POLLIN)
-            assert not rung.poll(0)
+        sessions = {store: store.open_session(60.0, "me") for store in (client, other)}
+        for number, (sender, receiver) in enumerate([(client, other), (other, client)]):
+            poller = select.poll()
+            poller.register(receiver.verbs.source._feed.when_readable(), select.POLLIN)
+            assert not poller.poll(0)
             sender.commit(f"vm-{number}", ABSENT, b"x", sessions[sender], (sessions[receiver],))
-            assert rung.poll(0)
+            assert poller.poll(0)
     assert list(link.parent.iterdir()) == [link]
 
 
-def test_rings_that_are_late_make_nobody_poll(settings, monkeypatch):
-    """Who has sent mail may be held up before it rings, until the next mail has come."""
-    ring, late = notify.signal, []
-    monkeypatch.setattr(notify, "signal", lambda *given: late.append(given))
+def test_late_signals_do_not_cause_fast_polling(settings, monkeypatch):
+    """A sender may be delayed between its write and its signal until the next wake-up arrives."""
+    send_signal, delayed_signals = notify.signal, []
+    monkeypatch.setattr(notify, "signal", lambda *args: delayed_signals.append(args))
     with closing(open_backend(settings)) as store:
-        me = store.open_session(60.0, "me")
+        session = store.open_session(60.0, "me")
         for number in range(4 * feed._MAX_UNSIGNALED):
-            store.commit(f"vm-{number}", ABSENT, b"x", me, (me,))
-            while number % 2 and late:
-                ring(*late.pop())
-            assert store.receive(me, 30.0)
+            store.commit(f"vm-{number}", ABSENT, b"x", session, (session,))
+            while number % 2 and delayed_signals:
+                send_signal(*delayed_signals.pop())
+            assert store.receive(session, 30.0)
         assert store.verbs.source._feed.pause() == feed._FALLBACK_POLL_INTERVAL
 
 
-def test_who_had_to_wait_hears_of_the_next_while_it_holds(settings, pool):
-    """So its end is not refused. Its session is not renewed meanwhile, which would tell it, too."""
-    with Client(open_backend(settings)) as one, Client(open_backend(settings), ttl=900) as other:
-        with one.begin("vm", Job.MODIFY):
+def test_holder_that_had_to_wait_is_notified_of_the_next_waiter(settings, pool):
+    """The notification updates the holder's cache, so the commit of its end does not conflict.
+
+    The long TTL prevents a renewal, which would also update the cache.
+    """
+    with Client(open_backend(settings)) as client, Client(open_backend(settings), ttl=900) as other:
+        with client.begin("vm", Job.MODIFY):
             second = pool.submit(other.begin, "vm", Job.MODIFY)
-            until(lambda: one.status("vm").waiters)
+            until(lambda: client.status("vm").waiters)
         with second.result(30):
-            third = pool.submit(one.begin, "vm", Job.MODIFY)
+            third = pool.submit(client.begin, "vm", Job.MODIFY)
             until(lambda: other._state.cache.snapshots["vm"].record.queue)
         third.result(30).end()
 
 
-def test_a_session_may_end_just_as_another_thread_goes_to_sleep_on_its_bell(settings, tmp_path):
-    """The number of a file that was closed is none, or another's."""
+def test_closing_a_session_keeps_the_fifo_open_while_the_receiver_uses_it(settings, tmp_path):
+    """A closed file descriptor would be invalid, or could be reused for another file."""
     with closing(open_backend(settings)) as store:
-        me = store.open_session(60.0, "me")
-        mail = store.verbs.source._feed
-        number = mail.when_readable()
-        store.close_session(me)
-        assert bells(tmp_path) == []
-        assert stat.S_ISFIFO(os.fstat(number).st_mode)
-        lent = mail._watched_fifo
-        assert mail.when_readable() is None
-        assert lent.fd is None
+        session = store.open_session(60.0, "me")
+        sqlite_feed = store.verbs.source._feed
+        fd = sqlite_feed.when_readable()
+        store.close_session(session)
+        assert fifo_paths(tmp_path) == []
+        assert stat.S_ISFIFO(os.fstat(fd).st_mode)
+        watched = sqlite_feed._watched_fifo
+        assert sqlite_feed.when_readable() is None
+        assert watched.fd is None
 
 
-def test_what_a_killed_waiter_has_left_is_removed_by_the_next_who_comes(settings, tmp_path, waiter):
+def test_fifo_of_a_killed_client_is_removed_by_the_next_client(settings, tmp_path, waiter):
     os.kill(waiter.pid, signal.SIGKILL)
     waiter.wait()
-    (left,) = bells(tmp_path)
+    (stale_fifo,) = fifo_paths(tmp_path)
     with Client(open_backend(settings), ttl=3) as jobs:
-        with jobs.begin("vm", Job.MODIFY, wait=60):  # once the dead session has ended
+        # The job is granted once the killed client's session has expired.
+        with jobs.begin("vm", Job.MODIFY, wait=60):
             pass
-        until(lambda: not left.exists())
+        until(lambda: not stale_fifo.exists())
 
 
-@pytest.mark.parametrize("broken", ["no FIFO can be made", "nobody rings"])
-def test_without_bells_mail_is_looked_for(settings, tmp_path, monkeypatch, broken):
+@pytest.mark.parametrize("fault", ["mkfifo fails", "signals are lost"])
+def test_waiter_falls_back_to_polling_without_a_working_fifo(
+    settings, tmp_path, monkeypatch, fault
+):
     def refuse(*_):
         raise PermissionError
 
-    if broken == "nobody rings":
+    if fault == "signals are lost":
         monkeypatch.setattr(notify, "signal", lambda *_: None)
     else:
         monkeypatch.setattr(os, "mkfifo", refuse)
-    with Client(open_backend(settings)) as one, Client(open_backend(settings)) as other:
+    with Client(open_backend(settings)) as client, Client(open_backend(settings)) as other:
         for _ in range(feed._MAX_UNSIGNALED + 1):
-            lease = one.begin("vm", Job.MODIFY)
+            lease = client.begin("vm", Job.MODIFY)
             waiting = threading.Thread(target=lambda: other.begin("vm", Job.MODIFY).end())
             waiting.start()
-            until(lambda: one.status("vm").waiters)
+            until(lambda: client.status("vm").waiters)
             lease.end()
             waiting.join(30)
             assert not waiting.is_alive()
         assert other.list() == []
-        assert bool(bells(tmp_path)) == (broken == "nobody rings")
+        assert bool(fifo_paths(tmp_path)) == (fault == "signals are lost")

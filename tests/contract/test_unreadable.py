@@ -1,4 +1,4 @@
-"""One record that can't be read keeps its own VM from jobs, and hides no other."""
+"""Tests that an unreadable record blocks only its own VM, and does not hide other records."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.expired import left_by_the_dead
 from support.fixtures.stores import Opener
 from support.leases import keep
 
-BROKEN = {
+UNREADABLE = {
     "vm-2": (b"theirs", "does not begin with 'distjob/'"),
     "vm-4": (b"distjob/2 00000000 {}", "its checksum is wrong"),
     "vm-6": (b"distjob/99 00000000 {}", "format 99"),
@@ -20,47 +20,47 @@ BROKEN = {
 
 
 @pytest.fixture
-def broken(open_store: Opener) -> Iterator[None]:
-    """The records of three VMs can't be read."""
+def unreadable_records(open_store: Opener) -> Iterator[None]:
+    """Write three unreadable records, and check afterwards that the test did not change them."""
     store = open_store()
     session = store.open_session(30.0, "vandal")
     versions = {}
-    for vm, (value, _) in BROKEN.items():
+    for vm, (value, _) in UNREADABLE.items():
         reply = store.commit(vm, ABSENT, value, session, ())
         assert isinstance(reply, Committed)
         versions[vm] = reply.version
     yield
     for vm, version in versions.items():
-        assert isinstance(store.commit(vm, version, None, session, ()), Committed), "it was changed"
+        assert isinstance(store.commit(vm, version, None, session, ()), Committed), "record changed"
     store.close_session(session)
     store.close()
 
 
-@pytest.mark.usefixtures("broken")
-def test_all_others_are_listed(clients: Callable[..., Client]) -> None:
-    jobs = clients("ctl")
-    held = [keep(jobs.begin(vm, "modify")) for vm in ("vm-1", "vm-3", "vm-7")]
-    found = {vm.vm: vm for vm in jobs.list()}
-    assert list(found) == ["vm-1", "vm-2", "vm-3", "vm-4", "vm-6", "vm-7"]
+@pytest.mark.usefixtures("unreadable_records")
+def test_list_returns_readable_and_unreadable_records(clients: Callable[..., Client]) -> None:
+    client = clients("ctl")
+    held = [keep(client.begin(vm, "modify")) for vm in ("vm-1", "vm-3", "vm-7")]
+    statuses = {vm.vm: vm for vm in client.list()}
+    assert list(statuses) == ["vm-1", "vm-2", "vm-3", "vm-4", "vm-6", "vm-7"]
     for lease in held:
-        assert found[lease.vm].holders[0].token == lease.token
-        assert not found[lease.vm].unreadable
-    for vm, (_, why) in BROKEN.items():
-        assert why in found[vm].unreadable
-        assert not found[vm].idle, "nobody knows"
-        with pytest.raises(RecordError) as alone:
-            jobs.status(vm)
-        assert str(alone.value) == found[vm].unreadable
+        assert statuses[lease.vm].holders[0].token == lease.token
+        assert not statuses[lease.vm].unreadable
+    for vm, (_, reason) in UNREADABLE.items():
+        assert reason in statuses[vm].unreadable
+        assert not statuses[vm].idle, "an unreadable record must not count as idle"
+        with pytest.raises(RecordError) as caught:
+            client.status(vm)
+        assert str(caught.value) == statuses[vm].unreadable
         with pytest.raises(RecordError):
-            jobs.try_begin(vm, "modify")
+            client.try_begin(vm, "modify")
 
 
-@pytest.mark.usefixtures("broken")
-def test_what_the_dead_have_left_elsewhere_is_found(
+@pytest.mark.usefixtures("unreadable_records")
+def test_orphans_and_sweep_skip_unreadable_records(
     clients: Callable[..., Client], open_store: Opener
 ) -> None:
-    jobs = clients("ctl", ttl=30.0)
+    client = clients("ctl", ttl=30.0)
     left_by_the_dead(open_store(), "vm-3", 2)
-    jobs.begin_async("vm-5", "backup").detach()
-    assert [vm.vm for vm in jobs.orphans()] == ["vm-5"]
-    assert [vm.vm for vm in jobs.sweep()] == ["vm-3"]
+    client.begin_async("vm-5", "backup").detach()
+    assert [vm.vm for vm in client.orphans()] == ["vm-5"]
+    assert [vm.vm for vm in client.sweep()] == ["vm-3"]

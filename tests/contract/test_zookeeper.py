@@ -1,4 +1,4 @@
-"""The ZooKeeper store, against the contract, on real servers."""
+"""Run the store contract on ZooKeeper, with a single server and with an ensemble of three."""
 
 from __future__ import annotations
 
@@ -70,12 +70,12 @@ class TestZookeeper(StoreContract):
         layout = Layout(fresh_namespace)
 
         def entries() -> int:
-            left, count = [layout.root], 0
-            while left:
-                node = left.pop()
-                below = [f"{node}/{name}" for name in admin.get_children(node)]
-                left += below
-                count += len(below)
+            pending, count = [layout.root], 0
+            while pending:
+                node = pending.pop()
+                children = [f"{node}/{name}" for name in admin.get_children(node)]
+                pending += children
+                count += len(children)
             return count
 
         return entries
@@ -106,7 +106,7 @@ class TestZookeeper(StoreContract):
 
 
 class TestZookeeperEnsemble(TestZookeeper):
-    """Three servers; each client is at one of them, by chance."""
+    """Three servers. Each client connects to a random one."""
 
     @pytest.fixture
     def hosts(self, zookeeper_cluster: ZookeeperCluster) -> str:
@@ -132,12 +132,13 @@ class TestZookeeperEnsemble(TestZookeeper):
 
     @pytest.fixture
     def asked(self, zookeeper_cluster: ZookeeperCluster) -> Iterator[Callable[[], int]]:
-        nodes, ours = zookeeper_cluster.nodes, itertools.count(1)
+        nodes, call_count = zookeeper_cluster.nodes, itertools.count(1)
 
         def asked() -> int:
             reports = [node.ask("srvr") for node in nodes]
-            had = sum(int(report.partition("Received: ")[2].split()[0]) for report in reports)
-            return had - next(ours) * (len(nodes) - 1)  # each was asked for its number
+            received = sum(int(report.partition("Received: ")[2].split()[0]) for report in reports)
+            # Count the "srvr" commands of each call as one request, as on a single server.
+            return received - next(call_count) * (len(nodes) - 1)
 
         with zookeeper_cluster.without_pings():
             yield asked

@@ -1,7 +1,8 @@
-"""Crowds in virtual time: many that play for one VM, and many that ask for it at one moment.
+"""Tests of fairness and request counts when many clients contend for one VM, in virtual time.
 
-The protocol and the watch of `distjob.testing.sim.world`, without faults, on a server that serves
-one request after the other, as one Redis does: who asks often holds up the others.
+They use the protocol and the invariant checker of `distjob.testing.sim.world`, without faults. The
+server handles one request at a time, like Redis, so a client that sends many requests delays the
+others.
 """
 
 from __future__ import annotations
@@ -25,68 +26,73 @@ from distjob.testing.sim.world import RandomSimulation
 
 CROWD = Profile(name="crowd")
 VM = "vm0"
-BEGINNING = 1.0
-"""When all begin to ask."""
-PATIENCE = 20.0
-"""Seconds that each of them waits."""
+START_TIME = 1.0
+"""The virtual time at which all clients make their first request."""
+WAIT_TIMEOUT = 20.0
+"""How long each request waits, in seconds."""
 
 
 class Speed(NamedTuple):
-    service: float
-    """Seconds that the server is busy with a request."""
-    way: float
-    """Seconds to it, or back, on average."""
+    service_time: float
+    """The time that the server needs for one request, in seconds."""
+    one_way_latency: float
+    """The mean network delay in each direction, in seconds."""
 
 
 SPEEDS = {"near": Speed(0.0001, 0.0002), "far": Speed(0.0001, 0.002)}
 
 
-class OneByOne(Network):
-    """Requests are served in the order in which they arrive, and counted."""
+class SerialNetwork(Network):
+    """A network whose server handles requests one at a time in arrival order, and counts them."""
 
     def __init__(self, world: RandomSimulation, speed: Speed) -> None:
         super().__init__(world, world.checker)
         self.speed = speed
-        self.asked: Counter[type[Effect[Any]]] = Counter()
-        self._free = 0.0
+        self.request_counts: Counter[type[Effect[Any]]] = Counter()
+        self._busy_until = 0.0
 
     def latency(self) -> float:
-        return self.speed.way * (0.5 + self.cluster.rng.random())
+        return self.speed.one_way_latency * (0.5 + self.cluster.rng.random())
 
     def send(self, task: Task, effect: Effect[Any]) -> None:
-        self.asked[type(effect)] += 1
-        self.cluster.after(self.latency(), self._come, Request(self, task, effect))
+        self.request_counts[type(effect)] += 1
+        self.cluster.after(self.latency(), self._enqueue, Request(self, task, effect))
 
-    def _come(self, request: Request) -> None:
-        self._free = max(self.cluster.now, self._free) + self.speed.service
-        self.cluster.after(self._free - self.cluster.now, request.arrive)
-
-
-class Turn(NamedTuple):
-    held: float
-    asked: float
-    player: str
+    def _enqueue(self, request: Request) -> None:
+        self._busy_until = max(self.cluster.now, self._busy_until) + self.speed.service_time
+        self.cluster.after(self._busy_until - self.cluster.now, request.arrive)
 
 
-class Player(Worker):
-    """Has the job so many times, so many seconds each; or is told that it was not to be had."""
+class Grant(NamedTuple):
+    granted_at: float
+    requested_at: float
+    client: str
+
+
+class Contender(Worker):
+    """Requests the job ``rounds`` times, and holds it for ``hold`` seconds after each grant."""
 
     def __init__(
-        self, world: RandomSimulation, machine: Machine, rounds: int, hold: float, turns: list[Turn]
+        self,
+        world: RandomSimulation,
+        machine: Machine,
+        rounds: int,
+        hold: float,
+        grants: list[Grant],
     ) -> None:
         super().__init__(world, machine)
         self.rounds = rounds
-        self.seconds = hold
-        self.turns = turns
+        self.hold_seconds = hold
+        self.grants = grants
 
     def run(self, rounds: Iterator[int]) -> Op[None]:
-        yield from perform(Wait(BEGINNING))
+        yield from perform(Wait(START_TIME))
         for _ in rounds:
-            asked = self.sim.now
-            lease = yield from self.begin(VM, JobSpec("", job=Job.MODIFY), PATIENCE)
+            requested_at = self.sim.now
+            lease = yield from self.begin(VM, JobSpec("", job=Job.MODIFY), WAIT_TIMEOUT)
             if lease is not None:
-                self.turns.append(Turn(self.sim.now, asked, self.machine.name))
-                yield from perform(Wait(self.seconds))
+                self.grants.append(Grant(self.sim.now, requested_at, self.machine.name))
+                yield from perform(Wait(self.hold_seconds))
                 yield from self.end(lease)
 
 
@@ -95,62 +101,69 @@ def world(seed: int, speed: str, monkeypatch: pytest.MonkeyPatch) -> RandomSimul
     monkeypatch.setattr("distjob.testing.sim.scheduler.MAX_STEPS", 3_000_000)
     world = RandomSimulation(seed, CROWD)
     world.ttl, world.max_queued = 10.0, 0
-    world.network = OneByOne(world, SPEEDS[speed])
+    world.network = SerialNetwork(world, SPEEDS[speed])
     monkeypatch.setattr(world, "jitter", lambda: world.rng.random() * 0.00002)
     return world
 
 
-def enter(world: RandomSimulation, players: int, rounds: int, hold: float) -> list[Turn]:
-    """Let so many controllers play; returns their turns, of which there are none yet."""
-    turns: list[Turn] = []
-    for number in range(players):
+def start_contenders(
+    world: RandomSimulation, client_count: int, rounds: int, hold: float
+) -> list[Grant]:
+    """Start the clients, and return the list to which they will append their grants."""
+    grants: list[Grant] = []
+    for number in range(client_count):
         machine = workload.start_client(world)
         machine.name = f"player {number}"
-        player = Player(world, machine, rounds, hold, turns)
-        player.task = machine.spawn("play", player.run(iter(range(rounds))))
-    return turns
+        contender = Contender(world, machine, rounds, hold, grants)
+        contender.task = machine.spawn("play", contender.run(iter(range(rounds))))
+    return grants
 
 
-def waiting(world: RandomSimulation) -> int:
-    found = world.server.read(VM)
-    return len(decode(VM, found.version, found.value).queue)
+def queue_length(world: RandomSimulation) -> int:
+    current = world.server.read(VM)
+    return len(decode(VM, current.version, current.value).queue)
 
 
 @pytest.mark.parametrize("speed", SPEEDS)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 @pytest.mark.parametrize(
-    ("players", "rounds", "hold"),
+    ("client_count", "rounds", "hold"),
     [
         (10, 20, 0.005),
         pytest.param(40, 10, 0.002, marks=pytest.mark.second_tier),
         pytest.param(100, 4, 0.002, marks=pytest.mark.second_tier),
     ],
 )
-def test_none_of_a_crowd_starves(
-    world: RandomSimulation, players: int, rounds: int, hold: float
+def test_no_client_starves_under_contention(
+    world: RandomSimulation, client_count: int, rounds: int, hold: float
 ) -> None:
-    """A fair turn is the time in which each has the job once."""
-    turns = enter(world, players, rounds, hold)
+    """No wait is much longer than one round, in which each client holds the job once."""
+    grants = start_contenders(world, client_count, rounds, hold)
     world.run_until(1000.0, lambda: workload.all_workers_done(world))
-    assert len(turns) == players * rounds
-    fair = (turns[-1].held - turns[0].held) / (len(turns) - 1) * players
-    assert max(turn.held - turn.asked for turn in turns) <= 1.5 * fair
+    assert len(grants) == client_count * rounds
+    round_time = (grants[-1].granted_at - grants[0].granted_at) / (len(grants) - 1) * client_count
+    assert max(grant.granted_at - grant.requested_at for grant in grants) <= 1.5 * round_time
 
 
 @pytest.mark.parametrize("speed", SPEEDS)
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.second_tier
-def test_a_herd_is_in_line_and_out_of_it_by_three_requests_each(world: RandomSimulation) -> None:
-    """A hundred get in line at one moment, and give up at another.
+def test_simultaneous_waiters_join_and_leave_with_three_requests_each(
+    world: RandomSimulation,
+) -> None:
+    """A hundred clients join the queue at the same time, and later time out at the same time.
 
-    If all compared until they were first, each would be refused some 50 times.
+    If each retried its compare-and-set until it succeeded, each would have about 50 conflicts.
     """
-    herd = 100
-    enter(world, herd + 1, 1, 2 * PATIENCE)
-    for moment, left in ((BEGINNING, herd), (BEGINNING + PATIENCE, 0)):
+    waiters = 100
+    start_contenders(world, waiters + 1, 1, 2 * WAIT_TIMEOUT)
+    for moment, expected_length in ((START_TIME, waiters), (START_TIME + WAIT_TIMEOUT, 0)):
         world.run_until(moment - 0.1)
-        world.network.asked.clear()
-        world.run_until(moment + 1.0, lambda left=left: waiting(world) == left)
-        assert waiting(world) == left
-        asked = world.network.asked
-        assert asked[Commit] + asked[Append] + asked[Read] <= 3 * herd + 3
+        world.network.request_counts.clear()
+        world.run_until(
+            moment + 1.0,
+            lambda expected_length=expected_length: queue_length(world) == expected_length,
+        )
+        assert queue_length(world) == expected_length
+        counts = world.network.request_counts
+        assert counts[Commit] + counts[Append] + counts[Read] <= 3 * waiters + 3

@@ -1,4 +1,4 @@
-"""Every schedule of the explorer's scripts with one deviation; and planted mistakes, all found."""
+"""Explore every schedule with one deviation, and check that the explorer finds injected bugs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from support.mutants.jobs import (
 )
 
 Patch = pytest.MonkeyPatch
-LEAST = {"handover": 250, "long": 330, "impatient": 280, "heir": 240}
+MIN_RUNS = {"handover": 250, "long": 330, "impatient": 280, "heir": 240}
 
 
 @pytest.mark.parametrize(
@@ -34,25 +34,25 @@ LEAST = {"handover": 250, "long": 330, "impatient": 280, "heir": 240}
         for name in BY_NAME
     ],
 )
-def test_every_schedule_with_one_deviation_keeps_what_must_hold(name: str) -> None:
+def test_invariants_hold_in_every_schedule_with_one_deviation(name: str) -> None:
     explorer = Explorer(BY_NAME[name], 1)
     explorer.explore()
     assert not explorer.violations, explorer.violations[:1]
-    assert explorer.runs >= LEAST.get(name, 80)
+    assert explorer.runs >= MIN_RUNS.get(name, 80)
     assert explorer.pruned > 0
 
 
-def test_four_scripts_are_the_main_ones() -> None:
+def test_there_are_four_main_scripts() -> None:
     assert sum(script.main for script in SCRIPTS) == 4
 
 
-def test_a_plan_is_one_schedule() -> None:
-    def told(plan: str) -> list[str]:
+def test_same_plan_gives_the_same_trace() -> None:
+    def trace_of(plan: str) -> list[str]:
         lines: list[str] = []
         Schedule(BY_NAME["handover"], parse_plan(plan), trace=lines.append).run()
         return lines
 
-    assert told("9 crash a") == told("9 crash a") != told("")
+    assert trace_of("9 crash a") == trace_of("9 crash a") != trace_of("")
     assert format_plan(parse_plan("9 crash a; 17 first 2; 20 cancel b.w1")) == (
         "9 crash a; 17 first 2; 20 cancel b.w1"
     )
@@ -64,56 +64,56 @@ def test_error_after_timers_delay_a_renewal_past_the_deadline_is_no_violation() 
     assert any("Gone(" in line for line in lines)
 
 
-def test_nothing_is_missed_by_not_going_on_from_known_states(monkeypatch: Patch) -> None:
-    """Without that skipping the same is found, in more steps."""
-    doubt_is_not_settled(monkeypatch)
-    skipping = Explorer(BY_NAME["collision"], 1)
-    skipping.explore()
+def test_pruning_known_states_misses_no_violation(monkeypatch: Patch) -> None:
+    """A search without pruning finds violations of the same invariants."""
+    unknown_outcomes_not_settled(monkeypatch)
+    pruning = Explorer(BY_NAME["collision"], 1)
+    pruning.explore()
     count = iter(range(10**9))
     monkeypatch.setattr(Schedule, "fingerprint", lambda self: next(count))
-    whole = Explorer(BY_NAME["collision"], 1)
-    whole.explore()
-    assert whole.pruned == 0 < skipping.pruned
-    assert skipping.violations
-    assert {found.invariant for found in skipping.violations} == {
-        one.invariant for one in whole.violations
+    exhaustive = Explorer(BY_NAME["collision"], 1)
+    exhaustive.explore()
+    assert exhaustive.pruned == 0 < pruning.pruned
+    assert pruning.violations
+    assert {violation.invariant for violation in pruning.violations} == {
+        other.invariant for other in exhaustive.violations
     }
 
 
-# -- planted mistakes ---------------------------------------------------------------------------
+# Mutants: each function injects one bug.
 
 
-def newest_first(patch: Patch) -> None:
-    honest = JobRecord.promote
+def queue_served_newest_first(patch: Patch) -> None:
+    original = JobRecord.promote
 
     def promote(self: JobRecord, wall: float) -> JobRecord:
-        turned = JobRecord(self.sync, self.agent, self.async_, self.queue[::-1])
-        done = honest(turned, wall)
-        return JobRecord(done.sync, done.agent, done.async_, done.queue[::-1])
+        reversed_record = JobRecord(self.sync, self.agent, self.async_, self.queue[::-1])
+        promoted = original(reversed_record, wall)
+        return JobRecord(promoted.sync, promoted.agent, promoted.async_, promoted.queue[::-1])
 
     patch.setattr(JobRecord, "promote", promote)
 
 
-def nobody_is_woken(patch: Patch) -> None:
+def waiters_never_woken(patch: Patch) -> None:
     patch.setattr(update, "woken", lambda old, new, author: frozenset())
 
 
-def deaths_are_not_watched(patch: Patch) -> None:
-    """Nor looked for after a silence."""
+def expired_sessions_not_detected(patch: Patch) -> None:
+    """Make waiters neither watch their blockers' sessions nor probe them after a silence."""
 
-    def nobody(state, record):
+    def find_none(state, record):
         yield from ()
         return frozenset()
 
     patch.setattr(wait, "watched", lambda record, ticket_id: frozenset())
-    patch.setattr(wait, "find_expired", nobody)
+    patch.setattr(wait, "find_expired", find_none)
 
 
-def doubt_is_not_settled(patch: Patch) -> None:
+def unknown_outcomes_not_settled(patch: Patch) -> None:
     patch.setattr(Session, "mark_in_doubt", lambda self, vm: None)
 
 
-def a_cancelled_begin_stays(patch: Patch) -> None:
+def cancelled_begins_not_withdrawn(patch: Patch) -> None:
     def abandon(self):
         yield from ()
 
@@ -121,51 +121,51 @@ def a_cancelled_begin_stays(patch: Patch) -> None:
     patch.setattr(ClientState, "reconcile", lambda self, vm, record: None)
 
 
-def leftovers_are_forgotten(patch: Patch) -> None:
-    def tidy(state: ClientState, session: Session):
+def pending_cleanup_dropped(patch: Patch) -> None:
+    def drop_pending(state: ClientState, session: Session):
         state.cleanup.pending.clear()
         yield from ()
 
-    patch.setattr(housekeeping, "_remove_abandoned", tidy)
+    patch.setattr(housekeeping, "_remove_abandoned", drop_pending)
 
 
-def a_turn_is_kept(patch: Patch) -> None:
-    """Whoever is cancelled while it changes a VM keeps its turn."""
-    honest, kept = VMLocks.release, []
+def vm_lock_kept_on_cancel(patch: Patch) -> None:
+    """Make a task keep the VM's local lock if it is cancelled during an update."""
+    original, kept = VMLocks.release, []
 
-    def leave(self: VMLocks, vm: str, mine: LockToken) -> None:
+    def release(self: VMLocks, vm: str, token: LockToken) -> None:
         if isinstance(sys.exc_info()[1], Cancelled):
-            kept.append(mine)
+            kept.append(token)
         else:
-            honest(self, vm, mine)
+            original(self, vm, token)
 
-    patch.setattr(VMLocks, "release", leave)
+    patch.setattr(VMLocks, "release", release)
 
 
-def a_lost_session_goes_on(patch: Patch) -> None:
+def lost_session_stays_valid(patch: Patch) -> None:
     patch.setattr(Session, "is_valid", lambda self, now: True)
 
 
-MISTAKES: list[tuple[Callable[[Patch], None], str, str]] = [
+MUTANTS: list[tuple[Callable[[Patch], None], str, str]] = [
     (deadline_too_late, "handover", "mutual exclusion"),
     (stale_commits_applied, "collision", "session expiry"),
     (mask_ignored, "long", "masks"),
-    (newest_first, "handover", "grant order"),
+    (queue_served_newest_first, "handover", "grant order"),
     (tokens_repeat, "handover", "token order"),
-    (nobody_is_woken, "handover", "no lost wakeups"),
-    (deaths_are_not_watched, "told", "no lost wakeups"),
-    (doubt_is_not_settled, "handover", "no abandoned tickets"),
-    (a_cancelled_begin_stays, "handover", "no abandoned tickets"),
-    (leftovers_are_forgotten, "handover", "no abandoned tickets"),
-    (a_turn_is_kept, "threads", "no abandoned tickets"),
-    (a_lost_session_goes_on, "handover", "mutual exclusion"),
+    (waiters_never_woken, "handover", "no lost wakeups"),
+    (expired_sessions_not_detected, "told", "no lost wakeups"),
+    (unknown_outcomes_not_settled, "handover", "no abandoned tickets"),
+    (cancelled_begins_not_withdrawn, "handover", "no abandoned tickets"),
+    (pending_cleanup_dropped, "handover", "no abandoned tickets"),
+    (vm_lock_kept_on_cancel, "threads", "no abandoned tickets"),
+    (lost_session_stays_valid, "handover", "mutual exclusion"),
 ]
 
 
-@pytest.mark.parametrize(("mistake", "script", "invariant"), MISTAKES)
+@pytest.mark.parametrize(("mutant", "script", "invariant"), MUTANTS)
 @pytest.mark.second_tier
-def test_a_planted_mistake_is_found(mistake, script, invariant, monkeypatch: Patch) -> None:
-    mistake(monkeypatch)
+def test_explorer_detects_the_mutant(mutant, script, invariant, monkeypatch: Patch) -> None:
+    mutant(monkeypatch)
     explorer = Explorer(BY_NAME[script], 1)
     explorer.explore()
-    assert invariant in {found.invariant for found in explorer.violations}
+    assert invariant in {violation.invariant for violation in explorer.violations}

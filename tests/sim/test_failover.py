@@ -1,4 +1,4 @@
-"""No two leases are valid together when the simulated store loses writes at a fail-over."""
+"""Tests that leases never overlap when the simulated store loses writes in a failover."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from distjob.protocol import keepalive, update, wait
 from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.sim.failover import FailoverSimulation
 
-CHUNK = 25
+SEEDS_PER_PART = 25
 pytestmark = pytest.mark.long
 
 
@@ -18,19 +18,19 @@ def violates(invariant, *, pauses=True):
     for seed in range(300):
         try:
             FailoverSimulation(seed, pauses=pauses).run()
-        except InvariantViolation as broken:
-            if broken.invariant == invariant:
+        except InvariantViolation as violation:
+            if violation.invariant == invariant:
                 return True
     return False
 
 
 @pytest.mark.parametrize("part", range(4))
 def test_no_two_leases_are_valid_together(part):
-    seen = Counter()
-    for seed in range(part * CHUNK, (part + 1) * CHUNK):
-        seen += FailoverSimulation(seed).run().stats
+    event_counts = Counter()
+    for seed in range(part * SEEDS_PER_PART, (part + 1) * SEEDS_PER_PART):
+        event_counts += FailoverSimulation(seed).run().stats
     for event in ("lost writes", "paused", "due", "survived", "not replicated"):
-        assert seen[event] > 0, event
+        assert event_counts[event] > 0, event
 
 
 def test_leases_overlap_without_the_pause():

@@ -1,7 +1,7 @@
-"""Each invariant of the simulated worlds can fail: break the rule it guards, and it says so.
+"""Mutation tests for the simulation's invariants.
 
-A watch that sees nothing would be content with everything. Every case here breaks one thing, by
-monkeypatch, and must be caught, by the right name, within a few hundred worlds.
+A checker that detected nothing would pass every run. Each case therefore injects one bug with
+monkeypatch, and the expected invariant must fail within a few hundred seeds.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from distjob.testing.sim.checkers import invariants
 from distjob.testing.sim.world import run
 from support.mutants import async_jobs, jobs
 
-WORLDS = 300
+MAX_SEEDS = 300
 Patch = pytest.MonkeyPatch
 
 CASES: list[tuple[Callable[[Patch], None], str, str]] = [
@@ -87,31 +87,32 @@ CASES: list[tuple[Callable[[Patch], None], str, str]] = [
 
 
 @pytest.mark.parametrize(
-    ("broken", "invariant", "profile"),
+    ("mutant", "invariant", "profile"),
     CASES,
     ids=[f"{case[0].__name__}-{case[1].replace(' ', '_')}-{case[2]}" for case in CASES],
 )
 @pytest.mark.second_tier
-def test_it_is_seen(
-    monkeypatch: Patch, broken: Callable[[Patch], None], invariant: str, profile: str
+def test_mutant_violates_the_expected_invariant(
+    monkeypatch: Patch, mutant: Callable[[Patch], None], invariant: str, profile: str
 ) -> None:
-    broken(monkeypatch)
+    mutant(monkeypatch)
     others = set()
-    for seed in range(WORLDS):
+    for seed in range(MAX_SEEDS):
         try:
             run(seed, profile)
-        except InvariantViolation as violated:
-            if violated.invariant == invariant and f"--seed {seed}" in str(violated):
+        except InvariantViolation as violation:
+            if violation.invariant == invariant and f"--seed {seed}" in str(violation):
                 return
-            others.add(violated.invariant)
-    pytest.fail(f"{invariant!r} was not seen in {WORLDS} worlds; seen: {others}")
+            others.add(violation.invariant)
+    pytest.fail(f"{invariant!r} was not violated in {MAX_SEEDS} runs; other violations: {others}")
 
 
 def test_every_invariant_has_a_case() -> None:
-    named = {line.split("  ")[0] for line in _listed()}
-    assert named == {invariant for _, invariant, _ in CASES}
+    documented = {line.split("  ")[0] for line in _documented_invariants()}
+    assert documented == {invariant for _, invariant, _ in CASES}
 
 
-def _listed() -> list[str]:
+def _documented_invariants() -> list[str]:
+    """Return the lines of the table of invariants in the checker module's docstring."""
     doc = (invariants.__doc__ or "").splitlines()
     return [line.strip() for line in doc if line.startswith("    ") and "  " in line.strip()]

@@ -1,7 +1,7 @@
-"""Listening, in virtual time: feeds that are cut, hang, die without a word, resume or forget.
+"""Tests of `Listening` in virtual time, with feeds that disconnect, hang, resume or lose events.
 
-Whatever happens, an event that was sent is received, or `Missed` is, after it was sent. Cancelled
-receivers lose nothing, an interruption ends a wait, and nobody spins.
+Every event that was sent must be received, or be followed by `Missed`. This also holds when the
+receiver is cancelled or interrupted. No task may busy-loop.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from distjob.backend.source import Fault
 from distjob.store import Event, Missed, Woken
 from support.virtual_time import Cancelled, SimTask, SimWorld
 
-QUIET = 1.0
-SPAN = 60.0
+SILENCE_TIMEOUT = 1.0
+FAULT_DURATION = 60.0
 
 
-class Clockwork:
-    """A scheduler."""
+class Scheduler:
+    """Runs callbacks in the order of their virtual time."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -34,9 +34,9 @@ class Clockwork:
         self._queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._entries = 0
 
-    def after(self, seconds: float, do: Callable[..., None], *args: Any) -> None:
+    def after(self, seconds: float, callback: Callable[..., None], *args: Any) -> None:
         self._entries += 1
-        heapq.heappush(self._queue, (self.now + seconds, self._entries, do, args))
+        heapq.heappush(self._queue, (self.now + seconds, self._entries, callback, args))
 
     def jitter(self) -> float:
         return self.rng.random() * 0.001
@@ -44,19 +44,19 @@ class Clockwork:
     def run(self, until: float) -> None:
         while self._queue and self._queue[0][0] <= until:
             self.steps += 1
-            self.now, _, do, args = heapq.heappop(self._queue)
-            do(*args)
+            self.now, _, callback, args = heapq.heappop(self._queue)
+            callback(*args)
         self.now = until
 
 
 class Server:
-    """Sends events to whoever is subscribed; keeps the last few for those who resume."""
+    """Sends events to the subscribed feeds, and keeps them for feeds that resume."""
 
-    def __init__(self, clockwork: Clockwork) -> None:
-        self.clockwork = clockwork
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.scheduler = scheduler
         self.subscribed: set[SimFeed] = set()
         self.sent: list[Event] = []
-        self.away_until = 0.0
+        self.down_until = 0.0
 
     def send(self) -> None:
         self.sent.append(event := Woken("vm", len(self.sent) + 1, None))
@@ -64,12 +64,12 @@ class Server:
             feed.arrive(event)
 
     @property
-    def away(self) -> bool:
-        return self.clockwork.now < self.away_until
+    def down(self) -> bool:
+        return self.scheduler.now < self.down_until
 
 
 class SimFeed:
-    """One subscription; ``resumes`` says whether nothing is lost over a reconnection."""
+    """A simulated subscription. If ``resumes`` is true, it loses no events when it reconnects."""
 
     def __init__(self, world: SimWorld, server: Server, *, vital: bool, resumes: bool) -> None:
         self.vital = vital
@@ -77,39 +77,39 @@ class SimFeed:
         self.opened = 0
         self._world = world
         self._server = server
-        self._come: list[tuple[str, Event]] = []
-        self._words = 0
-        self._seen = 0
-        self._dead = False
-        self._cut = False
+        self._pending: list[tuple[str, Event]] = []
+        self._other_messages = 0
+        self._resume_position = 0
+        self._hung = False
+        self._disconnected = False
 
     async def open(self) -> bool:
-        rng = self._server.clockwork.rng
+        rng = self._server.scheduler.rng
         await self._world.sleep(rng.choice((0.001, 0.01, 0.3)))
-        if self._server.away:
-            raise Fault("nobody answers")
+        if self._server.down:
+            raise Fault("the server is down")
         self.opened += 1
-        self._dead = self._cut = False
+        self._hung = self._disconnected = False
         if not self.resumes:
-            self._come.clear()
+            self._pending.clear()
         else:
-            self._come += [("s", event) for event in self._server.sent[self._seen :]]
-            self._seen = len(self._server.sent)
+            self._pending += [("s", event) for event in self._server.sent[self._resume_position :]]
+            self._resume_position = len(self._server.sent)
         self._server.subscribed.add(self)
         return not self.resumes
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
-        if not self._come and self._cut:
-            raise Fault("cut")
-        if not self._come and not self._words:
+        if not self._pending and self._disconnected:
+            raise Fault("disconnected")
+        if not self._pending and not self._other_messages:
             return None
-        self._words = 0
-        come, self._come = self._come, []
-        return come
+        self._other_messages = 0
+        events, self._pending = self._pending, []
+        return events
 
     async def prod(self) -> None:
-        if not self._dead and not self._server.away:
-            self._words += 1
+        if not self._hung and not self._server.down:
+            self._other_messages += 1
             self._world.bell.ring()
 
     def when_readable(self) -> int | None:
@@ -122,178 +122,192 @@ class SimFeed:
         self._server.subscribed.discard(self)
 
     def arrive(self, event: Event) -> None:
-        if not self._dead:
-            self._seen = len(self._server.sent)
+        if not self._hung:
+            self._resume_position = len(self._server.sent)
             if self.vital:
-                self._come.append(("s", event))
+                self._pending.append(("s", event))
             else:
-                self._words += 1
+                self._other_messages += 1
             self._world.bell.ring()
 
-    def cut(self) -> None:
-        self._cut = self in self._server.subscribed
+    def disconnect(self) -> None:
+        self._disconnected = self in self._server.subscribed
         self._server.subscribed.discard(self)
         self._world.bell.ring()
 
-    def die(self) -> None:
-        """Nothing comes any more, and nobody says so."""
-        self._dead = True
+    def hang(self) -> None:
+        """Stop delivering messages without reporting an error."""
+        self._hung = True
 
 
 class SimSource:
-    """Where to listen: one vital feed, at one of two servers, and perhaps another feed."""
+    """Offers one vital feed (one of two, unless it resumes) and sometimes a non-vital feed."""
 
-    def __init__(self, world: SimWorld, clockwork: Clockwork) -> None:
-        rng = clockwork.rng
-        self.server = Server(clockwork)
+    def __init__(self, world: SimWorld, scheduler: Scheduler) -> None:
+        rng = scheduler.rng
+        self.server = Server(scheduler)
         resumes = rng.random() < 0.3
         self.vital = [
             SimFeed(world, self.server, vital=True, resumes=resumes)
             for _ in range(1 if resumes else 2)
         ]
-        self.other = SimFeed(world, Server(clockwork), vital=False, resumes=False)
+        self.other = SimFeed(world, Server(scheduler), vital=False, resumes=False)
         self.with_other = rng.random() < 0.5
         self._world = world
 
     async def feeds(self) -> Collection[SimFeed]:
         await self._world.sleep(0.001)
-        rng = self.server.clockwork.rng
+        rng = self.server.scheduler.rng
         if rng.random() < 0.1:
-            raise Fault("nobody knows where to listen")
+            raise Fault("feed discovery failed")
         return [rng.choice(self.vital), *([self.other] if self.with_other else [])]
 
 
-class Play:
-    """One world, with a client that receives, is cancelled and interrupted at will."""
+class Simulation:
+    """One run, with a receiver that is cancelled and interrupted at random."""
 
     def __init__(self, seed: int, listening: type[Listening] = Listening) -> None:
-        self.clockwork = clockwork = Clockwork(seed)
-        self.world = SimWorld(clockwork, lambda: clockwork.now)
-        self.source = SimSource(self.world, clockwork)
+        self.scheduler = scheduler = Scheduler(seed)
+        self.world = SimWorld(scheduler, lambda: scheduler.now)
+        self.source = SimSource(self.world, scheduler)
         self.inbox = Inbox()
         self.listening = listening(
             self.source,
             self.world,
             self.inbox,
             Life(self.world),
-            QUIET,  # type: ignore[arg-type]
+            SILENCE_TIMEOUT,  # type: ignore[arg-type]
         )
         self.inbox.begin("s")
-        self.got: list[tuple[float, Event]] = []
-        self.told: list[float] = []
+        self.received_events: list[tuple[float, Event]] = []
+        self.fault_times: list[float] = []
         self.faulty = True
         self.receiving: SimTask | None = None
         self.interrupted_at = 0.0
 
     async def receive(self) -> None:
         while True:
-            asked = self.clockwork.now
+            started = self.scheduler.now
             try:
-                for event in await self.listening.hear("s", self.clockwork.rng.choice((0.0, 5.0))):
-                    self.got.append((self.clockwork.now, event))
+                for event in await self.listening.hear("s", self.scheduler.rng.choice((0.0, 5.0))):
+                    self.received_events.append((self.scheduler.now, event))
             except Fault:
-                self.told.append(self.clockwork.now)
+                self.fault_times.append(self.scheduler.now)
                 await self.world.sleep(0.1)
-            if self.clockwork.now == asked:
+            if self.scheduler.now == started:
                 await self.world.sleep(0.01)
 
     def start(self) -> None:
-        def then(_: object, error: BaseException | None) -> None:
+        def on_done(_: object, error: BaseException | None) -> None:
             assert isinstance(error, Cancelled), error
             self.start()
 
-        self.receiving = SimTask(self.clockwork, self.receive(), then)
+        self.receiving = SimTask(self.scheduler, self.receive(), on_done)
 
-    def mischief(self) -> None:
-        """Something now and then."""
-        rng, source = self.clockwork.rng, self.source
+    def inject_fault(self) -> None:
+        """Inject a random fault, or none, and schedule the next call."""
+        rng, source = self.scheduler.rng, self.source
         if self.faulty:
             match rng.randrange(8):
                 case 0:
-                    rng.choice([*source.vital, source.other]).cut()
+                    rng.choice([*source.vital, source.other]).disconnect()
                 case 1:
-                    rng.choice([*source.vital, source.other]).die()
+                    rng.choice([*source.vital, source.other]).hang()
                 case 2:
-                    source.server.away_until = self.clockwork.now + rng.random() * 5
+                    source.server.down_until = self.scheduler.now + rng.random() * 5
                     for feed in source.vital:
-                        feed.cut()
+                        feed.disconnect()
                 case 3 if self.receiving:
                     self.receiving.cancel()
                 case 4:
                     self.listening.interrupt()
-            self.clockwork.after(rng.random() * 2, self.mischief)
+            self.scheduler.after(rng.random() * 2, self.inject_fault)
 
-    def traffic(self) -> None:
+    def send_events(self) -> None:
         self.source.server.send()
         if self.faulty:
-            self.clockwork.after(self.clockwork.rng.random() * 0.5, self.traffic)
+            self.scheduler.after(self.scheduler.rng.random() * 0.5, self.send_events)
 
     def run(self) -> None:
         self.start()
-        self.traffic()
-        self.mischief()
-        self.clockwork.run(SPAN)
+        self.send_events()
+        self.inject_fault()
+        self.scheduler.run(FAULT_DURATION)
         self.faulty = False
-        self.clockwork.run(SPAN + 20.0)
+        self.scheduler.run(FAULT_DURATION + 20.0)
         if self.receiving:
             self.receiving.drop()
 
     def lost(self) -> list[int]:
-        """Events of which nobody was told."""
-        received = {event.version for _, event in self.got if isinstance(event, Woken)}
-        last = max(
-            (number for number, (_, event) in enumerate(self.got) if isinstance(event, Missed)),
+        """Return the versions of the events that were neither received nor covered by `Missed`."""
+        received = {event.version for _, event in self.received_events if isinstance(event, Woken)}
+        last_missed = max(
+            (
+                number
+                for number, (_, event) in enumerate(self.received_events)
+                if isinstance(event, Missed)
+            ),
             default=-1,
         )
-        after = [event.version for _, event in self.got[last:] if isinstance(event, Woken)]
-        heard = min(after, default=len(self.source.server.sent) + 1) if last >= 0 else 0
+        after = [
+            event.version
+            for _, event in self.received_events[last_missed:]
+            if isinstance(event, Woken)
+        ]
+        first_after_missed = (
+            min(after, default=len(self.source.server.sent) + 1) if last_missed >= 0 else 0
+        )
         return [
             event.version
             for event in self.source.server.sent
             if isinstance(event, Woken)
             and event.version not in received
-            and (last < 0 or event.version > heard)
+            and (last_missed < 0 or event.version > first_after_missed)
         ]
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_what_was_sent_is_received_or_told_to_be_missed(seed: int) -> None:
-    play = Play(seed)
-    play.run()
-    assert not play.lost()
-    assert play.got, "nothing was received in all that time"
-    assert play.clockwork.steps < 40_000, "somebody spins"
+def test_every_event_is_received_or_reported_as_missed(seed: int) -> None:
+    simulation = Simulation(seed)
+    simulation.run()
+    assert not simulation.lost()
+    assert simulation.received_events, "no event was received"
+    assert simulation.scheduler.steps < 40_000, "a task is busy-looping"
 
 
-def test_worlds_meet_what_they_are_for() -> None:
-    plays = [Play(seed) for seed in range(40)]
-    for play in plays:
-        play.run()
-    assert any(play.told for play in plays)
-    assert any(isinstance(event, Missed) for play in plays for _, event in play.got)
-    assert any(feed.opened > 3 for play in plays for feed in play.source.vital)
+def test_runs_include_faults_missed_events_and_reconnections() -> None:
+    simulations = [Simulation(seed) for seed in range(40)]
+    for simulation in simulations:
+        simulation.run()
+    assert any(simulation.fault_times for simulation in simulations)
+    assert any(
+        isinstance(event, Missed)
+        for simulation in simulations
+        for _, event in simulation.received_events
+    )
+    assert any(feed.opened > 3 for simulation in simulations for feed in simulation.source.vital)
 
 
-class Silent(Listening):
-    """Never asks whether a silent feed lives."""
+class NeverPings(Listening):
+    """A mutant that never checks whether a silent feed is alive."""
 
     async def _check_silence(self, subscription: Any) -> None: ...
 
 
-class Hasty(Listening):
-    """Does not say that something may be missed."""
+class DropsMissed(Listening):
+    """A mutant that discards the `Missed` event after it opens a feed."""
 
-    async def _open(self, ear: Any) -> None:
-        await super()._open(ear)
+    async def _open(self, subscription: Any) -> None:
+        await super()._open(subscription)
         self._inbox.take("s")
 
 
-@pytest.mark.parametrize(("broken", "first"), [(Silent, 24), (Hasty, 0)])
-def test_a_mistake_is_found(broken: type[Listening], first: int) -> None:
-    """Soonest by the world of seed ``first``; if that has become another, by a later one."""
-    for seed in range(first, 100):
-        play = Play(seed, broken)
-        play.run()
-        if play.lost():
+@pytest.mark.parametrize(("mutant", "first_seed"), [(NeverPings, 24), (DropsMissed, 0)])
+def test_mutant_loses_events(mutant: type[Listening], first_seed: int) -> None:
+    """``first_seed`` is known to expose the bug. Later seeds are tried in case its run changes."""
+    for seed in range(first_seed, 100):
+        simulation = Simulation(seed, mutant)
+        simulation.run()
+        if simulation.lost():
             return
-    pytest.fail("no world has shown it")
+    pytest.fail("the mutant lost no event in any run")

@@ -1,4 +1,4 @@
-"""Requests for several VMs that cross, in virtual time, judged by the watch."""
+"""Tests of `begin_many` with overlapping sets of VMs, in virtual time, with invariant checks."""
 
 from __future__ import annotations
 
@@ -25,49 +25,49 @@ from distjob.testing.sim.world import RandomSimulation
 
 CALM = Profile(name="crossing")
 VMS = [f"vm{number}" for number in range(10)]
-PLAYERS, ROUNDS = 20, 4
+CLIENTS, ROUNDS = 20, 4
 WAIT = 100.0
-"""Seconds for three VMs."""
+"""The timeout for acquiring three VMs, in seconds."""
 SLACK = 1.0
-"""Seconds for what is given back at the deadline."""
-WISHES = (
+"""Extra seconds for releasing the acquired jobs after a timeout."""
+SPECS = (
     JobSpec("", job=Job.MODIFY),
     JobSpec("", job=Job.ASYNC, kind=AsyncJob.BACKUP),
     JobSpec("", job=Job.SUSPEND, agent=AgentJob.QUERY),
 )
 
 
-class Player(Worker):
-    """Holds three VMs together, time and again, as a client's shell would have it."""
+class MultiVmWorker(Worker):
+    """Repeatedly holds three random VMs at once, and drives `begin_many` as a client does."""
 
     def __init__(self, world: RandomSimulation, machine: Machine, *, ordered: bool) -> None:
         super().__init__(world, machine)
         self.ordered = ordered
-        self.told: Counter[str] = Counter()
+        self.outcomes: Counter[str] = Counter()
 
     def run(self, rounds: Iterator[int]) -> Op[None]:
         while self.state.session is None:
             yield from perform(Wait(0.05))
         for _ in rounds:
-            yield from self.together(self.rng.sample(VMS, 3))
+            yield from self.hold_all(self.rng.sample(VMS, 3))
 
-    def together(self, vms: list[str]) -> Op[None]:
-        asked = self.state.clock.monotonic()
-        parts = [Part(vm, self.rng.choice(WISHES)) for vm in (sorted(vms) if self.ordered else vms)]
-        plan = begin_many([(self, part) for part in parts], asked, WAIT)
+    def hold_all(self, vms: list[str]) -> Op[None]:
+        started = self.state.clock.monotonic()
+        parts = [Part(vm, self.rng.choice(SPECS)) for vm in (sorted(vms) if self.ordered else vms)]
+        plan = begin_many([(self, part) for part in parts], started, WAIT)
         try:
-            held = yield from self.carry_out(plan)
+            held = yield from self.run_plan(plan)
         except JobTimeout as error:
             held = []
-            named = error.vm in vms and error.blockers
-        assert self.state.clock.monotonic() - asked <= WAIT + SLACK
-        self.told["done" if held else "timed out" if named else "timed out, nobody named"] += 1
+            names_blocker = error.vm in vms and error.blockers
+        assert self.state.clock.monotonic() - started <= WAIT + SLACK
+        self.outcomes["done" if held else "timed out" if names_blocker else "no blocker named"] += 1
         if held:
             assert [job.vm for _, job in held] == [part.vm for part in parts]
             yield from perform(Wait(self.rng.random()))
-            yield from self.carry_out(end_many(held))
+            yield from self.run_plan(end_many(held))
 
-    def carry_out(self, plan: Any) -> Op[Any]:
+    def run_plan(self, plan: Any) -> Op[Any]:
         reply, error = None, None
         while True:
             try:
@@ -78,20 +78,20 @@ class Player(Worker):
             reply = error = None
             try:
                 reply = yield from op
-            except BaseException as raised:  # noqa: BLE001  the plan decides
+            except BaseException as raised:  # noqa: BLE001  passed on to the plan
                 error = raised
 
 
 @pytest.fixture
 def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> RandomSimulation:
-    """One whose watch is told what the plans do."""
+    """Return a simulation in which `begin_many` reports its begins and ends to the checker."""
     world = RandomSimulation(seed, CALM)
     world.max_queued, world.vms = 0, VMS
-    leases, leave, end = world.checker.history.leases, holding.end_later, holding.end
+    leases, end_later, end = world.checker.history.leases, holding.end_later, holding.end
 
-    def watched_begin(state: ClientState, vm: str, wish: JobSpec, wait: float) -> Op[HeldJob]:
-        [machine] = [one for one in world.machines if one.state is state]
-        call = world.checker.begin_started(machine, vm, wish, wait)
+    def checked_begin(state: ClientState, vm: str, spec: JobSpec, wait: float) -> Op[HeldJob]:
+        [machine] = [candidate for candidate in world.machines if candidate.state is state]
+        call = world.checker.begin_started(machine, vm, spec, wait)
         try:
             held = yield from acquire(state, vm, call.spec, wait)
         except JobTimeout as error:
@@ -101,44 +101,44 @@ def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> RandomSimulation:
         assert held
         return held
 
-    def watched_leave(state: ClientState, held: HeldJob) -> None:
+    def checked_end_later(state: ClientState, held: HeldJob) -> None:
         leases[held.ticket.id].finished = True
-        leave(state, held)
+        end_later(state, held)
 
-    def watched_end(state: ClientState, held: HeldJob) -> Op[None]:
+    def checked_end(state: ClientState, held: HeldJob) -> Op[None]:
         leases[held.ticket.id].finished = leases[held.ticket.id].call.end_called = True
         return end(state, held)
 
-    monkeypatch.setattr(many.begin, "begin", watched_begin)
-    monkeypatch.setattr(many.lease, "end_later", watched_leave)
-    monkeypatch.setattr(many.lease, "end", watched_end)
+    monkeypatch.setattr(many.begin, "begin", checked_begin)
+    monkeypatch.setattr(many.lease, "end_later", checked_end_later)
+    monkeypatch.setattr(many.lease, "end", checked_end)
     return world
 
 
-def play(world: RandomSimulation, *, ordered: bool) -> Counter[str]:
-    players = []
-    for _ in range(PLAYERS):
+def run_workers(world: RandomSimulation, *, ordered: bool) -> Counter[str]:
+    workers = []
+    for _ in range(CLIENTS):
         machine = workload.start_client(world)
-        machine.name = f"player {len(players)}"
-        player = Player(world, machine, ordered=ordered)
-        player.task = machine.spawn("play", player.run(iter(range(ROUNDS))))
-        players.append(player)
+        machine.name = f"player {len(workers)}"
+        worker = MultiVmWorker(world, machine, ordered=ordered)
+        worker.task = machine.spawn("play", worker.run(iter(range(ROUNDS))))
+        workers.append(worker)
     world.checker.liveness.check_periodically()
     world.run_until(10_000.0, lambda: workload.all_workers_done(world))
     assert workload.all_workers_done(world)
-    world.run_until(world.now + world.ttl)  # what the hands have to do
+    world.run_until(world.now + world.ttl)  # let the background cleanup finish
     assert {vm for vm, _ in world.server.scan()} <= {SWEEPER}
-    return sum((player.told for player in players), Counter())
+    return sum((worker.outcomes for worker in workers), Counter())
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_requests_that_cross_are_all_served(world: RandomSimulation) -> None:
-    assert play(world, ordered=True) == {"done": PLAYERS * ROUNDS}
+def test_overlapping_requests_are_all_granted(world: RandomSimulation) -> None:
+    assert run_workers(world, ordered=True) == {"done": CLIENTS * ROUNDS}
 
 
 @pytest.mark.parametrize("seed", [0])
-def test_it_is_the_order_that_keeps_them_from_a_deadlock(world: RandomSimulation) -> None:
-    """Else they wait in a circle until one of them gives up, and give back what they held."""
-    told = play(world, ordered=False)
-    assert told["timed out"]
-    assert told["done"] + told["timed out"] == PLAYERS * ROUNDS
+def test_unordered_requests_deadlock_until_one_times_out(world: RandomSimulation) -> None:
+    """Without a common VM order, requests wait in a cycle until one times out and releases."""
+    outcomes = run_workers(world, ordered=False)
+    assert outcomes["timed out"]
+    assert outcomes["done"] + outcomes["timed out"] == CLIENTS * ROUNDS

@@ -1,7 +1,7 @@
-"""Thousands of simulated worlds: real protocol, virtual time, every fault.
+"""Run thousands of random simulations of the real protocol, with virtual time and faults.
 
 See docs/explanation/simulation.md. A failure names its seed and profile, shows the last steps, and
-says how to replay just that world.
+says how to replay that run.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from distjob.testing.sim.async_jobs import PHASES
 from distjob.testing.sim.profiles import PROFILES
 from distjob.testing.sim.world import run
 
-CHUNK = 150
+SEEDS_PER_CHUNK = 150
 CHUNKS = [(name, part) for name in PROFILES for part in range(3 if name == "storm" else 2)]
 
-SEEN: Counter[str] = Counter()
-RUN: set[tuple[str, int]] = set()
+EVENT_COUNTS: Counter[str] = Counter()
+PASSED_CHUNKS: set[tuple[str, int]] = set()
 
-AT_LEAST = {
-    # what users met
+MIN_EVENT_COUNTS = {
+    # Outcomes that callers see
     "granted": 10_000,
     "waited": 5_000,
     "nested": 500,
@@ -43,7 +43,7 @@ AT_LEAST = {
     "held too long": 100,
     "waiter saw eviction": 100,
     "write refused": 10,
-    # async jobs' lives
+    # The life cycle of async jobs
     "phase set": 3_000,
     "progress set": 500,
     "detached": 1_000,
@@ -76,7 +76,7 @@ AT_LEAST = {
         for how in ("detached", "orphaned", "released")
         for phase in ("none", *PHASES)
     },
-    # what went wrong
+    # Injected faults
     "refused request": 500,
     "lost request": 500,
     "lost reply": 500,
@@ -92,13 +92,13 @@ AT_LEAST = {
     "suspension": 300,
     "clock jump": 300,
     "close": 50,
-    # what the dead had left, and nobody asked for
+    # Cleanup of expired tickets on VMs that get no further request
     "swept": 50,
 }
 
 
-together = pytest.mark.xdist_group("simulation")
-"""What was seen is counted in one process."""
+same_worker = pytest.mark.xdist_group("simulation")
+"""These tests share `EVENT_COUNTS`, so they must run in one process."""
 
 
 @pytest.mark.parametrize("profile", PROFILES)
@@ -108,32 +108,36 @@ def test_invariants_hold_in_a_sample_of_runs(profile: str) -> None:
         run(seed, profile)
 
 
-@together
+@same_worker
 @pytest.mark.parametrize(("profile", "part"), CHUNKS)
 @pytest.mark.second_tier
 def test_every_invariant_holds(profile: str, part: int) -> None:
-    for seed in range(part * CHUNK, (part + 1) * CHUNK):
+    for seed in range(part * SEEDS_PER_CHUNK, (part + 1) * SEEDS_PER_CHUNK):
         try:
-            SEEN.update(run(seed, profile).stats)
-        except InvariantViolation as broken:
-            pytest.fail(f"{broken.invariant}: {broken}", pytrace=False)
-    RUN.add((profile, part))
+            EVENT_COUNTS.update(run(seed, profile).stats)
+        except InvariantViolation as violation:
+            pytest.fail(f"{violation.invariant}: {violation}", pytrace=False)
+    PASSED_CHUNKS.add((profile, part))
 
 
-@together
+@same_worker
 @pytest.mark.second_tier
-def test_the_worlds_are_worth_it() -> None:
-    """Every fault struck and every outcome was met, many times; judged over a whole run."""
-    if len(RUN) < len(CHUNKS):
-        pytest.skip("only some of the worlds were run, or one of them failed")
-    rare = {what: SEEN[what] for what, least in AT_LEAST.items() if SEEN[what] < least}
+def test_every_fault_and_outcome_occurs_often_enough() -> None:
+    """Check the event counts that `test_every_invariant_holds` has collected over all chunks."""
+    if len(PASSED_CHUNKS) < len(CHUNKS):
+        pytest.skip("not all chunks were run, or one of them failed")
+    rare = {
+        event: EVENT_COUNTS[event]
+        for event, minimum in MIN_EVENT_COUNTS.items()
+        if EVENT_COUNTS[event] < minimum
+    }
     assert not rare
-    assert len(CHUNKS) * CHUNK >= 2_000
+    assert len(CHUNKS) * SEEDS_PER_CHUNK >= 2_000
 
 
 @pytest.mark.parametrize("profile", ["clocks", "storm", "swept"])
 @pytest.mark.second_tier
-def test_who_leaves_many_records_closes_as_well(
+def test_invariants_hold_when_close_takes_the_path_for_many_records(
     monkeypatch: pytest.MonkeyPatch, profile: str
 ) -> None:
     monkeypatch.setattr(shutdown, "MAX_SERIAL_RECORDS", 0)
@@ -142,6 +146,6 @@ def test_who_leaves_many_records_closes_as_well(
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_a_seed_is_one_world(profile: str) -> None:
-    first, again = run(7, profile), run(7, profile)
-    assert (first.stats, first.steps, first.now) == (again.stats, again.steps, again.now)
+def test_same_seed_gives_the_same_run(profile: str) -> None:
+    first, second = run(7, profile), run(7, profile)
+    assert (first.stats, first.steps, first.now) == (second.stats, second.steps, second.now)
