@@ -1,4 +1,4 @@
-"""Backends for tests of the settings, with sections of every kind of value."""
+"""Fake backends and helpers for the settings tests."""
 
 from __future__ import annotations
 
@@ -20,11 +20,15 @@ SECRET = "hunter2-s3cr3t"
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
+    """A nested section."""
+
     host: str
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)] = 1
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True):
+    """A backend's settings section with a field of every supported type."""
+
     url: str = "test://localhost"
     password: str = ""
     pin: Annotated[str, msgspec.Meta(extra={"secret": True}, pattern=r"^[0-9]*\Z")] = ""
@@ -43,11 +47,13 @@ class Section(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Strict(msgspec.Struct, frozen=True, kw_only=True):
+    """A settings section with a required key."""
+
     address: str
 
 
 class Point:
-    """An entry point, as far as distjob looks."""
+    """A fake entry point. `load` returns ``target``, or raises it if it is an exception."""
 
     def __init__(self, name: str, target: object, value: str = "test_pkg.store:backend") -> None:
         self.name, self.value, self._target = name, value, target
@@ -60,7 +66,7 @@ class Point:
 
 
 class AskedSource(MemorySource):
-    """Remembers how it was opened."""
+    """An in-memory source that records in ``asked`` the arguments that it was opened with."""
 
     def __init__(self, world: World, *asked: object) -> None:
         super().__init__(MemoryServer(), world)
@@ -68,21 +74,27 @@ class AskedSource(MemorySource):
 
 
 async def a_source(section: Section, namespace: str, ttl: float, world: World, _: int) -> Source:
+    """Open an in-memory source that records its URL, namespace and TTL."""
     return AskedSource(world, section.url, namespace, ttl)
 
 
 async def a_source_without_library(*_: object) -> Source:
+    """Fail like a backend whose client library is not installed."""
     import library_that_nobody_has.client  # type: ignore[import-not-found]  # noqa: F401
 
 
 Write = Callable[[str | bytes], Path]
-LATE = "must be at most session.ttl, ideally a third of it"
+LATE = "must be at most session.ttl, ideally a third of it"  # the error for too long a timeout
 
 
 def error_of(source: Any) -> str:
+    """Return the message of the `ConfigError` that loading ``source`` raises.
+
+    Also check that the message is one line, and that the traceback does not contain `SECRET`.
+    """
     with pytest.raises(ConfigError) as caught:
         load(source)
-    told = "".join(traceback.format_exception(caught.value))
-    assert SECRET not in told
+    formatted = "".join(traceback.format_exception(caught.value))
+    assert SECRET not in formatted
     assert "\n" not in str(caught.value)
     return str(caught.value)

@@ -1,4 +1,4 @@
-"""What tests of a guard share: fences for it, and a look at its marks."""
+"""Helpers for the guard tests: build fences and read a guard's marks."""
 
 from __future__ import annotations
 
@@ -8,18 +8,20 @@ from distjob import fencing
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
 
-Guard = partial(fencing.Guard, volatile=True)  # the tests' folder may be in memory
+Guard = partial(fencing.Guard, volatile=True)  # the temporary directory may be on tmpfs
 
 
 def fence(token: int, slot: Slot) -> Fence:
-    """A fence that says nothing of other slots."""
+    """Return a fence with ``token`` for ``slot``, and the lowest floor (1) for other slots."""
     floors = {other: token if other is slot else 1 for other in Slot}
     return Fence((slot,), *floors.values())
 
 
 def sync(token: int) -> Fence:
+    """Return the fence of a sync job with ``token``."""
     return fence(token, Slot.SYNC)
 
 
 def marks_of(guard: fencing.Guard, vm: str = "vm") -> list[int]:
+    """Return the marks of ``vm`` for the sync, agent and async slots."""
     return [guard.highest(vm, slot) for slot in Slot]

@@ -1,4 +1,4 @@
-"""A second way to a file, past the folder that it is in."""
+"""Make a file reachable through a second directory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ Way: TypeAlias = Literal["hard link", "mount"]
 
 @contextmanager
 def another_way(file: Path, way: Way) -> Iterator[Path]:
-    """As a container has it, into which the file alone was mounted; or by a hard link."""
+    """Yield a path to ``file`` in another directory, made with a hard link or a bind mount.
+
+    A bind mount is what a container sees if the file is mounted without its directory. The test is
+    skipped if mounting is not permitted.
+    """
     other = file.parent / "another folder" / file.name
     other.parent.mkdir()
     if way == "hard link":
@@ -28,4 +32,4 @@ def another_way(file: Path, way: Way) -> Iterator[Path]:
     try:
         yield other
     finally:
-        subprocess.run(["umount", "--lazy", str(other)], check=True)  # it is open
+        subprocess.run(["umount", "--lazy", str(other)], check=True)  # may still be open

@@ -1,4 +1,4 @@
-"""The two real worlds: what `distjob.backend.world` says of locks, bells, lanes and answers."""
+"""The thread and asyncio runtimes (`World`): wake-up events (`Bell`), locks and blocking calls."""
 
 from __future__ import annotations
 
@@ -14,54 +14,54 @@ from distjob.backend.world import World
 from distjob.errors import BackendUnavailable
 from support.fixtures.concurrency import Play
 
-LONG = 30.0
-"""Seconds; an event ends every wait that is so long."""
+LONG_TIMEOUT = 30.0
+"""A timeout in seconds that should never expire, because an event ends the wait first."""
 
 
-def test_a_bell_that_was_rung_before_ends_the_next_wait(play: Play) -> None:
-    async def steps(world: World) -> None:
+def test_ring_before_wait_ends_the_next_wait(play: Play) -> None:
+    async def scenario(world: World) -> None:
         world.bell.ring()
-        await world.bell.wait(LONG)
+        await world.bell.wait(LONG_TIMEOUT)
 
-    play(steps)
+    play(scenario)
 
 
 @pytest.mark.parametrize("with_file", [False, True])
-def test_a_bell_is_rung_from_another_thread(play: Play, with_file: bool) -> None:
-    async def steps(world: World) -> None:
+def test_ring_from_another_thread_ends_the_wait(play: Play, with_file: bool) -> None:
+    async def scenario(world: World) -> None:
         read, write = os.pipe()
-        ringer = threading.Timer(0.05, world.bell.ring)
-        ringer.start()
-        await world.bell.wait(LONG, [read] if with_file else [])
-        await world.aside(ringer.join)
+        timer = threading.Timer(0.05, world.bell.ring)
+        timer.start()
+        await world.bell.wait(LONG_TIMEOUT, [read] if with_file else [])
+        await world.aside(timer.join)
         os.close(read)
         os.close(write)
 
-    play(steps)
+    play(scenario)
 
 
-def test_a_bell_hears_a_file_and_a_number_that_is_used_again(play: Play) -> None:
-    async def steps(world: World) -> None:
+def test_readable_descriptor_ends_the_wait_even_if_its_number_is_reused(play: Play) -> None:
+    async def scenario(world: World) -> None:
         for _ in range(3):
             read, write = os.pipe()
             os.write(write, b"!")
-            await world.bell.wait(LONG, [read])
+            await world.bell.wait(LONG_TIMEOUT, [read])
             os.close(read)
             os.close(write)
 
-    play(steps)
+    play(scenario)
 
 
-def test_a_bell_gives_up_in_time(play: Play) -> None:
-    async def steps(world: World) -> None:
+def test_wait_returns_at_its_timeout(play: Play) -> None:
+    async def scenario(world: World) -> None:
         await world.bell.wait(0.01)
         await world.bell.wait(0.0)
 
-    play(steps)
+    play(scenario)
 
 
-def test_a_lock_is_had_by_one(play: Play) -> None:
-    async def steps(world: World) -> None:
+def test_lock_cannot_be_acquired_while_held(play: Play) -> None:
+    async def scenario(world: World) -> None:
         lock = world.lock()
         async with lock:
             assert not await lock.take(0.0)
@@ -69,23 +69,23 @@ def test_a_lock_is_had_by_one(play: Play) -> None:
         assert await lock.take(0.0)
         lock.leave()
 
-    play(steps)
+    play(scenario)
 
 
-def test_answered_by_another_thread_at_once_or_never(play: Play) -> None:
-    async def steps(world: World) -> None:
+def test_answered_returns_whether_the_callback_ran_in_time(play: Play) -> None:
+    async def scenario(world: World) -> None:
         def later(done: Callable[[], None]) -> None:
             threading.Timer(0.02, done).start()
 
-        assert await world.answered(later, LONG)
-        assert await world.answered(lambda done: done(), LONG)
+        assert await world.answered(later, LONG_TIMEOUT)
+        assert await world.answered(lambda done: done(), LONG_TIMEOUT)
         assert not await world.answered(lambda _: None, 0.01)
 
-    play(steps)
+    play(scenario)
 
 
-def test_what_is_put_aside_returns_or_raises(play: Play) -> None:
-    async def steps(world: World) -> None:
+def test_aside_propagates_result_or_error_and_uses_one_thread_per_lane(play: Play) -> None:
+    async def scenario(world: World) -> None:
         assert await world.aside(lambda: 3) == 3
         assert await world.aside(threading.get_ident, lane="x") == await world.aside(
             threading.get_ident, lane="x"
@@ -93,15 +93,15 @@ def test_what_is_put_aside_returns_or_raises(play: Play) -> None:
         with pytest.raises(KeyError):
             await world.aside(lambda: {}[1])
 
-    play(steps)
+    play(scenario)
 
 
-def test_calls_of_a_lane_are_carried_out_in_order_though_nobody_waits() -> None:
+def test_calls_in_a_lane_run_in_order_even_if_a_caller_is_cancelled() -> None:
     async def main() -> list[int]:
-        world, order, go = Tasks(), list[int](), threading.Event()
+        world, order, proceed = Tasks(), list[int](), threading.Event()
 
         def first() -> None:
-            go.wait(LONG)
+            proceed.wait(LONG_TIMEOUT)
             order.append(1)
 
         cancelled = asyncio.create_task(world.aside(first, lane="x"))
@@ -109,7 +109,7 @@ def test_calls_of_a_lane_are_carried_out_in_order_though_nobody_waits() -> None:
         second = asyncio.create_task(world.aside(lambda: order.append(2), lane="x"))
         await asyncio.sleep(0)
         cancelled.cancel()
-        go.set()
+        proceed.set()
         await second
         world.close()
         return order
@@ -117,20 +117,20 @@ def test_calls_of_a_lane_are_carried_out_in_order_though_nobody_waits() -> None:
     assert asyncio.run(main()) == [1, 2]
 
 
-def test_a_cancelled_wait_loses_no_ring() -> None:
+def test_cancelled_wait_does_not_consume_a_ring() -> None:
     async def main() -> None:
         world = Tasks()
-        waiting = asyncio.create_task(world.bell.wait(LONG))
+        waiting = asyncio.create_task(world.bell.wait(LONG_TIMEOUT))
         await asyncio.sleep(0)
         world.bell.ring()
         waiting.cancel()
         await asyncio.wait([waiting])
-        await world.bell.wait(LONG)
+        await world.bell.wait(LONG_TIMEOUT)
 
     asyncio.run(main())
 
 
-def test_another_loop_is_refused() -> None:
+def test_asyncio_runtime_rejects_another_event_loop() -> None:
     async def make() -> Tasks:
         return Tasks()
 
@@ -143,7 +143,7 @@ def test_another_loop_is_refused() -> None:
     asyncio.run(use())
 
 
-def test_tasks_without_a_loop_are_refused() -> None:
-    """As in a child that was forked under one, where the parent's does not count."""
+def test_asyncio_runtime_requires_a_running_event_loop() -> None:
+    """This also happens in a forked child, which cannot use its parent's event loop."""
     with pytest.raises(BackendUnavailable, match="no event loop is running"):
         Tasks()

@@ -1,8 +1,8 @@
-"""Private names of client libraries that backends use: each is known here, and is there today.
+"""Every private name of a client library that a backend uses is listed here and still exists.
 
-Such a name may go with any release. So the library has an upper bound in pyproject.toml, each name
-has a canary below, and `make matrix` runs them on the oldest and the newest library. A line that
-uses one says so to ruff (``noqa: SLF001``), and this finds it by that.
+Any release of a library may remove a private name. Therefore the library has an upper version bound
+in pyproject.toml, each name has a canary (a check that it exists), and `make matrix` runs the
+canaries with the oldest and the newest version. Uses are found by their ``noqa: SLF001`` comments.
 """
 
 from __future__ import annotations
@@ -19,69 +19,71 @@ import redis.asyncio
 
 ROOT = Path(__file__).parents[3]
 LIBRARIES = {"distjob_redis": "redis", "distjob_zookeeper": "kazoo", "distjob_etcd": "grpcio"}
-_NAME = re.compile(r"""(?<!self)(?:\.|["'])(_[a-z]\w*)""")
+_PRIVATE_NAME = re.compile(r"""(?<!self)(?:\.|["'])(_[a-z]\w*)""")
 
 
-async def _on_asyncio() -> Any:
+async def _make_asyncio_connection() -> Any:
     return redis.asyncio.Redis().connection_pool.make_connection()
 
 
 def connection() -> Any:
-    """One of redis-py's, not connected."""
+    """Return an unconnected redis-py connection."""
     return redis.Redis().connection_pool.make_connection()
 
 
-def connection_on_asyncio() -> Any:
-    """The same of its asyncio half."""
-    return asyncio.run(_on_asyncio())
+def asyncio_connection() -> Any:
+    """Return an unconnected redis-py asyncio connection."""
+    return asyncio.run(_make_asyncio_connection())
 
 
 CANARIES: dict[str, dict[str, tuple[Callable[[], Any], ...]]] = {
-    # backend: {private name: what makes an object, without a server, that must have it}
+    # backend: {private name: factories of objects that must have it; they need no server}
     "distjob_redis": {
         "_sock": (connection,),
-        "_parser": (connection_on_asyncio,),
-        "_reader": (connection_on_asyncio, lambda: connection_on_asyncio()._parser),
-        "_writer": (connection_on_asyncio,),
-        "_re_auth_token": (connection_on_asyncio,),
+        "_parser": (asyncio_connection,),
+        "_reader": (asyncio_connection, lambda: asyncio_connection()._parser),
+        "_writer": (asyncio_connection,),
+        "_re_auth_token": (asyncio_connection,),
     },
     "distjob_zookeeper": {},
     "distjob_etcd": {},
 }
 
 
-def used(backend: str) -> set[str]:
-    """The private names on lines of ``backend`` where ruff is told of one."""
-    found = set()
+def private_names_used(backend: str) -> set[str]:
+    """Return the private names on the lines of ``backend`` that suppress ruff's SLF001."""
+    names = set()
     for file in (ROOT / "backends" / backend).rglob("*.py"):
         for line in file.read_text().splitlines():
-            code, told, _ = line.partition("# noqa: SLF001")
-            if told:
-                found |= set(_NAME.findall(code))
-    return found
+            code, marker, _ = line.partition("# noqa: SLF001")
+            if marker:
+                names |= set(_PRIVATE_NAME.findall(code))
+    return names
 
 
 @pytest.mark.parametrize("backend", CANARIES)
-def test_each_has_a_canary_and_no_canary_is_left_over(backend: str) -> None:
-    assert used(backend) == set(CANARIES[backend])
+def test_canaries_match_the_private_names_in_use(backend: str) -> None:
+    assert private_names_used(backend) == set(CANARIES[backend])
 
 
 @pytest.mark.parametrize(
     ("backend", "name"), [(backend, name) for backend in CANARIES for name in CANARIES[backend]]
 )
-def test_it_is_there(backend: str, name: str) -> None:
-    for make in CANARIES[backend][name]:
-        thing = make()
-        assert hasattr(thing, name), f"{type(thing)} of {LIBRARIES[backend]} has no {name} any more"
+def test_private_name_exists_in_the_library(backend: str, name: str) -> None:
+    for factory in CANARIES[backend][name]:
+        instance = factory()
+        assert hasattr(instance, name), (
+            f"{type(instance)} of {LIBRARIES[backend]} has no {name} any more"
+        )
 
 
 @pytest.mark.parametrize("backend", [backend for backend in CANARIES if CANARIES[backend]])
-def test_the_library_has_an_upper_bound(backend: str) -> None:
+def test_library_with_private_names_has_an_upper_version_bound(backend: str) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     library = LIBRARIES[backend]
-    [needed] = [
-        need
-        for need in project["optional-dependencies"][backend.removeprefix("distjob_")]
-        if re.match(rf"{library}\b", need)
+    [requirement] = [
+        dependency
+        for dependency in project["optional-dependencies"][backend.removeprefix("distjob_")]
+        if re.match(rf"{library}\b", dependency)
     ]
-    assert re.search(r",<\d+$", needed), f"{needed}: what uses private names has an upper bound"
+    assert re.search(r",<\d+$", requirement), f"{requirement} needs an upper version bound"

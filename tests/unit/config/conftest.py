@@ -1,4 +1,4 @@
-"""More backends, and a settings file to write."""
+"""Fixtures for the settings tests: fake backends and a temporary settings file."""
 
 from __future__ import annotations
 
@@ -14,20 +14,23 @@ from support.config import SECRET, Point, Section, Strict, a_source, a_source_wi
 
 @pytest.fixture(autouse=True)
 def more_backends(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Register fake backends next to the real ones, and set two environment variables."""
     real = backends.entry_points()
-    more = [
+    fakes = [
         Point("test", Backend(settings=Section, source=a_source)),
         Point("bare", Backend(settings=Strict, source=a_source_without_library, extra="bare")),
         Point("broken", ImportError("no module named x")),
         Point("wrong", object()),
     ]
-    monkeypatch.setattr(backends, "entry_points", lambda: [*real, *more])
+    monkeypatch.setattr(backends, "entry_points", lambda: [*real, *fakes])
     monkeypatch.setenv("SECRET", SECRET)
     monkeypatch.setenv("NUMBER", "12")
 
 
 @pytest.fixture
 def write(tmp_path: Path) -> Callable[[str | bytes], Path]:
+    """Return a function that writes a settings file and returns its path."""
+
     def write(content: str | bytes) -> Path:
         path = tmp_path / "distjob.yaml"
         path.write_bytes(content.encode() if isinstance(content, str) else content)

@@ -1,4 +1,4 @@
-"""How the settings choose a backend, and how it is opened."""
+"""Selecting and opening a backend from the settings."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from distjob.store import Backend
 from support.config import LATE, Point, Section, error_of
 
 
-def test_open_backend() -> None:
+def test_open_backend_passes_valid_settings_to_the_source() -> None:
     settings = load({"backend": "test", "namespace": "n", "session": {"ttl": 3}})
     opened: Any = open_backend(settings)
     assert opened.verbs.source.asked == ("test://localhost", "n", 3.0)
@@ -37,8 +37,8 @@ def test_open_backend() -> None:
         open_backend(Settings(backend="test", section={}))
 
 
-def test_what_depends_on_the_ttl_is_checked_of_the_backend_that_is_used() -> None:
-    """When the settings are read, and again when somebody has put them together otherwise."""
+def test_ttl_limits_are_checked_only_for_the_selected_backend() -> None:
+    """The check runs on load, and again on open because a program can modify the settings."""
     unused = {"redis": {"timeout": 9}, "zookeeper": {"timeout": 9}}
     load({"session": {"ttl": 0.5}, "backend": "sqlite", **unused})
     load({"session": {"ttl": 5}, "backend": "redis", "redis": {"timeout": 5}})
@@ -55,8 +55,8 @@ def test_what_depends_on_the_ttl_is_checked_of_the_backend_that_is_used() -> Non
         open_backend(shorter)
 
 
-def test_the_only_section_is_of_the_store_that_is_meant() -> None:
-    """Else a file of this host would be taken for the server that was described."""
+def test_single_backend_section_selects_that_backend() -> None:
+    """Otherwise the default SQLite file would be used instead of the configured server."""
     assert load({"redis": {"url": "redis://somewhere:6379"}}).backend == "redis"
     assert load({"sqlite": {"path": "jobs.db"}}).backend == "sqlite"
     assert load({"namespace": "prod"}).backend == "sqlite"
@@ -67,14 +67,16 @@ def test_the_only_section_is_of_the_store_that_is_meant() -> None:
     )
 
 
-def test_a_missing_client_library() -> None:
+def test_missing_client_library_error_names_the_extra_to_install() -> None:
     settings = load({"backend": "bare", "bare": {"address": "x"}})
     with pytest.raises(ConfigError, match=r'pip install "distjob-vm\[bare\]"') as caught:
         open_backend(settings)
     assert "library_that_nobody_has" in str(caught.value)
 
 
-def test_a_backends_own_missing_module_is_a_bug(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_module_of_the_backend_itself_is_not_a_config_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def source(*_: object) -> Source:
         raise ModuleNotFoundError("No module named 'test_pkg.gone'", name="test_pkg.gone")
 
@@ -84,14 +86,14 @@ def test_a_backends_own_missing_module_is_a_bug(monkeypatch: pytest.MonkeyPatch)
         open_backend(load({"backend": "own"}))
 
 
-def test_two_backends_of_one_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_backends_with_the_same_name_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     points = [Point("a", None), Point("a", None), Point("a", None, "other:backend")]
     monkeypatch.setattr(backends, "entry_points", lambda: points)
     assert "two backends are named 'a'" in error_of({"backend": "a"})
 
 
-def test_who_names_a_package_need_not_read_those_of_all_others() -> None:
-    """That takes a quarter of all the time of a command."""
+def test_built_in_backends_load_without_scanning_entry_points() -> None:
+    """Reading the metadata of all installed packages takes a quarter of a command's run time."""
     script = (
         "import sys, distjob.config as c; c.load(); c.load('sqlite:///x'); c.load({'sqlite': {}});"
         "c.load({'namespace': 'n', 'backend': 'etcd', 'redis': {}, 'session': {'ttl': 5}});"
@@ -100,7 +102,7 @@ def test_who_names_a_package_need_not_read_those_of_all_others() -> None:
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
-def test_the_installed_backends_are_found() -> None:
+def test_installed_backends_are_found() -> None:
     names = {point.name for point in metadata.entry_points(group=backends.GROUP)}
     assert names >= {"sqlite", "redis", "etcd", "zookeeper"}
     assert set(backends.installed()) >= names

@@ -1,4 +1,4 @@
-"""The schema, the page and the examples know every key."""
+"""The JSON schema, the reference page and the example files cover every settings key."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DEPLOY = Path(__file__).parents[3] / "deploy"
 
 
 @pytest.mark.parametrize("name", ["", "sqlite", "redis", "etcd", "zookeeper"])
-def test_nobody_has_to_read_a_pattern(name: str) -> None:
+def test_key_descriptions_contain_no_regular_expression(name: str) -> None:
     patterns = 0
     for struct in nested_structs(backends.find(name).settings if name else config.Common):
         for field in msgspec.structs.fields(struct):
@@ -31,11 +31,11 @@ def test_nobody_has_to_read_a_pattern(name: str) -> None:
     assert patterns
 
 
-def test_schema() -> None:
+def test_schema_describes_all_sections_and_rejects_unknown_keys() -> None:
     schema = json.loads(json.dumps(config.json_schema(), allow_nan=False))
     assert schema["$schema"] == "https://json-schema.org/draft/2020-12/schema"
     assert schema["$id"] == "urn:distjob:settings:1"
-    jsonschema.validate(None, schema)  # as an empty file is read
+    jsonschema.validate(None, schema)  # an empty YAML file loads as None
     top = schema["properties"]
     assert {"namespace", "job", "session", "sqlite", "redis", "test", "broken"} <= top.keys()
     assert "namespace_file" in top
@@ -58,20 +58,20 @@ EXAMPLES = sorted(DEPLOY.glob("*/*distjob.yaml"))
 
 
 @pytest.mark.parametrize("file", EXAMPLES, ids=lambda file: f"{file.parent.name}-{file.name}")
-def test_the_examples_load(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_files_load(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for server in ("REDIS", "SENTINEL", "ETCD", "ZOOKEEPER"):
         monkeypatch.setenv(f"{server}_PASSWORD", SECRET)
     text = file.read_text()
     settings = load(file)
     assert (settings.backend, settings.namespace) == (file.parent.name, "prod")
     assert SECRET not in repr(settings)
-    # What is commented out would load as well.
-    whole = re.sub(r"^( +)# (\w+: )", r"\1\2", text, flags=re.MULTILINE)
-    assert whole != text or "example.org" not in text
-    for word in re.findall(r"/etc/distjob/tls/(\w+\.\w+)", whole):
-        assert word in ("ca.pem", "client.pem", "client.key")
+    # The commented-out keys must load too.
+    uncommented = re.sub(r"^( +)# (\w+: )", r"\1\2", text, flags=re.MULTILINE)
+    assert uncommented != text or "example.org" not in text
+    for tls_file in re.findall(r"/etc/distjob/tls/(\w+\.\w+)", uncommented):
+        assert tls_file in ("ca.pem", "client.pem", "client.key")
     copy = tmp_path / file.name
-    copy.write_text(whole)
+    copy.write_text(uncommented)
     assert load(copy).section
 
 
@@ -83,7 +83,7 @@ def test_every_backend_and_topology_has_an_example() -> None:
 
 
 def keys_of(prefix: str, struct: type[msgspec.Struct]) -> Iterator[tuple[str, str]]:
-    """All keys of a section, those of its subsections too: (as in the page, as in a file)."""
+    """Yield each key of a section and its subsections, as written in the page and in a file."""
     for field in msgspec.structs.fields(struct):
         inner = find_struct(union_members(field.type))
         yield f"`{prefix}.{field.encode_name}`", f"{field.encode_name}:"
@@ -92,9 +92,9 @@ def keys_of(prefix: str, struct: type[msgspec.Struct]) -> Iterator[tuple[str, st
 
 
 @pytest.mark.parametrize("backend", ["sqlite", "redis", "etcd", "zookeeper"])
-def test_the_page_and_the_examples_know_every_key(backend: str) -> None:
+def test_reference_page_and_examples_mention_every_key(backend: str) -> None:
     page = (DEPLOY.parent / "docs" / "reference" / "configuration.md").read_text()
     examples = "".join(file.read_text() for file in (DEPLOY / backend).glob("*distjob.yaml"))
-    for named, written in keys_of(backend, backends.find(backend).settings):
-        assert named in page
-        assert written in examples
+    for page_key, file_key in keys_of(backend, backends.find(backend).settings):
+        assert page_key in page
+        assert file_key in examples

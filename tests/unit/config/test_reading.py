@@ -1,4 +1,4 @@
-"""What is accepted as settings, and what each mistake is told."""
+"""Loading settings from files, URLs and mappings, and the error message for each mistake."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from support.config import LATE, SECRET, Node, Section, Write, error_of
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "---\n", "{}", "\ufeff", "sqlite:\njob:\n"])
-def test_nothing_means_defaults(write: Write, text: str) -> None:
+def test_empty_settings_use_the_defaults(write: Write, text: str) -> None:
     settings = load(write(text))
     assert settings == load(None) == load({})
     assert (settings.namespace, settings.backend) == ("default", "sqlite")
@@ -26,7 +26,7 @@ def test_nothing_means_defaults(write: Write, text: str) -> None:
     assert type(settings.section).__name__ == "SqliteSettings"
 
 
-def test_everything_given(write: Write) -> None:
+def test_values_of_every_type_are_loaded(write: Write) -> None:
     settings = load(
         write(
             """
@@ -60,7 +60,7 @@ test:
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("redis:\n  urll: x", "2: redis.urll: unknown key; did you mean 'url'? (known: "),
         ("a: 1", "1: a: unknown key (known: "),
@@ -168,23 +168,25 @@ test:
         ("namespace: ${NUMBER:-3}", "must contain only a variable name"),
     ],
 )
-def test_mistakes(write: Write, text: str, told: str) -> None:
+def test_invalid_setting_is_reported_with_its_location(
+    write: Write, text: str, expected: str
+) -> None:
     path = write(text)
     message = error_of(path)
-    assert told in f"{message}$"
+    assert expected in f"{message}$"
     if "broken" not in text and "wrong" not in text:
         assert message.startswith(f"{path}")
     assert len(message) < 600
 
 
-def test_files_that_are_none(tmp_path: Path, write: Write) -> None:
+def test_unusable_settings_file_is_reported(tmp_path: Path, write: Write) -> None:
     assert "no.yaml: cannot be read: No such file" in error_of(tmp_path / "no.yaml")
     assert "cannot be read: Is a directory" in error_of(str(tmp_path))
     assert "distjob.yaml:2: is not UTF-8" in error_of(write(b"a: 1\nb: \xff"))
     assert "larger than" in error_of("/dev/zero")
     assert "not a valid path" in error_of("a\x00b")
-    told = error_of(write(b"SQLite format 3\0" + bytes(2 << 20)))
-    assert f"is an SQLite store, not a settings file; give the URL sqlite://{tmp_path}/" in told
+    message = error_of(write(b"SQLite format 3\0" + bytes(2 << 20)))
+    assert f"is an SQLite store, not a settings file; give the URL sqlite://{tmp_path}/" in message
     assert "got int" in error_of(3)
     assert "u:***@h" in error_of(f"Redis://u:{SECRET}@h")
     assert "for a server give its URL, such as redis://" in error_of("localhost:6379")
@@ -204,14 +206,14 @@ def test_files_that_are_none(tmp_path: Path, write: Write) -> None:
         ("zookeeper://me:word@h/", {"hosts": "h", "user": "me", "password": "word"}),
     ],
 )
-def test_a_url_is_a_configuration(url: str, section: dict[str, Any]) -> None:
+def test_store_url_loads_like_the_equivalent_mapping(url: str, section: dict[str, Any]) -> None:
     scheme = url.partition(":")[0]
     name = {"rediss": "redis", "unix": "redis"}.get(scheme, scheme)
     assert load(url) == load({"backend": name, name: section})
 
 
 @pytest.mark.parametrize(
-    ("url", "said"),
+    ("url", "expected"),
     [
         ("redis://h/prod", "redis.url: "),
         ("sqlite://jobs.db", "must be sqlite:///var/lib/distjob/jobs.db: an absolute path"),
@@ -228,12 +230,12 @@ def test_a_url_is_a_configuration(url: str, section: dict[str, Any]) -> None:
         (f"reddis://me:{SECRET}@h", "unknown store URL scheme"),
     ],
 )
-def test_a_url_that_is_none(url: str, said: str) -> None:
-    assert said in error_of(url)
+def test_invalid_store_url_is_reported_without_its_password(url: str, expected: str) -> None:
+    assert expected in error_of(url)
     assert SECRET not in error_of(url)
 
 
-def test_a_mapping(tmp_path: Path) -> None:
+def test_mapping_is_loaded_and_validated(tmp_path: Path) -> None:
     settings = load({"sqlite": {"path": tmp_path / "a.db"}, "job": {"wait": 3}})
     assert settings.section.path == str(tmp_path / "a.db")
     assert load({"backend": "test", "test": Section(tls=True)}).section.tls
@@ -246,7 +248,9 @@ def test_a_mapping(tmp_path: Path) -> None:
     assert "nested too deeply" in error_of(loop)
 
 
-def test_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variables_are_expanded_once_and_only_in_values(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("YES", "true")
     section = load(
         {
@@ -275,14 +279,16 @@ def test_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     ("content", "value"),
     [(b"x", "x"), (b"x\n", "x"), (b"x\n\n", "x\n"), (b"x\r\n", "x"), (b"x\r", "x\r"), (b"", "")],
 )
-def test_values_from_files(write: Write, tmp_path: Path, content: bytes, value: str) -> None:
+def test_value_from_a_file_loses_one_trailing_newline(
+    write: Write, tmp_path: Path, content: bytes, value: str
+) -> None:
     (tmp_path / "secret").write_bytes(content)
     settings = load(write("backend: test\ntest: {password_file: secret, url: '${NUMBER}'}"))
     assert settings.section.password == value
     assert "password='***'" in repr(settings)
 
 
-def test_top_level_values_from_files(write: Write, tmp_path: Path) -> None:
+def test_top_level_keys_can_be_read_from_files(write: Write, tmp_path: Path) -> None:
     (tmp_path / "ns").write_text("from-file\n")
     assert load(write("namespace_file: ns")).namespace == "from-file"
     assert "backend: no backend" in error_of(write("backend_file: ns"))
@@ -300,19 +306,19 @@ trees = st.recursive(
 
 @pytest.mark.long
 @given(tree=st.dictionaries(keys, trees, max_size=5))
-def test_any_tree_is_settings_or_one_config_error(tree: dict[str, Any]) -> None:
+def test_any_mapping_loads_or_raises_config_error(tree: dict[str, Any]) -> None:
     try:
         settings = load(tree)
     except ConfigError as error:
-        told = str(error)
-        assert "settings: " in told
+        message = str(error)
+        assert "settings: " in message
     else:
         assert 0.1 <= settings.session.ttl <= 86400
 
 
 @pytest.mark.long
 @given(text=st.text(max_size=40) | st.text("ab:- {}[]\n'\"&*!|>#%@", max_size=30))
-def test_any_text_is_settings_or_one_config_error(
+def test_any_text_loads_or_raises_config_error(
     tmp_path_factory: pytest.TempPathFactory, text: str
 ) -> None:
     path = tmp_path_factory.getbasetemp() / "any.yaml"
@@ -320,10 +326,10 @@ def test_any_text_is_settings_or_one_config_error(
     try:
         load(path)
     except ConfigError as error:
-        assert str(path) in str(error)  # noqa: PT017  either outcome is right
+        assert str(path) in str(error)  # noqa: PT017  success is also allowed
 
 
-def test_settings_made_by_hand_are_checked() -> None:
+def test_settings_constructed_in_code_are_validated() -> None:
     with pytest.raises(BadRequest):
         SessionSettings(ttl=float("nan"))
     with pytest.raises(BadRequest):
@@ -362,14 +368,14 @@ def test_settings_made_by_hand_are_checked() -> None:
         ("password: x\n", "password: unknown key (known: "),
     ],
 )
-def test_what_it_most_likely_is(write: Write, text: str, advice: str) -> None:
+def test_error_suggests_the_likely_fix(write: Write, text: str, advice: str) -> None:
     assert advice in error_of(write(text))
 
 
-def test_without_settings_the_variable_names_the_file(
+def test_load_without_arguments_reads_the_file_in_distjob_config(
     write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A program has the store that the command shows in the same environment."""
+    """A program must use the same store as the command line in the same environment."""
     monkeypatch.setenv("DISTJOB_CONFIG", str(write("namespace: prod")))
     assert load().namespace == load(None).namespace == "prod"
     assert load({}).namespace == "default"
@@ -378,24 +384,28 @@ def test_without_settings_the_variable_names_the_file(
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "---\n"])
-def test_an_empty_file_is_told(write: Write, text: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_empty_file_logs_a_warning(
+    write: Write, text: str, caplog: pytest.LogCaptureFixture
+) -> None:
     path = write(text)
     load(path)
-    told = f"{path} is empty: all settings are the defaults"
-    assert [record.getMessage() for record in caplog.records] == [told]
+    expected = f"{path} is empty: all settings are the defaults"
+    assert [record.getMessage() for record in caplog.records] == [expected]
     caplog.clear()
     load(None)
     load({})
     assert caplog.records == []
 
 
-def test_a_variable_of_bytes_that_are_no_text_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("BYTES", "12\udcff")  # as Python has them
-    told = "session.ttl: is not valid Unicode: it contains a lone surrogate"
-    assert told in error_of({"session": {"ttl": "${BYTES}"}})
+def test_variable_with_undecodable_bytes_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("BYTES", "12\udcff")  # how os.environ represents the byte 0xff
+    expected = "session.ttl: is not valid Unicode: it contains a lone surrogate"
+    assert expected in error_of({"session": {"ttl": "${BYTES}"}})
 
 
-def test_a_variable_without_braces_is_told(write: Write, caplog: pytest.LogCaptureFixture) -> None:
+def test_variable_without_braces_is_kept_and_logs_a_warning(
+    write: Write, caplog: pytest.LogCaptureFixture
+) -> None:
     path = write("controller: $HOST_NAME\n")
     assert load(path).controller == "$HOST_NAME"
     warning = "'$NAME' is not expanded; write ${NAME} for an environment variable"
@@ -404,16 +414,18 @@ def test_a_variable_without_braces_is_told(write: Write, caplog: pytest.LogCaptu
     ]
 
 
-@pytest.mark.parametrize(("word", "count"), [("$PASSWORD", 1), ("pa$$word", 0), ("$5", 0)])
-def test_a_url_with_a_variable_without_braces(
-    write: Write, caplog: pytest.LogCaptureFixture, word: str, count: int
+@pytest.mark.parametrize(("password", "count"), [("$PASSWORD", 1), ("pa$$word", 0), ("$5", 0)])
+def test_dollar_in_a_url_warns_only_if_it_looks_like_a_variable(
+    write: Write, caplog: pytest.LogCaptureFixture, password: str, count: int
 ) -> None:
-    load(write(f"redis: {{url: 'redis://me:{word}@h'}}\n"))
+    load(write(f"redis: {{url: 'redis://me:{password}@h'}}\n"))
     assert len(caplog.records) == count
 
 
-def test_servers_of_zookeeper_are_a_text_or_a_list() -> None:
-    one = {"backend": "zookeeper", "zookeeper": {"hosts": "a:1,b:2/c"}}
-    assert load(one) == load(one | {"zookeeper": {"hosts": ["a:1", "b:2/c"]}})
-    kinds = config.json_schema()["$defs"]["ZookeeperSettings"]["properties"]["hosts"]["anyOf"]
-    assert {"type": "array", "items": {"type": "string"}, "minItems": 1} in kinds
+def test_zookeeper_hosts_can_be_a_string_or_a_list() -> None:
+    settings = {"backend": "zookeeper", "zookeeper": {"hosts": "a:1,b:2/c"}}
+    assert load(settings) == load(settings | {"zookeeper": {"hosts": ["a:1", "b:2/c"]}})
+    alternatives = config.json_schema()["$defs"]["ZookeeperSettings"]["properties"]["hosts"][
+        "anyOf"
+    ]
+    assert {"type": "array", "items": {"type": "string"}, "minItems": 1} in alternatives

@@ -1,4 +1,4 @@
-"""No error, no log line and no repr shows a secret of the settings."""
+"""Secrets in the settings never appear in errors, log lines or reprs."""
 
 from __future__ import annotations
 
@@ -88,7 +88,9 @@ def test_repr_shows_no_secret(tmp_path: Path) -> None:
     password=st.text(min_size=1).map(lambda text: f"<{text}>"),
     rest=st.sampled_from(["@h", "@h:1/0", "@h:1,redis://u:other@h2"]),
 )
-def test_a_password_never_survives(scheme: str, user: str, password: str, rest: str) -> None:
+def test_redacted_removes_any_password_from_a_url(
+    scheme: str, user: str, password: str, rest: str
+) -> None:
     shown = redacted(f"{scheme}{user}:{password}{rest}")
     assert password not in shown
     assert "other" not in shown
@@ -96,21 +98,21 @@ def test_a_password_never_survives(scheme: str, user: str, password: str, rest: 
 
 
 @pytest.mark.parametrize("text", ["redis://h:6379/0", "redis://me@h:6379/0", "/var/lib/x.db", ""])
-def test_what_holds_no_password_is_shown(text: str) -> None:
+def test_redacted_keeps_text_without_a_password(text: str) -> None:
     assert redacted(text) == text
 
 
-def test_a_check_of_a_backend_shows_no_value(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_from_a_backend_check_hides_the_password(monkeypatch: pytest.MonkeyPatch) -> None:
     def check(section: Section, ttl: float) -> None:
         raise Mistake("nodes", f"must not be {section.password} for {ttl:g} s")
 
     point = Point("own", Backend(settings=Section, source=a_source, check=check))
     monkeypatch.setattr(backends, "entry_points", lambda: [point])
-    said = error_of({"backend": "own", "own": {"password": SECRET}})
-    assert said == "settings: own.nodes: must not be *** for 10 s"
+    message = error_of({"backend": "own", "own": {"password": SECRET}})
+    assert message == "settings: own.nodes: must not be *** for 10 s"
 
 
-def test_what_a_parser_cites_is_not_shown(write: Write) -> None:
-    said = error_of(write(f"a: [\nb: '{SECRET}' '{SECRET}'\n"))
-    assert "YAML syntax error" in said
+def test_syntax_error_omits_the_text_that_the_parser_quotes(write: Write) -> None:
+    message = error_of(write(f"a: [\nb: '{SECRET}' '{SECRET}'\n"))
+    assert "YAML syntax error" in message
     assert "expected <document start>, but found" in error_of(write("[a]\nb = 1\n"))

@@ -19,22 +19,22 @@ SELECTORS = {
 }
 
 
-@pytest.mark.parametrize("form", STRAY, ids=ascii)
+@pytest.mark.parametrize("template", STRAY, ids=ascii)
 @pytest.mark.parametrize("selector", SELECTORS)
-def test_stray_characters_from_a_variable_are_refused(selector, form, monkeypatch):
+def test_stray_characters_from_a_variable_are_refused(selector, template, monkeypatch):
     value, settings = SELECTORS[selector]
     monkeypatch.setenv("VALUE", value)
     load(settings("${VALUE}"))
-    monkeypatch.setenv("VALUE", form.format(value))
+    monkeypatch.setenv("VALUE", template.format(value))
     with pytest.raises(ConfigError):
         load(settings("${VALUE}"))
 
 
-@pytest.mark.parametrize("end", ["%0D", "%0A", "%20"])
+@pytest.mark.parametrize("suffix", ["%0D", "%0A", "%20"])
 @pytest.mark.parametrize("url", ["sqlite:///srv/jobs.db", "zookeeper://zk1/vms"])
-def test_stray_characters_in_a_url_are_refused(url, end):
+def test_stray_characters_in_a_url_are_refused(url, suffix):
     with pytest.raises(ConfigError):
-        load(url + end)
+        load(url + suffix)
 
 
 def test_blank_line_in_a_path_file_is_refused_and_named(tmp_path):
@@ -44,12 +44,12 @@ def test_blank_line_in_a_path_file_is_refused_and_named(tmp_path):
         load({"sqlite": {"path_file": file}})
 
 
-@pytest.mark.parametrize("end", ["\r", " "], ids=ascii)
+@pytest.mark.parametrize("suffix", ["\r", " "], ids=ascii)
 @pytest.mark.parametrize("variable", ["XDG_STATE_HOME", "HOME"])
-def test_stray_characters_in_the_default_path_are_refused(variable, end, monkeypatch):
+def test_stray_characters_in_the_default_path_are_refused(variable, suffix, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)
-    monkeypatch.setenv(variable, f"/srv/eve{end}")
+    monkeypatch.setenv(variable, f"/srv/eve{suffix}")
     with pytest.raises(ConfigError, match=rf"\${variable} .*another store"):
         load({})
 

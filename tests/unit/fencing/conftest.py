@@ -1,4 +1,4 @@
-"""A guard with a file of its own, for each test."""
+"""Fixtures that give each test a guard with its own file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a guard admits and what it refuses, alone and among threads."""
+"""Which fences a guard admits and rejects, in one thread and in several."""
 
 from __future__ import annotations
 
@@ -31,17 +31,22 @@ def test_marks_rise_and_never_fall(guard: fencing.Guard) -> None:
     assert guard.highest("vm", Slot.SYNC) == MAX_TOKEN
 
 
-def test_stale_token_says_who_won(guard: fencing.Guard) -> None:
+def test_stale_token_error_names_both_tokens_and_can_be_pickled(guard: fencing.Guard) -> None:
     guard.admit("vm\x00ü", fence(12, Slot.ASYNC))
     with pytest.raises(StaleToken) as caught:
         guard.admit("vm\x00ü", fence(10, Slot.ASYNC))
-    again = pickle.loads(pickle.dumps(caught.value))
-    assert (again.vm, again.slot, again.token, again.highest) == ("vm\x00ü", "async", 10, 12)
+    unpickled = pickle.loads(pickle.dumps(caught.value))
+    assert (unpickled.vm, unpickled.slot, unpickled.token, unpickled.highest) == (
+        "vm\x00ü",
+        "async",
+        10,
+        12,
+    )
     for part in ("10", "12", repr("vm\x00ü"), "async slot", "the job has another holder"):
-        assert part in str(again)
+        assert part in str(unpickled)
 
 
-def test_slots_and_vms_are_apart(guard: fencing.Guard) -> None:
+def test_slots_and_vms_have_independent_marks(guard: fencing.Guard) -> None:
     guard.admit("vm", sync(12))
     guard.admit("vm", fence(10, Slot.ASYNC))
     guard.admit("vm", fence(1, Slot.AGENT))
@@ -50,74 +55,80 @@ def test_slots_and_vms_are_apart(guard: fencing.Guard) -> None:
     assert marks_of(guard) == [12, 1, 10]
 
 
-@pytest.mark.parametrize("what", [7, "sync", None, ("sync", 1, 1, 1)])
-def test_what_is_no_fence(guard: fencing.Guard, what: object) -> None:
+@pytest.mark.parametrize("value", [7, "sync", None, ("sync", 1, 1, 1)])
+def test_value_that_is_not_a_fence_is_rejected(guard: fencing.Guard, value: object) -> None:
     with pytest.raises(BadRequest, match=r"lease\.fence"):
-        guard.admit("vm", what)  # type: ignore[arg-type]
+        guard.admit("vm", value)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("vm", ["", "x" * 256, "\ud800", None, b"vm"])
-def test_what_is_no_vm(guard: fencing.Guard, vm: object) -> None:
+def test_invalid_vm_name_is_rejected(guard: fencing.Guard, vm: object) -> None:
     with pytest.raises(BadRequest):
         guard.admit(vm, sync(1))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("slot", ["SYNC", "", None, 3, []])
-def test_what_is_no_slot(guard: fencing.Guard, slot: object) -> None:
+def test_invalid_slot_is_rejected(guard: fencing.Guard, slot: object) -> None:
     with pytest.raises(BadRequest, match="sync, agent, async"):
         guard.highest("vm", slot)  # type: ignore[arg-type]
 
 
-def test_marks_outlive_the_guard(path: Path) -> None:
+def test_marks_persist_when_the_guard_is_reopened(path: Path) -> None:
     with Guard(path) as guard:
         guard.admit("vm", sync(7))
     with Guard(path) as guard, pytest.raises(StaleToken):
         guard.admit("vm", sync(6))
 
 
-def test_the_mark_is_committed_before_the_body(guard: fencing.Guard, path: Path) -> None:
+def test_marks_are_committed_before_the_exclusive_block_runs(
+    guard: fencing.Guard, path: Path
+) -> None:
     with guard.exclusively("vm", sync(7)), closing(sqlite3.connect(path)) as other:
         assert other.execute("SELECT slot, token FROM marks").fetchall() == [
             *(("agent", 1), ("async", 1), ("sync", 7))
         ]
 
 
-def test_nobody_is_admitted_during_the_body(guard: fencing.Guard, path: Path) -> None:
+def test_other_guards_admit_nothing_during_an_exclusive_block(
+    guard: fencing.Guard, path: Path
+) -> None:
     with Guard(path, wait=0.1) as other, guard.exclusively("vm", sync(7)):
         assert other.highest("vm", Slot.SYNC) == 7
         with pytest.raises(BackendUnavailable, match=r"0\.1 s"):
             other.admit("another", sync(8))
-        thread_said: list[BaseException] = []
+        errors: list[BaseException] = []
 
         def admit() -> None:
             try:
                 with Guard(path, wait=0.1) as third:
                     third.admit("vm", sync(8))
             except BackendUnavailable as error:
-                thread_said.append(error)
+                errors.append(error)
 
         thread = threading.Thread(target=admit)
         thread.start()
         thread.join()
-        assert len(thread_said) == 1
+        assert len(errors) == 1
     guard.admit("vm", sync(8))
 
 
-def test_a_stale_body_does_not_run(guard: fencing.Guard) -> None:
+def test_exclusive_block_does_not_run_with_a_stale_fence(guard: fencing.Guard) -> None:
     guard.admit("vm", sync(8))
     with pytest.raises(StaleToken), guard.exclusively("vm", sync(7)):
         pytest.fail("ran")
     guard.admit("vm", sync(9))
 
 
-def test_a_body_that_raises_lets_go(guard: fencing.Guard, path: Path) -> None:
+def test_exception_in_an_exclusive_block_releases_the_lock(
+    guard: fencing.Guard, path: Path
+) -> None:
     with pytest.raises(ZeroDivisionError), guard.exclusively("vm", sync(7)):
         raise ZeroDivisionError
     with Guard(path, wait=1) as other:
         other.admit("vm", sync(8))
 
 
-def test_calls_in_ones_own_body_are_refused(guard: fencing.Guard) -> None:
+def test_guard_calls_inside_its_own_exclusive_block_are_rejected(guard: fencing.Guard) -> None:
     with guard.exclusively("vm", sync(7)):
         for call in (
             lambda: guard.admit("vm", sync(7)),
@@ -129,14 +140,14 @@ def test_calls_in_ones_own_body_are_refused(guard: fencing.Guard) -> None:
     guard.admit("vm", sync(8))
 
 
-def test_closed(guard: fencing.Guard) -> None:
+def test_close_is_idempotent_and_admit_then_fails(guard: fencing.Guard) -> None:
     guard.close()
     guard.close()
     with pytest.raises(ClientClosed, match="closed"):
         guard.admit("vm", sync(1))
 
 
-def test_threads_share_a_guard(guard: fencing.Guard) -> None:
+def test_threads_can_share_a_guard(guard: fencing.Guard) -> None:
     def admit(start: int) -> None:
         for token in range(start, 200, 4):
             with suppress(StaleToken):
@@ -167,50 +178,52 @@ tokens = st.integers(1, 6) | st.just(MAX_TOKEN)
         max_size=20,
     )
 )
-def test_it_is_a_maximum_per_slot_raised_at_once_or_not_at_all(
+def test_admit_raises_each_mark_to_the_maximum_or_changes_nothing(
     tmp_path_factory: pytest.TempPathFactory,
     steps: list[tuple[str, tuple[Slot, ...], tuple[int, int, int], bool]],
 ) -> None:
     model: dict[str, list[int]] = {}
     path = tmp_path_factory.mktemp("guard") / "guard.db"
-    with Guard(path) as one, Guard(path) as two:
-        for vm, own, floors, which in steps:
-            guard = one if which else two
-            given = dict(zip(Slot, floors, strict=True)) | dict.fromkeys(own, floors[0])
+    with Guard(path) as first, Guard(path) as second:
+        for vm, job_slots, floors, use_first in steps:
+            guard = first if use_first else second
+            all_floors = dict(zip(Slot, floors, strict=True)) | dict.fromkeys(job_slots, floors[0])
             marks = model.setdefault(vm, [0, 0, 0])
             if any(
-                given[slot] < mark for slot, mark in zip(Slot, marks, strict=True) if slot in own
+                all_floors[slot] < mark
+                for slot, mark in zip(Slot, marks, strict=True)
+                if slot in job_slots
             ):
                 with pytest.raises(StaleToken):
-                    guard.admit(vm, Fence(own, *given.values()))
+                    guard.admit(vm, Fence(job_slots, *all_floors.values()))
             else:
-                guard.admit(vm, Fence(own, *given.values()))
-                model[vm] = list(map(max, marks, given.values()))
+                guard.admit(vm, Fence(job_slots, *all_floors.values()))
+                model[vm] = list(map(max, marks, all_floors.values()))
         for vm, marks in model.items():
-            assert marks_of(one, vm) == marks_of(two, vm) == marks
+            assert marks_of(first, vm) == marks_of(second, vm) == marks
 
 
 # -- fences ---------------------------------------------------------------------------------------
 
 
-def test_all_floors_of_a_fence_are_raised(guard: fencing.Guard) -> None:
+def test_admitted_fence_raises_the_marks_of_all_slots(guard: fencing.Guard) -> None:
     guard.admit("vm", Fence((Slot.SYNC, Slot.AGENT), 12, 12, 10))
     assert marks_of(guard) == [12, 12, 10]
     guard.admit("vm", fence(10, Slot.ASYNC))
     with pytest.raises(StaleToken) as caught:
         guard.admit("vm", Fence((Slot.ASYNC,), 99, 99, 9))
     assert (caught.value.slot, caught.value.highest) == ("async", 10)
-    assert marks_of(guard) == [12, 12, 10], "one that is refused raises nothing"
+    assert marks_of(guard) == [12, 12, 10], "a rejected fence must not change any mark"
 
 
-def test_both_slots_of_a_job_must_be_good(guard: fencing.Guard) -> None:
+def test_fence_for_two_slots_is_rejected_if_one_is_stale(guard: fencing.Guard) -> None:
     guard.admit("vm", fence(12, Slot.AGENT))
     with pytest.raises(StaleToken, match="agent slot"):
         guard.admit("vm", Fence((Slot.SYNC, Slot.AGENT), 11, 11, 1))
     assert marks_of(guard) == [1, 12, 1]
 
 
-def test_a_body_whose_fence_raises_no_mark_is_alone_too(guard: fencing.Guard, path: Path) -> None:
+def test_exclusive_block_locks_even_if_no_mark_changes(guard: fencing.Guard, path: Path) -> None:
     guard.admit("vm", sync(7))
     with Guard(path, wait=0.1) as other:
         with guard.exclusively("vm", sync(7)), pytest.raises(BackendUnavailable):
@@ -218,7 +231,7 @@ def test_a_body_whose_fence_raises_no_mark_is_alone_too(guard: fencing.Guard, pa
         other.admit("vm", sync(8))
 
 
-def test_forget(guard: fencing.Guard, path: Path) -> None:
+def test_forget_resets_only_the_marks_of_the_given_vm(guard: fencing.Guard, path: Path) -> None:
     guard.admit("vm", sync(MAX_TOKEN))
     guard.admit("other", sync(7))
     with Guard(path) as another:
@@ -234,19 +247,21 @@ def test_forget(guard: fencing.Guard, path: Path) -> None:
         guard.forget("")
 
 
-def test_another_task_in_a_body_that_awaits_is_told_what_to_do(guard: fencing.Guard) -> None:
-    async def both() -> None:
+def test_call_from_another_task_during_an_exclusive_block_fails_with_advice(
+    guard: fencing.Guard,
+) -> None:
+    async def main() -> None:
         entered = asyncio.Event()
 
-        async def awaits() -> None:
+        async def await_inside_block() -> None:
             with guard.exclusively("vm", sync(1)):
                 entered.set()
                 await asyncio.sleep(0)
 
-        task = asyncio.create_task(awaits())
+        task = asyncio.create_task(await_inside_block())
         await entered.wait()
         with pytest.raises(BadRequest, match=r"do not await in that body.*asyncio\.to_thread"):
             guard.admit("other", sync(1))
         await task
 
-    asyncio.run(both())
+    asyncio.run(main())

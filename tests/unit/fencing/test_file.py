@@ -1,4 +1,4 @@
-"""The guard's file: damaged, replaced, another program's, of an older version, at a bad place."""
+"""A guard's file that is damaged, replaced, foreign, of an older version or badly located."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from support.mounts import Way, another_way
 @pytest.mark.parametrize(
     "content", [b"not a database" * 100, b"SQLite format 3\x00" + b"\xff" * 4096]
 )
-def test_garbage_is_refused(path: Path, content: bytes) -> None:
+def test_file_that_is_not_a_database_is_rejected_and_unchanged(path: Path, content: bytes) -> None:
     path.write_bytes(content)
     with pytest.raises(RecordError, match=r"guard\.db"):
         Guard(path)
     assert path.read_bytes() == content
 
 
-def test_another_programs_file_is_left_alone(path: Path) -> None:
+def test_database_of_another_program_is_rejected_and_unchanged(path: Path) -> None:
     other = sqlite3.connect(path)
     other.execute("CREATE TABLE theirs (x)")
     other.close()
@@ -39,7 +39,7 @@ def test_another_programs_file_is_left_alone(path: Path) -> None:
     assert path.read_bytes() == before
 
 
-def test_a_lost_table_is_not_an_empty_one(path: Path) -> None:
+def test_missing_marks_table_is_an_error(path: Path) -> None:
     with Guard(path) as guard:
         guard.admit("vm", sync(7))
     other = sqlite3.connect(path)
@@ -49,7 +49,7 @@ def test_a_lost_table_is_not_an_empty_one(path: Path) -> None:
         Guard(path)
 
 
-def test_damage_in_the_middle_is_found(path: Path) -> None:
+def test_damaged_page_is_detected_on_open(path: Path) -> None:
     with Guard(path) as guard:
         for number in range(300):
             guard.admit(f"vm-{number}" + "x" * 100, sync(7))
@@ -61,7 +61,7 @@ def test_damage_in_the_middle_is_found(path: Path) -> None:
 
 
 @pytest.mark.parametrize("replace", [True, False])
-def test_a_swapped_file_admits_nothing_ever(
+def test_guard_admits_nothing_after_its_file_is_moved_or_replaced(
     path: Path, replace: bool, guard: fencing.Guard
 ) -> None:
     guard.admit("vm", sync(7))
@@ -73,8 +73,10 @@ def test_a_swapped_file_admits_nothing_ever(
             guard.admit("vm", sync(8))
 
 
-def test_what_is_no_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A guard refuses such a file, and does not wait for a writer."""
+def test_in_memory_database_and_fifo_are_rejected(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Opening the FIFO must fail at once instead of blocking until it has a writer."""
     monkeypatch.chdir(path.parent)
     for name in (":memory:", path / ":memory:"):
         with pytest.raises(BadRequest, match="':memory:' cannot be shared"):
@@ -88,8 +90,10 @@ def test_what_is_no_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("way", ["hard link", "mount"])
-def test_another_way_to_the_file(path: Path, guard: fencing.Guard, way: Way) -> None:
-    """There SQLite has a WAL of its own, and the guard other marks."""
+def test_hard_link_or_bind_mount_of_the_file_is_rejected(
+    path: Path, guard: fencing.Guard, way: Way
+) -> None:
+    """SQLite would use a separate WAL for the second path, so the guards' marks would differ."""
     guard.admit("vm", sync(7))
     with (
         another_way(path, way) as other,
@@ -98,21 +102,21 @@ def test_another_way_to_the_file(path: Path, guard: fencing.Guard, way: Way) -> 
         Guard(other)
 
 
-def test_no_folder(tmp_path: Path) -> None:
+def test_missing_directory_is_reported(tmp_path: Path) -> None:
     with pytest.raises(BackendUnavailable, match="no/guard"):
         Guard(tmp_path / "no" / "guard.db")
 
 
-def test_each_opening_forces_the_file_to_the_disk(path: Path) -> None:
+def test_each_open_writes_to_the_wal_to_force_a_sync(path: Path) -> None:
     with Guard(path), Guard(path):
         before = path.with_name("guard.db-wal").stat().st_size
         with Guard(path):
             assert path.with_name("guard.db-wal").stat().st_size > before
 
 
-# -- files of older versions, and places ----------------------------------------------------------
+# -- older file formats, and file systems ---------------------------------------------------------
 
-BEFORE = """
+OLD_FORMAT_SQL = """
 CREATE TABLE marks (
     vm BLOB NOT NULL,
     slot TEXT NOT NULL,
@@ -122,12 +126,12 @@ INSERT INTO marks VALUES (CAST('vm' AS BLOB), 'sync', 12), (CAST('vm' AS BLOB), 
 PRAGMA application_id = 1684694884;
 PRAGMA journal_mode = WAL;
 """
-"""A file of the guard that knew a mark for each slot and no fences, as SQLite's shell dumps it."""
+"""An SQL dump of a guard's file from before fences existed, with one mark for each slot."""
 
 
-def test_marks_of_before_there_were_fences_are_floors(path: Path) -> None:
-    with closing(sqlite3.connect(path)) as before:
-        before.executescript(BEFORE)
+def test_marks_in_the_old_format_are_enforced(path: Path) -> None:
+    with closing(sqlite3.connect(path)) as conn:
+        conn.executescript(OLD_FORMAT_SQL)
     with Guard(path) as guard:
         assert marks_of(guard) == [12, 0, 10]
         for old in (sync(11), fence(9, Slot.ASYNC)):
@@ -138,9 +142,9 @@ def test_marks_of_before_there_were_fences_are_floors(path: Path) -> None:
         assert marks_of(guard) == [13, 13, 13]
 
 
-def test_a_mark_of_no_slot_is_damage(path: Path) -> None:
-    with closing(sqlite3.connect(path)) as before:
-        before.executescript(BEFORE.replace("'async'", "'disk'"))
+def test_mark_for_an_unknown_slot_is_an_error(path: Path) -> None:
+    with closing(sqlite3.connect(path)) as conn:
+        conn.executescript(OLD_FORMAT_SQL.replace("'async'", "'disk'"))
     with Guard(path) as guard, pytest.raises(RecordError, match="an invalid mark"):
         guard.admit("vm", sync(12))
 
@@ -148,7 +152,7 @@ def test_a_mark_of_no_slot_is_damage(path: Path) -> None:
 @pytest.mark.parametrize(
     "kind", ["nfs4", "cifs", "virtiofs", "vboxsf", "vmhgfs", "9p", "gpfs", "beegfs"]
 )
-def test_no_guard_on_a_network_file_system(
+def test_network_file_system_is_rejected(
     path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fencing, "filesystems", lambda folder: {kind})
@@ -158,11 +162,11 @@ def test_no_guard_on_a_network_file_system(
     assert not path.exists()
 
 
-def test_no_guard_in_memory_unless_that_is_meant(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On the real thing, where there is one."""
+def test_tmpfs_is_rejected_unless_volatile_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Uses a real tmpfs, if the host has one."""
     memory = Path("/dev/shm")
     if not (memory.is_dir() and filesystems(memory) == {"tmpfs"}):
-        pytest.skip("/dev/shm is no tmpfs here")
+        pytest.skip("/dev/shm is not a tmpfs on this host")
     with TemporaryDirectory(dir=memory) as folder:
         path = Path(folder) / "marks.db"
         with pytest.raises(BadRequest, match="it is on tmpfs: a reboot would forget the marks"):
@@ -172,8 +176,8 @@ def test_no_guard_in_memory_unless_that_is_meant(monkeypatch: pytest.MonkeyPatch
             guard.admit("vm", sync(1))
 
 
-def test_the_file_systems_of_this_host(tmp_path: Path) -> None:
-    root = filesystems(Path("/proc"))
-    assert root == {"proc"}
+def test_filesystems_detects_proc_and_fails_for_a_missing_path(tmp_path: Path) -> None:
+    types = filesystems(Path("/proc"))
+    assert types == {"proc"}
     with pytest.raises(FileNotFoundError):
         filesystems(tmp_path / "missing")

@@ -16,24 +16,24 @@ from support.guards import Guard, sync
 
 
 def in_child(work: Callable[[], object]) -> str:
-    """What ``work`` returned, or raised, in a forked child."""
+    """Run ``work`` in a forked child; return the repr of its result or its exception's name."""
     receive, send = os.pipe()
     if (pid := os.fork()) == 0:
         try:
-            said = repr(work())
-        except BaseException as error:  # noqa: BLE001  a test's child must not run pytest's exit
-            said = type(error).__name__
-        os.write(send, said.encode())
+            outcome = repr(work())
+        except BaseException as error:  # noqa: BLE001  the child must not return into pytest
+            outcome = type(error).__name__
+        os.write(send, outcome.encode())
         os._exit(0)
     os.close(send)
     with os.fdopen(receive, "rb") as file:
-        said = file.read().decode()
+        outcome = file.read().decode()
     os.waitpid(pid, 0)
-    return said
+    return outcome
 
 
 @pytest.mark.forks
-def test_a_forked_child_goes_on(guard: fencing.Guard, path: Path) -> None:
+def test_forked_child_can_use_the_inherited_guard(guard: fencing.Guard, path: Path) -> None:
     guard.admit("vm", sync(1))
 
     def admit() -> int:
@@ -46,29 +46,31 @@ def test_a_forked_child_goes_on(guard: fencing.Guard, path: Path) -> None:
 
 
 @pytest.mark.forks
-def test_what_a_child_admits_outlives_the_parents_close(guard: fencing.Guard, path: Path) -> None:
-    """SQLite alone fails here: its locks are not inherited, the parent removes the child's WAL."""
-    told, tell = os.pipe()
-    ready, is_ready = os.pipe()
+def test_marks_of_a_child_persist_after_the_parent_closes(guard: fencing.Guard, path: Path) -> None:
+    """A child does not inherit SQLite's locks, so with plain SQLite the parent deletes its WAL."""
+    closed_read, closed_write = os.pipe()
+    ready_read, ready_write = os.pipe()
     guard.admit("vm", sync(1))
     if (pid := os.fork()) == 0:
         guard.admit("vm", sync(2))
-        os.write(is_ready, b"x")
-        os.read(told, 1)
+        os.write(ready_write, b"x")
+        os.read(closed_read, 1)
         guard.admit("vm", sync(3))
         os._exit(0)
-    os.read(ready, 1)
+    os.read(ready_read, 1)
     guard.close()
-    os.write(tell, b"x")
+    os.write(closed_write, b"x")
     os.waitpid(pid, 0)
-    for descriptor in (told, tell, ready, is_ready):
+    for descriptor in (closed_read, closed_write, ready_read, ready_write):
         os.close(descriptor)
-    with Guard(path) as again:
-        assert again.highest("vm", Slot.SYNC) == 3
+    with Guard(path) as reopened:
+        assert reopened.highest("vm", Slot.SYNC) == 3
 
 
 @pytest.mark.forks
-def test_a_child_forked_in_a_body_is_refused(guard: fencing.Guard, path: Path) -> None:
+def test_child_forked_inside_an_exclusive_block_cannot_use_the_file(
+    guard: fencing.Guard, path: Path
+) -> None:
     with guard.exclusively("vm", sync(1)):
         assert in_child(lambda: guard.admit("vm", sync(2))) == "ClientClosed"
         assert in_child(lambda: Guard(path)) == "ClientClosed"
@@ -77,7 +79,9 @@ def test_a_child_forked_in_a_body_is_refused(guard: fencing.Guard, path: Path) -
 
 
 @pytest.mark.forks
-def test_a_child_forked_beside_a_body_is_refused(guard: fencing.Guard) -> None:
+def test_child_forked_during_another_threads_exclusive_block_cannot_admit(
+    guard: fencing.Guard,
+) -> None:
     inside, leave = threading.Event(), threading.Event()
 
     def body() -> None:

@@ -1,4 +1,4 @@
-"""What deploy/ holds, taken as its readers do: schema, manifests, units, image."""
+"""Validate the files in deploy/: the schema, manifests, systemd units, alerts and image."""
 
 from __future__ import annotations
 
@@ -29,22 +29,24 @@ CONTROLLER = list(yaml.safe_load_all((KUBERNETES / "controller.yaml").read_text(
 PORT = next(option.default for option in serve.params if option.name == "port")
 
 
-@pytest.mark.parametrize("manifest", [*MANIFESTS, *CONTROLLER], ids=lambda one: one["kind"])
+@pytest.mark.parametrize(
+    "manifest", [*MANIFESTS, *CONTROLLER], ids=lambda document: document["kind"]
+)
 @pytest.mark.parametrize("version", ["1.30", "1.37"])
-def test_manifests_are_kubernetes_own(manifest: Any, version: str) -> None:
+def test_manifests_match_the_kubernetes_schema(manifest: Any, version: str) -> None:
     kubernetes_validate.validate(manifest, version, strict=True)
 
 
-def test_manifests_fit_together(tmp_path: Path) -> None:
+def test_serve_manifests_agree_on_labels_ports_and_settings(tmp_path: Path) -> None:
     config, deployment, service, policy = MANIFESTS
     (container,) = deployment["spec"]["template"]["spec"]["containers"]
     labels = deployment["spec"]["template"]["metadata"]["labels"]
-    for chosen in (
+    for selector in (
         deployment["spec"]["selector"]["matchLabels"],
         service["spec"]["selector"],
         policy["spec"]["podSelector"]["matchLabels"],
     ):
-        assert chosen.items() <= labels.items()
+        assert selector.items() <= labels.items()
     assert container["ports"] == [{"name": "http", "containerPort": PORT}]
     assert service["spec"]["ports"][0]["port"] == PORT
     assert policy["spec"]["ingress"][0]["ports"] == [{"port": "http"}]
@@ -57,7 +59,7 @@ def test_manifests_fit_together(tmp_path: Path) -> None:
     assert serve.make_context("serve", container["args"][1:])
 
 
-def test_a_controller_finds_its_settings_and_its_store(tmp_path: Path) -> None:
+def test_controller_manifest_mounts_its_settings_and_store_url(tmp_path: Path) -> None:
     config, deployment = CONTROLLER
     pod = deployment["spec"]["template"]["spec"]
     (container,) = pod["containers"]
@@ -73,70 +75,72 @@ def test_a_controller_finds_its_settings_and_its_store(tmp_path: Path) -> None:
     assert load(file).backend == "redis"
 
 
-@pytest.mark.parametrize("file", sorted((DEPLOY / "redis").glob("*.acl")), ids=lambda at: at.name)
-def test_no_user_of_redis_may_see_or_kill_the_others(file: Path) -> None:
-    """As CLIENT lets him."""
+@pytest.mark.parametrize(
+    "file", sorted((DEPLOY / "redis").glob("*.acl")), ids=lambda path: path.name
+)
+def test_redis_users_cannot_list_or_kill_other_clients(file: Path) -> None:
+    """The CLIENT command would allow both, so no ACL may grant it."""
     text = file.read_text()
     assert "-@all" in text
     assert not re.search(r"\+(client|@|allcommands)", text), text
 
 
 @pytest.mark.parametrize(
-    "file", [*(DEPLOY / "redis").glob("*compose.yaml"), EXAMPLE], ids=lambda at: at.name
+    "file", [*(DEPLOY / "redis").glob("*compose.yaml"), EXAMPLE], ids=lambda path: path.name
 )
-def test_each_write_to_redis_is_on_disk_before_it_is_answered(file: Path) -> None:
-    text = re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", file.read_text())  # as compose takes the defaults
+def test_redis_examples_sync_each_write_before_replying(file: Path) -> None:
+    text = re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", file.read_text())  # expand defaults like Compose
     policies = re.findall(r"appendfsync\W+(\w+)", re.sub(r"(?m)^ *#.*$", "", text))
     assert set(policies) == {"always"}, policies
 
 
 @pytest.mark.parametrize("name", ["distjob-serve", "controller"])
-def test_the_units_are_systemds(name: str, tmp_path: Path) -> None:
+def test_systemd_units_are_valid(name: str, tmp_path: Path) -> None:
     analyze = shutil.which("systemd-analyze") or lacking("no systemd-analyze")
     text = (SYSTEMD / f"{name}.service").read_text()
     unit = tmp_path / f"{name}.service"
     unit.write_text(re.sub(r"/usr/bin/\w+", "/bin/true", text))
-    done = subprocess.run(
+    result = subprocess.run(
         [analyze, "verify", "--man=no", "--recursive-errors=no", str(unit)],
         check=False, capture_output=True, text=True, timeout=60,
     )  # fmt: skip
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_the_unit_of_serve_says_what_the_command_takes() -> None:
+def test_serve_unit_uses_valid_options() -> None:
     text = (SYSTEMD / "distjob-serve.service").read_text()
     command = re.search(r"^ExecStart=/usr/bin/distjob serve (.*)$", text, re.MULTILINE)
     assert command
     assert serve.make_context("serve", command[1].split())
 
 
-def test_user_and_folders_are_systemds(tmp_path: Path) -> None:
+def test_systemd_creates_the_user_and_directories(tmp_path: Path) -> None:
     sysusers = shutil.which("systemd-sysusers") or lacking("no systemd-sysusers")
     tmpfiles = shutil.which("systemd-tmpfiles") or lacking("no systemd-tmpfiles")
     (tmp_path / "etc").mkdir()
     root = f"--root={tmp_path}"
     files = [SYSTEMD / f"distjob.{kind}.conf" for kind in ("sysusers", "tmpfiles")]
     for command in ((sysusers, root, files[0]), (tmpfiles, root, "--create", files[1])):
-        done = subprocess.run(
-            [str(word) for word in command], check=False, capture_output=True, text=True, timeout=60
+        result = subprocess.run(
+            [str(arg) for arg in command], check=False, capture_output=True, text=True, timeout=60
         )
-        assert done.returncode == 0, done.stderr
+        assert result.returncode == 0, result.stderr
     assert "distjob:" in (tmp_path / "etc" / "passwd").read_text()
     for folder in ("etc/distjob", "var/lib/distjob"):
         assert (tmp_path / folder).stat().st_mode & 0o7777 == 0o750
 
 
-def test_the_alerts_are_prometheus_and_say_what_they_should() -> None:
+def test_prometheus_alerts_are_valid_and_pass_their_tests() -> None:
     promtool = shutil.which("promtool") or lacking("no promtool")
-    for words in (("check", "rules", "alerts.yaml"), ("test", "rules", "alerts.test.yaml")):
-        done = subprocess.run(
-            [promtool, *words], cwd=DEPLOY / "prometheus",
+    for args in (("check", "rules", "alerts.yaml"), ("test", "rules", "alerts.test.yaml")):
+        result = subprocess.run(
+            [promtool, *args], cwd=DEPLOY / "prometheus",
             check=False, capture_output=True, text=True, timeout=60,
         )  # fmt: skip
-        assert done.returncode == 0, done.stdout + done.stderr
+        assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_the_image_is_given_all_that_the_package_is_built_of(tmp_path: Path) -> None:
+def test_dockerfile_copies_all_files_needed_to_build_the_wheel(tmp_path: Path) -> None:
     root = DEPLOY.parent
     copied = re.findall(r"^COPY (?!--)(.+) (\S+)$", IMAGE.read_text(), re.MULTILINE)
     for sources, target in copied:
@@ -145,31 +149,33 @@ def test_the_image_is_given_all_that_the_package_is_built_of(tmp_path: Path) -> 
                 shutil.copytree(root / name, tmp_path / target)
             else:
                 shutil.copy(root / name, tmp_path / target)
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "hatchling", "build", "-t", "wheel"],
         cwd=tmp_path, check=False, capture_output=True, text=True, timeout=60,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
 
 
-def test_the_image_says_what_the_command_takes() -> None:
+def test_dockerfile_uses_the_port_and_variables_of_serve() -> None:
     text = IMAGE.read_text()
     assert f"EXPOSE {PORT}\n" in text
     variables = {option.envvar for option in serve.params}
     assert set(re.findall(r"(DISTJOB_\w+)=", text)) <= variables
 
 
-def test_editors_find_the_schema_of_each_settings_file() -> None:
-    """Made anew by ``distjob config schema > deploy/distjob.schema.json``."""
+def test_schema_is_up_to_date_and_each_example_refers_to_it() -> None:
+    """To regenerate the schema, run ``distjob config schema > deploy/distjob.schema.json``."""
     schema = json.loads((DEPLOY / "distjob.schema.json").read_text())
     assert schema == json.loads(json.dumps(json_schema()))
-    silent = [name for name, about in schema["properties"].items() if "description" not in about]
-    assert silent == []
+    undescribed = [
+        name for name, definition in schema["properties"].items() if "description" not in definition
+    ]
+    assert undescribed == []
     files = sorted(DEPLOY.glob("*/*distjob.yaml"))
     assert len(files) > 6
     for file in files:
-        first = file.read_text().partition("\n")[0]
-        named = re.fullmatch(r"# yaml-language-server: \$schema=(\S+)", first)
-        assert named, file
-        assert (file.parent / named[1]).samefile(DEPLOY / "distjob.schema.json")
+        first_line = file.read_text().partition("\n")[0]
+        match = re.fullmatch(r"# yaml-language-server: \$schema=(\S+)", first_line)
+        assert match, file
+        assert (file.parent / match[1]).samefile(DEPLOY / "distjob.schema.json")
         jsonschema.validate(yaml.safe_load(file.read_text()), schema)

@@ -1,7 +1,7 @@
-"""README and docs say what is so: examples run, settings load, commands parse, links lead on.
+"""Check the README and docs: examples run, settings load, commands parse and links resolve.
 
-Every fence must be of a kind that is checked here, or ``text`` or ``toml``: an example that nobody
-runs soon tells of a distjob that is no more.
+Every fenced code block must use a language in `KINDS`, because an example that is never checked
+soon becomes outdated. Blocks of ``text``, ``toml`` and ``json`` are allowed but not checked.
 """
 
 from __future__ import annotations
@@ -34,17 +34,21 @@ PAGES = [
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 KINDS = {"python", "yaml", "console", "sh", "text", "toml", "json"}
-SITES = {"{toctree}"}  # what test_site.py builds
-_FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+SPHINX_DIRECTIVES = {"{toctree}"}  # checked by the Sphinx build in test_site.py
+_CODE_BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _LINK = re.compile(r"\]\(([^()\s]+)\)")
 _PATH = re.compile(r"`((?:\.ci|backends|deploy|distjob|docs|tests)/[\w./-]+)`")
-DEMO = "python3 -m venv .venv && .venv/bin/pip install -q '.[cli]' && .venv/bin/distjob demo"
-TESTS = (
+DEMO_COMMAND = (
+    "python3 -m venv .venv && .venv/bin/pip install -q '.[cli]' && .venv/bin/distjob demo"
+)
+TEST_COMMAND = (
     "python3 -m venv .venv && .venv/bin/pip install -q -e '.[test]' && .venv/bin/python -m pytest"
 )
 
 
 class Block(NamedTuple):
+    """A code block in a page. ``kind`` is its language."""
+
     page: Path
     line: int
     kind: str
@@ -57,29 +61,29 @@ class Block(NamedTuple):
 def _blocks() -> Iterator[Block]:
     for page in PAGES:
         text = page.read_text()
-        for found in _FENCE.finditer(text):
-            yield Block(page, text.count("\n", 0, found.start()) + 2, found[1], found[2])
+        for match in _CODE_BLOCK.finditer(text):
+            yield Block(page, text.count("\n", 0, match.start()) + 2, match[1], match[2])
 
 
 BLOCKS = list(_blocks())
 _INDENTED = [
     Block(page, number, "console", "$ " + line.strip().removeprefix("$ "))
     for page in PAGES
-    for number, line in enumerate(_FENCE.sub("", page.read_text()).splitlines(), 1)
+    for number, line in enumerate(_CODE_BLOCK.sub("", page.read_text()).splitlines(), 1)
     if re.match(r"(?: {4}|\t)(?:\$ )?(?:distjob|python3?) ", line)
 ]
 
 
-def _name(page: Path) -> str:
+def _page_id(page: Path) -> str:
     return str(page.relative_to(ROOT))
 
 
-def _of(*kinds: str) -> list[Block]:
+def _blocks_of_kind(*kinds: str) -> list[Block]:
     return [block for block in BLOCKS if block.kind in kinds]
 
 
 def _commands(block: Block) -> Iterator[str]:
-    """A console's lines after "$ ", a script's that are no comments; "\\" at the end continues."""
+    """Yield the commands of a console or shell block, with continuation lines joined."""
     lines = block.text.replace("\\\n", " ").splitlines()
     if block.kind == "console":
         yield from (line[2:] for line in lines if line.startswith("$ "))
@@ -88,30 +92,30 @@ def _commands(block: Block) -> Iterator[str]:
 
 
 COMMANDS = [
-    pytest.param(words, id=f"{block}: {shlex.join(words)}")
-    for block in [*_of("console", "sh"), *_INDENTED]
+    pytest.param(args, id=f"{block}: {shlex.join(args)}")
+    for block in [*_blocks_of_kind("console", "sh"), *_INDENTED]
     for command in _commands(block)
     for part in re.split(r"&&|\|\||[;|]", command)
-    if (words := shlex.split(re.sub(r"\s\d?[<>].*", "", part), comments=True))
+    if (args := shlex.split(re.sub(r"\s\d?[<>].*", "", part), comments=True))
 ]
-OURS = [one for one in COMMANDS if Path(one.values[0][0]).name == "distjob"]
-MODULES = [
-    one for one in COMMANDS if one.values[0][1:2] == ["-m"] and "distjob" in one.values[0][2]
+DISTJOB_COMMANDS = [case for case in COMMANDS if Path(case.values[0][0]).name == "distjob"]
+MODULE_COMMANDS = [
+    case for case in COMMANDS if case.values[0][1:2] == ["-m"] and "distjob" in case.values[0][2]
 ]
 
 
-def test_pages_are_found() -> None:
+def test_pages_blocks_and_commands_are_collected() -> None:
     assert len(PAGES) >= 8
     assert len(BLOCKS) > 10
-    assert OURS
-    assert MODULES
+    assert DISTJOB_COMMANDS
+    assert MODULE_COMMANDS
 
 
-def test_the_tables_of_guarantees_are_made_of_the_data() -> None:
+def test_guarantees_table_is_up_to_date() -> None:
     assert table() in (ROOT / "docs" / "reference" / "backends.md").read_text()
 
 
-def test_readme_shows_the_page() -> None:
+def test_readme_has_a_screenshot_of_the_status_page() -> None:
     assert re.search(r"!\[.+\]\(docs/images/serve-.+\.png\)", README.read_text())
 
 
@@ -122,41 +126,45 @@ def test_make_targets_in_the_docs_exist() -> None:
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=str)
-def test_every_block_is_of_a_kind_that_is_checked(block: Block) -> None:
-    assert block.kind in KINDS | SITES
+def test_every_code_block_has_a_known_language(block: Block) -> None:
+    assert block.kind in KINDS | SPHINX_DIRECTIVES
 
 
 def _pages_with_python() -> Iterator[Any]:
-    for page in sorted({block.page for block in _of("python")}):
-        code = "".join(block.text for block in _of("python") if block.page == page)
-        needs_more = re.search(r"^(import|from) (celery|fastapi|libvirt)\b", code, re.MULTILINE)
-        yield pytest.param(page, id=_name(page), marks=[pytest.mark.second_tier] * bool(needs_more))
+    for page in sorted({block.page for block in _blocks_of_kind("python")}):
+        code = "".join(block.text for block in _blocks_of_kind("python") if block.page == page)
+        needs_extra_packages = re.search(
+            r"^(import|from) (celery|fastapi|libvirt)\b", code, re.MULTILINE
+        )
+        yield pytest.param(
+            page, id=_page_id(page), marks=[pytest.mark.second_tier] * bool(needs_extra_packages)
+        )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("page", list(_pages_with_python()))
 def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(fencing, "IN_MEMORY", frozenset())  # where this folder may be
+    monkeypatch.setattr(fencing, "IN_MEMORY", frozenset())  # tmp_path may be on tmpfs
     settings = "{namespace: docs, job: {wait: 5}, sqlite: {path: %s}}"
     Path("distjob.yaml").write_text(settings % (tmp_path / "jobs.db"))
     monkeypatch.setenv("DISTJOB_CONFIG", "distjob.yaml")
     names: dict[str, Any] = {"__name__": "docs"}
-    blocks = [block for block in _of("python") if block.page == page]
+    blocks = [block for block in _blocks_of_kind("python") if block.page == page]
     if any("import libvirt\n" in block.text for block in blocks):
         libvirt_here()
     for block in blocks:
-        code = "\n" * (block.line - 1) + block.text  # so that a traceback names the right line
+        code = "\n" * (block.line - 1) + block.text  # keep line numbers in tracebacks
         exec(compile(code, str(page), "exec"), names)
 
 
-@pytest.mark.parametrize("block", _of("yaml"), ids=str)
+@pytest.mark.parametrize("block", _blocks_of_kind("yaml"), ids=str)
 def test_yaml_blocks_load(block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = block.text
     for number, path in enumerate(re.findall(r"_file: *\"?(/[^\s,}\"]+)", text)):
-        there = tmp_path / f"secret{number}"
-        there.write_text("redis://localhost:6379/0\n")
-        text = text.replace(path, str(there))
+        secret_file = tmp_path / f"secret{number}"
+        secret_file.write_text("redis://localhost:6379/0\n")
+        text = text.replace(path, str(secret_file))
     for name in re.findall(r"\$\{(\w+)\}", text):
         monkeypatch.setenv(name, "10")
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
@@ -167,45 +175,45 @@ def test_yaml_blocks_load(block: Block, tmp_path: Path, monkeypatch: pytest.Monk
     assert load(file).section is not None
 
 
-@pytest.mark.parametrize("words", OURS)
-def test_commands_of_distjob_parse(words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DISTJOB_VM", "vm")  # as `distjob run` does
+@pytest.mark.parametrize("args", DISTJOB_COMMANDS)
+def test_distjob_commands_parse(args: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DISTJOB_VM", "vm")  # set by `distjob run`
     monkeypatch.setenv("DISTJOB_FENCE", "sync:sync=1,agent=1,async=1")
-    _parse(cli, words[0], words[1:])
+    _parse(cli, args[0], args[1:])
 
 
-def _parse(command: click.Command, name: str, words: list[str]) -> None:
-    """As click does, subcommand after subcommand, without running any."""
+def _parse(command: click.Command, name: str, args: list[str]) -> None:
+    """Parse ``args`` recursively through the subcommands, without running any command."""
     try:
-        context = command.make_context(name, list(words))
-    except click.exceptions.Exit as done:  # --help, --version
-        if done.exit_code:
+        context = command.make_context(name, list(args))
+    except click.exceptions.Exit as exit_request:  # --help, --version
+        if exit_request.exit_code:
             raise
         return
     with context:
         if isinstance(command, click.Group):
             rest = [*getattr(context, "_protected_args", ()), *context.args]
-            assert rest, f"{shlex.join([name, *words])} names no subcommand"
-            _, inner, left = command.resolve_command(context, rest)
-            assert inner is not None
-            _parse(inner, rest[0], left)
+            assert rest, f"{shlex.join([name, *args])} names no subcommand"
+            _, subcommand, remaining = command.resolve_command(context, rest)
+            assert subcommand is not None
+            _parse(subcommand, rest[0], remaining)
 
 
-@pytest.mark.parametrize("words", MODULES)
-def test_commands_of_modules_exist(words: list[str]) -> None:
-    module = words[2]
+@pytest.mark.parametrize("args", MODULE_COMMANDS)
+def test_module_commands_use_existing_options_and_files(args: list[str]) -> None:
+    module = args[2]
     command = [sys.executable, "-m", module, "--help"]
-    told = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
-    for word in words[3:]:
-        if word.startswith("--"):
-            assert re.search(rf"{re.escape(word.partition('=')[0])}\b", told), word
-        elif "/" in word and ":" not in word:
-            assert (ROOT / word).exists(), word
+    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+    for arg in args[3:]:
+        if arg.startswith("--"):
+            assert re.search(rf"{re.escape(arg.partition('=')[0])}\b", output), arg
+        elif "/" in arg and ":" not in arg:
+            assert (ROOT / arg).exists(), arg
 
 
-@pytest.mark.parametrize("page", PAGES, ids=_name)
-def test_links_lead_somewhere(page: Path) -> None:
-    text = _FENCE.sub("", page.read_text())
+@pytest.mark.parametrize("page", PAGES, ids=_page_id)
+def test_relative_links_and_anchors_resolve(page: Path) -> None:
+    text = _CODE_BLOCK.sub("", page.read_text())
     for link in _LINK.findall(text):
         if re.match(r"[a-z]+:", link):
             continue
@@ -216,41 +224,43 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 def _headings(page: Path) -> set[str]:
-    """The anchors that forges make of them."""
-    text = _FENCE.sub("", page.read_text())
+    """Return the anchors that GitHub generates for the headings of ``page``."""
+    text = _CODE_BLOCK.sub("", page.read_text())
     titles = re.findall(r"^#+ +(.+?) *$", text, re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=_name)
-def test_files_that_are_named_exist(page: Path) -> None:
+@pytest.mark.parametrize("page", PAGES, ids=_page_id)
+def test_mentioned_files_exist(page: Path) -> None:
     missing = [name for name in _PATH.findall(page.read_text()) if not (ROOT / name).exists()]
     assert missing == []
 
 
-def test_the_map_names_what_there_is() -> None:
+def test_paths_in_the_contributing_map_exist() -> None:
     section = CONTRIBUTING.read_text().partition("## Map")[2]
-    found = _FENCE.search(section)
-    assert found
-    named = [line.split()[0] for line in found[2].splitlines()]
-    assert [name for name in named if not (ROOT / name).exists()] == []
+    match = _CODE_BLOCK.search(section)
+    assert match
+    paths = [line.split()[0] for line in match[2].splitlines()]
+    assert [name for name in paths if not (ROOT / name).exists()] == []
 
 
-@pytest.mark.parametrize("command", [DEMO, TESTS])
-def test_the_two_commands_stand_on_a_line_each(command: str) -> None:
-    lines = [line for block in _of("sh") if block.page == README for line in _commands(block)]
+@pytest.mark.parametrize("command", [DEMO_COMMAND, TEST_COMMAND])
+def test_readme_has_the_demo_and_test_commands_once_each(command: str) -> None:
+    lines = [
+        line for block in _blocks_of_kind("sh") if block.page == README for line in _commands(block)
+    ]
     assert lines.count(command) == 1
 
 
-def test_ci_runs_the_readmes_commands() -> None:
+def test_ci_runs_the_readme_commands() -> None:
     run = [str(ROOT / ".ci" / "run"), "show"]
-    told = subprocess.run(run, capture_output=True, text=True, check=True, timeout=60).stdout
-    assert told.splitlines() == [DEMO, TESTS]
+    output = subprocess.run(run, capture_output=True, text=True, check=True, timeout=60).stdout
+    assert output.splitlines() == [DEMO_COMMAND, TEST_COMMAND]
     assert os.access(run[0], os.X_OK)
 
 
-def test_the_drawings_are_as_the_code_says() -> None:
-    """Made anew by ``python docs/drawings.py``."""
+def test_drawings_are_up_to_date() -> None:
+    """To regenerate the drawings, run ``python docs/drawings.py``."""
     drawings = runpy.run_path(str(ROOT / "docs" / "drawings.py"))["DRAWINGS"]
     page = (ROOT / "docs" / "explanation" / "drawings.md").read_text()
     for name, draw in drawings.items():

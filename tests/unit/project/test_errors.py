@@ -1,4 +1,4 @@
-"""What is raised: errors of the tree in distjob/errors.py, and none that derives from them."""
+"""All subclasses of `DistjobError` are defined in distjob/errors.py."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from distjob import errors
 ROOT = Path(__file__).parents[3]
 PUBLIC = {
     name
-    for name, thing in vars(errors).items()
-    if isinstance(thing, type) and issubclass(thing, errors.DistjobError)
+    for name, value in vars(errors).items()
+    if isinstance(value, type) and issubclass(value, errors.DistjobError)
 }
 
 
 def classes() -> Iterator[tuple[str, str, set[str]]]:
-    """Where a class is, its name, and its bases' names, of all that is shipped."""
+    """Yield the file, name and base class names of each class in the shipped packages."""
     for folder in ("distjob", "backends"):
         for file in (ROOT / folder).rglob("*.py"):
             for node in ast.walk(ast.parse(file.read_text())):
@@ -26,25 +26,26 @@ def classes() -> Iterator[tuple[str, str, set[str]]]:
                     yield str(file.relative_to(ROOT)), node.name, bases
 
 
-def test_nobody_derives_an_error_from_ours() -> None:
-    """One that is caught by its own name in one place is taken for its parent in another.
+def test_no_error_subclass_is_defined_outside_the_errors_module() -> None:
+    """A private subclass that one place handles specially looks like its parent elsewhere.
 
-    What a client library's error means is a `distjob.backend.source.Fault` until it is told.
+    Backends use `distjob.backend.source.Fault` for a client library's error until it is converted
+    to a public error.
     """
-    own = set(PUBLIC)
-    found = list(classes())
-    for _ in range(5):  # of those derived from such, too
-        own |= {name for _, name, bases in found if bases & own}
+    error_names = set(PUBLIC)
+    all_classes = list(classes())
+    for _ in range(5):  # include indirect subclasses
+        error_names |= {name for _, name, bases in all_classes if bases & error_names}
     derived = {
-        (where, name)
-        for where, name, bases in found
-        if bases & own and where != "distjob/errors.py"
+        (path, name)
+        for path, name, bases in all_classes
+        if bases & error_names and path != "distjob/errors.py"
     }
     assert derived == set()
 
 
-def test_faults_do_not_leave_the_back_room() -> None:
-    """They are no errors of the tree, so nobody catches one by mistake."""
-    found = {name: bases for _, name, bases in classes()}
-    assert found["Fault"] == {"Exception"}
+def test_fault_is_not_a_distjob_error() -> None:
+    """Otherwise a handler for `DistjobError` could catch this internal error by mistake."""
+    all_classes = {name: bases for _, name, bases in classes()}
+    assert all_classes["Fault"] == {"Exception"}
     assert "Fault" not in PUBLIC

@@ -1,4 +1,4 @@
-"""Another project's ``distjob``, which came into our folder before or after us, is told."""
+"""Importing distjob warns if the unrelated PyPI project ``distjob`` shares its directory."""
 
 from __future__ import annotations
 
@@ -12,22 +12,25 @@ import pytest
 
 pytestmark = pytest.mark.long
 ROOT = Path(__file__).parents[3]
-MIXED = "also holds the files of another project"
-GONE = "has no __init__.py"
+MIXED_WARNING = "also holds the files of another project"
+NO_INIT_WARNING = "has no __init__.py"
 
 
 @pytest.fixture
 def python(tmp_path: Path) -> Callable[..., tuple[str, str]]:
-    """Runs a program with a copy of the package that lies in ``tmp_path``: its stdout, stderr."""
-    own = shutil.ignore_patterns("__pycache__")
-    shutil.copytree(ROOT / "distjob", tmp_path / "distjob", ignore=own)
+    """Return a function that runs a script with a copy of the package in ``tmp_path``.
 
-    # Else the package of the clone would be found in place of one without __init__.py.
-    alone = f"import sys; sys.path = [one for one in sys.path if one != {str(ROOT)!r}]\n"
+    The function returns the script's stdout and stderr.
+    """
+    ignore = shutil.ignore_patterns("__pycache__")
+    shutil.copytree(ROOT / "distjob", tmp_path / "distjob", ignore=ignore)
+
+    # Remove the checkout from sys.path: it would take precedence over a copy without __init__.py.
+    prelude = f"import sys; sys.path = [one for one in sys.path if one != {str(ROOT)!r}]\n"
 
     def run(script: str, *options: str) -> tuple[str, str]:
-        done = subprocess.run(
-            [sys.executable, *options, "-c", alone + script],
+        result = subprocess.run(
+            [sys.executable, *options, "-c", prelude + script],
             cwd=tmp_path,
             env={"HOME": str(tmp_path)},
             capture_output=True,
@@ -35,7 +38,7 @@ def python(tmp_path: Path) -> Callable[..., tuple[str, str]]:
             check=False,
             timeout=60,
         )
-        return done.stdout, done.stderr
+        return result.stdout, result.stderr
 
     return run
 
@@ -44,7 +47,7 @@ Python = Callable[..., tuple[str, str]]
 COMMAND = (
     "import sys; from distjob.cli import main; sys.argv = ['distjob', 'config', 'path']; main()"
 )
-WAYS_IN = [
+ENTRY_SCRIPTS = [
     "import distjob.client",
     "import distjob.aio",
     "import distjob.config",
@@ -55,38 +58,44 @@ WAYS_IN = [
 ]
 
 
-@pytest.mark.parametrize("script", ["import distjob", *WAYS_IN])
-def test_our_folder_is_our_own(python: Python, script: str, tmp_path: Path) -> None:
-    _, said = python(script, "-W", "error", "-OO")
-    assert said == ""
-    where = python(f"{script}; import distjob; print(distjob.__file__)")
-    assert script == COMMAND or where == (f"{tmp_path}/distjob/__init__.py\n", "")
+@pytest.mark.parametrize("script", ["import distjob", *ENTRY_SCRIPTS])
+def test_clean_installation_does_not_warn(python: Python, script: str, tmp_path: Path) -> None:
+    _, stderr = python(script, "-W", "error", "-OO")
+    assert stderr == ""
+    location = python(f"{script}; import distjob; print(distjob.__file__)")
+    assert script == COMMAND or location == (f"{tmp_path}/distjob/__init__.py\n", "")
 
 
-@pytest.mark.parametrize("script", ["import distjob", *WAYS_IN])
-def test_ours_came_after_theirs(python: Python, tmp_path: Path, script: str) -> None:
+@pytest.mark.parametrize("script", ["import distjob", *ENTRY_SCRIPTS])
+def test_warns_if_the_other_project_was_installed_first(
+    python: Python, tmp_path: Path, script: str
+) -> None:
     (tmp_path / "distjob" / "distjob_core.py").write_text("theirs = True\n")
-    _, said = python(f"{script}\nimport distjob.aio, distjob.hooks.metrics; distjob.connect")
-    assert said.count(MIXED) == 1
-    assert "pip uninstall distjob; pip install --force-reinstall --no-deps distjob-vm" in said
-    assert "Traceback" not in said
-    _, said = python(script, "-W", "error")
-    assert f"RuntimeWarning: {tmp_path}/distjob {MIXED}" in said
+    _, stderr = python(f"{script}\nimport distjob.aio, distjob.hooks.metrics; distjob.connect")
+    assert stderr.count(MIXED_WARNING) == 1
+    assert "pip uninstall distjob; pip install --force-reinstall --no-deps distjob-vm" in stderr
+    assert "Traceback" not in stderr
+    _, stderr = python(script, "-W", "error")
+    assert f"RuntimeWarning: {tmp_path}/distjob {MIXED_WARNING}" in stderr
 
 
-@pytest.mark.parametrize("script", WAYS_IN)
-def test_theirs_came_after_ours(python: Python, tmp_path: Path, script: str) -> None:
+@pytest.mark.parametrize("script", ENTRY_SCRIPTS)
+def test_warns_if_the_other_project_was_installed_later(
+    python: Python, tmp_path: Path, script: str
+) -> None:
     (tmp_path / "distjob" / "distjob_core.py").touch()
     (tmp_path / "distjob" / "__init__.py").write_bytes(b"")
-    told, said = python(script)
-    assert said.count(MIXED) == 1
-    assert "Traceback" not in said
-    assert script != COMMAND or told.startswith("configuration: none\n")
+    stdout, stderr = python(script)
+    assert stderr.count(MIXED_WARNING) == 1
+    assert "Traceback" not in stderr
+    assert script != COMMAND or stdout.startswith("configuration: none\n")
 
 
-@pytest.mark.parametrize("script", WAYS_IN)
-def test_theirs_was_uninstalled(python: Python, tmp_path: Path, script: str) -> None:
+@pytest.mark.parametrize("script", ENTRY_SCRIPTS)
+def test_warns_if_uninstalling_the_other_project_removed_init(
+    python: Python, tmp_path: Path, script: str
+) -> None:
     (tmp_path / "distjob" / "__init__.py").unlink()
-    _, said = python(script)
-    assert said.count(GONE) == 1
-    assert "Traceback" not in said
+    _, stderr = python(script)
+    assert stderr.count(NO_INIT_WARNING) == 1
+    assert "Traceback" not in stderr

@@ -1,4 +1,4 @@
-"""The house rules: linters, types, layers, the wheel's contents, nothing of anybody's machine."""
+"""Project-wide checks: linters, types, import layers, distributions and machine-specific paths."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ import pytest
 import distjob
 
 ROOT = Path(__file__).parents[3]
-BESIDE = Path(sys.executable).parent
-PARTS = (".ci", ".github", "backends", "deploy", "distjob", "docs", "tests")
+BIN_DIR = Path(sys.executable).parent
+SOURCE_DIRS = (".ci", ".github", "backends", "deploy", "distjob", "docs", "tests")
 BACKENDS = ("distjob_sqlite", "distjob_redis", "distjob_etcd", "distjob_zookeeper")
-pytestmark = pytest.mark.xdist_group("packaging")  # one wheel, one cache of mypy's
-_FOUND = re.compile(r"^([^:]+):(\d+): error: ")
-_NOT_OURS = re.compile(r"\.coverage|\.git$")  # that is a file in a worktree
+pytestmark = pytest.mark.xdist_group("packaging")  # share one build and one mypy cache
+_MYPY_ERROR = re.compile(r"^([^:]+):(\d+): error: ")
+_IGNORED_FILE = re.compile(r"\.coverage|\.git$")  # .git is a file in a worktree
 
 
 def _run(*command: str | Path, fails: bool = False) -> str:
-    """What ``command`` prints; it must succeed, or else fail."""
-    done = subprocess.run(
+    """Run ``command`` and return its output. It must succeed, or fail if ``fails`` is true."""
+    result = subprocess.run(
         list(map(str, command)), cwd=ROOT, capture_output=True, text=True, check=False, timeout=300
     )
-    told = done.stdout + done.stderr
-    assert bool(done.returncode) == fails, f"exit status {done.returncode}:\n{told}"
-    return told
+    output = result.stdout + result.stderr
+    assert bool(result.returncode) == fails, f"exit status {result.returncode}:\n{output}"
+    return output
 
 
 # -- linters --------------------------------------------------------------------------------------
@@ -49,12 +49,12 @@ def _run(*command: str | Path, fails: bool = False) -> str:
     ],
     ids=" ".join,
 )
-def test_modules_are_content(command: tuple[str, ...]) -> None:
+def test_linter_reports_no_errors(command: tuple[str, ...]) -> None:
     _run(sys.executable, "-m", *command)
 
 
-def test_import_contracts() -> None:
-    _run(BESIDE / "lint-imports")
+def test_import_contracts_hold() -> None:
+    _run(BIN_DIR / "lint-imports")
 
 
 # -- types, as a user sees them -------------------------------------------------------------------
@@ -62,17 +62,17 @@ def test_import_contracts() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_right_programs_type_check_and_wrong_ones_do_not() -> None:
+def test_mypy_reports_exactly_the_lines_marked_wrong() -> None:
     files = [Path("tests/typing/right.py"), Path("tests/typing/wrong.py")]
-    told = _run(sys.executable, "-m", "mypy", "--no-pretty", *files, fails=True)
-    found = {(m[1], int(m[2])) for m in map(_FOUND.match, told.splitlines()) if m}
+    output = _run(sys.executable, "-m", "mypy", "--no-pretty", *files, fails=True)
+    found = {(m[1], int(m[2])) for m in map(_MYPY_ERROR.match, output.splitlines()) if m}
     expected = {
         (str(file), number)
         for file in files
         for number, line in enumerate((ROOT / file).read_text().splitlines(), 1)
         if line.endswith("  # wrong")
     }
-    assert found == expected, told
+    assert found == expected, output
 
 
 # -- the wheel ------------------------------------------------------------------------------------
@@ -80,7 +80,7 @@ def test_right_programs_type_check_and_wrong_ones_do_not() -> None:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the sdist and the wheel."""
+    """Build the sdist and the wheel, and return their directory."""
     folder = tmp_path_factory.mktemp("dist")
     _run(sys.executable, "-m", "hatchling", "build", "-d", folder)
     return folder
@@ -92,21 +92,23 @@ def wheel(built: Path) -> zipfile.ZipFile:
     return zipfile.ZipFile(file)
 
 
-def test_the_sdist_holds_all_that_is_ours(built: Path) -> None:
+def test_sdist_contains_all_project_files(built: Path) -> None:
     (file,) = built.glob("*.tar.gz")
     with tarfile.open(file) as sdist:
         names = {name.partition("/")[2] for name in sdist.getnames()}
-    assert {str(one.relative_to(ROOT)) for one in _texts()} <= names
+    assert {str(path.relative_to(ROOT)) for path in _project_files()} <= names
 
 
-def test_the_same_files_give_the_same_bytes(built: Path, tmp_path: Path) -> None:
+def test_build_is_reproducible(built: Path, tmp_path: Path) -> None:
     _run(sys.executable, "-m", "hatchling", "build", "-d", tmp_path)
     files = sorted(tmp_path.iterdir())
     assert len(files) == 2
-    assert [one.read_bytes() for one in files] == [(built / one.name).read_bytes() for one in files]
+    assert [path.read_bytes() for path in files] == [
+        (built / path.name).read_bytes() for path in files
+    ]
 
 
-def test_the_wheel_holds_all_of_the_packages(wheel: zipfile.ZipFile) -> None:
+def test_wheel_contains_all_package_files(wheel: zipfile.ZipFile) -> None:
     names = set(wheel.namelist())
     roots = {"distjob": ROOT} | dict.fromkeys(BACKENDS, ROOT / "backends")
     expected = {
@@ -120,14 +122,14 @@ def test_the_wheel_holds_all_of_the_packages(wheel: zipfile.ZipFile) -> None:
     assert {"distjob_redis/commit.lua", "distjob_etcd/rpc.proto"} <= names
 
 
-def test_the_wheel_holds_nothing_else(wheel: zipfile.ZipFile) -> None:
+def test_wheel_contains_only_the_packages_and_metadata(wheel: zipfile.ZipFile) -> None:
     top = {name.partition("/")[0] for name in wheel.namelist()}
-    about = f"distjob_vm-{_version()}.dist-info"
-    assert top == {"distjob", *BACKENDS, about}
-    assert f"{about}/licenses/LICENSE" in wheel.namelist()
+    dist_info = f"distjob_vm-{_version()}.dist-info"
+    assert top == {"distjob", *BACKENDS, dist_info}
+    assert f"{dist_info}/licenses/LICENSE" in wheel.namelist()
 
 
-def test_the_wheels_entry_points_lead_somewhere(wheel: zipfile.ZipFile) -> None:
+def test_wheel_entry_points_can_be_imported(wheel: zipfile.ZipFile) -> None:
     parser = ConfigParser()
     parser.read_string(wheel.read(f"distjob_vm-{_version()}.dist-info/entry_points.txt").decode())
     names = {name.removeprefix("distjob_") for name in BACKENDS}
@@ -145,28 +147,28 @@ def _version() -> str:
     return found[1]
 
 
-def test_the_package_index_shows_no_dead_link(wheel: zipfile.ZipFile) -> None:
-    shown = wheel.read(f"distjob_vm-{_version()}.dist-info/METADATA").decode()
-    assert "What is guaranteed" in shown
-    assert re.findall(r"\]\((?!https?:)[^)]*\)", shown) == []
+def test_package_description_has_no_relative_links(wheel: zipfile.ZipFile) -> None:
+    metadata = wheel.read(f"distjob_vm-{_version()}.dist-info/METADATA").decode()
+    assert "What is guaranteed" in metadata
+    assert re.findall(r"\]\((?!https?:)[^)]*\)", metadata) == []
 
 
-def test_its_links_are_absolute_where_the_forge_is_known() -> None:
+def test_description_links_become_absolute_if_the_repository_url_is_known() -> None:
     spec = spec_from_file_location("hatch_build", ROOT / "hatch_build.py")
     assert spec
     assert spec.loader
     module = module_from_spec(spec)
     spec.loader.exec_module(module)
     text = "[a](docs/a.md#b) ![p](docs/p.png) [x](https://h/x) [here](#here)"
-    at = "https://forge/distjob"
-    assert module.for_the_index(text, "1.2", at) == (
-        f"[a]({at}/blob/v1.2/docs/a.md#b) ![p]({at}/raw/v1.2/docs/p.png) "
+    repository = "https://forge/distjob"
+    assert module.for_the_index(text, "1.2", repository) == (
+        f"[a]({repository}/blob/v1.2/docs/a.md#b) ![p]({repository}/raw/v1.2/docs/p.png) "
         "[x](https://h/x) [here](#here)"
     )
     assert module.for_the_index(text, "1.2", "") == "a  [x](https://h/x) [here](#here)"
 
 
-def test_the_changelog_knows_the_version() -> None:
+def test_changelog_has_a_section_for_the_current_version() -> None:
     assert f"## [{_version()}]" in (ROOT / "CHANGELOG.md").read_text()
 
 
@@ -182,51 +184,55 @@ def test_public_names_have_a_docstring(name: str) -> None:
         if inspect.isclass(public)
         else {}
     )
-    silent = [n for n, m in methods.items() if inspect.isfunction(m) and not m.__doc__]
-    assert silent == []
+    undocumented = [n for n, m in methods.items() if inspect.isfunction(m) and not m.__doc__]
+    assert undocumented == []
 
 
-def _texts() -> list[Path]:
-    files = [file for file in ROOT.iterdir() if file.is_file() and not _NOT_OURS.match(file.name)]
-    for part in PARTS:
+def _project_files() -> list[Path]:
+    files = [
+        file for file in ROOT.iterdir() if file.is_file() and not _IGNORED_FILE.match(file.name)
+    ]
+    for part in SOURCE_DIRS:
         files += [file for file in (ROOT / part).rglob("*") if file.is_file()]
     return [file for file in files if "__pycache__" not in file.parts]
 
 
-def test_no_file_speaks_of_anybodys_machine() -> None:
-    places = re.compile(rb"(?<![\w.<])/(?:work/|tmp/w/|root/|home/|opt/wheels)")
-    texts = _texts()
+def test_no_file_contains_a_machine_specific_path() -> None:
+    local_path = re.compile(rb"(?<![\w.<])/(?:work/|tmp/w/|root/|home/|opt/wheels)")
+    texts = _project_files()
     assert len(texts) > 50
     found = {
         f"{file.relative_to(ROOT)}: {match[0].decode()}"
         for file in texts
-        if file != Path(__file__) and (match := places.search(file.read_bytes()))
+        if file != Path(__file__) and (match := local_path.search(file.read_bytes()))
     }
     assert found == set()
 
 
-def test_all_that_git_tracks_is_looked_at() -> None:
-    if not (ROOT / ".git").exists():  # an unpacked sdist, which holds what is tracked
+def test_checks_cover_all_files_tracked_by_git() -> None:
+    if not (ROOT / ".git").exists():  # an unpacked sdist contains only tracked files
         return
     tracked = set(_run("git", "ls-files", "-z").split("\0")) - {""}
-    assert tracked <= {str(file.relative_to(ROOT)) for file in _texts()}
+    assert tracked <= {str(file.relative_to(ROOT)) for file in _project_files()}
 
 
-def test_pip_is_never_told_to_install_a_strangers_package() -> None:
-    """``distjob`` on the package index is another project: only ``distjob-vm`` is ours."""
-    between = r"[\"'`,\s#]+"
-    told = re.compile(rf"\bpip3?{between}install(?:{between}-[\w-]+)*{between}([\w.-]+)")
-    ours = {"distjob-vm", ".", "grpcio-tools"}
+def test_install_instructions_never_name_an_unrelated_package() -> None:
+    """``distjob`` on PyPI is an unrelated project. This one is published as ``distjob-vm``."""
+    separator = r"[\"'`,\s#]+"
+    pattern = re.compile(rf"\bpip3?{separator}install(?:{separator}-[\w-]+)*{separator}([\w.-]+)")
+    allowed = {"distjob-vm", ".", "grpcio-tools"}
     found = [
         (str(file.relative_to(ROOT)), match[1])
-        for file in _texts()
-        for match in told.finditer(file.read_text(errors="replace"))
+        for file in _project_files()
+        for match in pattern.finditer(file.read_text(errors="replace"))
     ]
     assert len(found) > 20
-    assert [one for one in found if one[1] not in ours] == []
+    assert [entry for entry in found if entry[1] not in allowed] == []
 
 
-def test_extras_are_those_of_our_distribution() -> None:
-    other = re.compile(r"(?<![\w-])distjob\\?\[[a-z{]")
-    texts = {str(file.relative_to(ROOT)): file.read_text(errors="replace") for file in _texts()}
-    assert [name for name, text in texts.items() if other.search(text)] == []
+def test_extras_are_written_with_the_distribution_name() -> None:
+    wrong_name = re.compile(r"(?<![\w-])distjob\\?\[[a-z{]")
+    texts = {
+        str(file.relative_to(ROOT)): file.read_text(errors="replace") for file in _project_files()
+    }
+    assert [name for name, text in texts.items() if wrong_name.search(text)] == []

@@ -1,4 +1,4 @@
-"""The docs site is built, as `make docs` does, and what it links to within itself is there."""
+"""Build the documentation site like `make docs`, and check its links and contents."""
 
 from __future__ import annotations
 
@@ -22,38 +22,38 @@ pytestmark = [pytest.mark.xdist_group("site"), pytest.mark.long]
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """As the Makefile builds it, but for the place."""
+    """Build the site with the Makefile's command, in a temporary directory."""
     makefile = (ROOT / "Makefile").read_text()
     recipe = re.search(r"^docs:.*\n\t\$\(BIN\)/python (.*)$", makefile, re.MULTILINE)
     assert recipe
-    *words, _ = recipe[1].split()
-    assert {"-W", "-n"} <= set(words)
+    *args, _ = recipe[1].split()
+    assert {"-W", "-n"} <= set(args)
     folder = tmp_path_factory.mktemp("site")
-    done = subprocess.run(
-        [sys.executable, *words, "-d", folder / "doctrees", folder / "html"],
+    result = subprocess.run(
+        [sys.executable, *args, "-d", folder / "doctrees", folder / "html"],
         cwd=ROOT, capture_output=True, text=True, check=False, timeout=120,
     )  # fmt: skip
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     return folder / "html"
 
 
 class Page(HTMLParser):
-    """What a page of the site links to, what it loads, and what can be linked to in it."""
+    """An HTML page with its links, the resources that it loads, and its anchors."""
 
     def __init__(self, file: Path) -> None:
         super().__init__()
         self.links: set[str] = set()
-        self.loads: set[str] = set()
-        self.places: set[str] = set()
+        self.resources: set[str] = set()
+        self.anchors: set[str] = set()
         self.feed(file.read_text())
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        found = {name: value or "" for name, value in attrs}
-        self.places.add(found.get("id", ""))
-        if tag == "a" and "href" in found:
-            self.links.add(found["href"])
-        elif source := found.get("src") or (tag == "link" and found.get("href")):
-            self.loads.add(source)
+        attributes = {name: value or "" for name, value in attrs}
+        self.anchors.add(attributes.get("id", ""))
+        if tag == "a" and "href" in attributes:
+            self.links.add(attributes["href"])
+        elif source := attributes.get("src") or (tag == "link" and attributes.get("href")):
+            self.resources.add(source)
 
 
 @pytest.fixture(scope="module")
@@ -61,51 +61,51 @@ def pages(site: Path) -> Mapping[Path, Page]:
     return {file: Page(file) for file in site.rglob("*.html")}
 
 
-def test_every_link_leads_somewhere(site: Path, pages: Mapping[Path, Page]) -> None:
+def test_internal_links_and_anchors_resolve(site: Path, pages: Mapping[Path, Page]) -> None:
     assert len(pages) > 20
     dead = []
     for file, page in pages.items():
-        for link in page.links | page.loads:
+        for link in page.links | page.resources:
             parts = urlsplit(link)
             if parts.scheme or parts.netloc:
                 continue
             target = (file.parent / unquote(parts.path)).resolve() if parts.path else file
-            place = unquote(parts.fragment)
-            lacks = target in pages and place and place not in pages[target].places
-            if not target.exists() or lacks:
+            anchor = unquote(parts.fragment)
+            anchor_missing = target in pages and anchor and anchor not in pages[target].anchors
+            if not target.exists() or anchor_missing:
                 dead.append(f"{file.relative_to(site)}: {link}")
     assert dead == []
 
 
-def test_nothing_is_loaded_from_elsewhere(pages: Mapping[Path, Page]) -> None:
+def test_no_page_loads_an_external_resource(pages: Mapping[Path, Page]) -> None:
     for file, page in pages.items():
-        loaded = [one for one in page.loads if urlsplit(one).netloc]
-        assert loaded == [], file
+        external = [url for url in page.resources if urlsplit(url).netloc]
+        assert external == [], file
 
 
-def test_every_page_is_in_it(site: Path) -> None:
+def test_every_markdown_page_is_built(site: Path) -> None:
     for page in DOCS.rglob("*.md"):
         assert (site / page.relative_to(DOCS).with_suffix(".html")).exists(), page
 
 
-def test_the_reference_tells_of_all_that_is_public(pages: Mapping[Path, Page]) -> None:
-    told = {place for page in pages.values() for place in page.places}
+def test_api_reference_covers_all_public_names(pages: Mapping[Path, Page]) -> None:
+    documented = {anchor for page in pages.values() for anchor in page.anchors}
     public = {f"distjob.{name}" for name in distjob.__all__ if name != "aio"}
     public |= {f"distjob.aio.{name}" for name in aio.__all__}
     public |= {f"distjob.hooks.{n}" for n in hooks.__all__ if isinstance(getattr(hooks, n), type)}
     for client in (distjob.Client, aio.AsyncClient):
-        home = "distjob.aio" if client is aio.AsyncClient else "distjob"
-        public |= {f"{home}.{client.__name__}.{n}" for n in vars(client) if not n.startswith("_")}
-    assert public - told == set()
+        module = "distjob.aio" if client is aio.AsyncClient else "distjob"
+        public |= {f"{module}.{client.__name__}.{n}" for n in vars(client) if not n.startswith("_")}
+    assert public - documented == set()
 
 
-def test_asyncios_methods_are_told_in_full(site: Path) -> None:
-    """Their docstrings are copied at run time, from the blocking ones."""
+def test_asyncio_methods_have_full_documentation(site: Path) -> None:
+    """Their docstrings are copied from the blocking methods at run time."""
     text = (site / "reference" / "api" / "asyncio.html").read_text()
     assert "for all waiting in this call" in " ".join(text.split())
 
 
-def test_examples_in_docstrings_are_code(site: Path) -> None:
-    """What is indented without ``::`` before it is a quotation: its lines run together."""
+def test_docstring_examples_are_rendered_as_code(site: Path) -> None:
+    """Without a preceding ``::``, indented text becomes a block quote and loses its line breaks."""
     for file in (site / "reference" / "api").glob("*.html"):
         assert "<blockquote" not in file.read_text(), file

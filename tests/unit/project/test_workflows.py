@@ -1,4 +1,4 @@
-"""What a forge would run: files that can be read, and only words that there are."""
+"""The GitHub workflows and issue forms are well-formed and use only existing make targets."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import yaml
 ROOT = Path(__file__).parents[3]
 WORKFLOWS = sorted((ROOT / ".github" / "workflows").glob("*.yml"))
 FORMS = sorted((ROOT / ".github" / "ISSUE_TEMPLATE").glob("*.yml"))
-WORDS = re.findall(r"^([a-z-]+):.*  ## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
+MAKE_TARGETS = re.findall(r"^([a-z-]+):.*  ## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
 
 
 def _read(file: Path) -> dict[Any, Any]:
-    found = yaml.safe_load(file.read_text())
-    assert isinstance(found, dict)
-    return found
+    document = yaml.safe_load(file.read_text())
+    assert isinstance(document, dict)
+    return document
 
 
 def _commands(workflow: dict[Any, Any]) -> list[str]:
@@ -27,27 +27,27 @@ def _commands(workflow: dict[Any, Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("file", WORKFLOWS, ids=lambda file: file.stem)
-def test_each_step_is_a_word_of_ours(file: Path) -> None:
+def test_workflow_steps_run_only_make_targets_or_the_ci_script(file: Path) -> None:
     workflow = _read(file)
     assert {"name", True, "permissions", "jobs"} <= workflow.keys()  # YAML 1.1 reads "on" as true
     for command in _commands(workflow):
-        word = re.fullmatch(r"make ([a-z-]+)( [A-Z]+=\S.*)?|\.ci/run", command)
-        assert word, command
-        assert word[1] is None or word[1] in WORDS, command
+        match = re.fullmatch(r"make ([a-z-]+)( [A-Z]+=\S.*)?|\.ci/run", command)
+        assert match, command
+        assert match[1] is None or match[1] in MAKE_TARGETS, command
     for job in workflow["jobs"].values():
         assert job["timeout-minutes"] <= 120
         for step in job["steps"]:
             assert ("run" in step) != bool(re.fullmatch(r"[\w/-]+@[\w./]+", step.get("uses", "")))
 
 
-def test_a_change_runs_all_that_a_contributor_would() -> None:
+def test_test_workflow_runs_all_contributor_checks() -> None:
     commands = _commands(_read(ROOT / ".github" / "workflows" / "test.yml"))
-    wanted = {f"make {word}" for word in ("venv", "lint", "types", "docs", "fast", "matrix")}
+    wanted = {f"make {target}" for target in ("venv", "lint", "types", "docs", "fast", "matrix")}
     assert wanted | {".ci/run"} == set(commands)
 
 
 @pytest.mark.parametrize("file", FORMS, ids=lambda file: file.stem)
-def test_forms_ask_for_something(file: Path) -> None:
+def test_issue_forms_have_the_required_fields(file: Path) -> None:
     form = _read(file)
     if file.stem == "config":
         assert form.keys() == {"blank_issues_enabled"}

@@ -1,4 +1,4 @@
-"""The SQLite store's file, and stores on it."""
+"""Fixtures for the SQLite backend: a database path and a factory for stores."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def connect(path: Path) -> Iterator[Connect]:
+    """Yield a function that opens a store. All stores are closed after the test."""
     stores: list[Store] = []
 
     def connect(busy_timeout: float = 5.0, ttl: float = 10.0, path: Path = path) -> Store:

@@ -1,4 +1,4 @@
-"""Files that SQLite's store can't use, and what is told at connect."""
+"""Opening the SQLite store, and the errors for files and settings that it cannot use."""
 
 from __future__ import annotations
 
@@ -26,19 +26,18 @@ from support.mounts import Way, another_way
 Connect = Callable[..., Store]
 
 
-def test_missing_directory(connect: Connect, tmp_path: Path) -> None:
+def test_missing_directory_is_reported(connect: Connect, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=f"create the directory {tmp_path}/none"):
         connect(path=tmp_path / "none" / "jobs.db")
 
 
-def test_a_directory_in_place_of_the_file(connect: Connect, path: Path) -> None:
+def test_directory_at_the_path_is_rejected(connect: Connect, path: Path) -> None:
     path.mkdir()
     with pytest.raises(ConfigError, match=r"it is not a regular file: set sqlite\.path"):
         connect()
 
 
-def test_a_fifo_in_place_of_the_file(connect: Connect, path: Path) -> None:
-    """SQLite's path is refused if it leads to anything but a file."""
+def test_fifo_or_device_at_the_path_is_rejected(connect: Connect, path: Path) -> None:
     os.mkfifo(path)
     with pytest.raises(ConfigError, match=r"it is not a regular file: set sqlite\.path"):
         connect()
@@ -48,36 +47,36 @@ def test_a_fifo_in_place_of_the_file(connect: Connect, path: Path) -> None:
         connect()
 
 
-def test_a_path_through_a_file(connect: Connect, path: Path) -> None:
+def test_file_in_place_of_the_parent_directory_is_reported(connect: Connect, path: Path) -> None:
     path.write_text("x")
     with pytest.raises(ConfigError, match="create the directory"):
         connect(path=path / "jobs.db")
 
 
 @pytest.fixture
-def someone_elses() -> Iterator[Path]:
-    """A directory that this process may enter and read, but not write to; even if run as root."""
-    me = os.geteuid()
+def read_only_dir() -> Iterator[Path]:
+    """Yield a directory that this process can read but not write, even if it runs as root."""
+    original_uid = os.geteuid()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         with closing(sqlite3.connect(folder / "old.db")) as old:
             old.execute("CREATE TABLE x (y)")
-        ours = SqliteSettings(path=str(folder / "ours.db"))
-        backends.connect("sqlite", ours, "default", 10.0).close()
+        settings = SqliteSettings(path=str(folder / "ours.db"))
+        backends.connect("sqlite", settings, "default", 10.0).close()
         (folder / "empty.db").touch()
-        os.mkfifo(folder / "fifo.db")  # opened for reading, it waits for who writes
+        os.mkfifo(folder / "fifo.db")  # opening it for reading blocks until it has a writer
         for file in folder.iterdir():
             file.chmod(0o444)
         (folder / "secret").mkdir(0o000)
         folder.chmod(0o555)
-        if me == 0:
+        if original_uid == 0:
             os.seteuid(65534)
         yield folder
-        os.seteuid(me)
+        os.seteuid(original_uid)
         folder.chmod(0o700)
 
 
-UNWRITABLE = "run as the owner, root|must be a writable SQLite file"  # the latter, if not root
+UNWRITABLE = "run as the owner, root|must be a writable SQLite file"  # the latter if not root
 
 
 @pytest.mark.parametrize(
@@ -91,25 +90,31 @@ UNWRITABLE = "run as the owner, root|must be a writable SQLite file"  # the latt
         ("fifo.db", "it is not a regular file"),
     ],
 )
-def test_unwritable(connect: Connect, someone_elses: Path, file: str, advice: str) -> None:
+def test_path_in_a_read_only_directory_is_rejected_with_advice(
+    connect: Connect, read_only_dir: Path, file: str, advice: str
+) -> None:
     with pytest.raises(ConfigError, match=advice):
-        connect(path=someone_elses / file)
+        connect(path=read_only_dir / file)
 
 
 @pytest.mark.parametrize("garbage", [b"hello", b"not a database, " * 1000])
-def test_garbage(connect: Connect, path: Path, garbage: bytes) -> None:
+def test_file_that_is_not_a_database_is_rejected_and_unchanged(
+    connect: Connect, path: Path, garbage: bytes
+) -> None:
     path.write_bytes(garbage)
     with pytest.raises(ConfigError, match=r"jobs.db: file is not a database: it must be"):
         connect()
     assert path.read_bytes() == garbage
 
 
-def test_an_empty_file_is_a_new_one(connect: Connect, path: Path) -> None:
+def test_empty_file_becomes_an_empty_store(connect: Connect, path: Path) -> None:
     path.touch()
     assert list(connect().scan()) == []
 
 
-def test_another_programs_database(connect: Connect, path: Path) -> None:
+def test_database_of_another_program_is_rejected_and_unchanged(
+    connect: Connect, path: Path
+) -> None:
     with closing(sqlite3.connect(path)) as other:
         other.execute("CREATE TABLE record (id)")
     before = path.read_bytes()
@@ -118,7 +123,7 @@ def test_another_programs_database(connect: Connect, path: Path) -> None:
     assert path.read_bytes() == before
 
 
-def test_another_layout(connect: Connect, path: Path) -> None:
+def test_unknown_schema_version_is_rejected(connect: Connect, path: Path) -> None:
     connect().close()
     with closing(sqlite3.connect(path)) as other, other:
         other.execute("UPDATE meta SET schema = 99")
@@ -126,7 +131,9 @@ def test_another_layout(connect: Connect, path: Path) -> None:
         connect()
 
 
-def test_network_file_system(connect: Connect, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_network_file_system_is_rejected(
+    connect: Connect, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (kind,) = filesystems(path.parent)
     monkeypatch.setattr(database, "NETWORK", {kind})
     with pytest.raises(ConfigError, match=f"is on {kind}: SQLite serves one host"):
@@ -138,14 +145,18 @@ def test_network_file_system(connect: Connect, path: Path, monkeypatch: pytest.M
     ("way", "advice"),
     [("hard link", "it has 2 names"), ("mount", "without its directory: mount the directory")],
 )
-def test_another_way_to_the_file(connect: Connect, path: Path, way: Way, advice: str) -> None:
-    """There SQLite has a WAL of its own: a job would be granted here and there."""
+def test_hard_link_or_bind_mount_of_the_file_is_rejected(
+    connect: Connect, path: Path, way: Way, advice: str
+) -> None:
+    """SQLite would use a separate WAL for the second path, so a job could be granted twice."""
     connect()
     with another_way(path, way) as other, pytest.raises(ConfigError, match=advice):
         connect(path=other)
 
 
-def test_no_boot_id(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_without_a_boot_id_is_rejected(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def boot_id() -> str:
         raise FileNotFoundError
 
@@ -155,7 +166,7 @@ def test_no_boot_id(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "right"),
+    ("path", "expected"),
     [
         (":memory:", "':memory:' cannot be shared with other processes"),
         ("/tmp/:memory:", "':memory:' cannot be shared"),
@@ -163,8 +174,8 @@ def test_no_boot_id(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
         ("sqlite:///jobs.db", "expected a file path"),
     ],
 )
-def test_what_is_no_path(path: str, right: str) -> None:
-    with pytest.raises(ConfigError, match=f"^settings: sqlite.path: {right}"):
+def test_in_memory_name_or_url_as_path_is_rejected(path: str, expected: str) -> None:
+    with pytest.raises(ConfigError, match=f"^settings: sqlite.path: {expected}"):
         load({"sqlite": {"path": path}})
 
 
@@ -180,12 +191,14 @@ def test_what_is_no_path(path: str, right: str) -> None:
         {"pathh": "x"},
     ],
 )
-def test_settings(section: dict[str, object]) -> None:
+def test_invalid_settings_are_rejected(section: dict[str, object]) -> None:
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(section, backend.settings)
 
 
-def test_many_processes_make_the_file_at_once(path: Path, start: Callable[..., Any]) -> None:
+def test_many_processes_can_create_the_file_concurrently(
+    path: Path, start: Callable[..., Any]
+) -> None:
     program = """if True:
         import sys
         from distjob.config import backends

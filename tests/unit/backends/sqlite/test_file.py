@@ -1,4 +1,4 @@
-"""What happens to the file while the store is open: locked, deleted, damaged, full, closed."""
+"""The SQLite store when its file is locked, deleted, damaged, full or closed during use."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from distjob.store import ABSENT, Committed, Store, Unreadable, Versioned
 Connect = Callable[..., Store]
 
 
-def everything(store: Store, session: str) -> Iterator[Callable[[], object]]:
+def all_operations(store: Store, session: str) -> Iterator[Callable[[], object]]:
+    """Yield one call for each store operation that accesses the file."""
     yield lambda: store.open_session(1.0, "me")
     yield lambda: store.keep_alive(session)
     yield lambda: store.close_session(session)
@@ -31,7 +32,7 @@ def everything(store: Store, session: str) -> Iterator[Callable[[], object]]:
     yield lambda: list(store.scan())
 
 
-def test_a_fifo_that_takes_the_place_of_an_open_file(connect: Connect, path: Path) -> None:
+def test_reads_fail_after_the_file_is_replaced_by_a_fifo(connect: Connect, path: Path) -> None:
     store = connect()
     path.unlink()
     os.mkfifo(path)
@@ -41,21 +42,23 @@ def test_a_fifo_that_takes_the_place_of_an_open_file(connect: Connect, path: Pat
         store.read("vm")
 
 
-def test_locked_for_too_long(connect: Connect, path: Path) -> None:
+def test_commit_fails_if_the_file_is_locked_beyond_the_busy_timeout(
+    connect: Connect, path: Path
+) -> None:
     store = connect(busy_timeout=0.1)
     session = store.open_session(10.0, "me")
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
-        begun = clock.monotonic()
+        started = clock.monotonic()
         with pytest.raises(BackendUnavailable, match=r"locked for 0\.1 s") as caught:
             store.commit("vm", ABSENT, b"x", session, ())
-        assert 0.1 <= clock.monotonic() - begun < 2
+        assert 0.1 <= clock.monotonic() - started < 2
         assert not caught.value.unanswered
         assert store.read("vm").version == ABSENT, "readers do not wait for writers"
     assert isinstance(store.commit("vm", ABSENT, b"x", session, ()), Committed)
 
 
-def test_never_waits_longer_than_the_ttl(connect: Connect, path: Path) -> None:
+def test_wait_for_the_lock_is_limited_by_the_ttl(connect: Connect, path: Path) -> None:
     store = connect(busy_timeout=60.0, ttl=0.1)
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
@@ -63,7 +66,7 @@ def test_never_waits_longer_than_the_ttl(connect: Connect, path: Path) -> None:
             store.open_session(0.1, "me")
 
 
-def test_waits_for_a_short_lock(connect: Connect, path: Path) -> None:
+def test_commit_waits_for_a_briefly_held_lock(connect: Connect, path: Path) -> None:
     store = connect()
     session = store.open_session(10.0, "me")
     with closing(sqlite3.connect(path, isolation_level=None, check_same_thread=False)) as other:
@@ -75,34 +78,38 @@ def test_waits_for_a_short_lock(connect: Connect, path: Path) -> None:
 
 
 @pytest.mark.parametrize("replaced", [False, True])
-def test_deleted_while_open(connect: Connect, path: Path, replaced: bool) -> None:
+def test_all_operations_fail_after_the_file_is_deleted(
+    connect: Connect, path: Path, replaced: bool
+) -> None:
     store = connect()
     session = store.open_session(10.0, "me")
     for file in path.parent.glob("jobs.db*"):
         file.unlink()
     if replaced:
         connect()
-    for verb in everything(store, session):
+    for operation in all_operations(store, session):
         with pytest.raises(BackendUnavailable, match="restart") as caught:
-            verb()
+            operation()
         assert not caught.value.unanswered
 
 
-@pytest.mark.parametrize("endings", [("-wal", "-shm"), ("-shm",)])
-def test_what_is_beside_it_is_deleted_while_it_is_open(
-    connect: Connect, path: Path, endings: tuple[str, ...]
+@pytest.mark.parametrize("suffixes", [("-wal", "-shm"), ("-shm",)])
+def test_all_operations_fail_after_the_shm_file_is_deleted(
+    connect: Connect, path: Path, suffixes: tuple[str, ...]
 ) -> None:
-    """Whoever opens the file next has locks of his own, and would be granted what is held here."""
+    """The next process to open the file has separate locks and could get a job held here."""
     store = connect()
     session = store.open_session(10.0, "me")
-    for ending in endings:
-        path.with_name(path.name + ending).unlink()
-    for verb in everything(store, session):
+    for suffix in suffixes:
+        path.with_name(path.name + suffix).unlink()
+    for operation in all_operations(store, session):
         with pytest.raises(BackendUnavailable, match="-shm was deleted while it was open: restart"):
-            verb()
+            operation()
 
 
-def test_replaced_by_a_copy(connect: Connect, path: Path) -> None:
+def test_all_operations_fail_after_the_file_is_replaced_by_a_copy(
+    connect: Connect, path: Path
+) -> None:
     store = connect()
     session = store.open_session(10.0, "me")
     store.commit("vm", ABSENT, b"x", session, ())
@@ -110,25 +117,25 @@ def test_replaced_by_a_copy(connect: Connect, path: Path) -> None:
     with closing(sqlite3.connect(path)) as source, closing(sqlite3.connect(other)) as copy:
         source.backup(copy)
     other.replace(path)
-    for verb in everything(store, session):
+    for operation in all_operations(store, session):
         with pytest.raises(BackendUnavailable, match="was replaced while it was open"):
-            verb()
+            operation()
 
 
-def test_versions_rise_after_a_backup_was_restored(connect: Connect, path: Path) -> None:
+def test_versions_keep_increasing_after_a_backup_is_restored(connect: Connect, path: Path) -> None:
     store = connect()
     session = store.open_session(10.0, "me")
-    kept = store.commit("vm", ABSENT, b"x", session, ())
-    assert isinstance(kept, Committed)
+    backed_up = store.commit("vm", ABSENT, b"x", session, ())
+    assert isinstance(backed_up, Committed)
     backup = path.with_name("backup.db")
     with closing(sqlite3.connect(path)) as source, closing(sqlite3.connect(backup)) as copy:
         source.backup(copy)
-    last = store.commit("vm", kept.version, b"y", session, ())
+    last = store.commit("vm", backed_up.version, b"y", session, ())
     assert isinstance(last, Committed)
     store.close()
     backup.replace(path)
     store = connect()
-    after = store.commit("vm", kept.version, b"z", store.open_session(10.0, "heir"), ())
+    after = store.commit("vm", backed_up.version, b"z", store.open_session(10.0, "heir"), ())
     assert isinstance(after, Committed)
     assert after.version > last.version
 
@@ -140,7 +147,9 @@ def test_versions_rise_after_a_backup_was_restored(connect: Connect, path: Path)
         "DROP TABLE session; CREATE TABLE session (id)",
     ],
 )
-def test_missing_tables(connect: Connect, path: Path, damage: str) -> None:
+def test_missing_table_or_column_raises_record_error(
+    connect: Connect, path: Path, damage: str
+) -> None:
     store = connect()
     session = store.open_session(10.0, "me")
     with closing(sqlite3.connect(path)) as other:
@@ -151,7 +160,7 @@ def test_missing_tables(connect: Connect, path: Path, damage: str) -> None:
         store.remaining([session])
 
 
-def test_an_empty_meta_table(connect: Connect, path: Path) -> None:
+def test_empty_meta_table_raises_record_error(connect: Connect, path: Path) -> None:
     store = connect()
     session = store.open_session(10.0, "me")
     with closing(sqlite3.connect(path)) as other, other:
@@ -169,10 +178,10 @@ def test_an_empty_meta_table(connect: Connect, path: Path) -> None:
         *("session.ttl", "session.deadline", "mail.vm", "mail.version"),
     ],
 )
-def test_a_row_of_another_type_is_refused_by_the_file(
+def test_schema_rejects_a_value_of_the_wrong_type(
     connect: Connect, path: Path, column: str
 ) -> None:
-    """SQLite itself would store any value in any column, and so give a text for a number."""
+    """By default SQLite stores any value in any column, and could return text for a number."""
     store = connect()
     session = store.open_session(10.0, "me")
     store.commit("vm", ABSENT, b"x", session, (session,))
@@ -181,19 +190,21 @@ def test_a_row_of_another_type_is_refused_by_the_file(
         other.execute(f"UPDATE {table} SET {name} = 'soon'")
 
 
-def test_a_name_that_is_no_text(connect: Connect, path: Path) -> None:
+def test_scan_reports_a_vm_name_that_is_not_utf8_as_unreadable(
+    connect: Connect, path: Path
+) -> None:
     store = connect()
     with closing(sqlite3.connect(path)) as other, other:
         other.execute("INSERT INTO record VALUES ('default', x'ff', 1, x'00')")
         other.execute("INSERT INTO record VALUES ('default', CAST('vm' AS BLOB), 2, x'00')")
     found = dict(store.scan())
     assert found.pop("vm") == Versioned(version=2, value=b"\0")
-    [(_, left)] = found.items()
-    assert isinstance(left, Unreadable)
-    assert "not a valid VM name" in left.why
+    [(_, unreadable)] = found.items()
+    assert isinstance(unreadable, Unreadable)
+    assert "not a valid VM name" in unreadable.why
 
 
-def test_corrupt_pages(connect: Connect, path: Path) -> None:
+def test_corrupt_pages_raise_record_error(connect: Connect, path: Path) -> None:
     store = connect()
     session = store.open_session(10.0, "me")
     for number in range(200):
@@ -205,16 +216,16 @@ def test_corrupt_pages(connect: Connect, path: Path) -> None:
         list(connect().scan())
 
 
-def test_a_damaged_name_that_is_no_text(connect: Connect, path: Path) -> None:
-    """SQLite quotes it in its message, which Python can't read."""
+def test_table_name_that_is_not_utf8_raises_record_error(connect: Connect, path: Path) -> None:
+    """SQLite quotes the name in its error message, which Python then cannot decode."""
     connect().close()
     path.write_bytes(path.read_bytes().replace(b"tablerecordrecord", b"tablerec\xffrdrecord"))
     with pytest.raises(RecordError, match=r"jobs.db is damaged: .* \(rec\\xffrd\)"):
         connect()
 
 
-def test_full_disk(connect: Connect) -> None:
-    """The file may grow no further: nothing acknowledged is lost, the rest is told apart."""
+def test_full_disk_loses_no_acknowledged_commit(connect: Connect) -> None:
+    """A commit that fails is either not applied, or is reported as having an unknown outcome."""
     store = connect()
     session = store.open_session(60.0, "me")
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -244,12 +255,14 @@ def test_full_disk(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("applied", [False, True])
-def test_unanswered_when_the_commit_itself_fails(connect: Connect, applied: bool) -> None:
-    """As when the checkpoint after the commit fails, and as when the commit is refused."""
+def test_failed_commit_is_unanswered_only_if_it_was_applied(
+    connect: Connect, applied: bool
+) -> None:
+    """COMMIT can fail before it takes effect, or afterwards, in the checkpoint."""
     store: Any = connect()
     session = store.open_session(10.0, "me")
 
-    class Failing:
+    class FailingConnection:
         def __init__(self, sql: sqlite3.Connection) -> None:
             self._sql = sql
 
@@ -270,25 +283,25 @@ def test_unanswered_when_the_commit_itself_fails(connect: Connect, applied: bool
             self._sql.close()
 
     file: Any = store.verbs.source.database
-    file._conn = Failing(file._conn)
+    file._conn = FailingConnection(file._conn)
     with pytest.raises(BackendUnavailable, match="disk I/O error") as caught:
         store.commit("vm", ABSENT, b"x", session, ())
     assert caught.value.unanswered is applied
     assert (store.read("vm").version != ABSENT) is applied
 
 
-def test_closed(connect: Connect) -> None:
+def test_all_operations_fail_after_close(connect: Connect) -> None:
     store = connect()
     session = store.open_session(10.0, "me")
     store.close()
     store.close()
     store.interrupt()
-    for verb in everything(store, session):
+    for operation in all_operations(store, session):
         with pytest.raises(BackendUnavailable, match="was closed"):
-            verb()
+            operation()
 
 
-def test_close_ends_a_receive_under_way(connect: Connect) -> None:
+def test_close_ends_a_blocked_receive(connect: Connect) -> None:
     store = connect()
     session = store.open_session(10.0, "me")
     caught: list[DistjobError] = []

@@ -1,4 +1,4 @@
-"""How often a writer tries while another has the file."""
+"""The backoff of a writer while another connection holds the write lock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from distjob_sqlite.database import Database
 
 
 @pytest.mark.parametrize(
-    ("folder", "waited", "most", "first", "second"),
+    ("folder", "waited", "limit", "first", "second"),
     [
         (".", 0.0, 5.0, MIN_DELAY, MIN_DELAY),
         (".", 3.0, 2.0, FAST_DELAY, FAST_DELAY + 100 * DELAY_PER_USER),
@@ -24,61 +24,63 @@ from distjob_sqlite.database import Database
         ("none that can be locked", 3.0, 2.0, FAST_DELAY, FAST_DELAY),
     ],
 )
-def test_of_those_who_have_waited_one_tries_often(
-    tmp_path, monkeypatch, folder, waited, most, first, second
+def test_only_one_waiter_at_a_time_retries_quickly(
+    tmp_path, monkeypatch, folder, waited, limit, first, second
 ):
     file, slept = tmp_path / folder / "jobs.db", []
 
     def sleep(seconds):
         slept.append(seconds)
         if len(slept) == 1:
-            sleep_before_retry(file, 100, waited, most)  # another, meanwhile
+            sleep_before_retry(file, 100, waited, limit)  # a second, concurrent waiter
 
     monkeypatch.setattr(backoff, "time", SimpleNamespace(sleep=sleep))
-    sleep_before_retry(file, 100, waited, most)
-    sleep_before_retry(file, 100, waited, most)
+    sleep_before_retry(file, 100, waited, limit)
+    sleep_before_retry(file, 100, waited, limit)
     for seconds, longest in zip(slept, (first, second, first), strict=True):
         assert longest / 2 <= seconds <= longest
 
 
-def test_the_threads_of_a_process_stand_in_line(tmp_path, monkeypatch):
+def test_threads_of_one_process_queue_for_each_file(tmp_path, monkeypatch):
     file, paused = tmp_path / "jobs.db", []
-    monkeypatch.setattr(backoff, "sleep_before_retry", lambda *given: paused.append(given))
+    monkeypatch.setattr(backoff, "sleep_before_retry", lambda *args: paused.append(args))
 
-    def paused_before_try(steps):
+    def slept_before_retry(steps):
         paused.clear()
-        assert another.submit(next, steps).result()
+        assert executor.submit(next, steps).result()
         return bool(paused)
 
-    with ThreadPoolExecutor(1) as another:
-        behind, apart = (backoff.retries(one, 2, 3600.0) for one in (file, tmp_path / "other.db"))
+    with ThreadPoolExecutor(1) as executor:
+        queued, unrelated = (
+            backoff.retries(path, 2, 3600.0) for path in (file, tmp_path / "other.db")
+        )
         with closing(backoff.retries(file, 2, 3600.0)) as first:
             assert next(first)
-            assert not paused_before_try(behind)  # it tries now and then, though the first is stuck
-            assert not paused_before_try(behind)
-            assert paused_before_try(apart)
-        assert not paused_before_try(behind)  # the file was free a moment ago
-        assert paused_before_try(behind)  # it is the first now
+            assert not slept_before_retry(queued)  # it retries even if the first thread stalls
+            assert not slept_before_retry(queued)
+            assert slept_before_retry(unrelated)
+        assert not slept_before_retry(queued)  # the file was probably just free
+        assert slept_before_retry(queued)  # it is now first in the queue
 
 
-def test_who_was_interrupted_keeps_no_place_in_line(tmp_path, monkeypatch):
+def test_interrupted_waiter_leaves_the_queue(tmp_path, monkeypatch):
     file = tmp_path / "jobs.db"
 
     def interrupt():
         raise KeyboardInterrupt
 
-    with closing(Database(file, 60.0)) as mine, closing(Database(file, 1.0)) as other:
+    with closing(Database(file, 60.0)) as waiter, closing(Database(file, 1.0)) as other:
         monkeypatch.setattr(
-            backoff, "sleep_before_retry", lambda *_: setattr(mine, "_acquire", interrupt)
+            backoff, "sleep_before_retry", lambda *_: setattr(waiter, "_acquire", interrupt)
         )
-        with other.transaction(), pytest.raises(KeyboardInterrupt) as kept, mine.transaction():
+        with other.transaction(), pytest.raises(KeyboardInterrupt) as caught, waiter.transaction():
             pass
-        del mine._acquire
-        assert kept.traceback
+        del waiter._acquire
+        assert caught.traceback
         assert (os.getpid(), file) not in backoff._QUEUES
 
 
-def test_the_sessions_are_counted_while_another_writes(tmp_path, monkeypatch):
+def test_backoff_gets_the_session_count_while_another_connection_writes(tmp_path, monkeypatch):
     file, counted = tmp_path / "jobs.db", []
 
     def paused(_, users, *seconds):
@@ -90,8 +92,8 @@ def test_the_sessions_are_counted_while_another_writes(tmp_path, monkeypatch):
         closing(Database(file, 1.0)) as other,
         ExitStack() as writing,
     ):
-        *_, me = (store.open_session(600.0, "one") for _ in range(7))
+        *_, session = (store.open_session(600.0, "one") for _ in range(7))
         monkeypatch.setattr(backoff, "sleep_before_retry", paused)
         writing.enter_context(other.transaction())
-        assert store.keep_alive(me)
+        assert store.keep_alive(session)
     assert counted == [7]

@@ -1,7 +1,8 @@
-"""No configuration at all: where the file is then, for root and for others, and what can fail.
+"""The default location of the SQLite file, for root and for other users, and its errors.
 
-An ordinary user is a child process: where the tests run as root it becomes the user 65534, once it
-has imported all that it needs, since that user may not be allowed to read where Python lies.
+Tests for an ordinary user run in a child process. If the tests run as root, the child switches to
+uid 65534. It does so after its imports, because that user may be unable to read the Python
+installation.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from distjob_sqlite import paths
 
 pytestmark = pytest.mark.long
 NOBODY = 65534
-OWN = " in this user's default store (see 'distjob config path')"
+DEFAULT_STORE_NOTE = " in this user's default store (see 'distjob config path')"
 CHILD = """
 import os, sys, tempfile
 from distjob import connect
@@ -59,7 +60,7 @@ with connect() as jobs, jobs.begin("vm", "modify") as lease:
 
 @pytest.fixture
 def home() -> Iterator[Path]:
-    """The home of an ordinary user; not below pytest's own folder, which is closed to him."""
+    """Yield a home directory for an ordinary user, who cannot access pytest's ``tmp_path``."""
     with tempfile.TemporaryDirectory(prefix="distjob-home-") as name:
         if os.getuid() == 0:  # a test may have replaced geteuid
             os.chown(name, NOBODY, NOBODY)
@@ -68,7 +69,7 @@ def home() -> Iterator[Path]:
 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """As root, whose folder is not this machine's own; it returns that folder."""
+    """Pretend to be root, and return the temporary directory that replaces root's default."""
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(paths, "ROOT_DIRECTORY", tmp_path / "distjob")
     monkeypatch.delenv("DISTJOB_CONFIG", raising=False)
@@ -77,7 +78,10 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def user(home: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """As an ordinary user, in this process: for what needs no permission. Returns his home."""
+    """Pretend to be an ordinary user, and return the home directory.
+
+    The process keeps its permissions, so use `as_user` to test permission errors.
+    """
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setenv("HOME", str(home))
     for name in ("XDG_STATE_HOME", "DISTJOB_CONFIG"):
@@ -85,20 +89,23 @@ def user(home: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return home
 
 
-def as_user(script: str, *words: str, **variables: str) -> tuple[int, str, str]:
-    """Exit code, stdout and stderr of an ordinary user's ``script``, with these ``variables``."""
-    keep = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
-    done = subprocess.run(
-        [sys.executable, "-c", CHILD + script, *words],
-        env=keep | variables,
+def as_user(script: str, *args: str, **variables: str) -> tuple[int, str, str]:
+    """Run ``script`` as an ordinary user, and return its exit code, stdout and stderr.
+
+    ``args`` are its command-line arguments, and ``variables`` its environment.
+    """
+    inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
+    result = subprocess.run(
+        [sys.executable, "-c", CHILD + script, *args],
+        env=inherited | variables,
         capture_output=True,
         text=True,
         check=False,
         timeout=60,
     )
-    assert "---\n" in done.stdout, done.stderr
-    said, told = (text.partition("---\n")[2] for text in (done.stdout, done.stderr))
-    return done.returncode, said, told
+    assert "---\n" in result.stdout, result.stderr
+    stdout, stderr = (text.partition("---\n")[2] for text in (result.stdout, result.stderr))
+    return result.returncode, stdout, stderr
 
 
 def mode(path: Path) -> int:
@@ -108,138 +115,140 @@ def mode(path: Path) -> int:
 # -- an ordinary user -----------------------------------------------------------------------------
 
 
-def test_the_command_of_an_ordinary_user(home: Path) -> None:
-    told = as_user(COMMAND, "status", HOME=str(home))
-    assert told == (0, "", f"all VMs are idle{OWN}\n")
+def test_command_creates_a_private_store_in_the_home_directory(home: Path) -> None:
+    result = as_user(COMMAND, "status", HOME=str(home))
+    assert result == (0, "", f"all VMs are idle{DEFAULT_STORE_NOTE}\n")
     folder = home / ".local" / "state" / "distjob"
     assert (folder / "jobs.db").is_file()
-    assert [mode(one) for one in (folder, folder.parent, folder.parent.parent)] == [0o700] * 3
+    assert [mode(path) for path in (folder, folder.parent, folder.parent.parent)] == [0o700] * 3
     again = as_user(COMMAND, "status", "vm", HOME=str(home))
-    assert again == (0, "", f"VM 'vm' is idle{OWN}\n")
+    assert again == (0, "", f"VM 'vm' is idle{DEFAULT_STORE_NOTE}\n")
 
 
-def test_the_controller_of_an_ordinary_user(home: Path) -> None:
+def test_controller_creates_its_store_in_the_home_directory(home: Path) -> None:
     assert as_user(CONTROLLER, HOME=str(home)) == (0, "held True\n", "")
     assert (home / ".local" / "state" / "distjob" / "jobs.db").is_file()
 
 
-def test_xdg_state_home(home: Path) -> None:
+def test_xdg_state_home_takes_precedence_over_home(home: Path) -> None:
     state = home / "my" / "state"
-    told = as_user(CONTROLLER, HOME=str(home), XDG_STATE_HOME=str(state))
-    assert told == (0, "held True\n", "")
+    result = as_user(CONTROLLER, HOME=str(home), XDG_STATE_HOME=str(state))
+    assert result == (0, "held True\n", "")
     assert (state / "distjob" / "jobs.db").is_file()
     assert mode(state) == mode(state / "distjob") == 0o700
     assert not (home / ".local").exists()
 
 
-def test_a_folder_that_is_there_is_left_as_it_is(home: Path) -> None:
+def test_existing_directory_keeps_its_mode(home: Path) -> None:
     (home / "distjob").mkdir(0o770)
     (home / "distjob").chmod(0o770)
     if os.getuid() == 0:
         os.chown(home / "distjob", NOBODY, NOBODY)
-    told = as_user(COMMAND, "status", XDG_STATE_HOME=str(home))
-    assert told == (0, "", f"all VMs are idle{OWN}\n")
+    result = as_user(COMMAND, "status", XDG_STATE_HOME=str(home))
+    assert result == (0, "", f"all VMs are idle{DEFAULT_STORE_NOTE}\n")
     assert mode(home / "distjob") == 0o770
 
 
 @pytest.mark.parametrize("state", ["", "state", "./state", "~/state"])
-def test_an_xdg_state_home_that_is_not_absolute_is_ignored(
+def test_xdg_state_home_is_ignored_unless_absolute(
     user: Path, monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", state)
     path = user / ".local" / "state" / "distjob" / "jobs.db"
     assert load().section.path == str(path)
-    told = CliRunner().invoke(cli, ["config", "path"]).output
-    why = "XDG_STATE_HOME is not an absolute path" if state else "XDG_STATE_HOME is not set"
-    assert why in told
+    stdout = CliRunner().invoke(cli, ["config", "path"]).output
+    reason = "XDG_STATE_HOME is not an absolute path" if state else "XDG_STATE_HOME is not set"
+    assert reason in stdout
 
 
 @pytest.mark.parametrize("variables", [{}, {"HOME": ""}, {"HOME": "me", "XDG_STATE_HOME": "you"}])
-def test_no_home(variables: dict[str, str]) -> None:
-    code, told, said = as_user(COMMAND, "status", **variables)
-    assert (code, told, said.count("\n")) == (78, "", 1)
-    assert said.startswith("distjob: settings: sqlite: no path is given, and the default")
-    assert said.endswith("contains an absolute path; set sqlite.path, or HOME\n")
-    code, told, said = as_user(CONTROLLER, **variables)
-    assert (code, told) == (1, "")
-    assert "ConfigError: settings: sqlite: no path is given, and the default" in said
+def test_default_path_without_a_valid_home_is_a_config_error(variables: dict[str, str]) -> None:
+    code, stdout, stderr = as_user(COMMAND, "status", **variables)
+    assert (code, stdout, stderr.count("\n")) == (78, "", 1)
+    assert stderr.startswith("distjob: settings: sqlite: no path is given, and the default")
+    assert stderr.endswith("contains an absolute path; set sqlite.path, or HOME\n")
+    code, stdout, stderr = as_user(CONTROLLER, **variables)
+    assert (code, stdout) == (1, "")
+    assert "ConfigError: settings: sqlite: no path is given, and the default" in stderr
 
 
-def test_no_home_is_no_matter_if_the_path_is_given(home: Path) -> None:
+def test_home_is_not_needed_if_the_path_is_configured(home: Path) -> None:
     (home / "distjob.yaml").write_text("sqlite: {path: %s}" % (home / "jobs.db"))
     assert as_user(COMMAND, "status", "--config", str(home / "distjob.yaml"))[0] == 0
 
 
-def test_a_home_in_which_nothing_can_be_made(home: Path) -> None:
+def test_read_only_home_is_reported(home: Path) -> None:
     home.chmod(0o555)
-    code, told, said = as_user(COMMAND, "status", HOME=str(home))
+    code, stdout, stderr = as_user(COMMAND, "status", HOME=str(home))
     home.chmod(0o700)
-    assert (code, told, said.count("\n")) == (78, "", 1)
+    assert (code, stdout, stderr.count("\n")) == (78, "", 1)
     folder = home / ".local" / "state" / "distjob"
-    assert "sqlite.path is not set (this is the default for users other than root: $HOME/" in said
-    assert f"and the directory {folder} cannot be created" in said
-    assert f"{home}/.local: Permission denied" in said
-    assert "set sqlite.path" in said
+    assert "sqlite.path is not set (this is the default for users other than root: $HOME/" in stderr
+    assert f"and the directory {folder} cannot be created" in stderr
+    assert f"{home}/.local: Permission denied" in stderr
+    assert "set sqlite.path" in stderr
 
 
-def test_a_home_of_somebody_else(home: Path) -> None:
-    """As after `su` without a dash."""
-    theirs = home / "theirs"
-    theirs.mkdir()
-    theirs.chmod(0)
-    code, told, said = as_user(COMMAND, "config", "path", HOME=str(theirs))
-    assert (code, said) == (0, "")
-    assert f"{theirs}/.local/state/distjob cannot be used: Permission denied" in told
+def test_config_path_reports_an_inaccessible_home(home: Path) -> None:
+    """After `su` without a dash, HOME can be another user's directory."""
+    other_home = home / "theirs"
+    other_home.mkdir()
+    other_home.chmod(0)
+    code, stdout, stderr = as_user(COMMAND, "config", "path", HOME=str(other_home))
+    assert (code, stderr) == (0, "")
+    assert f"{other_home}/.local/state/distjob cannot be used: Permission denied" in stdout
 
 
-def test_a_home_that_does_not_exist() -> None:
-    code, _, said = as_user(COMMAND, "status", HOME="/proc/no home")
+def test_nonexistent_home_is_reported() -> None:
+    code, _, stderr = as_user(COMMAND, "status", HOME="/proc/no home")
     assert code == 78
     assert (
         "the directory /proc/no home/.local/state/distjob cannot be created: /proc/no home: No"
-        in said
+        in stderr
     )
 
 
-def test_a_default_folder_that_cannot_be_written_to(home: Path) -> None:
+def test_read_only_default_directory_is_reported(home: Path) -> None:
     folder = home / "distjob"
     folder.mkdir(0o555)
-    code, _, said = as_user(COMMAND, "status", XDG_STATE_HOME=str(home))
-    assert (code, said.count("\n")) == (78, 1)
-    assert f"and the directory {folder} is not writable by this user" in said
-    assert "sqlite.path is not set" in said
+    code, _, stderr = as_user(COMMAND, "status", XDG_STATE_HOME=str(home))
+    assert (code, stderr.count("\n")) == (78, 1)
+    assert f"and the directory {folder} is not writable by this user" in stderr
+    assert "sqlite.path is not set" in stderr
 
 
-def test_a_file_in_place_of_the_folder(user: Path) -> None:
+def test_file_in_place_of_a_parent_directory_is_reported(user: Path) -> None:
     (user / ".local").touch()
     with pytest.raises(ConfigError, match=r"the directory .* cannot be created: .*/\.local"):
         connect()
 
 
-def test_many_make_it_at_once(user: Path) -> None:
-    together, found = threading.Barrier(8), []
+def test_many_threads_can_create_the_default_store_concurrently(user: Path) -> None:
+    barrier, results = threading.Barrier(8), []
 
-    def one() -> None:
-        together.wait()
+    def connect_and_list() -> None:
+        barrier.wait()
         with connect() as client:
-            found.append(client.list())
+            results.append(client.list())
 
-    threads = [threading.Thread(target=one) for _ in range(8)]
+    threads = [threading.Thread(target=connect_and_list) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert found == [[]] * 8
+    assert results == [[]] * 8
 
 
 # -- root -----------------------------------------------------------------------------------------
 
 
-def test_roots_folder_is_that_of_the_file_hierarchy() -> None:
+def test_default_directory_of_root_is_in_var_lib() -> None:
     assert Path("/var/lib/distjob") == paths.ROOT_DIRECTORY
 
 
-def test_root(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_root_ignores_xdg_state_home_and_creates_its_directory(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", "/not/for/root")
     before = os.umask(0o022)
     try:
@@ -250,17 +259,19 @@ def test_root(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert mode(root) == 0o750
 
 
-def test_root_makes_one_folder_only(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_root_does_not_create_parent_directories(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(paths, "ROOT_DIRECTORY", root / "below")
     with pytest.raises(ConfigError, match=r"cannot be created: .*No such file"):
         connect()
     assert not root.exists()
 
 
-# -- what is configured, and what is only looked at -----------------------------------------------
+# -- configured paths, and calls that create nothing ----------------------------------------------
 
 
-def test_the_folder_of_a_path_that_is_configured_is_not_made(root: Path, user: Path) -> None:
+def test_directory_of_a_configured_path_is_not_created(root: Path, user: Path) -> None:
     for path in (str(root / "jobs.db"), load().section.path[:]):
         assert not isinstance(load({"sqlite": {"path": path}}).section.path, paths.DefaultPath)
         with pytest.raises(ConfigError, match="create the directory"):
@@ -268,23 +279,23 @@ def test_the_folder_of_a_path_that_is_configured_is_not_made(root: Path, user: P
         assert not Path(path).parent.exists()
 
 
-def test_settings_make_nothing_and_are_resolved_once(
+def test_load_resolves_the_default_path_once_and_creates_nothing(
     user: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     settings = load({"sqlite": {"busy_timeout": 3}})
     assert list(user.iterdir()) == []
     monkeypatch.setenv("HOME", str(tmp_path))
-    for found in (settings, pickle.loads(pickle.dumps(settings))):
-        assert f"path='{user}/.local/state/distjob/jobs.db'" in repr(found)
-        connect(found).close()
+    for candidate in (settings, pickle.loads(pickle.dumps(settings))):
+        assert f"path='{user}/.local/state/distjob/jobs.db'" in repr(candidate)
+        connect(candidate).close()
         shutil.rmtree(user / ".local")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_one_file_of_settings_names_one_store_wherever_its_readers_are(
+def test_relative_path_is_relative_to_the_settings_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else each would make one in its working directory, and all would be granted the same job."""
+    """Otherwise each working directory would have its own store, and each could grant the job."""
     settings = tmp_path / "etc" / "distjob.yaml"
     settings.parent.mkdir()
     settings.write_text("sqlite: {path: jobs.db}")
@@ -296,12 +307,14 @@ def test_one_file_of_settings_names_one_store_wherever_its_readers_are(
     assert load(settings).section.path == str(settings.with_name("jobs.db"))
 
 
-def test_a_home_that_nobody_has() -> None:
+def test_path_in_the_home_of_an_unknown_user_is_rejected() -> None:
     with pytest.raises(ConfigError, match="cannot find the home directory"):
         connect({"sqlite": {"path": "~no such user/jobs.db"}})
 
 
-def test_config_path(user: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_path_shows_the_store_and_how_it_was_selected(
+    user: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     file = tmp_path / "distjob.yaml"
     file.write_text("sqlite: {path: jobs.db}")
@@ -312,21 +325,21 @@ def test_config_path(user: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         assert (result.exit_code, result.stderr) == (0, "")
         return result.stdout.splitlines()
 
-    told = lines()
-    assert told[:3] == [
+    stdout = lines()
+    assert stdout[:3] == [
         "configuration: none",
         "  neither --config nor DISTJOB_CONFIG names a file",
         f"store: sqlite {path}",
     ]
-    assert "$HOME/.local/state/distjob, as XDG_STATE_HOME is not set" in told[3]
-    assert f"{path.parent} is missing, and will be created on first use" in told[3]
+    assert "$HOME/.local/state/distjob, as XDG_STATE_HOME is not set" in stdout[3]
+    assert f"{path.parent} is missing, and will be created on first use" in stdout[3]
     assert list(user.iterdir()) == []
     connect().close()
     assert "missing" not in lines()[3]
     store = f"store: sqlite {tmp_path / 'jobs.db'}"
     configured = [store, "  set by sqlite.path", "namespace: default"]
-    given = [f"configuration: {file}", "  set by --config", *configured]
-    assert lines("--config", "distjob.yaml") == given
+    expected = [f"configuration: {file}", "  set by --config", *configured]
+    assert lines("--config", "distjob.yaml") == expected
     monkeypatch.setenv("DISTJOB_CONFIG", str(file))
     assert lines() == [f"configuration: {file}", "  set by DISTJOB_CONFIG", *configured]
     file.write_text("{backend: redis, redis: {url: 'redis://:hunter2@redis1:6379/0'}}")
@@ -335,12 +348,12 @@ def test_config_path(user: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert CliRunner().invoke(cli, ["config", "path"]).exit_code == 78
 
 
-def test_config_path_of_root(root: Path) -> None:
-    told = CliRunner().invoke(cli, ["config", "path"]).output
-    assert f"store: sqlite {root / 'jobs.db'}\n  sqlite.path is not set; this is root's" in told
+def test_config_path_shows_the_default_for_root(root: Path) -> None:
+    stdout = CliRunner().invoke(cli, ["config", "path"]).output
+    assert f"store: sqlite {root / 'jobs.db'}\n  sqlite.path is not set; this is root's" in stdout
 
 
-def test_the_schema_promises_no_path() -> None:
+def test_schema_describes_the_default_paths_but_declares_no_default() -> None:
     path = json_schema()["$defs"]["SqliteSettings"]["properties"]["path"]
     assert "default" not in path
     assert "/var/lib/distjob/jobs.db" in path["description"]

@@ -1,4 +1,4 @@
-"""Sessions in the file: of another boot, of another clock, and ended ones."""
+"""SQLite sessions from another boot or another clock, and the cleanup of ended sessions."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ Connect = Callable[..., Store]
 T = TypeVar("T")
 
 
-def test_sessions_of_another_boot_end_when_they_were_seen_at_rest_for_their_ttl(
+def test_session_from_another_boot_expires_after_one_ttl_without_renewal(
     connect: Connect, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now = 1_000_000.0  # of before the reboot
+    now = 1_000_000.0  # the clock before the reboot
     monkeypatch.setattr(clock, "monotonic", lambda: now)
     before = connect()
     session = before.open_session(1000.0, "me")
@@ -33,24 +33,26 @@ def test_sessions_of_another_boot_end_when_they_were_seen_at_rest_for_their_ttl(
     monkeypatch.setattr(clock, "boot_id", lambda: "another boot")
     now = 5.0
     after = connect()
-    me = after.open_session(5000.0, "me")
-    assert not after.keep_alive(session), "nobody here may renew it"
+    own_session = after.open_session(5000.0, "me")
+    assert not after.keep_alive(session), "a session from another boot cannot be renewed"
     assert after.commit("vm", ABSENT, b"y", session, ()) == Gone(frozenset({session}))
     assert after.remaining([session]) == {session: 1000.0}
     now += 999
     assert after.remaining([session]) == {session: 1.0}
-    version = after.commit("vm", version.version, b"x", me, (session,))
-    assert isinstance(version, Committed), "it may live: its wake-up is kept"
+    version = after.commit("vm", version.version, b"x", own_session, (session,))
+    assert isinstance(version, Committed), "the session may be alive, so its wake-up is kept"
     now += 1
     assert after.remaining([session]) == {session: 0.0}
-    assert after.commit("vm", version.version, b"y", me, (session,)) == Gone(frozenset({session}))
+    assert after.commit("vm", version.version, b"y", own_session, (session,)) == Gone(
+        frozenset({session})
+    )
     assert after.read("vm").value == b"x"
 
 
-def test_those_who_look_for_a_moment_find_it_at_rest_together(
+def test_short_lived_clients_share_the_expiry_countdown_after_a_reboot(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a crash of the host, commands that do not wait for a TTL would else never get in."""
+    """Otherwise, after a host crash, commands that wait less than a TTL would never get a job."""
     now = 1_000_000.0
     monkeypatch.setattr(clock, "monotonic", lambda: now)
     before = connect()
@@ -66,48 +68,50 @@ def test_those_who_look_for_a_moment_find_it_at_rest_together(
     assert seen == [10.0, 7.0, 1.0, 0.0]
 
 
-def test_a_session_of_another_clock_lives_while_it_is_renewed(
+def test_session_on_another_clock_stays_alive_while_it_is_renewed(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two containers on one file, each with a boot id of its own, and clocks that are far apart."""
-    now, there = 5.0, 1_000_000.0
-    here = connect()
-    me = here.open_session(5000.0, "me")
+    """Two containers share one file, but have different boot ids and very different clocks."""
+    now, other_now = 5.0, 1_000_000.0
+    store = connect()
+    own_session = store.open_session(5000.0, "me")
     with monkeypatch.context() as patched:
         patched.setattr(clock, "boot_id", lambda: "a container's own")
         other = connect()
 
-    def on_other(verb: Callable[..., T], *args: object) -> T:
+    def with_other_clock(operation: Callable[..., T], *args: object) -> T:
         with monkeypatch.context() as patched:
-            patched.setattr(clock, "monotonic", lambda: there)
-            return verb(*args)
+            patched.setattr(clock, "monotonic", lambda: other_now)
+            return operation(*args)
 
     monkeypatch.setattr(clock, "monotonic", lambda: now)
-    session = on_other(other.open_session, 10.0, "other")
+    session = with_other_clock(other.open_session, 10.0, "other")
     for _ in range(5):
-        assert here.remaining([session])[session] > 0
-        assert here.keep_alive(me), "which purges"
-        now, there = now + 8, there + 8
-        assert on_other(other.keep_alive, session)
-    assert here.remaining([session]) == {session: 10.0}
-    now, there = now + 10, there + 10
-    assert here.remaining([session]) == {session: 0.0}
-    assert not on_other(other.keep_alive, session), "ended is for ever"
+        assert store.remaining([session])[session] > 0
+        assert store.keep_alive(own_session), "this renewal also deletes expired sessions"
+        now, other_now = now + 8, other_now + 8
+        assert with_other_clock(other.keep_alive, session)
+    assert store.remaining([session]) == {session: 10.0}
+    now, other_now = now + 10, other_now + 10
+    assert store.remaining([session]) == {session: 0.0}
+    assert not with_other_clock(other.keep_alive, session), "an expired session stays expired"
 
 
-def test_ended_sessions_and_received_mail_leave_nothing(connect: Connect, path: Path) -> None:
+def test_ended_sessions_and_received_wakeups_leave_no_rows(connect: Connect, path: Path) -> None:
     store = connect()
-    me = store.open_session(10.0, "me")
+    own_session = store.open_session(10.0, "me")
     for ttl in (0.5, 0.5, 10.0):
         session = store.open_session(ttl, "waiter")
         for vm in ("vm-1", "vm-2"):
-            reply = store.commit(vm, store.read(vm).version, b"x", me, (session, me))
+            reply = store.commit(
+                vm, store.read(vm).version, b"x", own_session, (session, own_session)
+            )
             assert isinstance(reply, Committed)
     store.close_session(session)
-    while len(store.receive(me, 0.0)):
+    while len(store.receive(own_session, 0.0)):
         pass
     threading.Event().wait(0.51)
-    assert store.keep_alive(me)
-    with closing(sqlite3.connect(path)) as look:
-        assert look.execute("SELECT id FROM session").fetchall() == [(me,)]
-        assert look.execute("SELECT count(*) FROM mail").fetchall() == [(0,)]
+    assert store.keep_alive(own_session)
+    with closing(sqlite3.connect(path)) as conn:
+        assert conn.execute("SELECT id FROM session").fetchall() == [(own_session,)]
+        assert conn.execute("SELECT count(*) FROM mail").fetchall() == [(0,)]
