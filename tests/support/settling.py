@@ -1,4 +1,4 @@
-"""Commits of many tasks, and settlings among them: for stores on asyncio."""
+"""A check for asyncio stores: concurrent commits while their session is being settled."""
 
 from __future__ import annotations
 
@@ -8,26 +8,28 @@ from distjob.store import ABSENT, AsyncStore, Committed, Settled
 
 
 async def commit_among_settlings(store: AsyncStore) -> None:
-    """Each commit is made, or said to be overtaken, and then made by sending it again."""
-    overtaken = 0
+    """Check that each commit succeeds, or returns `Settled` and succeeds when it is resent."""
+    overtaken = 0  # The number of commits that returned Settled.
 
-    async def commits(vm: str) -> None:
+    async def commit_repeatedly(vm: str) -> None:
         nonlocal overtaken
         version = ABSENT
-        for turn in range(30):
-            reply = await store.commit(vm, version, b"%d" % turn, me, ())
+        for number in range(30):
+            reply = await store.commit(vm, version, b"%d" % number, session, ())
             while isinstance(reply, Settled):
                 overtaken += 1
-                reply = await store.commit(vm, version, b"%d" % turn, me, ())
+                reply = await store.commit(vm, version, b"%d" % number, session, ())
             assert isinstance(reply, Committed)
             version = reply.version
         assert (await store.read(vm)).value == b"29"
 
-    async def settles() -> None:
+    async def settle_repeatedly() -> None:
         for _ in range(10):
-            await store.settle(me)
+            await store.settle(session)
 
-    me = await store.open_session(60.0, "me")
-    await asyncio.gather(settles(), settles(), *(commits(f"vm-{n}") for n in range(20)))
+    session = await store.open_session(60.0, "me")
+    await asyncio.gather(
+        settle_repeatedly(), settle_repeatedly(), *(commit_repeatedly(f"vm-{n}") for n in range(20))
+    )
     assert overtaken
     await store.close()

@@ -1,4 +1,4 @@
-"""Stores in memory that share the VMs among them, and can be killed one by one."""
+"""In-memory shards that can be made to fail one by one."""
 
 from __future__ import annotations
 
@@ -30,7 +30,15 @@ def async_sharded_client(
 
 
 class Shards:
-    """Memory servers, each of which can be killed: then no store on it answers any more."""
+    """One memory server for each shard.
+
+    Attributes:
+        servers: The servers, by shard number.
+        dead: Add a shard's number to make its connections and requests fail.
+        opened: The numbers of the shards that were opened, in order.
+        opens: For each shard, a function that opens a blocking store.
+        opens_async: For each shard, a function that opens an asyncio store.
+    """
 
     def __init__(self, count: int) -> None:
         self.servers = [MemoryServer() for _ in range(count)]
@@ -40,23 +48,24 @@ class Shards:
         self.opens_async = [partial(self._open_async, number) for number in range(count)]
 
     def _open(self, number: int) -> Store:
-        self._reach(number)
+        self._record_open(number)
         return _Killable(self, number)
 
     async def _open_async(self, number: int) -> AsyncStore:
-        self._reach(number)
+        self._record_open(number)
         return _AsyncKillable(self, number)
 
-    def _reach(self, number: int) -> None:
+    def _record_open(self, number: int) -> None:
         if number in self.dead:
             raise BackendUnavailable(f"shard {number} is not there")
         self.opened.append(number)
 
     def vm(self, number: int) -> str:
+        """Return the name of a VM that belongs to shard ``number``."""
         return next(vm for vm in VMS if shard_of(vm, len(self.servers)) == number)
 
 
-_VERBS = ("commit", "read", "keep_alive", "remaining", "settle", "close_session")
+_STORE_METHODS = ("commit", "read", "keep_alive", "remaining", "settle", "close_session")
 
 
 class _Killable(MemoryStore):
@@ -65,8 +74,10 @@ class _Killable(MemoryStore):
         self._dead = lambda: number in shards.dead
 
     def __getattribute__(self, name: str) -> Any:
-        found = super().__getattribute__(name)
-        return _refuse if name in _VERBS and super().__getattribute__("_dead")() else found
+        attribute = super().__getattribute__(name)
+        return (
+            _refuse if name in _STORE_METHODS and super().__getattribute__("_dead")() else attribute
+        )
 
 
 class _AsyncKillable(AsyncMemoryStore):
@@ -75,8 +86,12 @@ class _AsyncKillable(AsyncMemoryStore):
         self._dead = lambda: number in shards.dead
 
     def __getattribute__(self, name: str) -> Any:
-        found = super().__getattribute__(name)
-        return _refuse_async if name in _VERBS and super().__getattribute__("_dead")() else found
+        attribute = super().__getattribute__(name)
+        return (
+            _refuse_async
+            if name in _STORE_METHODS and super().__getattribute__("_dead")()
+            else attribute
+        )
 
 
 def _refuse(*_: object) -> None:

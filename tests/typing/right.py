@@ -27,7 +27,7 @@ from distjob.store import Backend, Store, Versioned
 from distjob.testing.memory import MemoryServer, MemoryStore
 
 
-def a_controller(guard: Guard) -> None:
+def controller(guard: Guard) -> None:
     with distjob.connect(Path("distjob.yaml")) as jobs:
         assert_type(jobs, Client)
         with jobs.begin("vm-42", Job.MODIFY, agent=AgentJob.QUERY, wait=5) as lease:
@@ -35,9 +35,9 @@ def a_controller(guard: Guard) -> None:
             guard.admit(lease.vm, lease.fence)
             with guard.exclusively(lease.vm, assert_type(lease.fence, Fence)):
                 lease.check()
-        if tried := jobs.try_begin("vm-42", "query"):
-            assert_type(tried, Lease)
-            tried.end()
+        if optional_lease := jobs.try_begin("vm-42", "query"):
+            assert_type(optional_lease, Lease)
+            optional_lease.end()
         with jobs.begin_async("vm-42", AsyncJob.BACKUP, api="nightly") as backup:
             assert_type(backup, AsyncJobLease)
             backup.allow(Job.QUERY, "suspend")
@@ -47,17 +47,17 @@ def a_controller(guard: Guard) -> None:
             {"vm-42": Job.MODIFY, "vm-43": (Job.QUERY, AgentJob.QUERY), "vm-44": AsyncJob.SAVE}
         ) as leases:
             assert_type(leases["vm-42"], Lease)
-            for name, one in leases.items():
-                guard.admit(assert_type(name, str), one.fence)
+            for name, vm_lease in leases.items():
+                guard.admit(assert_type(name, str), vm_lease.fence)
         assert_type(jobs.status("vm-42"), VMStatus)
         for vm in jobs.list():
             for job in (*vm.holders, *vm.waiters):
                 assert_type(job.slot, Slot | None)
 
 
-def by_text_or_by_member(jobs: Client, job: Job, kind: AsyncJob, said: str) -> None:
+def strings_and_enum_members(jobs: Client, job: Job, kind: AsyncJob, text: str) -> None:
     jobs.begin("vm-42", job, agent="query")
-    jobs.begin("vm-42", Job(said), agent=AgentJob(said))
+    jobs.begin("vm-42", Job(text), agent=AgentJob(text))
     jobs.try_begin("vm-42", "migration operation", agent=AgentJob.MODIFY)
     jobs.begin_many({"vm-42": "modify", "vm-43": "save"}, wait=0.5).end()
     jobs.begin_many(dict.fromkeys(["vm-42", "vm-43"], job))
@@ -69,7 +69,7 @@ def by_text_or_by_member(jobs: Client, job: Job, kind: AsyncJob, said: str) -> N
     jobs.adopt("vm-42", kind).allow()
 
 
-def told(event: Event) -> None:
+def hook(event: Event) -> None:
     match event:
         case Lost():
             assert_type(event.token, int)
@@ -77,15 +77,15 @@ def told(event: Event) -> None:
             pass
 
 
-async def a_controller_on_asyncio() -> None:
-    async with aio.connect("distjob.yaml", hooks=[told]) as jobs:
+async def controller_on_asyncio() -> None:
+    async with aio.connect("distjob.yaml", hooks=[hook]) as jobs:
         assert_type(jobs, aio.AsyncClient)
         async with jobs.begin("vm-42", Job.MODIFY, wait=5) as lease, lease.cancel_if_lost():
             assert_type(lease, aio.Lease)
             lease.check()
-        if tried := await jobs.try_begin("vm-42", "query"):
-            assert_type(tried, aio.Lease)
-            await tried.end()
+        if optional_lease := await jobs.try_begin("vm-42", "query"):
+            assert_type(optional_lease, aio.Lease)
+            await optional_lease.end()
         backup = await jobs.begin_async("vm-42", "backup", on_owner_loss=OnOwnerLoss.ORPHAN)
         assert_type(backup, aio.AsyncJobLease)
         await backup.set_phase("copy")
@@ -98,7 +98,9 @@ async def a_controller_on_asyncio() -> None:
         assert_type(await jobs.status("vm-42"), VMStatus)
 
 
-async def by_text_or_by_member_on_asyncio(jobs: aio.AsyncClient, job: Job, kind: AsyncJob) -> None:
+async def strings_and_enum_members_on_asyncio(
+    jobs: aio.AsyncClient, job: Job, kind: AsyncJob
+) -> None:
     await jobs.begin("vm-42", job, agent="query")
     await jobs.try_begin("vm-42", "migration operation", agent=AgentJob.MODIFY)
     await jobs.begin_agent("vm-42", "modify")
@@ -110,7 +112,7 @@ async def by_text_or_by_member_on_asyncio(jobs: aio.AsyncClient, job: Job, kind:
     await jobs.begin_async("vm-42", "migration out", on_owner_loss="orphan")
 
 
-def by_hand() -> Client:
+def client_from_store() -> Client:
     settings = load({"backend": "sqlite", "sqlite": {"path": "jobs.db"}})
     assert_type(settings, Settings)
     store: Store = open_backend(settings)
@@ -118,7 +120,7 @@ def by_hand() -> Client:
     return Client(MemoryStore(MemoryServer()), controller="ctl-a", ttl=2, wait=1, max_queued=3)
 
 
-def what_went_wrong(error: distjob.DistjobError) -> str:
+def describe_error(error: distjob.DistjobError) -> str:
     match error:
         case distjob.JobTimeout() | distjob.QueueFull():
             assert_type(error.blockers, tuple[distjob.Holder, ...])
@@ -132,7 +134,7 @@ def what_went_wrong(error: distjob.DistjobError) -> str:
     return str(error)
 
 
-def look(store: Store, backend: Backend) -> str:
-    found = store.read("vm-42")
-    assert_type(found, Versioned)
-    return f"{found.version} {len(found.value or b'')} {backend.extra}"
+def read_from_store(store: Store, backend: Backend) -> str:
+    versioned = store.read("vm-42")
+    assert_type(versioned, Versioned)
+    return f"{versioned.version} {len(versioned.value or b'')} {backend.extra}"

@@ -1,4 +1,4 @@
-"""Programs that must not type-check: mypy must object to each marked line, and to no other."""
+"""Programs that must not type-check: mypy must report each marked line, and no other."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def arguments(jobs: Client, guard: Guard) -> None:
     connect(b"distjob.yaml")  # wrong
 
 
-def jobs_of_other_kinds(jobs: Client, lease: AsyncJobLease, said: str) -> None:
+def jobs_of_other_kinds(jobs: Client, lease: AsyncJobLease, text: str) -> None:
     jobs.begin("vm-42", AgentJob.MODIFY)  # wrong
     jobs.begin("vm-42", AsyncJob.SAVE)  # wrong
     jobs.begin("vm-42", Slot.SYNC)  # wrong
     jobs.begin("vm-42", "modfy")  # wrong
     jobs.begin("vm-42", "async")  # wrong
     jobs.begin("vm-42", "save")  # wrong
-    jobs.begin("vm-42", said)  # wrong
+    jobs.begin("vm-42", text)  # wrong
     jobs.begin("vm-42", Job.QUERY, agent=Job.QUERY)  # wrong
     jobs.begin("vm-42", Job.QUERY, agent="destroy")  # wrong
     jobs.try_begin("vm-42", AgentJob.MODIFY)  # wrong
@@ -95,10 +95,10 @@ async def jobs_of_other_kinds_on_asyncio(jobs: aio.AsyncClient, lease: aio.Async
     await lease.allow("query", "async nested")  # wrong
 
 
-class HalfAStore:
+class IncompleteStore:
     def read(self, vm: str) -> None: ...
 
 
 def stores(lease: Lease) -> Store:
     lease.vm.append("x")  # wrong
-    return HalfAStore()  # wrong
+    return IncompleteStore()  # wrong

@@ -1,4 +1,4 @@
-"""Tasks on asyncio that are cancelled: by a lost lease, by a time-out, at every step."""
+"""Tests of task cancellation: by a lost lease, by a timeout, and at every await."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.cancellation import Cancelling, cancel_at_each_step
 from support.leases import keep
 
 
-def test_a_task_group_that_fails_withdraws_what_waits() -> None:
+def test_failing_task_group_withdraws_its_waiting_requests() -> None:
     async def steps() -> None:
         async with client_of(MemoryServer()) as jobs:
             held = await jobs.begin("vm", Job.MODIFY)
@@ -27,7 +27,7 @@ def test_a_task_group_that_fails_withdraws_what_waits() -> None:
                 raise ValueError
 
             with pytest.raises(ExceptionGroup):
-                await together(*(jobs.begin("vm", Job.QUERY) for _ in range(3)), fail())
+                await run_in_task_group(*(jobs.begin("vm", Job.QUERY) for _ in range(3)), fail())
             assert (await jobs.status("vm")).waiters == ()
             await held.end()
             assert await jobs.list() == []
@@ -35,13 +35,13 @@ def test_a_task_group_that_fails_withdraws_what_waits() -> None:
     run(steps())
 
 
-async def together(*calls: Coroutine[Any, Any, Any]) -> None:
+async def run_in_task_group(*calls: Coroutine[Any, Any, Any]) -> None:
     async with asyncio.TaskGroup() as tasks:
         for call in calls:
             tasks.create_task(call)
 
 
-def test_a_timeout_around_begin_and_around_the_body() -> None:
+def test_timeout_in_begin_or_in_the_block_leaves_no_ticket() -> None:
     async def steps() -> None:
         async with client_of(MemoryServer()) as jobs:
             with pytest.raises(TimeoutError):
@@ -60,7 +60,7 @@ def test_a_timeout_around_begin_and_around_the_body() -> None:
     run(steps())
 
 
-def test_a_lost_lease_cancels_its_body() -> None:
+def test_cancel_if_lost_cancels_the_block_and_raises_lease_lost() -> None:
     async def steps() -> None:
         server = MemoryServer()
         async with client_of(server, ttl=0.3) as jobs:
@@ -78,11 +78,11 @@ def test_a_lost_lease_cancels_its_body() -> None:
                 await task
             assert not task.cancelled()
             async with jobs.begin("vm", Job.MODIFY) as lease, lease.cancel_if_lost():
-                await asyncio.sleep(0)  # not lost, not cancelled
+                await asyncio.sleep(0)  # A valid lease does not cancel the block.
             other = await jobs.begin("vm", Job.MODIFY)
             task = asyncio.create_task(_sleep_in(other.cancel_if_lost()))
             await settle()
-            task.cancel()  # by somebody else: it stays a cancellation
+            task.cancel()  # An external cancellation is not turned into LeaseLost.
             with pytest.raises(asyncio.CancelledError):
                 await task
             await other.end()
@@ -98,20 +98,20 @@ async def _sleep_in(block: Any) -> None:
         await asyncio.sleep(PATIENCE)
 
 
-def test_a_loss_that_the_body_never_sees_is_told_at_its_end() -> None:
+def test_loss_is_raised_at_the_end_of_a_block_that_suppresses_cancellation() -> None:
     async def steps() -> None:
         server = MemoryServer()
         async with client_of(server, ttl=0.3) as jobs:
             lease = await jobs.begin("vm", Job.MODIFY)
             with pytest.raises(LeaseLost):
-                await _swallow(lease, server)
-            await asyncio.sleep(0)  # no cancellation is pending
+                await _suppress_cancellation(lease, server)
+            await asyncio.sleep(0)  # No cancellation may be pending.
             assert asyncio.current_task().cancelling() == 0
 
     run(steps())
 
 
-async def _swallow(lease: Lease, server: MemoryServer) -> None:
+async def _suppress_cancellation(lease: Lease, server: MemoryServer) -> None:
     async with lease.cancel_if_lost():
         await asyncio.to_thread(end_sessions, server)
         while not lease.lost:
@@ -120,12 +120,12 @@ async def _swallow(lease: Lease, server: MemoryServer) -> None:
 
 
 @pytest.mark.parametrize("failing", [False, True])
-def test_another_cancellation_that_comes_with_the_loss_stays_one(failing: bool) -> None:
+def test_external_cancellation_during_a_loss_still_cancels_the_task(failing: bool) -> None:
     async def steps() -> None:
         server = MemoryServer()
         async with client_of(server, ttl=0.3) as jobs:
             lease = await jobs.begin("vm", Job.MODIFY)
-            task = asyncio.create_task(_cancelled_late(lease, failing=failing))
+            task = asyncio.create_task(_cancel_at_block_exit(lease, failing=failing))
             await asyncio.to_thread(end_sessions, server)
             with pytest.raises(asyncio.CancelledError):
                 await task
@@ -134,30 +134,30 @@ def test_another_cancellation_that_comes_with_the_loss_stays_one(failing: bool) 
     run(steps())
 
 
-async def _cancelled_late(lease: Lease, *, failing: bool) -> None:
+async def _cancel_at_block_exit(lease: Lease, *, failing: bool) -> None:
     task = asyncio.current_task()
     assert task is not None
     async with lease.cancel_if_lost():
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.sleep(PATIENCE)
-        asyncio.get_running_loop().call_soon(task.cancel)  # a shutdown's, while the block ends
+        asyncio.get_running_loop().call_soon(task.cancel)  # Simulate a shutdown as the block exits.
         if failing:
             raise KeyError
     await asyncio.sleep(PATIENCE)
 
 
-def test_a_callback_that_was_cancelled_ends_nothing_but_itself() -> None:
+def test_callback_that_raises_cancelled_error_does_not_stop_the_client() -> None:
     async def steps() -> None:
         server = MemoryServer()
         worker = asyncio.create_task(asyncio.sleep(PATIENCE))
         worker.cancel()
         async with client_of(server) as jobs, client_of(server) as other:
-            told = asyncio.Event()
+            notified = asyncio.Event()
             job = await jobs.begin_async("vm", AsyncJob.BACKUP)
             job.on_abort(lambda _: worker.result())
-            job.on_abort(lambda _: told.set())
+            job.on_abort(lambda _: notified.set())
             await other.abort("vm")
-            await told.wait()
+            await notified.wait()
             job.check()
             await (await jobs.begin("other", Job.QUERY)).end()
             await job.end()
@@ -170,12 +170,12 @@ async def begin_and_end(jobs: AsyncClient) -> None:
     await lease.end()
 
 
-async def enter(jobs: AsyncClient) -> None:
+async def enter_block(jobs: AsyncClient) -> None:
     async with jobs.begin("vm", Job.MODIFY, agent="query"):
         await asyncio.sleep(0)
 
 
-async def long_job(jobs: AsyncClient) -> None:
+async def run_async_job(jobs: AsyncClient) -> None:
     async with jobs.begin_async("vm", AsyncJob.SAVE) as job:
         await job.set_phase("one")
         async with job.nested():
@@ -183,29 +183,31 @@ async def long_job(jobs: AsyncClient) -> None:
         await job.allow(Job.MODIFY)
 
 
-async def aborting(jobs: AsyncClient) -> None:
+async def request_abort(jobs: AsyncClient) -> None:
     async with jobs.begin_async("vm", AsyncJob.SAVE):
         await jobs.abort("vm")
 
 
-async def several(jobs: AsyncClient) -> None:
+async def enter_begin_many(jobs: AsyncClient) -> None:
     async with jobs.begin_many({"z": Job.MODIFY, "vm": Job.MODIFY, "a": AsyncJob.SAVE}):
         pass
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("blocked", [False, True], ids=["free", "waiting"])
-@pytest.mark.parametrize("work", [begin_and_end, enter, long_job, aborting, several])
-def test_cancelled_at_the_kth_step(
+@pytest.mark.parametrize(
+    "work", [begin_and_end, enter_block, run_async_job, request_abort, enter_begin_many]
+)
+def test_cancellation_at_any_await_leaks_nothing(
     work: Callable[[AsyncClient], Coroutine[Any, Any, None]], blocked: bool, after: bool
 ) -> None:
-    """For all k: no ticket, job, session or task is left, and the client goes on working."""
+    """No ticket, job, session or task remains, and the client still works."""
 
     async def steps() -> None:
         server = MemoryServer()
         async with client_of(server, ttl=1.0) as other:
 
-            async def in_the_way() -> Callable[[], Awaitable[None]]:
+            async def begin_blocker() -> Callable[[], Awaitable[None]]:
                 return (await other.begin("vm", Job.MODIFY)).end
 
             count = await cancel_at_each_step(
@@ -213,11 +215,11 @@ def test_cancelled_at_the_kth_step(
                 other,
                 lambda: AsyncMemoryStore.connect(server),
                 after=after,
-                in_the_way=in_the_way if blocked else None,
+                in_the_way=begin_blocker if blocked else None,
             )
-            assert count >= 2, "hardly a step was cancelled"
+            assert count >= 2, "too few awaits were cancelled"
             with server.changed:
-                assert len(server._sessions) == 1, "a session was left"
+                assert len(server._sessions) == 1, "a session leaked"
         with server.changed:
             assert list(server.scan()) == []
 
@@ -225,7 +227,7 @@ def test_cancelled_at_the_kth_step(
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
-def test_a_cancelled_adoption_leaves_the_job_as_it_was(after: bool) -> None:
+def test_cancelled_adoption_leaves_the_job_detached_with_its_phase(after: bool) -> None:
     async def steps() -> None:
         server, k, cancelled = MemoryServer(), 0, 0
         async with client_of(server, ttl=1.0) as other:
@@ -242,9 +244,9 @@ def test_a_cancelled_adoption_leaves_the_job_as_it_was(after: bool) -> None:
                         await store.victim
                     except asyncio.CancelledError:
                         cancelled += 1
-                    while not (long := (await other.status("vm")).long).left:
+                    while not (async_job := (await other.status("vm")).long).left:
                         await asyncio.sleep(0.001)
-                    assert long.phase == "perform"
+                    assert async_job.phase == "perform"
             assert cancelled >= 2
             await other.discard("vm")
             assert await other.list() == []
@@ -257,7 +259,7 @@ async def _adopt_and_detach(jobs: AsyncClient) -> None:
     await job.detach()
 
 
-def test_a_close_that_is_cancelled_goes_on() -> None:
+def test_cancelled_close_continues_in_the_background() -> None:
     async def steps() -> None:
         server = MemoryServer()
         jobs = await AsyncClient(await AsyncMemoryStore.connect(server))
@@ -275,7 +277,7 @@ def test_a_close_that_is_cancelled_goes_on() -> None:
     run(steps())
 
 
-def test_a_wait_for_an_abort_that_is_cancelled_leaves_nothing() -> None:
+def test_cancelled_wait_abort_removes_its_watcher() -> None:
     async def steps() -> None:
         server = MemoryServer()
         async with client_of(server) as jobs, client_of(server) as other:
@@ -287,13 +289,13 @@ def test_a_wait_for_an_abort_that_is_cancelled_leaves_nothing() -> None:
             with pytest.raises(asyncio.CancelledError):
                 await waiting
             assert job._held.watchers == ()
-            heard: list[str] = []
-            job.on_abort(lambda request: heard.append(request.reason))
+            reasons: list[str] = []
+            job.on_abort(lambda request: reasons.append(request.reason))
             waiting = asyncio.create_task(job.wait_abort(PATIENCE))
             await other.abort("vm", reason="now")
             assert (await waiting).reason == "now"
             await settle()
-            assert heard == ["now"]
+            assert reasons == ["now"]
             await job.end()
 
     run(steps())

@@ -1,4 +1,4 @@
-"""The client on asyncio: begins, loops, hooks, closing."""
+"""Tests of the asyncio client: beginning jobs, event loops, hooks and closing."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from support.aio import client_of, end_sessions, in_line, run, settle
 from support.leases import keep
 
 
-def test_begin_is_awaited_or_entered_or_made_a_task() -> None:
+def test_begin_works_with_await_async_with_and_create_task() -> None:
     async def steps() -> None:
         async with client_of(MemoryServer()) as jobs:
             async with jobs.begin("vm", Job.MODIFY) as lease:
@@ -40,8 +40,8 @@ def test_begin_is_awaited_or_entered_or_made_a_task() -> None:
     run(steps())
 
 
-def test_what_was_ended_or_lost_on_the_way_is_not_entered() -> None:
-    """Between begin's return and the body; by its coroutine, as by the lease itself."""
+def test_block_is_not_entered_if_the_lease_ended_or_was_lost_after_begin() -> None:
+    """This applies both to the result of `begin` and to the lease itself."""
     server = MemoryServer()
 
     async def steps() -> None:
@@ -53,18 +53,18 @@ def test_what_was_ended_or_lost_on_the_way_is_not_entered() -> None:
                 return lease
 
             async def lost() -> Lease:
-                lease, told = await jobs.begin("vm", Job.MODIFY), asyncio.Event()
-                lease.on_lost(told.set)
+                lease, notified = await jobs.begin("vm", Job.MODIFY), asyncio.Event()
+                lease.on_lost(notified.set)
                 end_sessions(server)
-                await told.wait()
+                await notified.wait()
                 return lease
 
-            for opened, error in ((ended, NotOwner), (lost, LeaseLost)):
+            for get_lease, error in ((ended, NotOwner), (lost, LeaseLost)):
                 entered = []
                 with pytest.raises(error):
-                    async with Opening(opened()):
+                    async with Opening(get_lease()):
                         entered.append("a body without a job")
-                lease = await opened()
+                lease = await get_lease()
                 with pytest.raises(error):
                     async with lease:
                         entered.append("a body without a job")
@@ -73,10 +73,10 @@ def test_what_was_ended_or_lost_on_the_way_is_not_entered() -> None:
     run(steps())
 
 
-def test_a_loss_is_told_in_time_though_there_is_much_to_tidy() -> None:
+def test_loss_is_reported_on_time_despite_a_cleanup_backlog() -> None:
     async def steps() -> None:
         server = MemoryServer()
-        store = await _Silent.connect(server)
+        store = await _UnresponsiveStore.connect(server)
         async with client_of(server) as other:
             jobs = await AsyncClient(store, ttl=2.0)
             lease, lost = await jobs.begin("vm", Job.MODIFY), asyncio.Event()
@@ -91,7 +91,7 @@ def test_a_loss_is_told_in_time_though_there_is_much_to_tidy() -> None:
                 begin.cancel()
             before = asyncio.get_running_loop().time()
             await lost.wait()
-            assert asyncio.get_running_loop().time() - before < 2.0 + _Silent.TIMEOUT
+            assert asyncio.get_running_loop().time() - before < 2.0 + _UnresponsiveStore.TIMEOUT
             store.silent = False
             waiting.cancel()
             await asyncio.wait([waiting, *begins])
@@ -100,39 +100,39 @@ def test_a_loss_is_told_in_time_though_there_is_much_to_tidy() -> None:
     run(steps())
 
 
-class _Silent(AsyncMemoryStore):
-    """A store that may fall silent: then each request fails when its time is up."""
+class _UnresponsiveStore(AsyncMemoryStore):
+    """A store whose requests time out while ``silent`` is set."""
 
     TIMEOUT = 0.4
     silent = False
 
     async def read(self, vm: str) -> Versioned:
-        await self._answer()
+        await self._time_out_if_silent()
         return await super().read(vm)
 
-    async def commit(self, *given: Any) -> Any:
-        await self._answer()
-        return await super().commit(*given)
+    async def commit(self, *args: Any) -> Any:
+        await self._time_out_if_silent()
+        return await super().commit(*args)
 
     async def keep_alive(self, session: str) -> bool:
-        await self._answer()
+        await self._time_out_if_silent()
         return await super().keep_alive(session)
 
-    async def _answer(self) -> None:
+    async def _time_out_if_silent(self) -> None:
         if self.silent:
             await asyncio.sleep(self.TIMEOUT)
             raise BackendUnavailable("it is silent", unanswered=True)
 
 
-def test_elsewhere_the_client_refuses() -> None:
+def test_client_refuses_calls_from_another_loop_before_open_and_after_close() -> None:
     server = MemoryServer()
-    kept: list[AsyncClient] = []
+    clients: list[AsyncClient] = []
 
     async def steps() -> None:
         async with client_of(server) as jobs:
-            kept.append(jobs)
+            clients.append(jobs)
             lease = await jobs.begin("vm", Job.MODIFY)
-            other = asyncio.to_thread(asyncio.run, _refused(jobs))
+            other = asyncio.to_thread(asyncio.run, _refusal_message(jobs))
             assert "another event loop" in await other
             with pytest.raises(ClientClosed, match="another event loop"):
                 await asyncio.to_thread(lease.check)
@@ -142,7 +142,7 @@ def test_elsewhere_the_client_refuses() -> None:
 
     async def afterwards() -> None:
         with pytest.raises(ClientClosed):
-            await kept[0].begin("vm", Job.MODIFY)
+            await clients[0].begin("vm", Job.MODIFY)
 
     run(afterwards())
 
@@ -159,13 +159,13 @@ def test_elsewhere_the_client_refuses() -> None:
     run(never_opened())
 
 
-async def _refused(jobs: AsyncClient) -> str:
-    with pytest.raises(ClientClosed) as refused:
+async def _refusal_message(jobs: AsyncClient) -> str:
+    with pytest.raises(ClientClosed) as caught:
         await jobs.list()
-    return str(refused.value)
+    return str(caught.value)
 
 
-def test_bad_arguments_are_told_by_the_await() -> None:
+def test_invalid_arguments_raise_bad_request_on_await() -> None:
     async def steps() -> None:
         async with client_of(MemoryServer()) as jobs:
             calls: list[Callable[[], Awaitable[Any]]] = [
@@ -181,56 +181,58 @@ def test_bad_arguments_are_told_by_the_await() -> None:
     run(steps())
 
 
-def test_a_client_that_is_given_up_with_its_loop() -> None:
-    """asyncio.run cancels all tasks at its end: what they hold is lost then, and nobody else's."""
+def test_unclosed_client_releases_its_jobs_when_its_loop_ends() -> None:
+    """`asyncio.run` cancels all tasks at its end, which loses the leases and ends the session."""
     server = MemoryServer()
     leases: list[Lease] = []
 
-    async def careless() -> None:
+    async def begin_without_close() -> None:
         jobs = await AsyncClient(await AsyncMemoryStore.connect(server))
         leases.append(await jobs.begin("vm", Job.MODIFY))
 
-    asyncio.run(careless())
+    asyncio.run(begin_without_close())
     assert leases[0].lost
     with server.changed:
         assert list(server.scan()) == []
         assert not server._sessions
 
 
-def test_a_store_that_can_not_be_opened_is_closed() -> None:
-    class Closed(AsyncMemoryStore):
+def test_store_is_closed_if_the_session_cannot_be_opened() -> None:
+    class RefusingStore(AsyncMemoryStore):
         closed = False
 
         async def open_session(self, ttl: float, owner: str) -> str:
             raise BackendUnavailable("not now")
 
         async def close(self) -> None:
-            Closed.closed = True
+            RefusingStore.closed = True
             await super().close()
 
     async def steps() -> None:
-        store = Closed(MemoryServer())
+        store = RefusingStore(MemoryServer())
         with pytest.raises(BackendUnavailable, match="not now"):
             async with AsyncClient(store):
                 pass
-        assert Closed.closed
+        assert RefusingStore.closed
 
     run(steps())
 
 
-def test_a_task_that_a_hook_begins_is_as_patient_as_any(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It begins with what its context says, which is that of the call that the hook is told of."""
+def test_task_created_by_a_hook_does_not_inherit_the_deadline_of_the_call(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A new task copies the context of the call that emitted the event, deadline included."""
     monkeypatch.setattr(beginning, "GRACE", 0.02)
     tasks: list[asyncio.Task[VMStatus]] = []
 
     async def steps() -> None:
-        async def look() -> VMStatus:
+        async def read_status() -> VMStatus:
             await asyncio.sleep(0.1)
             return await jobs.status("vm")
 
         def hook(event: Event) -> None:
             if isinstance(event, Begun):
-                tasks.append(asyncio.create_task(look()))
+                tasks.append(asyncio.create_task(read_status()))
 
         async with client_of(MemoryServer(), hooks=[hook]) as jobs:
             lease = await jobs.begin("vm", Job.MODIFY, wait=0)
@@ -240,14 +242,14 @@ def test_a_task_that_a_hook_begins_is_as_patient_as_any(monkeypatch: pytest.Monk
     run(steps())
 
 
-def test_hooks_are_told_in_the_loop() -> None:
+def test_hooks_run_in_the_event_loop_of_the_client() -> None:
     async def steps() -> None:
-        told: list[str] = []
+        event_names: list[str] = []
         loop = asyncio.get_running_loop()
 
         def hook(event: Event) -> None:
             assert asyncio.get_running_loop() is loop
-            told.append(type(event).__name__)
+            event_names.append(type(event).__name__)
 
         server = MemoryServer()
         async with client_of(server, hooks=[hook]) as jobs:
@@ -265,23 +267,28 @@ def test_hooks_are_told_in_the_loop() -> None:
             while not held.lost:
                 await asyncio.sleep(0.005)
             await settle()
-        told = [name for name in told if name not in ("Renewed", "SessionOpened", "SessionLost")]
-        ended = sorted(told[2:4])  # one's end is the other's begin, and either may be told first
-        assert [*told[:2], *ended] == ["Begun", "Waiting", "Begun", "Ended"]
-        assert told[4:] == ["Ended", "Begun", "Waiting", "GaveUp", "Lost"]
+        event_names = [
+            name for name in event_names if name not in ("Renewed", "SessionOpened", "SessionLost")
+        ]
+        # One commit ends a job and grants the next, so the two events can come in either order.
+        ended = sorted(event_names[2:4])
+        assert [*event_names[:2], *ended] == ["Begun", "Waiting", "Begun", "Ended"]
+        assert event_names[4:] == ["Ended", "Begun", "Waiting", "GaveUp", "Lost"]
 
     run(steps())
 
 
-def test_a_client_is_opened_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_open_is_refused_and_creates_one_session(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def steps() -> None:
-        server, asked = MemoryServer(), asyncio.Event()
+        server, proceed = MemoryServer(), asyncio.Event()
         store = await AsyncMemoryStore.connect(server)
-        opened = store.open_session
+        open_session = store.open_session
 
         async def open_later(ttl: float, owner: str) -> str:
-            await asked.wait()
-            return await opened(ttl, owner)
+            await proceed.wait()
+            return await open_session(ttl, owner)
 
         monkeypatch.setattr(store, "open_session", open_later)
         client = AsyncClient(store)
@@ -289,7 +296,7 @@ def test_a_client_is_opened_once(monkeypatch: pytest.MonkeyPatch) -> None:
         await asyncio.sleep(0)
         with pytest.raises(ClientClosed, match="another task"):
             await client
-        asked.set()
+        proceed.set()
         await first
         with server.changed:
             assert len(server._sessions) == 1

@@ -1,4 +1,4 @@
-"""The asyncio client is the blocking one: names, arguments, words and errors are the same."""
+"""Tests that the blocking and asyncio APIs have the same names, signatures and docstrings."""
 
 from __future__ import annotations
 
@@ -20,50 +20,55 @@ PAIRS = [
     (lease.AsyncJobLease, aio_lease.AsyncJobLease),
     (lease.Leases, aio_lease.Leases),
 ]
-OF_THREADS = {"cancel"}
-"""An argument that only they need: a task is cancelled by itself."""
-ASKED = {"check"}
-"""What is to be awaited if it asks the store."""
-ENTERING = {"__enter__": "__aenter__", "__exit__": "__aexit__"}
-ONLY_HERE = {"cancel_if_lost", "__await__"}
-"""What only a task can do."""
+BLOCKING_ONLY_PARAMETERS = {"cancel"}
+"""Parameters that the asyncio API does not need, because tasks can be cancelled directly."""
+SOMETIMES_AWAITABLE = {"check"}
+"""Methods that return an awaitable only if they query the store."""
+ASYNC_NAMES = {"__enter__": "__aenter__", "__exit__": "__aexit__"}
+ASYNCIO_ONLY_METHODS = {"cancel_if_lost", "__await__"}
+"""Methods that only make sense in a task."""
 IDS = [pair[0].__name__ for pair in PAIRS]
 
 
-def public(kind: type) -> dict[str, object]:
-    special = {"__init__", *ENTERING, *ENTERING.values(), "__await__"}
+def public_members(cls: type) -> dict[str, object]:
+    special = {"__init__", *ASYNC_NAMES, *ASYNC_NAMES.values(), "__await__"}
     return {
-        name: inspect.getattr_static(kind, name)
-        for name in dir(kind)
-        if not name.startswith("_") or (name in special and name in _own(kind))
+        name: inspect.getattr_static(cls, name)
+        for name in dir(cls)
+        if not name.startswith("_") or (name in special and name in _defined_names(cls))
     }
 
 
-def _own(kind: type) -> set[str]:
-    return {name for base in kind.__mro__[:-1] for name in vars(base)}
+def _defined_names(cls: type) -> set[str]:
+    return {name for base in cls.__mro__[:-1] for name in vars(base)}
 
 
-@pytest.mark.parametrize(("blocking", "on_asyncio"), PAIRS, ids=IDS)
-def test_the_same_names(blocking: type, on_asyncio: type) -> None:
-    expected = {ENTERING.get(name, name) for name in public(blocking)}
-    assert set(public(on_asyncio)) - ONLY_HERE == expected
+@pytest.mark.parametrize(("blocking", "asynchronous"), PAIRS, ids=IDS)
+def test_classes_have_the_same_public_names(blocking: type, asynchronous: type) -> None:
+    expected = {ASYNC_NAMES.get(name, name) for name in public_members(blocking)}
+    assert set(public_members(asynchronous)) - ASYNCIO_ONLY_METHODS == expected
 
 
-@pytest.mark.parametrize(("blocking", "on_asyncio"), PAIRS, ids=IDS)
-def test_the_same_arguments_and_words(blocking: type, on_asyncio: type) -> None:
+@pytest.mark.parametrize(("blocking", "asynchronous"), PAIRS, ids=IDS)
+def test_methods_have_the_same_parameters_and_docstrings(
+    blocking: type, asynchronous: type
+) -> None:
     compared = 0
-    for name, method in public(blocking).items():
-        other = public(on_asyncio)[ENTERING.get(name, name)]
+    for name, method in public_members(blocking).items():
+        other = public_members(asynchronous)[ASYNC_NAMES.get(name, name)]
         if isinstance(method, property):
             assert isinstance(other, property)
             assert method.fget is other.fget or name == "guarantees"
             continue
-        mine, its = _arguments(method), _arguments(other)
-        for own in ("store", "runner") if name == "__init__" else ():  # each of its own world
-            mine.pop(own, None)
-            its.pop(own, None)
-        mine = {one: what for one, what in mine.items() if one not in OF_THREADS}
-        assert mine == its, name
+        expected, actual = _arguments(method), _arguments(other)
+        # The types of these two parameters differ between the APIs.
+        for parameter in ("store", "runner") if name == "__init__" else ():
+            expected.pop(parameter, None)
+            actual.pop(parameter, None)
+        expected = {
+            key: spec for key, spec in expected.items() if key not in BLOCKING_ONLY_PARAMETERS
+        }
+        assert expected == actual, name
         if not name.startswith("__"):
             assert method.__doc__, name
             assert inspect.getdoc(method) == inspect.getdoc(other), name
@@ -72,37 +77,45 @@ def test_the_same_arguments_and_words(blocking: type, on_asyncio: type) -> None:
 
 
 def _arguments(method: object) -> dict[str, tuple[object, object, object]]:
-    found = inspect.signature(method).parameters.values()
-    return {one.name: (one.kind, one.default, one.annotation) for one in found}
+    parameters = inspect.signature(method).parameters.values()
+    return {param.name: (param.kind, param.default, param.annotation) for param in parameters}
 
 
-def test_connect_takes_the_same() -> None:
+def test_connect_has_the_same_parameters_and_docstring() -> None:
     assert _arguments(distjob.connect) == _arguments(distjob.aio.connect)
     assert inspect.getdoc(distjob.connect) == inspect.getdoc(distjob.aio.connect)
 
 
-def test_results_are_of_the_same_types() -> None:
-    """But that they are to be awaited, and that leases are those of asyncio."""
-    for blocking, on_asyncio in PAIRS:
-        for name, method in public(blocking).items():
-            other = public(on_asyncio)[ENTERING.get(name, name)]
-            if not isinstance(method, property) and not name.startswith("__") and name not in ASKED:
-                mine = inspect.signature(method).return_annotation
-                assert inspect.signature(other).return_annotation == mine, name
+def test_methods_have_the_same_return_annotations() -> None:
+    """The asyncio results must be awaited, and the lease names refer to the asyncio classes."""
+    for blocking, asynchronous in PAIRS:
+        for name, method in public_members(blocking).items():
+            other = public_members(asynchronous)[ASYNC_NAMES.get(name, name)]
+            if (
+                not isinstance(method, property)
+                and not name.startswith("__")
+                and name not in SOMETIMES_AWAITABLE
+            ):
+                expected = inspect.signature(method).return_annotation
+                assert inspect.signature(other).return_annotation == expected, name
 
 
-@pytest.mark.parametrize(("blocking", "on_asyncio"), PAIRS, ids=IDS)
-def test_editors_see_the_first_sentence(blocking: type, on_asyncio: type) -> None:
-    """They read the source, in which the rest is copied at run time."""
-    [found] = ast.parse(textwrap.dedent(inspect.getsource(on_asyncio))).body
-    assert isinstance(found, ast.ClassDef)
-    seen = {
+@pytest.mark.parametrize(("blocking", "asynchronous"), PAIRS, ids=IDS)
+def test_asyncio_source_repeats_the_docstring_summary(blocking: type, asynchronous: type) -> None:
+    """Editors read the source, so they do not see the docstrings that are copied at run time."""
+    [class_node] = ast.parse(textwrap.dedent(inspect.getsource(asynchronous))).body
+    assert isinstance(class_node, ast.ClassDef)
+    docstrings = {
         node.name: ast.get_docstring(node)
-        for node in found.body
+        for node in class_node.body
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name[0] != "_"
     }
-    for name, shown in seen.items():
-        told = inspect.getdoc(getattr(blocking, name)) if hasattr(blocking, name) else shown
-        assert shown, name
-        assert told
-        assert shown.partition("\n\n")[0].split() == told.partition("\n\n")[0].split(), name
+    for name, source_doc in docstrings.items():
+        blocking_doc = (
+            inspect.getdoc(getattr(blocking, name)) if hasattr(blocking, name) else source_doc
+        )
+        assert source_doc, name
+        assert blocking_doc
+        assert (
+            source_doc.partition("\n\n")[0].split() == blocking_doc.partition("\n\n")[0].split()
+        ), name

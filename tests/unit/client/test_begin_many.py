@@ -1,4 +1,4 @@
-"""Jobs of several VMs, begun together: all or none, in both worlds."""
+"""Tests of `begin_many`, which acquires jobs on all given VMs or on none, with both APIs."""
 
 from __future__ import annotations
 
@@ -29,35 +29,37 @@ from distjob.hooks import Begun, Ended, Event, Lost
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.wait import until
 
-BOTH = pytest.mark.parametrize("open_store", ["memory", "memory+asyncio"], indirect=True)
-LONG = 60.0
-THREE = {"c": Job.MODIFY, "a": Job.MODIFY, "b": Job.MODIFY}
+BOTH_APIS = pytest.mark.parametrize("open_store", ["memory", "memory+asyncio"], indirect=True)
+TIMEOUT = 60.0
+THREE_JOBS = {"c": Job.MODIFY, "a": Job.MODIFY, "b": Job.MODIFY}
 
 
-def waiters(client: Any, vm: str) -> list[str]:
+def waiting_controllers(client: Any, vm: str) -> list[str]:
     return [waiter.controller for waiter in client.status(vm).waiters]
 
 
-def of(vm: str, client: Any) -> Any:
-    """The one who holds the sync slot of ``vm``."""
+def only_holder(vm: str, client: Any) -> Any:
+    """Return the only holder of ``vm``."""
     [holder] = client.status(vm).holders
     return holder
 
 
-def begin_in(pool: ThreadPoolExecutor, client: Any, other: Any, vm: str, **how: Any) -> Future[Any]:
-    """Begin all three, which waits for ``vm`` then."""
-    future = pool.submit(client.begin_many, THREE, **how)
-    until(lambda: waiters(other, vm) or future.done())
+def submit_begin_many(
+    pool: ThreadPoolExecutor, client: Any, other: Any, vm: str, **options: Any
+) -> Future[Any]:
+    """Begin ``THREE_JOBS`` in ``pool``, and return when the call waits for ``vm`` or is done."""
+    future = pool.submit(client.begin_many, THREE_JOBS, **options)
+    until(lambda: waiting_controllers(other, vm) or future.done())
     return future
 
 
-# -- all ------------------------------------------------------------------------------------------
+# -- success --------------------------------------------------------------------------------------
 
 
-@BOTH
-def test_all_are_held_and_ended_together(clients: Any) -> None:
+@BOTH_APIS
+def test_jobs_of_all_kinds_are_held_and_ended_together(clients: Any) -> None:
     client, other = clients("me"), clients("other")
-    kinds = {
+    requested = {
         "sync": Job.SUSPEND,
         "text": "modify",
         "agent": AgentJob.MODIFY,
@@ -65,11 +67,11 @@ def test_all_are_held_and_ended_together(clients: Any) -> None:
         "long": AsyncJob.BACKUP,
         "long text": "migration out",
     }
-    with client.begin_many(kinds, api="all at once") as leases:
+    with client.begin_many(requested, api="all at once") as leases:
         leases.check()
         assert leases.remaining > 0
         assert not leases.lost
-        assert [(vm, leases[vm].job) for vm in kinds] == [
+        assert [(vm, leases[vm].job) for vm in requested] == [
             ("sync", "suspend"),
             ("text", "modify"),
             ("agent", "agent modify"),
@@ -78,44 +80,44 @@ def test_all_are_held_and_ended_together(clients: Any) -> None:
             ("long text", "async migration out"),
         ]
         assert leases["agent"].slot is Slot.AGENT
-        leases["long"].nested().end()  # it is an async job's lease
-        assert {status.vm for status in other.list()} == set(kinds)
-        assert of("sync", other).api == "all at once"
-        assert of("sync", other).token == leases["sync"].token
+        leases["long"].nested().end()  # Only the lease of an async job has nested().
+        assert {status.vm for status in other.list()} == set(requested)
+        assert only_holder("sync", other).api == "all at once"
+        assert only_holder("sync", other).token == leases["sync"].token
         leases["text"].end()
         leases.check()
         assert leases.remaining > 0
     assert leases.ended
     assert leases.remaining == 0
     assert other.list() == []
-    for late in (leases.end, leases.check, leases.__enter__, lambda: leases.on_lost(print)):
+    for call in (leases.end, leases.check, leases.__enter__, lambda: leases.on_lost(print)):
         with pytest.raises(NotOwner):
-            late()
+            call()
 
 
-@BOTH
-def test_they_are_begun_by_name_and_ended_the_other_way_round(open_store: Any) -> None:
+@BOTH_APIS
+def test_jobs_begin_in_vm_name_order_and_end_in_reverse_order(open_store: Any) -> None:
     events: list[Event] = []
     with open_store.client(hooks=[events.append]) as jobs:
-        jobs.begin_many(THREE).end()
-    told = [(type(event), event.vm) for event in events if isinstance(event, Begun | Ended)]
-    assert told == [*((Begun, vm) for vm in "abc"), *((Ended, vm) for vm in "cba")]
+        jobs.begin_many(THREE_JOBS).end()
+    order = [(type(event), event.vm) for event in events if isinstance(event, Begun | Ended)]
+    assert order == [*((Begun, vm) for vm in "abc"), *((Ended, vm) for vm in "cba")]
 
 
-def test_a_collection_of_leases() -> None:
-    with Client(MemoryStore(MemoryServer())) as jobs, jobs.begin_many(THREE) as leases:
-        assert list(leases) == list(THREE)
+def test_result_is_a_mapping_of_leases_that_cannot_be_copied() -> None:
+    with Client(MemoryStore(MemoryServer())) as jobs, jobs.begin_many(THREE_JOBS) as leases:
+        assert list(leases) == list(THREE_JOBS)
         assert len(leases) == 3
         assert "a" in leases
-        assert {vm: lease.vm for vm, lease in leases.items()} == {vm: vm for vm in THREE}
+        assert {vm: lease.vm for vm, lease in leases.items()} == {vm: vm for vm in THREE_JOBS}
         assert "token" in repr(leases)
         with pytest.raises(TypeError, match="belong to their client"):
             copy.copy(leases)
 
 
-@BOTH
+@BOTH_APIS
 @pytest.mark.parametrize(
-    ("jobs", "told"),
+    ("jobs", "message"),
     [
         ({}, "at least one VM"),
         (["a"], "takes {vm: job, ...}, not list"),
@@ -128,26 +130,26 @@ def test_a_collection_of_leases() -> None:
         ({"a": None}, "None is not a sync job"),
     ],
 )
-def test_what_can_not_be_is_refused_before_anything_is_sent(
-    clients: Any, jobs: Any, told: str
+def test_invalid_arguments_are_rejected_before_any_job_begins(
+    clients: Any, jobs: Any, message: str
 ) -> None:
     client = clients("me")
-    with pytest.raises(BadRequest, match=told):
+    with pytest.raises(BadRequest, match=message):
         client.begin_many(jobs)
     with pytest.raises(BadRequest, match="wait must be a number"):
-        client.begin_many(THREE, wait=-1)
+        client.begin_many(THREE_JOBS, wait=-1)
     assert client.list() == []
 
 
-# -- none -----------------------------------------------------------------------------------------
+# -- failure --------------------------------------------------------------------------------------
 
 
-@BOTH
-def test_the_error_names_who_is_in_the_way_and_the_others_are_given_back(clients: Any) -> None:
+@BOTH_APIS
+def test_timeout_names_the_blocker_and_releases_the_other_jobs(clients: Any) -> None:
     client, other = clients("me"), clients("other")
     with other.begin("b", Job.MODIFY, api="attach"):
         with pytest.raises(JobTimeout) as caught:
-            client.begin_many(THREE, wait=0.01)
+            client.begin_many(THREE_JOBS, wait=0.01)
         error = caught.value
         assert (error.vm, error.job) == ("b", "modify")
         assert [holder.ticket.owner.controller for holder in error.blockers] == ["other"]
@@ -158,7 +160,7 @@ def test_the_error_names_who_is_in_the_way_and_the_others_are_given_back(clients
         assert "VM 'b' was one of 3" in note
         assert note.endswith("already held was given back: 'a'")
         assert [status.vm for status in other.list()] == ["b"]
-        assert waiters(other, "b") == []
+        assert waiting_controllers(other, "b") == []
         with pytest.raises(JobTimeout) as caught:
             client.begin_many({"b": Job.MODIFY, "c": Job.MODIFY}, wait=0)
         assert caught.value.__notes__[0].endswith("none of the others was held")
@@ -167,58 +169,62 @@ def test_the_error_names_who_is_in_the_way_and_the_others_are_given_back(clients
         assert not hasattr(caught.value, "__notes__")
 
 
-@BOTH
-def test_a_full_line_gives_back_what_was_held(clients: Any) -> None:
+@BOTH_APIS
+def test_full_queue_releases_the_jobs_already_acquired(clients: Any) -> None:
     client, other = clients("me", max_queued=1), clients("other")
     with other.begin("c", Job.MODIFY):
         with pytest.raises(QueueFull) as caught:
-            client.begin_many(THREE)
+            client.begin_many(THREE_JOBS)
         assert caught.value.vm == "c"
         assert [status.vm for status in other.list()] == ["c"]
 
 
-@BOTH
-def test_they_wait_in_line_and_the_client_may_be_closed(
+@BOTH_APIS
+def test_queued_call_ends_with_a_grant_or_when_the_client_closes(
     clients: Any, pool: ThreadPoolExecutor
 ) -> None:
     client, other = clients("me"), clients("other")
     blocker = other.begin("c", Job.MODIFY)
-    future = begin_in(pool, client, other, "c", wait=LONG)
+    future = submit_begin_many(pool, client, other, "c", wait=TIMEOUT)
     blocker.end()
-    leases = future.result(LONG)
+    leases = future.result(TIMEOUT)
     leases.end()
     blocker = other.begin("c", Job.MODIFY)
-    future = begin_in(pool, client, other, "c", wait=LONG)
+    future = submit_begin_many(pool, client, other, "c", wait=TIMEOUT)
     client.close()
     with pytest.raises(ClientClosed):
-        future.result(LONG)
+        future.result(TIMEOUT)
     blocker.end()
     assert other.list() == []
 
 
-# -- lost meanwhile -------------------------------------------------------------------------------
+# -- loss during the call -------------------------------------------------------------------------
 
 
-@BOTH
-def test_what_is_taken_meanwhile_is_asked_for_again(clients: Any, pool: ThreadPoolExecutor) -> None:
+@BOTH_APIS
+def test_job_evicted_during_the_call_is_acquired_again(
+    clients: Any, pool: ThreadPoolExecutor
+) -> None:
     events: list[Event] = []
     client, other = clients("me", hooks=[events.append]), clients("other")
     blocker = other.begin("c", Job.MODIFY)
-    future = begin_in(pool, client, other, "c", wait=LONG)
-    first = {vm: of(vm, other) for vm in "ab"}
+    future = submit_begin_many(pool, client, other, "c", wait=TIMEOUT)
+    first = {vm: only_holder(vm, other) for vm in "ab"}
     other.evict("a", [first["a"].ticket])
     until(lambda: any(isinstance(event, Lost) and event.vm == "a" for event in events))
     blocker.end()
-    with future.result(LONG) as leases:
+    with future.result(TIMEOUT) as leases:
         leases.check()
-        assert {vm: of(vm, other).token for vm in "abc"} == {vm: leases[vm].token for vm in "abc"}
+        assert {vm: only_holder(vm, other).token for vm in "abc"} == {
+            vm: leases[vm].token for vm in "abc"
+        }
         assert leases["a"].token > first["a"].token
-        assert leases["b"].token > first["b"].token  # what comes later in the order was given back
+        assert leases["b"].token > first["b"].token  # VMs later in the order were released too.
     assert other.list() == []
 
 
-class _Losing:
-    """A hook that ends the session when the last of the jobs is begun."""
+class _SessionLossHook:
+    """A hook that loses the session when the last job begins, at most ``times`` times."""
 
     def __init__(self, times: int) -> None:
         self.client: Any = None
@@ -231,65 +237,65 @@ class _Losing:
             state.lose_session(state.session, "by the test")
 
 
-def test_all_are_asked_for_again_if_there_is_time() -> None:
-    with Client(MemoryStore(MemoryServer()), ttl=0.2, hooks=[losing := _Losing(2)]) as jobs:
-        losing.client = jobs
-        with jobs.begin_many(THREE, wait=LONG) as leases:
+def test_session_loss_before_the_deadline_acquires_all_jobs_again() -> None:
+    with Client(MemoryStore(MemoryServer()), ttl=0.2, hooks=[hook := _SessionLossHook(2)]) as jobs:
+        hook.client = jobs
+        with jobs.begin_many(THREE_JOBS, wait=TIMEOUT) as leases:
             leases.check()
-    assert losing.times == 0
+    assert hook.times == 0
 
 
-def test_else_they_are_lost() -> None:
+def test_session_loss_after_the_deadline_raises_lease_lost() -> None:
     server = MemoryServer()
-    with Client(MemoryStore(server), hooks=[losing := _Losing(1)]) as jobs:
-        losing.client = jobs
+    with Client(MemoryStore(server), hooks=[hook := _SessionLossHook(1)]) as jobs:
+        hook.client = jobs
         with pytest.raises(LeaseLost, match=r"VM 'a'.*by the test") as caught:
-            jobs.begin_many(THREE, wait=0)
+            jobs.begin_many(THREE_JOBS, wait=0)
         assert (caught.value.vm, caught.value.job) == ("a", "modify")
 
 
-# -- interrupted ----------------------------------------------------------------------------------
+# -- interruption ---------------------------------------------------------------------------------
 
 
-class _Pressing(MemoryStore):
-    """Ctrl-C is pressed at the k-th commit of those counted, before it is made or after."""
+class _InterruptingStore(MemoryStore):
+    """A store that raises `KeyboardInterrupt` before or after the main thread's k-th commit."""
 
     def __init__(self, server: MemoryServer, *, after: bool) -> None:
         super().__init__(server)
         self.after = after
         self.k = 0
 
-    def commit(self, *given: Any) -> Any:
-        mine = threading.current_thread() is threading.main_thread()
-        self.k -= mine
-        pressed = mine and self.k == 0
-        if pressed and not self.after:
+    def commit(self, *args: Any) -> Any:
+        in_main_thread = threading.current_thread() is threading.main_thread()
+        self.k -= in_main_thread
+        interrupted = in_main_thread and self.k == 0
+        if interrupted and not self.after:
             raise KeyboardInterrupt
-        reply = super().commit(*given)
-        if pressed:
+        reply = super().commit(*args)
+        if interrupted:
             raise KeyboardInterrupt
         return reply
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
-def test_ctrl_c_leaves_nothing(after: bool) -> None:
-    server, k, pressed = MemoryServer(), 0, 0
+def test_keyboard_interrupt_at_any_commit_leaves_no_ticket(after: bool) -> None:
+    server, k, interrupted = MemoryServer(), 0, 0
     with Client(MemoryStore(server)) as other:
-        while k == pressed:
+        while k == interrupted:
             k += 1
-            store = _Pressing(server, after=after)
+            store = _InterruptingStore(server, after=after)
             with Client(store) as jobs:
                 store.k = k
                 try:
-                    jobs.begin_many(THREE).end()
+                    jobs.begin_many(THREE_JOBS).end()
                 except KeyboardInterrupt:
-                    pressed += 1
+                    interrupted += 1
                 until(lambda: other.list() == [])
-    assert pressed == 6
+    assert interrupted == 6
 
 
-def test_coroutines_that_nobody_awaits_to_their_end_leave_nothing() -> None:
-    """Nothing can be awaited any more then: the hands take out what was held."""
+def test_closing_a_suspended_coroutine_releases_its_jobs() -> None:
+    """A closed coroutine cannot await anything, so housekeeping must release the jobs."""
 
     async def steps() -> None:
         server = MemoryServer()
@@ -298,58 +304,58 @@ def test_coroutines_that_nobody_awaits_to_their_end_leave_nothing() -> None:
             AsyncClient(await AsyncMemoryStore.connect(server)) as jobs,
         ):
             blocker = await other.begin("c", Job.MODIFY)
-            given_up = jobs.begin_many(THREE)
-            task = asyncio.create_task(_partly(given_up))
+            abandoned = jobs.begin_many(THREE_JOBS)
+            task = asyncio.create_task(_await(abandoned))
             while not (await other.status("c")).waiters:
                 await asyncio.sleep(0)
-            given_up.close()
+            abandoned.close()
             while [status.vm for status in await other.list()] != ["c"]:
                 await asyncio.sleep(0)
             await blocker.end()
             task.cancel()
             await asyncio.wait([task])
-            leases = await jobs.begin_many(THREE)
+            leases = await jobs.begin_many(THREE_JOBS)
             await leases.end()
             assert await other.list() == []
 
-    async def _partly(steps: Any) -> None:
-        await steps
+    async def _await(coroutine: Any) -> None:
+        await coroutine
 
     asyncio.run(steps())
 
 
-# -- held -----------------------------------------------------------------------------------------
+# -- loss while the jobs are held -----------------------------------------------------------------
 
 
-@BOTH
-def test_the_loss_of_one_is_told_once_and_the_others_are_ended(clients: Any) -> None:
-    client, other, told = clients("me"), clients("other"), []
-    with pytest.raises(LeaseLost, match="VM 'b'"), client.begin_many(THREE) as leases:  # noqa: PT012
-        leases.on_lost(lambda: told.append("lost"))
-        other.evict("b", [of("b", other).ticket])
-        other.evict("c", [of("c", other).ticket])
+@BOTH_APIS
+def test_losses_call_on_lost_once_and_the_remaining_job_is_ended(clients: Any) -> None:
+    client, other, calls = clients("me"), clients("other"), []
+    with pytest.raises(LeaseLost, match="VM 'b'"), client.begin_many(THREE_JOBS) as leases:  # noqa: PT012
+        leases.on_lost(lambda: calls.append("lost"))
+        other.evict("b", [only_holder("b", other).ticket])
+        other.evict("c", [only_holder("c", other).ticket])
         until(lambda: leases["b"].lost and leases["c"].lost)
         assert leases.lost
         assert leases.remaining == 0
         with pytest.raises(LeaseLost):
             leases.check()
-        until(lambda: told)
+        until(lambda: calls)
     assert other.list() == []
-    assert told == ["lost"]
+    assert calls == ["lost"]
 
 
-@BOTH
-def test_what_the_body_raised_is_never_replaced(clients: Any) -> None:
+@BOTH_APIS
+def test_lost_lease_does_not_replace_the_exception_of_the_block(clients: Any) -> None:
     client, other = clients("me"), clients("other")
-    with pytest.raises(KeyError) as caught, client.begin_many(THREE) as leases:  # noqa: PT012
-        other.evict("b", [of("b", other).ticket])
+    with pytest.raises(KeyError) as caught, client.begin_many(THREE_JOBS) as leases:  # noqa: PT012
+        other.evict("b", [only_holder("b", other).ticket])
         until(lambda: leases["b"].lost)
         raise KeyError("mine")
     assert "ending the jobs also failed" in caught.value.__notes__[0]
     assert other.list() == []
 
 
-def test_a_loss_cancels_the_body_on_asyncio() -> None:
+def test_lost_lease_cancels_the_block_on_asyncio() -> None:
     async def steps() -> None:
         server = MemoryServer()
         async with (
@@ -358,10 +364,10 @@ def test_a_loss_cancels_the_body_on_asyncio() -> None:
         ):
 
             async def body() -> None:
-                async with jobs.begin_many(THREE) as leases, leases.cancel_if_lost():
+                async with jobs.begin_many(THREE_JOBS) as leases, leases.cancel_if_lost():
                     [holder] = (await other.status("b")).holders
                     await other.evict("b", [holder.ticket])
-                    await asyncio.sleep(LONG)
+                    await asyncio.sleep(TIMEOUT)
 
             with pytest.raises(LeaseLost, match="VM 'b'"):
                 await body()
@@ -373,44 +379,47 @@ def test_a_loss_cancels_the_body_on_asyncio() -> None:
 # -- steps of another caller ----------------------------------------------------------------------
 
 
-@BOTH
-def test_a_waiting_call_does_not_block_the_steps_of_the_job_that_it_waits_for(
+@BOTH_APIS
+def test_waiting_call_does_not_block_the_steps_of_the_job_it_waits_for(
     clients: Any, pool: ThreadPoolExecutor
 ) -> None:
     owner, client = clients("owner"), clients("me")
     with owner.begin_many({"a": "snapshot", "c": "snapshot"}) as snapshots:
         future = pool.submit(
-            client.begin_many, {"a": "query", "b": "modify", "c": "modify"}, wait=LONG
+            client.begin_many, {"a": "query", "b": "modify", "c": "modify"}, wait=TIMEOUT
         )
-        until(lambda: waiters(owner, "c"))
-        with snapshots["a"].nested(wait=LONG / 4):
-            assert of("b", owner).controller == "me"  # this job blocks no step, so it is kept
-    with future.result(LONG) as leases:
+        until(lambda: waiting_controllers(owner, "c"))
+        with snapshots["a"].nested(wait=TIMEOUT / 4):
+            # This job blocks no step, so it is kept.
+            assert only_holder("b", owner).controller == "me"
+    with future.result(TIMEOUT) as leases:
         leases.check()
-        assert {vm: of(vm, owner).token for vm in "abc"} == {vm: leases[vm].token for vm in "abc"}
+        assert {vm: only_holder(vm, owner).token for vm in "abc"} == {
+            vm: leases[vm].token for vm in "abc"
+        }
     assert owner.list() == []
 
 
-@BOTH
-def test_a_call_releases_a_later_vm_before_it_waits_for_an_earlier_one(
+@BOTH_APIS
+def test_call_releases_a_later_vm_before_it_waits_for_an_earlier_one(
     clients: Any, pool: ThreadPoolExecutor
 ) -> None:
     owner, client = clients("owner"), clients("me")
     backup, blocker = owner.begin_async("a", "backup"), owner.begin("b", "modify")
-    future = pool.submit(client.begin_many, {"a": "query", "b": "modify"}, wait=LONG)
-    until(lambda: waiters(owner, "b"))
-    with backup.nested(wait=LONG / 4):
-        until(lambda: waiters(owner, "b"))
+    future = pool.submit(client.begin_many, {"a": "query", "b": "modify"}, wait=TIMEOUT)
+    until(lambda: waiting_controllers(owner, "b"))
+    with backup.nested(wait=TIMEOUT / 4):
+        until(lambda: waiting_controllers(owner, "b"))
         blocker.end()
-        until(lambda: waiters(owner, "a"))
-        owner.begin("b", "modify", wait=LONG / 4).end()
-    future.result(LONG).end()
+        until(lambda: waiting_controllers(owner, "a"))
+        owner.begin("b", "modify", wait=TIMEOUT / 4).end()
+    future.result(TIMEOUT).end()
     backup.end()
     assert owner.list() == []
 
 
-@BOTH
-def test_a_call_that_released_a_sync_job_times_out_at_its_own_deadline(
+@BOTH_APIS
+def test_call_that_released_a_sync_job_times_out_at_its_own_deadline(
     clients: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("distjob.protocol.begin_many.MAX_STEP_DELAY", 0.0)
@@ -421,4 +430,4 @@ def test_a_call_that_released_a_sync_job_times_out_at_its_own_deadline(
             client.begin_many({"a": "query", "b": "modify"}, wait=0.3)
         assert clock.monotonic() - started >= 0.3
         assert caught.value.vm == "b"
-        assert of("a", owner).controller == "owner"
+        assert only_holder("a", owner).controller == "owner"

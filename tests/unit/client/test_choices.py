@@ -1,4 +1,4 @@
-"""Arguments that are one of a few: the right enum or its text, and what is said of all else."""
+"""Tests of enum arguments: accepted members and strings, and the errors for other values."""
 
 from __future__ import annotations
 
@@ -19,15 +19,17 @@ from support.leases import keep
 
 
 class Mine(StrEnum):
-    """A program's own, with texts that are distjob's, too."""
+    """An application's own enum, whose values also occur in distjob's enums."""
 
     MODIFY = "modify"
     SAVE = "save"
     RELEASE = "release"
-    SYNC = "sync"
+    SYNC_HINT = "sync"
 
 
 class Plain(Enum):
+    """An application's own enum, whose members are not strings."""
+
     MODIFY = "modify"
 
 
@@ -38,45 +40,47 @@ CALLS: dict[str, Callable[[Any, Any], object]] = {
     "agent of try_begin": lambda client, job: client.try_begin("vm", Job.QUERY, agent=job),
     "begin_agent": lambda client, job: client.begin_agent("vm", job),
     "begin_async": lambda client, job: client.begin_async("vm", job),
-    "on_owner_loss": lambda client, what: client.begin_async("vm", "save", on_owner_loss=what),
+    "on_owner_loss": lambda client, value: client.begin_async("vm", "save", on_owner_loss=value),
     "adopt": lambda client, job: client.adopt("vm", job),
     "allow": lambda client, job: keep(client.begin_async("mask", "save")).allow("query", job),
 }
-PLAIN = "query, destroy, suspend, modify, abort, migration operation, modify migration safe"
-LONG = "migration out, migration in, save, dump, snapshot, start, backup, maintenance"
-KNOWN = {
-    **dict.fromkeys(("begin", "try_begin", "allow"), PLAIN),
+SYNC_JOB_NAMES = (
+    "query, destroy, suspend, modify, abort, migration operation, modify migration safe"
+)
+ASYNC_JOB_NAMES = "migration out, migration in, save, dump, snapshot, start, backup, maintenance"
+ACCEPTED_NAMES = {
+    **dict.fromkeys(("begin", "try_begin", "allow"), SYNC_JOB_NAMES),
     **dict.fromkeys(("agent of begin", "agent of try_begin", "begin_agent"), "query, modify"),
-    **dict.fromkeys(("begin_async", "adopt"), LONG),
+    **dict.fromkeys(("begin_async", "adopt"), ASYNC_JOB_NAMES),
     "on_owner_loss": "release, orphan",
 }
-SYNC = "is a sync job; pass it to begin(), try_begin() or allow()"
-AGENT = "is a guest agent job; pass it to begin_agent() or begin(..., agent=...)"
-ASYNC = "is an async job; pass it to begin_async() or adopt()"
-MADE = "is an internal job type; use begin_async() or nested()"
-POLICY = "is an on_owner_loss policy; pass it to begin_async(..., on_owner_loss=...)"
-FOREIGN = "is not from a distjob enum; pass a member of {kinds} or its string value"
-HOMES: list[tuple[object, str, str]] = [
-    (Job.MODIFY, "Job.MODIFY", SYNC),
-    (Job.ASYNC, "Job.ASYNC", MADE),
-    (Job.ASYNC_NESTED, "Job.ASYNC_NESTED", MADE),
-    (AgentJob.MODIFY, "AgentJob.MODIFY", AGENT),
-    (AgentJob.QUERY, "AgentJob.QUERY", AGENT),
-    (AsyncJob.SAVE, "AsyncJob.SAVE", ASYNC),
-    (OnOwnerLoss.RELEASE, "OnOwnerLoss.RELEASE", POLICY),
+SYNC_HINT = "is a sync job; pass it to begin(), try_begin() or allow()"
+AGENT_HINT = "is a guest agent job; pass it to begin_agent() or begin(..., agent=...)"
+ASYNC_HINT = "is an async job; pass it to begin_async() or adopt()"
+INTERNAL_HINT = "is an internal job type; use begin_async() or nested()"
+POLICY_HINT = "is an on_owner_loss policy; pass it to begin_async(..., on_owner_loss=...)"
+FOREIGN_HINT = "is not from a distjob enum; pass a member of {kinds} or its string value"
+HINTS: list[tuple[object, str, str]] = [
+    (Job.MODIFY, "Job.MODIFY", SYNC_HINT),
+    (Job.ASYNC, "Job.ASYNC", INTERNAL_HINT),
+    (Job.ASYNC_NESTED, "Job.ASYNC_NESTED", INTERNAL_HINT),
+    (AgentJob.MODIFY, "AgentJob.MODIFY", AGENT_HINT),
+    (AgentJob.QUERY, "AgentJob.QUERY", AGENT_HINT),
+    (AsyncJob.SAVE, "AsyncJob.SAVE", ASYNC_HINT),
+    (OnOwnerLoss.RELEASE, "OnOwnerLoss.RELEASE", POLICY_HINT),
     (Slot.SYNC, "Slot.SYNC", "is a slot; pass it to distjob.fencing.Guard"),
-    (Mine.MODIFY, "Mine.MODIFY", FOREIGN),
-    (Mine.SAVE, "Mine.SAVE", FOREIGN),
-    (Mine.RELEASE, "Mine.RELEASE", FOREIGN),
-    (Plain.MODIFY, "Plain.MODIFY", FOREIGN),
-    ("suspend", "'suspend'", SYNC),
-    ("dump", "'dump'", ASYNC),
-    ("async", "'async'", MADE),
-    ("async nested", "'async nested'", MADE),
-    ("orphan", "'orphan'", POLICY),
+    (Mine.MODIFY, "Mine.MODIFY", FOREIGN_HINT),
+    (Mine.SAVE, "Mine.SAVE", FOREIGN_HINT),
+    (Mine.RELEASE, "Mine.RELEASE", FOREIGN_HINT),
+    (Plain.MODIFY, "Plain.MODIFY", FOREIGN_HINT),
+    ("suspend", "'suspend'", SYNC_HINT),
+    ("dump", "'dump'", ASYNC_HINT),
+    ("async", "'async'", INTERNAL_HINT),
+    ("async nested", "'async nested'", INTERNAL_HINT),
+    ("orphan", "'orphan'", POLICY_HINT),
 ]
-"""A value, how it is shown, and where it is said to belong if it was given to the wrong one."""
-TAKEN = {
+"""A value, its form in an error message, and the hint for a call that does not accept it."""
+ACCEPTED_ENUM = {
     "begin": Job,
     "try_begin": Job,
     "allow": Job,
@@ -89,64 +93,67 @@ TAKEN = {
 }
 
 
-def right(call: str, value: object) -> bool:
-    kinds = TAKEN[call]
+def is_accepted(call: str, value: object) -> bool:
+    enum_type = ACCEPTED_ENUM[call]
     if isinstance(value, Enum):
-        return type(value) is kinds and value not in (Job.ASYNC, Job.ASYNC_NESTED)
-    return str(value) in KNOWN[call].split(", ")
+        return type(value) is enum_type and value not in (Job.ASYNC, Job.ASYNC_NESTED)
+    return str(value) in ACCEPTED_NAMES[call].split(", ")
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def client(request: pytest.FixtureRequest) -> Iterator[Any]:
     server = MemoryServer()
-    made: Any = (
+    new_client: Any = (
         Client(MemoryStore(server))
         if request.param == "blocking"
         else ProxyClient(partial(AsyncMemoryStore.connect, server))
     )
-    with made as client:
+    with new_client as client:
         yield client
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_what_belongs_elsewhere_is_told_where(client: Any, call: str) -> None:
+def test_value_for_another_call_is_rejected_with_a_hint(client: Any, call: str) -> None:
     refused = 0
-    for value, shown, home in HOMES:
-        if right(call, value):
+    for value, shown, hint in HINTS:
+        if is_accepted(call, value):
             continue
         with pytest.raises(BadRequest) as error:
             CALLS[call](client, value)
         vm = "mask" if call == "allow" else "vm"
-        told = home.format(kinds=TAKEN[call].__name__)
-        assert str(error.value) == f"VM {vm!r}: {shown} {told} (known here: {KNOWN[call]})"
-        end_all(client)
+        expected_hint = hint.format(kinds=ACCEPTED_ENUM[call].__name__)
+        assert (
+            str(error.value)
+            == f"VM {vm!r}: {shown} {expected_hint} (known here: {ACCEPTED_NAMES[call]})"
+        )
+        evict_all(client)
         refused += 1
     assert refused >= 12
     assert client.list() == []
 
 
-def end_all(client: Any) -> None:
+def evict_all(client: Any) -> None:
     for vm in client.list():
         client.evict(vm.vm, [job.ticket for job in vm.holders])
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_what_is_known_nowhere(client: Any, call: str) -> None:
+def test_unknown_value_is_rejected_with_the_accepted_names(client: Any, call: str) -> None:
     nouns = {Job: "a sync job", AgentJob: "a guest agent job", AsyncJob: "an async job"}
-    noun = nouns.get(TAKEN[call], "an on_owner_loss policy")
+    noun = nouns.get(ACCEPTED_ENUM[call], "an on_owner_loss policy")
     vm = "mask" if call == "allow" else "vm"
     for value in ("xyzzy", "", 7, b"modify", None, ["query"], object):
         if value is None and call.startswith("agent of"):
-            continue  # it means that there is none
+            continue  # agent=None is valid and means no agent job.
         with pytest.raises(BadRequest) as error:
             CALLS[call](client, value)
-        said = f"VM {vm!r}: {value!r} is not {noun} (known: {KNOWN[call]})"
-        assert str(error.value) == said
-        end_all(client)
+        expected = f"VM {vm!r}: {value!r} is not {noun} (known: {ACCEPTED_NAMES[call]})"
+        assert str(error.value) == expected
+        evict_all(client)
 
 
 @pytest.mark.parametrize(
-    ("call", "typo", "meant"),
+    ("call", "typo", "suggested"),
     [
         ("begin", "modfy", "modify"),
         ("begin", "MODIFY", "modify"),
@@ -160,14 +167,16 @@ def test_what_is_known_nowhere(client: Any, call: str) -> None:
         ("on_owner_loss", "orphaned", "orphan"),
     ],
 )
-def test_what_was_meant(client: Any, call: str, typo: str, meant: str) -> None:
+def test_typo_is_rejected_with_a_suggestion(
+    client: Any, call: str, typo: str, suggested: str
+) -> None:
     with pytest.raises(
-        BadRequest, match=f"{typo!r} is not .*; did you mean {meant!r}\\? \\(known: "
+        BadRequest, match=f"{typo!r} is not .*; did you mean {suggested!r}\\? \\(known: "
     ):
         CALLS[call](client, typo)
 
 
-def test_what_another_call_takes_is_known_however_it_is_written(client: Any) -> None:
+def test_hint_for_another_call_ignores_case_and_separators(client: Any) -> None:
     for text in ("migration out", "migration_out", "MIGRATION-OUT"):
         with pytest.raises(
             BadRequest, match=r"is an async job; pass it to begin_async\(\) or adopt"
@@ -175,12 +184,12 @@ def test_what_another_call_takes_is_known_however_it_is_written(client: Any) -> 
             client.begin("vm", text)
 
 
-def test_each_takes_its_own_members_and_their_texts(client: Any) -> None:
+def test_each_call_accepts_the_members_of_its_enum_and_their_strings(client: Any) -> None:
     slots = {"begin": Slot.SYNC, "try_begin": Slot.SYNC, "begin_agent": Slot.AGENT}
     slots["begin_async"] = Slot.ASYNC
     for call, slot in slots.items():
-        for member in TAKEN[call]:
-            for value in (member, member.value) if right(call, member) else ():
+        for member in ACCEPTED_ENUM[call]:
+            for value in (member, member.value) if is_accepted(call, member) else ():
                 lease: Any = CALLS[call](client, value)
                 [holder] = client.status("vm").holders
                 assert holder.slot is slot
@@ -197,7 +206,7 @@ def test_each_takes_its_own_members_and_their_texts(client: Any) -> None:
         assert {holder.slot for holder in client.status("vm").holders} == {Slot.SYNC, Slot.AGENT}
 
 
-def test_a_guard_takes_slots_only(tmp_path: Any) -> None:
+def test_guard_accepts_only_slots(tmp_path: Any) -> None:
     with Guard(tmp_path / "marks.db", volatile=True) as guard:
         for value, shown in (
             (Job.ASYNC, "Job.ASYNC"),
@@ -214,7 +223,7 @@ def test_a_guard_takes_slots_only(tmp_path: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("taken", "members"),
+    ("alias", "members"),
     [
         (jobs.JobLike, jobs.PLAIN_JOBS),
         (jobs.AgentJobLike, AgentJob),
@@ -222,14 +231,14 @@ def test_a_guard_takes_slots_only(tmp_path: Any) -> None:
         (jobs.OnOwnerLossLike, OnOwnerLoss),
     ],
 )
-def test_type_checkers_know_all_texts(taken: Any, members: Any) -> None:
-    kind, *literals = get_args(taken)
+def test_type_aliases_list_the_string_of_every_member(alias: Any, members: Any) -> None:
+    kind, *literals = get_args(alias)
     assert {type(member) for member in members} == {kind}
     texts = [text for literal in literals for text in get_args(literal)]
     assert texts == [member.value for member in members]
 
 
-def test_keys_are_suggested_as_before() -> None:
+def test_suggestion_finds_similar_settings_keys() -> None:
     assert suggestion("urll", ["url", "user"]) == "; did you mean 'url'?"
     assert suggestion("CA-FILE", ["ca_file"]) == "; did you mean 'ca_file'?"
     assert suggestion("nothing like it", ["url"]) == ""

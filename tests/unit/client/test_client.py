@@ -1,4 +1,4 @@
-"""The blocking shell's duties: losses told, errors kept apart, no heart that dies silently."""
+"""Tests of how the blocking client reports lost leases, store failures and thread failures."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from distjob.store import Missed
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.leases import keep
 
-PATIENCE = 20.0
+TIMEOUT = 20.0
 
 
-class Moody(MemoryStore):
-    """A store of which verbs can be made to fail."""
+class FailingStore(MemoryStore):
+    """A store whose methods raise the errors that ``failing`` maps their names to."""
 
     def __init__(self, server):
         super().__init__(server)
         self.failing = {}
 
     def __getattribute__(self, name):
-        verb = super().__getattribute__(name)
+        attribute = super().__getattribute__(name)
         failing = super().__getattribute__("__dict__").get("failing", {})
         if name not in failing:
-            return verb
+            return attribute
 
         def fail(*_):
             raise failing[name]
@@ -42,33 +42,33 @@ def server():
 
 @pytest.fixture
 def store(server):
-    return Moody(server)
+    return FailingStore(server)
 
 
-def cut(store):
+def disconnect(store):
     store.failing = dict.fromkeys(
         ("commit", "read", "keep_alive", "open_session", "remaining", "close_session"),
         BackendUnavailable("the cable was pulled"),
     )
 
 
-def until_lost(lease):
-    deadline, pause = clock.monotonic() + PATIENCE, threading.Event()
+def wait_until_lost(lease):
+    deadline, pause = clock.monotonic() + TIMEOUT, threading.Event()
     while not lease.lost:
         assert clock.monotonic() < deadline
         pause.wait(0.01)
 
 
-def test_a_loss_is_told_once_by_state_error_and_callback(server, store):
+def test_loss_shows_in_lease_state_and_errors_and_calls_back_once(server, store):
     with Client(store, controller="ctl", ttl=0.5) as client:
-        lease, told = client.begin("vm", Job.MODIFY), threading.Event()
+        lease, notified = client.begin("vm", Job.MODIFY), threading.Event()
         calls = []
-        lease.on_lost(lambda: (calls.append(threading.current_thread().name), told.set()))
+        lease.on_lost(lambda: (calls.append(threading.current_thread().name), notified.set()))
         ended = client.begin("other", Job.MODIFY)
         ended.on_lost(lambda: calls.append("of a job that was ended"))
         ended.end()
-        server.close_session(server_session(client))
-        assert told.wait(PATIENCE)
+        server.close_session(session_id(client))
+        assert notified.wait(TIMEOUT)
         assert lease.lost
         assert lease.remaining == 0
         assert "lost" in repr(lease)
@@ -78,27 +78,27 @@ def test_a_loss_is_told_once_by_state_error_and_callback(server, store):
             lease.check()
         with pytest.raises(LeaseLost):
             lease.end()
-        late = []
-        lease.on_lost(lambda: late.append(threading.current_thread()))
-        assert late == [threading.current_thread()]
+        late_calls = []
+        lease.on_lost(lambda: late_calls.append(threading.current_thread()))
+        assert late_calls == [threading.current_thread()]
         assert calls == ["distjob-callbacks"]
-        client.begin("vm", Job.MODIFY).end()  # with the next session
+        client.begin("vm", Job.MODIFY).end()  # This uses a new session.
 
 
-def server_session(client):
+def session_id(client):
     return client._state.session.id
 
 
-def test_a_callback_that_fails_is_logged_and_harms_nobody(server, store, caplog):
+def test_failing_callback_is_logged_and_later_callbacks_still_run(server, store, caplog):
     with Client(store, ttl=0.5) as client:
-        lease, told = client.begin("vm", Job.MODIFY), threading.Event()
+        lease, notified = client.begin("vm", Job.MODIFY), threading.Event()
         lease.on_lost(lambda: {}["mine"])
         lease.on_lost(lambda: sys.exit("mine, too"))
         lease.on_lost(client.close)
-        lease.on_lost(told.set)
+        lease.on_lost(notified.set)
         with caplog.at_level(logging.ERROR, "distjob"):
-            server.close_session(server_session(client))
-            assert told.wait(PATIENCE)
+            server.close_session(session_id(client))
+            assert notified.wait(TIMEOUT)
         assert "a lease's callback failed" in caplog.text
         assert "KeyError: 'mine'" in caplog.text
         assert "SystemExit: mine, too" in caplog.text
@@ -106,13 +106,13 @@ def test_a_callback_that_fails_is_logged_and_harms_nobody(server, store, caplog)
         client.begin("vm", Job.MODIFY).end()
 
 
-def test_what_the_body_raised_is_never_replaced(store):
+def test_lost_lease_does_not_replace_the_exception_of_the_block(store):
     client = Client(store, ttl=0.5)
 
     def body():
         with client.begin("vm", Job.MODIFY) as lease:
-            cut(store)
-            until_lost(lease)
+            disconnect(store)
+            wait_until_lost(lease)
             raise KeyError("mine")
 
     with pytest.raises(KeyError, match="mine") as caught:
@@ -122,13 +122,13 @@ def test_what_the_body_raised_is_never_replaced(store):
     client.close()
 
 
-def test_a_lost_lease_ends_its_block_with_an_error(store):
+def test_lost_lease_raises_at_the_end_of_its_block(store):
     client = Client(store, ttl=0.5)
 
     def body():
         with client.begin("vm", Job.MODIFY) as lease:
-            cut(store)
-            until_lost(lease)
+            disconnect(store)
+            wait_until_lost(lease)
 
     with pytest.raises(LeaseLost):
         body()
@@ -136,11 +136,11 @@ def test_a_lost_lease_ends_its_block_with_an_error(store):
     client.close()
 
 
-def test_a_block_is_not_entered_on_the_strength_of_a_dead_session(store):
+def test_block_is_not_entered_after_the_session_expired(store):
     client, entered = Client(store, ttl=0.5), []
     lease = client.begin("vm", Job.MODIFY)
-    cut(store)
-    until_lost(lease)
+    disconnect(store)
+    wait_until_lost(lease)
     with pytest.raises(LeaseLost, match=r"'vm'.*modify.*token 1\b"), lease:
         entered.append("a body without a job")
     assert not entered
@@ -148,7 +148,7 @@ def test_a_block_is_not_entered_on_the_strength_of_a_dead_session(store):
     client.close()
 
 
-def test_a_block_may_end_its_job_itself(store):
+def test_job_can_be_ended_inside_its_block(store):
     with Client(store) as client:
         with client.begin("vm", Job.MODIFY) as lease:
             lease.end()
@@ -156,21 +156,21 @@ def test_a_block_may_end_its_job_itself(store):
         assert not lease.lost
 
 
-def test_closing_ends_all_jobs_but_one_whose_record_is_broken(server, store):
+def test_close_ends_the_other_jobs_if_one_record_is_corrupt(server, store):
     other = MemoryStore(server)
     with Client(store, ttl=30.0) as client:
         leases = [client.begin(f"vm-{number}", Job.MODIFY) for number in range(3)]
-        nobody = other.open_session(30.0, "nobody")
-        other.commit("vm-0", leases[0].token, b"no record", nobody, ())
-        session = server_session(client)
+        other_session = other.open_session(30.0, "nobody")
+        other.commit("vm-0", leases[0].token, b"no record", other_session, ())
+        session = session_id(client)
     assert not any(other.remaining([session]).values())
     assert [other.read(f"vm-{number}").value for number in (1, 2)] == [None, None]
 
 
-def test_closing_without_an_answer_is_told_and_is_closed(store):
+def test_close_with_an_unavailable_store_raises_and_closes_the_client(store):
     client = Client(store, ttl=0.6)
     lease = client.begin("vm", Job.MODIFY)
-    cut(store)
+    disconnect(store)
     with pytest.raises(BackendUnavailable, match="cable"):
         client.close()
     assert lease.lost
@@ -178,11 +178,11 @@ def test_closing_without_an_answer_is_told_and_is_closed(store):
     client.close()
 
 
-def test_closing_without_an_answer_does_not_replace_an_error(store):
+def test_failing_close_does_not_replace_the_exception_of_the_block(store):
     def body():
         with Client(store, ttl=0.6) as client:
             keep(client.begin("vm", Job.MODIFY))
-            cut(store)
+            disconnect(store)
             raise KeyError("mine")
 
     with pytest.raises(KeyError) as caught:
@@ -190,7 +190,7 @@ def test_closing_without_an_answer_does_not_replace_an_error(store):
     assert any("closing the client also failed" in note for note in caught.value.__notes__)
 
 
-def test_an_outcome_that_stays_unknown(store):
+def test_unanswered_commit_raises_outcome_unknown(store):
     client = Client(store, ttl=2.0)
     store.failing = {"commit": BackendUnavailable("no answer", unanswered=True)}
     with pytest.raises(OutcomeUnknown, match=r"'vm': outcome of the modify request is unknown"):
@@ -200,7 +200,7 @@ def test_an_outcome_that_stays_unknown(store):
     client.close()
 
 
-def test_a_store_that_is_away_is_told_and_nothing_was_changed(store):
+def test_begin_with_an_unavailable_store_raises_and_changes_nothing(store):
     client = Client(store, ttl=2.0)
     store.failing = {"commit": BackendUnavailable("not there"), "read": BackendUnavailable("gone")}
     with pytest.raises(BackendUnavailable, match="not there"):
@@ -210,77 +210,77 @@ def test_a_store_that_is_away_is_told_and_nothing_was_changed(store):
     client.close()
 
 
-def test_a_store_that_stays_away_is_named_when_the_session_has_ended(store):
+def test_begin_without_a_session_reports_the_last_store_error(store):
     client = Client(store, ttl=0.5)
     lease = client.begin("vm", Job.MODIFY)
-    cut(store)
-    until_lost(lease)
+    disconnect(store)
+    wait_until_lost(lease)
     with pytest.raises(BackendUnavailable, match="not opened another yet: the cable was pulled"):
         client.begin("vm", Job.MODIFY, wait=0)
     store.failing = {}
     client.close()
 
 
-def test_a_store_that_is_not_there_at_all(server):
-    store = Moody(server)
-    cut(store)
+def test_failed_connection_raises_and_closes_the_store(server):
+    store = FailingStore(server)
+    disconnect(store)
     with pytest.raises(BackendUnavailable):
         Client(store)
     store.failing = {}
     with pytest.raises(BackendUnavailable):
-        store.read("vm")  # it was closed
+        store.read("vm")  # The client has closed the store.
 
 
-def test_the_heart_outlives_any_error_and_a_loss_names_the_last_one(store, caplog):
+def test_keepalive_survives_any_exception_and_the_loss_names_the_last_one(store, caplog):
     with Client(store, ttl=0.5) as client:
-        lease, told = client.begin("vm", Job.MODIFY), threading.Event()
-        lease.on_lost(told.set)
+        lease, notified = client.begin("vm", Job.MODIFY), threading.Event()
+        lease.on_lost(notified.set)
         store.failing = {"keep_alive": ZeroDivisionError("a bug in a backend")}
-        assert told.wait(PATIENCE)
+        assert notified.wait(TIMEOUT)
         with pytest.raises(LeaseLost, match="not be renewed in time: a bug in a backend"):
             lease.check()
         assert "renewing the session failed" in caplog.text
         assert "ZeroDivisionError: a bug in a backend" in caplog.text
         store.failing = {}
-        client.begin("vm", Job.MODIFY).end()  # with the next session
+        client.begin("vm", Job.MODIFY).end()  # This uses a new session.
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_the_heart_does_not_die_silently(store, caplog):
+def test_death_of_the_keepalive_thread_is_logged_and_closes_the_client(store, caplog):
     client = Client(store, ttl=0.5)
-    lease, told = client.begin("vm", Job.MODIFY), threading.Event()
-    lease.on_lost(told.set)
+    lease, notified = client.begin("vm", Job.MODIFY), threading.Event()
+    lease.on_lost(notified.set)
     store.failing = {"keep_alive": SystemExit("somebody ends this thread")}
-    assert told.wait(PATIENCE)
+    assert notified.wait(TIMEOUT)
     assert lease.lost
     with pytest.raises(LeaseLost, match="distjob-session has died, see the log"):
         lease.check()
     with pytest.raises(ClientClosed):
         client.begin("vm", Job.MODIFY)
     for thread in client._router.first.threads:
-        thread.join(PATIENCE)
+        thread.join(TIMEOUT)
     assert "distjob-session has died" in caplog.text
     assert "somebody ends this thread" in caplog.text
     store.failing = {}
     client.close()
     with pytest.raises(BackendUnavailable):
-        store.read("vm")  # it was closed
+        store.read("vm")  # The client has closed the store.
 
 
-class _Forgetful(MemoryStore):
-    """Tells that something was missed, and not what: as ZooKeeper does of a burst of wake-ups."""
+class _MissedWakeupStore(MemoryStore):
+    """A store that replaces all wake-ups with `Missed`, as ZooKeeper does after a burst."""
 
     def receive(self, session, timeout):
         return [Missed()] if super().receive(session, timeout) else []
 
 
 @pytest.mark.parametrize("begin", ["begin", "begin_agent"])
-def test_a_job_taken_by_force_is_told_though_the_wake_up_was_missed(server, begin):
+def test_eviction_is_reported_even_if_the_wake_up_was_missed(server, begin):
     lost = threading.Event()
-    with Client(_Forgetful(server)) as mine, Client(MemoryStore(server)) as other:
-        lease = getattr(mine, begin)("vm", "modify")
+    with Client(_MissedWakeupStore(server)) as client, Client(MemoryStore(server)) as other:
+        lease = getattr(client, begin)("vm", "modify")
         lease.on_lost(lost.set)
         other.evict("vm", [holder.ticket for holder in other.status("vm").holders])
-        assert lost.wait(PATIENCE)
+        assert lost.wait(TIMEOUT)
         with pytest.raises(LeaseLost, match="removed by force"):
             lease.check()

@@ -1,6 +1,7 @@
-"""A client that is closed, or used elsewhere, says so: whatever is asked of it, or of its leases.
+"""Tests that a client and its leases raise `ClientClosed` when they cannot be used.
 
-Every public method is found by looking at the classes: one that is in no table here fails a test.
+This applies after `close`, in a forked child and in another event loop. A test fails if a public
+method is missing from the tables below.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from distjob.testing.sync_adapter import ProxyClient
 from support.wait import until
 
-PATIENCE = 20.0
-WORLDS = ("blocking", "asyncio")
+TIMEOUT = 20.0
+APIS = ("blocking", "asyncio")
 
-OF_CLIENTS: dict[str, Callable[[Any], object]] = {
+CLIENT_CALLS: dict[str, Callable[[Any], object]] = {
     "begin": lambda client: client.begin("vm", "modify"),
     "try_begin": lambda client: client.try_begin("vm", "modify"),
     "begin_agent": lambda client: client.begin_agent("vm", "modify"),
@@ -55,40 +56,42 @@ OF_CLIENTS: dict[str, Callable[[Any], object]] = {
     "sweep": lambda client: client.sweep(),
     "with": lambda client: client.__enter__(),
 }
-"""What needs the store."""
-AT_ANY_TIME = {"close"}
-OF_LEASES: dict[str, Callable[[Any], object]] = {
+"""Client calls that need the store."""
+ALWAYS_ALLOWED = {"close"}
+LEASE_CALLS: dict[str, Callable[[Any], object]] = {
     "end": lambda lease: lease.end(),
     "nested": lambda lease: lease.nested(),
     "allow": lambda lease: lease.allow("query"),
     "set_phase": lambda lease: lease.set_phase("copy"),
     "set_progress": lambda lease: lease.set_progress(1),
-    "wait_abort": lambda lease: lease.wait_abort(PATIENCE),
+    "wait_abort": lambda lease: lease.wait_abort(TIMEOUT),
     "detach": lambda lease: lease.detach(),
 }
-FACTS: dict[str, Callable[[Any], object]] = {
+LOCAL_LEASE_CALLS: dict[str, Callable[[Any], object]] = {
     "check": lambda lease: lease.check(),
     "on_lost": lambda lease: lease.on_lost(lambda: None),
     "on_abort": lambda lease: lease.on_abort(lambda _: None),
     "cancel_if_lost": lambda lease: lease.cancel_if_lost().__enter__(),
     "with": lambda lease: lease.__enter__(),
 }
-"""What is known without the store: that the job is lost is so when its client was closed, too."""
+"""Lease calls that need no store. After `close`, they report that the job is lost."""
 
 
-def methods(*kinds: type) -> set[str]:
+def public_methods(*classes: type) -> set[str]:
     return {
         name
-        for kind in kinds
+        for kind in classes
         for name in dir(kind)
         if not name.startswith("_") and inspect.isroutine(inspect.getattr_static(kind, name))
     }
 
 
-def test_no_method_is_forgotten() -> None:
-    assert methods(Client, aio.AsyncClient) == OF_CLIENTS.keys() - {"with"} | AT_ANY_TIME
+def test_call_tables_cover_every_public_method() -> None:
+    assert (
+        public_methods(Client, aio.AsyncClient) == CLIENT_CALLS.keys() - {"with"} | ALWAYS_ALLOWED
+    )
     leases = (distjob.Lease, distjob.AsyncJobLease, aio.Lease, aio.AsyncJobLease)
-    assert methods(*leases) == (OF_LEASES.keys() | FACTS.keys()) - {"with"}
+    assert public_methods(*leases) == (LEASE_CALLS.keys() | LOCAL_LEASE_CALLS.keys()) - {"with"}
 
 
 @pytest.fixture
@@ -96,45 +99,47 @@ def server() -> MemoryServer:
     return MemoryServer()
 
 
-@pytest.fixture(params=WORLDS)
+@pytest.fixture(params=APIS)
 def client(request: pytest.FixtureRequest, server: MemoryServer) -> Iterator[Any]:
     if request.param == "blocking":
-        client: Any = Client(StuckStore(server), ttl=2.0)
+        client: Any = Client(HangingStore(server), ttl=2.0)
         yield client
         client.close()
     else:
-        client = ProxyClient(partial(StuckAsyncStore.connect, server), ttl=2.0)
+        client = ProxyClient(partial(HangingAsyncStore.connect, server), ttl=2.0)
         yield client
         client.__exit__(None, None, None)
 
 
-class Stuck:
-    """A store whose next verb hangs, if that is wanted, until it is closed under it."""
+class HangingMixin:
+    """A store mixin that can make the next request hang until the store is closed."""
 
-    hangs: str | None = None
-    """What is told of a change then; None: nothing hangs."""
+    hang_outcome: str | None = None
+    """The outcome of the request that hangs: "unanswered" or "not made". None disables the hang."""
 
     def __init__(self, server: MemoryServer) -> None:
-        super().__init__(server)  # type: ignore[call-arg]  of the store that it is mixed into
+        super().__init__(server)  # type: ignore[call-arg]  calls the store's __init__
         self.hanging = threading.Event()
-        self.over = threading.Event()
+        self.released = threading.Event()
 
     def _hang(self) -> None:
-        told, self.hangs = self.hangs, None
-        if told is not None:
+        outcome, self.hang_outcome = self.hang_outcome, None
+        if outcome is not None:
             self.hanging.set()
-            assert self.over.wait(PATIENCE)
-            raise BackendUnavailable("the connection was closed", unanswered=told == "unanswered")
+            assert self.released.wait(TIMEOUT)
+            raise BackendUnavailable(
+                "the connection was closed", unanswered=outcome == "unanswered"
+            )
 
 
-class StuckStore(Stuck, MemoryStore):
+class HangingStore(HangingMixin, MemoryStore):
     def read(self, vm: str) -> Versioned:
         self._hang()
         return super().read(vm)
 
-    def commit(self, *given: Any) -> Reply:
+    def commit(self, *args: Any) -> Reply:
         self._hang()
-        return super().commit(*given)
+        return super().commit(*args)
 
     def scan(self) -> Iterator[tuple[str, Versioned]]:
         self._hang()
@@ -142,86 +147,87 @@ class StuckStore(Stuck, MemoryStore):
 
     def close(self) -> None:
         super().close()
-        self.over.set()
+        self.released.set()
 
 
-class StuckAsyncStore(Stuck, AsyncMemoryStore):
+class HangingAsyncStore(HangingMixin, AsyncMemoryStore):
     async def read(self, vm: str) -> Versioned:
         await asyncio.to_thread(self._hang)
         return await super().read(vm)
 
-    async def commit(self, *given: Any) -> Reply:
+    async def commit(self, *args: Any) -> Reply:
         await asyncio.to_thread(self._hang)
-        return await super().commit(*given)
+        return await super().commit(*args)
 
     async def scan(self) -> Any:
         await asyncio.to_thread(self._hang)
-        async for found in super().scan():
-            yield found
+        async for item in super().scan():
+            yield item
 
     async def close(self) -> None:
         await super().close()
-        self.over.set()
+        self.released.set()
 
 
 def store_of(client: Any) -> Any:
     return client._target._store if isinstance(client, ProxyClient) else client._store
 
 
-def refusal(call: Callable[[Any], object], asked: Any) -> BaseException | None:
+def error_from(call: Callable[[Any], object], target: Any) -> BaseException | None:
     try:
-        call(asked)
-    except Exception as error:  # noqa: BLE001  the test says which is right
+        call(target)
+    except Exception as error:  # noqa: BLE001  the caller checks the type
         return error
     return None
 
 
-# -- closed ---------------------------------------------------------------------------------------
+# -- after close ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", OF_CLIENTS)
-def test_a_closed_client_says_so(client: Any, name: str) -> None:
+@pytest.mark.parametrize("name", CLIENT_CALLS)
+def test_call_on_a_closed_client_raises_client_closed(client: Any, name: str) -> None:
     client.close()
-    error = refusal(OF_CLIENTS[name], client)
+    error = error_from(CLIENT_CALLS[name], client)
     assert type(error) is ClientClosed
     assert "this client is closed; create a new client" in str(error)
     client.close()
 
 
-@pytest.mark.parametrize("name", OF_LEASES)
-def test_so_does_a_lease_of_it(client: Any, name: str) -> None:
+@pytest.mark.parametrize("name", LEASE_CALLS)
+def test_call_on_a_lease_of_a_closed_client_raises_client_closed(client: Any, name: str) -> None:
     job = client.begin_async("vm", "save")
     step = job.nested()
     other = client.begin("other", "modify", agent="query")
     client.close()
     for lease in (job, step, other):
-        if name in methods(type(getattr(lease, "_target", lease))):
-            error = refusal(OF_LEASES[name], lease)
+        if name in public_methods(type(getattr(lease, "_target", lease))):
+            error = error_from(LEASE_CALLS[name], lease)
             assert type(error) is ClientClosed
             assert f"VM {lease.vm!r}: {lease.job} (token {lease.token})" in str(error)
 
 
-@pytest.mark.parametrize("name", FACTS)
-def test_what_a_lease_knows_by_itself_it_tells_still(client: Any, name: str) -> None:
+@pytest.mark.parametrize("name", LOCAL_LEASE_CALLS)
+def test_local_lease_calls_report_a_loss_after_close(client: Any, name: str) -> None:
     job = client.begin_async("vm", "save")
     client.close()
     assert job.lost
     assert job.remaining == 0
     if name == "on_lost":
-        told: list[str] = []
-        job.on_lost(lambda: told.append("at once"))
-        assert told == ["at once"]
+        calls: list[str] = []
+        job.on_lost(lambda: calls.append("at once"))
+        assert calls == ["at once"]
     elif name != "cancel_if_lost":
-        assert type(refusal(FACTS[name], job)) is LeaseLost
+        assert type(error_from(LOCAL_LEASE_CALLS[name], job)) is LeaseLost
 
 
-def test_what_was_so_before_stays_so(client: Any, server: MemoryServer) -> None:
-    """A job that was ended, or lost, before the client was closed."""
+def test_lease_that_ended_or_was_lost_before_close_keeps_its_error(
+    client: Any, server: MemoryServer
+) -> None:
     ended = client.begin("ended", "modify")
     ended.end()
-    taken = client.begin("taken", "modify")
+    evicted = client.begin("taken", "modify")
     client.evict("taken", [holder.ticket for holder in client.status("taken").holders])
-    until(lambda: taken.lost)
+    until(lambda: evicted.lost)
     lost = client.begin("lost", "modify")
     with server.changed:
         for session in list(server._sessions):
@@ -229,167 +235,167 @@ def test_what_was_so_before_stays_so(client: Any, server: MemoryServer) -> None:
         server.changed.notify_all()
     until(lambda: lost.lost)
     client.close()
-    for lease, kind in ((ended, distjob.NotOwner), (taken, LeaseLost), (lost, LeaseLost)):
-        error = refusal(OF_LEASES["end"], lease)
+    for lease, kind in ((ended, distjob.NotOwner), (evicted, LeaseLost), (lost, LeaseLost)):
+        error = error_from(LEASE_CALLS["end"], lease)
         assert type(error) is kind
 
 
-class Died(BaseException):
-    """No error, which a heart outlives."""
+class FatalError(BaseException):
+    """Not an `Exception`, because the keep-alive loop survives those."""
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_client_whose_renewal_has_died_is_closed(client: Any) -> None:
-    """Its store is not: whatever works yet must not be taken for a sign that it lives."""
+def test_client_is_closed_when_its_keepalive_loop_dies(client: Any) -> None:
+    """The store is still open, but no call may succeed and suggest that the client works."""
     lease = client.begin("vm", "modify")
 
-    def dies(_: str) -> bool:
-        raise Died
+    def raise_fatal(_: str) -> bool:
+        raise FatalError
 
-    store_of(client).keep_alive = dies  # type: ignore[method-assign]
+    store_of(client).keep_alive = raise_fatal  # type: ignore[method-assign]
     until(lambda: lease.lost)
-    for name, call in OF_CLIENTS.items():
-        assert type(refusal(call, client)) is ClientClosed, name
-    assert type(refusal(OF_LEASES["end"], lease)) is LeaseLost
+    for name, call in CLIENT_CALLS.items():
+        assert type(error_from(call, client)) is ClientClosed, name
+    assert type(error_from(LEASE_CALLS["end"], lease)) is LeaseLost
     del store_of(client).keep_alive
-    with contextlib.suppress(Died):  # the task has failed, and that is told once
+    with contextlib.suppress(FatalError):  # The first close() raises the error of the failed task.
         client.close()
 
 
 @pytest.mark.parametrize(
-    ("over", "how", "why"),
+    ("get_expiring", "cause", "reason"),
     [
         (lambda held: held.session, "session", "the session could not be renewed in time"),
         (lambda held: held, "hold", "the job reached its hold limit"),
     ],
     ids=["session", "hold"],
 )
-def test_a_loss_is_told_by_a_client_that_closes_before_its_threads_woke(
-    over: Callable[[Any], Any], how: str, why: str
+def test_close_reports_a_loss_that_the_background_threads_have_not_seen(
+    get_expiring: Callable[[Any], Any], cause: str, reason: str
 ) -> None:
-    """So does a program that slept: what it does first is to fail, and to close its client."""
-    told: list[Event] = []
-    client = Client(MemoryStore(MemoryServer()), ttl=60.0, hooks=[told.append])
+    """A process that resumes from a pause may fail and close its client before the threads run."""
+    events: list[Event] = []
+    client = Client(MemoryStore(MemoryServer()), ttl=60.0, hooks=[events.append])
     lease = client.begin("vm", "modify", hold=60)
-    one = over(lease._held)
-    setattr(one, "deadline" if how == "session" else "hold_until", clock.monotonic())
+    expiring = get_expiring(lease._held)
+    setattr(expiring, "deadline" if cause == "session" else "hold_until", clock.monotonic())
     client._state.holdings.next_limit = clock.monotonic()
     client.close()
-    lost = [(event.how, event.why) for event in told if isinstance(event, Lost)]
-    assert lost == [(how, why)]
+    lost = [(event.how, event.why) for event in events if isinstance(event, Lost)]
+    assert lost == [(cause, reason)]
     with pytest.raises(LeaseLost):
         lease.end()
 
 
-# -- closed meanwhile -----------------------------------------------------------------------------
+# -- close during a call --------------------------------------------------------------------------
 
 
-def close_under(client: Any) -> None:
-    """Of a client whose calls are under way: the proxy's own would end them, too."""
+def close_during_call(client: Any) -> None:
+    """Close a client that has calls in progress. Bypass the proxy, whose `close` would end them."""
     if isinstance(client, ProxyClient):
         client._thread.run(client._target.close())
     else:
         client.close()
 
 
-@pytest.mark.parametrize("name", sorted(OF_CLIENTS.keys() - {"with"}))
-def test_what_was_under_way_says_so_too(client: Any, name: str) -> None:
+@pytest.mark.parametrize("name", sorted(CLIENT_CALLS.keys() - {"with"}))
+def test_client_call_in_progress_raises_client_closed(client: Any, name: str) -> None:
     store = store_of(client)
     with ThreadPoolExecutor(1) as pool:
-        store.hangs = "not made"
-        call = pool.submit(OF_CLIENTS[name], client)
-        assert store.hanging.wait(PATIENCE)
-        close_under(client)
-        error = call.exception(PATIENCE)
+        store.hang_outcome = "not made"
+        call = pool.submit(CLIENT_CALLS[name], client)
+        assert store.hanging.wait(TIMEOUT)
+        close_during_call(client)
+        error = call.exception(TIMEOUT)
     assert type(error) is ClientClosed
     assert "this client is closed" in str(error)
 
 
-@pytest.mark.parametrize("name", sorted(OF_LEASES.keys() - {"wait_abort"}))
-def test_so_it_does_of_a_lease(client: Any, name: str) -> None:
+@pytest.mark.parametrize("name", sorted(LEASE_CALLS.keys() - {"wait_abort"}))
+def test_lease_call_in_progress_raises_client_closed(client: Any, name: str) -> None:
     job, store = client.begin_async("vm", "save"), store_of(client)
     with ThreadPoolExecutor(1) as pool:
-        store.hangs = "not made"
-        call = pool.submit(OF_LEASES[name], job)
-        assert store.hanging.wait(PATIENCE)
-        close_under(client)
-        assert type(call.exception(PATIENCE)) is ClientClosed
+        store.hang_outcome = "not made"
+        call = pool.submit(LEASE_CALLS[name], job)
+        assert store.hanging.wait(TIMEOUT)
+        close_during_call(client)
+        assert type(call.exception(TIMEOUT)) is ClientClosed
 
 
-def test_so_does_a_wait_for_an_abort(client: Any) -> None:
+def test_wait_abort_in_progress_raises_client_closed(client: Any) -> None:
     job = client.begin_async("vm", "save")
     with ThreadPoolExecutor(1) as pool:
-        call = pool.submit(OF_LEASES["wait_abort"], job)
-        until(lambda: watched(job))
-        close_under(client)
-        assert type(call.exception(PATIENCE)) is ClientClosed
+        call = pool.submit(LEASE_CALLS["wait_abort"], job)
+        until(lambda: has_watchers(job))
+        close_during_call(client)
+        assert type(call.exception(TIMEOUT)) is ClientClosed
 
 
-def test_it_waits_for_no_sweep(client: Any, server: MemoryServer) -> None:
-    """A sweep of a slow store may take minutes, in which nobody would renew what is held."""
+def test_close_does_not_wait_for_a_sweep(client: Any, server: MemoryServer) -> None:
+    """A sweep of a slow store can take minutes, during which the session would not be renewed."""
     state, store = getattr(client, "_target", client)._state, store_of(client)
     lease = client.begin("vm", "modify")
-    let_sweep(client)
+    trigger_sweep(client)
     until(lambda: 0.0 < state.cleanup.sweep_at < inf)
-    store.hangs = "not made"
-    let_sweep(client)
-    assert store.hanging.wait(PATIENCE)
-    close_under(client)
+    store.hang_outcome = "not made"
+    trigger_sweep(client)
+    assert store.hanging.wait(TIMEOUT)
+    close_during_call(client)
     assert lease.lost
     assert server.scan() == []
 
 
-def let_sweep(client: Any) -> None:
-    thing = getattr(client, "_target", client)
+def trigger_sweep(client: Any) -> None:
+    target = getattr(client, "_target", client)
 
-    async def now() -> None:
-        thing._state.cleanup.sweep_at = 0.0
-        thing._state.cleanup.housekeeping_wakeup.set()
-        thing._store.interrupt()
+    async def trigger() -> None:
+        target._state.cleanup.sweep_at = 0.0
+        target._state.cleanup.housekeeping_wakeup.set()
+        target._store.interrupt()
 
     if isinstance(client, ProxyClient):
-        client._thread.run(now())
+        client._thread.run(trigger())
     else:
-        asyncio.run(now())
+        asyncio.run(trigger())
 
 
-def watched(job: Any) -> bool:
+def has_watchers(job: Any) -> bool:
     return bool(getattr(job, "_target", job)._held.watchers)
 
 
 @pytest.mark.parametrize("name", ["begin", "begin_agent", "begin_async"])
-def test_what_may_have_been_made_is_not_denied(client: Any, name: str) -> None:
+def test_unanswered_commit_during_close_raises_outcome_unknown(client: Any, name: str) -> None:
     store = store_of(client)
     with ThreadPoolExecutor(1) as pool:
-        store.hangs = "unanswered"
-        call = pool.submit(OF_CLIENTS[name], client)
-        assert store.hanging.wait(PATIENCE)
-        close_under(client)
-        assert type(call.exception(PATIENCE)) is OutcomeUnknown
+        store.hang_outcome = "unanswered"
+        call = pool.submit(CLIENT_CALLS[name], client)
+        assert store.hanging.wait(TIMEOUT)
+        close_during_call(client)
+        assert type(call.exception(TIMEOUT)) is OutcomeUnknown
 
 
-# -- elsewhere ------------------------------------------------------------------------------------
+# -- another process or event loop ----------------------------------------------------------------
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.forks
-def test_in_a_forked_child(client: Any) -> None:
+def test_calls_in_a_forked_child_raise_client_closed(client: Any) -> None:
     job = client.begin_async("vm", "save")
-    calls = [(call, client) for call in OF_CLIENTS.values()]
-    calls += [(call, job) for call in OF_LEASES.values()]
-    calls += [(call, job) for name, call in FACTS.items() if name != "cancel_if_lost"]
+    calls = [(call, client) for call in CLIENT_CALLS.values()]
+    calls += [(call, job) for call in LEASE_CALLS.values()]
+    calls += [(call, job) for name, call in LOCAL_LEASE_CALLS.items() if name != "cancel_if_lost"]
     read, write = os.pipe()
     if (pid := os.fork()) == 0:  # pragma: no cover  the child
-        refused = [refusal(call, asked) for call, asked in calls]
-        told = [(type(error).__name__, str(error)) for error in refused]
-        os.write(write, json.dumps(told).encode())
+        errors = [error_from(call, target) for call, target in calls]
+        report = [(type(error).__name__, str(error)) for error in errors]
+        os.write(write, json.dumps(report).encode())
         os._exit(0)
     os.close(write)
     with os.fdopen(read, encoding="utf-8") as pipe:
-        said = json.load(pipe)
+        child_errors = json.load(pipe)
     assert os.waitpid(pid, 0)[1] == 0
-    assert len(said) == len(calls)
-    for name, text in said:
+    assert len(child_errors) == len(calls)
+    for name, text in child_errors:
         assert name == "ClientClosed"
         assert f"this client belongs to process {os.getpid()}" in text
     job.end()
@@ -397,48 +403,50 @@ def test_in_a_forked_child(client: Any) -> None:
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.forks
-def test_in_a_child_that_was_forked_in_the_midst_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There the lock of another thread's step is held by nobody, and for ever."""
+def test_child_forked_while_a_thread_holds_the_lock_does_not_deadlock(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The thread does not exist in the child, so the client's lock is never released there."""
     inside, forked, wall = threading.Event(), threading.Event(), clock.wall
 
-    def slow() -> float:
+    def blocking_wall() -> float:
         if threading.current_thread().name.startswith("at work"):
             inside.set()
-            assert forked.wait(PATIENCE)
+            assert forked.wait(TIMEOUT)
         return wall()
 
     with (
         Client(MemoryStore(MemoryServer())) as client,
         ThreadPoolExecutor(1, "at work") as pool,
     ):
-        monkeypatch.setattr(clock, "wall", slow)
+        monkeypatch.setattr(clock, "wall", blocking_wall)
         call = pool.submit(client.begin, "vm", "modify")
-        assert inside.wait(PATIENCE)
+        assert inside.wait(TIMEOUT)
         if (pid := os.fork()) == 0:  # pragma: no cover  the child
-            signal.signal(signal.SIGALRM, signal.SIG_DFL)  # else it is pytest-timeout's
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)  # Remove the handler of pytest-timeout.
             signal.alarm(5)
-            told = refusal(OF_CLIENTS["status"], client)
-            os._exit(type(told) is not ClientClosed)
+            error = error_from(CLIENT_CALLS["status"], client)
+            os._exit(type(error) is not ClientClosed)
         forked.set()
         assert os.waitpid(pid, 0)[1] == 0
-        call.result(PATIENCE).end()
+        call.result(TIMEOUT).end()
 
 
-def test_in_another_loop(server: MemoryServer) -> None:
+def test_calls_in_another_event_loop_raise_client_closed(server: MemoryServer) -> None:
     async def steps() -> None:
-        async with aio.AsyncClient(await StuckAsyncStore.connect(server)) as client:
+        async with aio.AsyncClient(await HangingAsyncStore.connect(server)) as client:
             job = await client.begin_async("vm", "save")
-            await asyncio.to_thread(asyncio.run, elsewhere(client, job))
+            await asyncio.to_thread(asyncio.run, assert_calls_refused(client, job))
             await job.end()
 
     asyncio.run(steps())
 
 
-async def elsewhere(client: aio.AsyncClient, job: aio.AsyncJobLease) -> None:
-    """Each is called, awaited or entered in a loop that is not the client's."""
-    calls = [partial(call, client) for name, call in OF_CLIENTS.items() if name != "with"]
-    calls += [partial(call, job) for call in OF_LEASES.values()]
-    calls += [partial(FACTS[name], job) for name in ("check", "on_lost", "on_abort")]
+async def assert_calls_refused(client: aio.AsyncClient, job: aio.AsyncJobLease) -> None:
+    """Check that every call raises `ClientClosed`. Run this outside the client's event loop."""
+    calls = [partial(call, client) for name, call in CLIENT_CALLS.items() if name != "with"]
+    calls += [partial(call, job) for call in LEASE_CALLS.values()]
+    calls += [partial(LOCAL_LEASE_CALLS[name], job) for name in ("check", "on_lost", "on_abort")]
     calls += [client.__aenter__, job.__aenter__, job.cancel_if_lost().__aenter__]
     for call in calls:
         with pytest.raises(ClientClosed, match="belongs to another event loop"):

@@ -1,4 +1,4 @@
-"""A lease that nobody has any more ends its job, and so does a client; where it began is told."""
+"""Tests that garbage-collected leases and clients release their jobs and emit a warning."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from distjob.protocol.state import HeldJob
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.wait import until
 
-SOON = 1.0
+RELEASE_TIMEOUT = 1.0
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def server() -> MemoryServer:
 
 @pytest.fixture
 def jobs(server: MemoryServer) -> Iterator[Client]:
-    """A controller whose session is renewed for long, and whose background listens meanwhile."""
+    """Yield a client with a long TTL, whose background threads are idle during the test."""
     with Client(MemoryStore(server), ttl=60.0) as client:
         yield client
 
@@ -42,10 +42,10 @@ def other(server: MemoryServer) -> Iterator[Client]:
         yield client
 
 
-def free(other: Client, vm: str = "vm") -> None:
-    """``vm`` is free, for any job, within a second."""
-    other.begin(vm, Job.MODIFY, agent="modify", wait=SOON).end()
-    other.begin_async(vm, "save", wait=SOON).end()
+def assert_free(other: Client, vm: str = "vm") -> None:
+    """Check that every slot of ``vm`` can be acquired within `RELEASE_TIMEOUT`."""
+    other.begin(vm, Job.MODIFY, agent="modify", wait=RELEASE_TIMEOUT).end()
+    other.begin_async(vm, "save", wait=RELEASE_TIMEOUT).end()
 
 
 @pytest.mark.parametrize(
@@ -59,58 +59,56 @@ def free(other: Client, vm: str = "vm") -> None:
     ],
     ids=["sync", "try", "agent", "async", "orphan without a phase"],
 )
-def test_a_lease_that_is_garbage_ends_its_job(
+def test_garbage_collected_lease_ends_its_job(
     begin: Callable[[Client], object], jobs: Client, other: Client
 ) -> None:
     with pytest.warns(ResourceWarning, match=r"Lease .* of VM 'vm'.* was never ended"):
         begin(jobs)
-    free(other)
+    assert_free(other)
 
 
-def test_an_adopted_job_whose_lease_is_garbage_is_left_as_it_was(
-    jobs: Client, other: Client
-) -> None:
-    """The last owner may have left its work half done, so nobody else may begin."""
-    long = other.begin_async("vm", "migration out")
-    long.set_phase("perform")
-    long.detach()
+def test_garbage_collected_lease_of_an_adopted_job_detaches_it(jobs: Client, other: Client) -> None:
+    """The previous owner may have left its work half done, so the VM must stay blocked."""
+    job = other.begin_async("vm", "migration out")
+    job.set_phase("perform")
+    job.detach()
     with pytest.warns(ResourceWarning, match="AsyncJobLease .* of VM 'vm'"):
         jobs.adopt("vm", "migration out")
     until(other.orphans)
-    left = other.status("vm").long
-    assert left is not None
-    assert (left.left, left.phase) == ("detached", "perform")
+    orphan = other.status("vm").long
+    assert orphan is not None
+    assert (orphan.left, orphan.phase) == ("detached", "perform")
     other.adopt("vm", "migration out").end()
 
 
-def test_leases_of_several_vms_that_are_garbage_end_their_jobs(jobs: Client, other: Client) -> None:
-    kept = {"vm": Job.MODIFY, "vm2": Job.MODIFY}
-    with pytest.warns(ResourceWarning) as told:
-        jobs.begin_many(kept)
-    assert [str(one.message).count("was never ended") for one in told] == [1, 1]
-    for vm in kept:
-        free(other, vm)
+def test_garbage_collected_begin_many_leases_end_their_jobs(jobs: Client, other: Client) -> None:
+    requested = {"vm": Job.MODIFY, "vm2": Job.MODIFY}
+    with pytest.warns(ResourceWarning) as caught:
+        jobs.begin_many(requested)
+    assert [str(warning.message).count("was never ended") for warning in caught] == [1, 1]
+    for vm in requested:
+        assert_free(other, vm)
 
 
-def test_the_warning_says_where_it_began(jobs: Client, other: Client) -> None:
+def test_warning_has_a_source_for_the_allocation_traceback(jobs: Client, other: Client) -> None:
     tracemalloc.start(20)
     try:
-        with pytest.warns(ResourceWarning) as told:
+        with pytest.warns(ResourceWarning) as caught:
             jobs.begin("vm", Job.MODIFY)
     finally:
         tracemalloc.stop()
-    [warning] = told.list
+    [warning] = caught.list
     assert warning.source is not None
-    free(other)
+    assert_free(other)
 
 
-def test_the_warning_is_the_same_however_soon_the_job_is_ended(
+def test_warning_is_unchanged_if_the_job_ends_before_it_is_emitted(
     jobs: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    honest = Runner.drop
+    original_drop = Runner.drop
 
     def drop(self: Runner, held: HeldJob) -> bool:
-        dropped = honest(self, held)
+        dropped = original_drop(self, held)
         until(lambda: held.ended)
         return dropped
 
@@ -119,7 +117,7 @@ def test_the_warning_is_the_same_however_soon_the_job_is_ended(
         jobs.begin("vm", Job.MODIFY)
 
 
-def test_a_step_keeps_its_async_job_and_a_lease_its_client(
+def test_step_keeps_its_async_job_alive_and_lease_keeps_its_client_alive(
     server: MemoryServer, jobs: Client, other: Client
 ) -> None:
     step = jobs.begin_async("vm", "backup").nested()
@@ -131,30 +129,32 @@ def test_a_step_keeps_its_async_job_and_a_lease_its_client(
     lease.end()
     with pytest.warns(ResourceWarning, match="AsyncJobLease .*VM 'vm'"):
         del step
-    free(other)
+    assert_free(other)
     with pytest.warns(ResourceWarning, match="Client .* was never closed"):
         del lease
-    free(other, "vm2")
+    assert_free(other, "vm2")
 
 
-@pytest.mark.parametrize("make", [copy.copy, copy.deepcopy, pickle.dumps])
-def test_a_client_has_no_copy(make: Callable[[object], object], server: MemoryServer) -> None:
-    """Which would be garbage some day, and close what it has in common with the first."""
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, pickle.dumps])
+def test_client_cannot_be_copied_or_pickled(
+    duplicate: Callable[[object], object], server: MemoryServer
+) -> None:
+    """A garbage-collected copy would close the resources that it shares with the original."""
     with Client(MemoryStore(server)) as jobs, jobs.begin("vm", Job.MODIFY) as lease:
         with pytest.raises(TypeError, match="connect again"):
-            make(jobs)
+            duplicate(jobs)
         gc.collect()
         lease.check()
 
     async def steps() -> None:
         async with AsyncClient(AsyncMemoryStore(server)) as jobs, jobs.begin("vm", Job.MODIFY):
             with pytest.raises(TypeError, match="connect again"):
-                make(jobs)
+                duplicate(jobs)
 
     asyncio.run(steps())
 
 
-def test_a_client_that_is_garbage_is_closed(server: MemoryServer, other: Client) -> None:
+def test_garbage_collected_client_is_closed(server: MemoryServer, other: Client) -> None:
     dropped = Client(MemoryStore(server), ttl=60.0)
     background = dropped._router.first
     with pytest.warns(ResourceWarning, match="Client .* was never closed"):
@@ -168,18 +168,18 @@ def test_a_client_that_is_garbage_is_closed(server: MemoryServer, other: Client)
 # -- asyncio ---------------------------------------------------------------------------------------
 
 
-async def opened(server: MemoryServer) -> AsyncClient:
+async def open_client(server: MemoryServer) -> AsyncClient:
     return await AsyncClient(await AsyncMemoryStore.connect(server), ttl=60.0)
 
 
-async def fails() -> None:
+async def fail_soon() -> None:
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     raise KeyError("mine")
 
 
-def begun_and_failed(jobs: AsyncClient) -> Iterator[Awaitable[object]]:
-    """A begin, and what fails once that has come to its end."""
+def begin_then_fail(jobs: AsyncClient) -> Iterator[Awaitable[object]]:
+    """Yield a task that begins a job, and a coroutine that fails once that task is done."""
     task = asyncio.create_task(jobs.begin("vm", Job.MODIFY))
 
     async def fail() -> None:
@@ -190,54 +190,50 @@ def begun_and_failed(jobs: AsyncClient) -> Iterator[Awaitable[object]]:
     yield fail()
 
 
-def test_what_a_gather_with_a_failure_has_begun_is_ended(
-    server: MemoryServer, other: Client
-) -> None:
+def test_job_begun_in_a_failed_gather_is_ended(server: MemoryServer, other: Client) -> None:
     async def main() -> None:
-        async with await opened(server) as jobs:
+        async with await open_client(server) as jobs:
             with pytest.raises(KeyError):
-                await asyncio.gather(*begun_and_failed(jobs))
+                await asyncio.gather(*begin_then_fail(jobs))
             gc.collect()
-            await asyncio.to_thread(free, other)
+            await asyncio.to_thread(assert_free, other)
 
     with pytest.warns(ResourceWarning, match="Lease modify of VM 'vm'"):
         asyncio.run(main())
 
 
-def test_what_a_sibling_in_a_task_group_has_begun_is_ended(
-    server: MemoryServer, other: Client
-) -> None:
+def test_job_begun_in_a_failed_task_group_is_ended(server: MemoryServer, other: Client) -> None:
     async def group(jobs: AsyncClient) -> None:
         async with asyncio.TaskGroup() as tasks:
             await asyncio.wait([tasks.create_task(jobs.begin("vm", Job.MODIFY))])
-            tasks.create_task(fails())
+            tasks.create_task(fail_soon())
 
     async def main() -> None:
-        async with await opened(server) as jobs:
+        async with await open_client(server) as jobs:
             with pytest.raises(ExceptionGroup):
                 await group(jobs)
             gc.collect()
-            await asyncio.to_thread(free, other)
+            await asyncio.to_thread(assert_free, other)
 
     with pytest.warns(ResourceWarning, match="Lease modify of VM 'vm'"):
         asyncio.run(main())
 
 
-def test_an_asyncio_client_that_is_garbage_is_closed(server: MemoryServer, other: Client) -> None:
+def test_garbage_collected_asyncio_client_is_closed(server: MemoryServer, other: Client) -> None:
     async def main() -> None:
-        jobs = await opened(server)
+        jobs = await open_client(server)
         async with jobs.begin("vm", Job.MODIFY):
             pass
         del jobs
-        await asyncio.to_thread(free, other)
-        while len(server._sessions) > 1:  # the other's
+        await asyncio.to_thread(assert_free, other)
+        while len(server._sessions) > 1:  # The session of `other` remains.
             await asyncio.sleep(0.01)
 
     with pytest.warns(ResourceWarning, match="AsyncClient .* was never closed"):
         asyncio.run(asyncio.wait_for(main(), 20))
 
 
-# -- the end of the program ------------------------------------------------------------------------
+# -- program exit ----------------------------------------------------------------------------------
 
 BLOCKING = """
 import sys, distjob
@@ -258,7 +254,7 @@ asyncio.run(main())
 @pytest.mark.parametrize(
     "script", [BLOCKING, ASYNCIO, BLOCKING + "raise KeyError"], ids=["end", "loop", "error"]
 )
-def test_a_program_that_ends_without_close_holds_nothing(script: str, tmp_path: Path) -> None:
+def test_program_that_exits_without_close_releases_its_jobs(script: str, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path / 'jobs.db'}"
     with connect(url) as other:
         subprocess.run(

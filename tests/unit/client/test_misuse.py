@@ -1,4 +1,4 @@
-"""What a program is told that uses the API nearly right."""
+"""Tests of the errors and warnings for common mistakes in the use of the API."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from support.leases import keep
 
 @pytest.fixture
 def client() -> Iterator[Client]:
-    with Client(MemoryStore(MemoryServer())) as made:
-        yield made
+    with Client(MemoryStore(MemoryServer())) as new_client:
+        yield new_client
 
 
 # -- the memory store, for users' tests ------------------------------------------------------------
@@ -38,7 +38,7 @@ def client() -> Iterator[Client]:
     "source",
     ["memory://one", {"backend": "memory", "memory": {"name": "one"}}],
 )
-def test_a_memory_store_is_shared_by_its_name(source: Any) -> None:
+def test_memory_store_is_shared_by_name(source: Any) -> None:
     with connect(source) as first, connect("memory://one") as second:
         with first.begin("vm", Job.MODIFY) as lease:
             assert second.try_begin("vm", Job.MODIFY) is None
@@ -48,7 +48,7 @@ def test_a_memory_store_is_shared_by_its_name(source: Any) -> None:
         assert third.list() == []
 
 
-def test_a_memory_store_on_asyncio() -> None:
+def test_memory_url_works_on_asyncio() -> None:
     async def main() -> None:
         async with aio.connect("memory://both") as jobs, jobs.begin("vm", Job.MODIFY) as lease:
             assert lease.remaining > 0
@@ -58,7 +58,7 @@ def test_a_memory_store_on_asyncio() -> None:
 
 
 @pytest.mark.parametrize("url", ["memory://a,b", "memory://a/b", "memory://me:word@a"])
-def test_a_memory_store_has_a_name_and_no_more(url: str) -> None:
+def test_memory_url_with_more_than_a_name_is_rejected(url: str) -> None:
     with pytest.raises(ConfigError, match="must be memory://name"):
         connect(url)
 
@@ -66,7 +66,7 @@ def test_a_memory_store_has_a_name_and_no_more(url: str) -> None:
 # -- connect ---------------------------------------------------------------------------------------
 
 
-def test_settings_as_keywords_are_told_where_they_go() -> None:
+def test_settings_passed_as_keywords_are_rejected_with_a_hint() -> None:
     keywords: Any = {"backend": "redis", "password": "secret"}
     with pytest.raises(
         TypeError, match=r"does not accept backend=, password=; .* one mapping"
@@ -74,16 +74,16 @@ def test_settings_as_keywords_are_told_where_they_go() -> None:
         connect(**keywords)
     assert "secret" not in str(error.value)
     with pytest.raises(TypeError, match="one mapping"):
-        asyncio.run(opened(**keywords))
+        asyncio.run(connect_async(**keywords))
 
 
-async def opened(**keywords: Any) -> None:
+async def connect_async(**keywords: Any) -> None:
     async with aio.connect(**keywords):
         pass
 
 
 @pytest.mark.parametrize("name", ["redis", "redis:/localhost"])
-def test_the_name_of_a_store_is_no_file(name: str) -> None:
+def test_backend_name_used_as_a_path_suggests_a_url(name: str) -> None:
     with pytest.raises(ConfigError, match=r"cannot be read: .* a URL: redis://\.\.\."):
         connect(name)
 
@@ -96,7 +96,9 @@ def test_the_name_of_a_store_is_no_file(name: str) -> None:
         ("zookeeper://", "without zookeeper.tls"),
     ],
 )
-def test_a_port_for_tls_is_told_of(url: str, advice: str, certificates: Path) -> None:
+def test_plaintext_connection_to_a_tls_port_suggests_tls(
+    url: str, advice: str, certificates: Path
+) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificates / "server.crt", certificates / "server.key")
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
@@ -110,38 +112,44 @@ def test_a_port_for_tls_is_told_of(url: str, advice: str, certificates: Path) ->
 # -- leases ----------------------------------------------------------------------------------------
 
 
-def test_a_lease_knows_its_slot(client: Client) -> None:
+def test_lease_reports_its_slot(client: Client) -> None:
     with (
         client.begin("vm", "modify", agent="query") as both,
-        client.begin_async("vm2", "save") as a,
+        client.begin_async("vm2", "save") as async_job,
     ):
-        assert (both.slot, a.slot, keep(a.nested()).slot) == ("sync", "async", "sync")
+        assert (both.slot, async_job.slot, keep(async_job.nested()).slot) == (
+            "sync",
+            "async",
+            "sync",
+        )
     assert keep(client.begin_agent("vm3", "query")).slot is distjob.Slot.AGENT
 
 
-@pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy, pickle.dumps])
-def test_a_lease_is_not_copied(client: Client, copied: Any) -> None:
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, pickle.dumps])
+def test_lease_cannot_be_copied_or_pickled(client: Client, duplicate: Any) -> None:
     with (
         client.begin("vm", "modify") as lease,
         pytest.raises(TypeError, match=r"belongs to its client.* str\(lease\.fence\)"),
     ):
-        copied(lease)
+        duplicate(lease)
 
 
-async def _later() -> None: ...
+async def _async_callback() -> None: ...
 
 
-@pytest.mark.parametrize("callback", [None, 3, _later])
-def test_what_could_not_be_called_when_it_is_needed(client: Client, callback: Any) -> None:
-    with client.begin_async("vm", "save") as lease, client.begin_many({"a": "modify"}) as several:
-        for register in (lease.on_lost, lease.on_abort, several.on_lost):
+@pytest.mark.parametrize("callback", [None, 3, _async_callback])
+def test_callback_that_is_not_a_plain_function_is_rejected_at_registration(
+    client: Client, callback: Any
+) -> None:
+    with client.begin_async("vm", "save") as lease, client.begin_many({"a": "modify"}) as leases:
+        for register in (lease.on_lost, lease.on_abort, leases.on_lost):
             with pytest.raises(BadRequest, match=r"on_\w+ callback must be a function, got"):
                 register(callback)
     with pytest.raises(BadRequest, match="a hook must be a function, got"):
         connect("memory://hooks", hooks=[callback])
 
 
-def test_hooks_are_several_objects() -> None:
+def test_hooks_must_be_a_list_of_instances() -> None:
     hooks: Any = LogHook()
     with pytest.raises(BadRequest, match=r"as in hooks=\[Metrics\(\)\]"):
         connect("memory://hooks", hooks=hooks)
@@ -150,7 +158,7 @@ def test_hooks_are_several_objects() -> None:
         connect("memory://hooks", hooks=hooks)
 
 
-def test_who_waits_for_itself_is_told(client: Client) -> None:
+def test_timeout_says_when_the_same_client_holds_the_job(client: Client) -> None:
     with client.begin("vm", "modify"), pytest.raises(JobTimeout) as error:
         client.begin("vm", "modify", wait=0)
     assert "(held by this same client: another thread or task is using the VM" in str(error.value)
@@ -159,16 +167,16 @@ def test_who_waits_for_itself_is_told(client: Client) -> None:
     assert "(held by this same client: use nested() for its steps" in str(error.value)
 
 
-def test_a_wait_is_seconds_or_a_timedelta(client: Client) -> None:
+def test_wait_accepts_a_timedelta(client: Client) -> None:
     with client.begin("vm", "modify", wait=timedelta(minutes=1)), pytest.raises(JobTimeout):
         client.begin("vm", "modify", wait=timedelta())
-    with client.begin_async("vm2", "save") as long:
-        assert long.wait_abort(timedelta(milliseconds=1)) is None
+    with client.begin_async("vm2", "save") as async_job:
+        assert async_job.wait_abort(timedelta(milliseconds=1)) is None
     with pytest.raises(BadRequest, match="from 0 to 31536000, got -60"):
         client.begin("vm", "modify", wait=timedelta(minutes=-1))
 
 
-def test_who_waits_for_another_is_not() -> None:
+def test_timeout_omits_the_same_client_hint_for_another_holder() -> None:
     with connect("memory://two") as first, connect("memory://two") as second:
         with first.begin("vm", "modify"), pytest.raises(JobTimeout) as error:
             second.begin("vm", "modify", wait=0)
@@ -178,7 +186,7 @@ def test_who_waits_for_another_is_not() -> None:
 # -- asyncio ---------------------------------------------------------------------------------------
 
 
-def test_a_begin_that_was_not_awaited_says_so() -> None:
+def test_begin_without_await_raises_with_a_hint() -> None:
     async def main() -> None:
         async with aio.connect("memory://late") as jobs:
             opening: Any = jobs.begin("vm", Job.MODIFY)
@@ -195,7 +203,7 @@ def test_a_begin_that_was_not_awaited_says_so() -> None:
     asyncio.run(main())
 
 
-def test_a_client_that_was_not_awaited_says_so() -> None:
+def test_connect_without_await_raises_with_a_hint() -> None:
     jobs: Any = aio.connect("memory://late")
     with pytest.raises(AttributeError, match=r"'begin' .*jobs = await distjob\.aio\.connect"):
         jobs.begin("vm", Job.MODIFY)
@@ -206,38 +214,38 @@ def test_a_client_that_was_not_awaited_says_so() -> None:
         pass
 
 
-def test_a_blocking_client_in_a_loop_is_told() -> None:
+def test_blocking_connect_in_an_event_loop_warns() -> None:
     async def main() -> None:
-        with pytest.warns(RuntimeWarning, match=r"use distjob\.aio") as told:
+        with pytest.warns(RuntimeWarning, match=r"use distjob\.aio") as caught:
             client = connect("memory://loop")
-        assert told[0].filename == __file__
+        assert caught[0].filename == __file__
         client.close()
         await asyncio.to_thread(lambda: connect("memory://loop").close())
 
     asyncio.run(main())
 
 
-def test_a_blocking_client_that_was_made_before_the_loop_is_told_of_it_once() -> None:
+def test_blocking_client_used_in_an_event_loop_warns_once() -> None:
     async def main() -> None:
         await asyncio.to_thread(lambda: client.begin("vm-1", Job.MODIFY).end())
-        with pytest.warns(RuntimeWarning, match=r"no other task runs: use distjob\.aio") as told:
+        with pytest.warns(RuntimeWarning, match=r"no other task runs: use distjob\.aio") as caught:
             lease = client.begin("vm-1", Job.MODIFY)
-        assert [warning.filename for warning in told] == [__file__]
+        assert [warning.filename for warning in caught] == [__file__]
         lease.end()
 
     with connect("memory://loop") as client:
         asyncio.run(main())
 
 
-# -- clients that nobody closed --------------------------------------------------------------------
+# -- unclosed clients ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("rest", "told"),
+    ("ending", "warns"),
     [("", True), ("client.close()", False), ("import os; os.fork() or os._exit(0)", True)],
 )
-def test_a_client_that_nobody_closed_is_told(rest: str, told: bool) -> None:
-    script = f"import distjob; client = distjob.connect('memory://x')\n{rest}"
+def test_unclosed_client_warns_once_at_exit(ending: str, warns: bool) -> None:
+    script = f"import distjob; client = distjob.connect('memory://x')\n{ending}"
     command = [sys.executable, "-W", "always::ResourceWarning", "-c", script]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
-    assert done.stderr.count("was never closed: it is closed now") == told
+    result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    assert result.stderr.count("was never closed: it is closed now") == warns

@@ -1,4 +1,4 @@
-"""What may name a VM, and which waits and TTLs there are."""
+"""Tests of the validation of VM names, labels, paths, waits and TTLs."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ def _no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @given(st.text() | st.text("a🦉\x00/\n", min_size=50, max_size=260))
-def test_a_name_has_1_to_255_bytes(vm: str) -> None:
+def test_vm_name_must_have_1_to_255_bytes(vm: str) -> None:
     size = len(vm.encode("utf-8", "surrogatepass"))
-    lone = any("\ud800" <= character <= "\udfff" for character in vm)
-    if 1 <= size <= 255 and not lone:
+    has_surrogate = any("\ud800" <= character <= "\udfff" for character in vm)
+    if 1 <= size <= 255 and not has_surrogate:
         assert check_vm(vm) is vm
     else:
         with pytest.raises(BadRequest) as caught:
@@ -47,12 +47,12 @@ def test_a_name_has_1_to_255_bytes(vm: str) -> None:
 @pytest.mark.parametrize(
     "vm", ["x" * 63, "x" * 64, "x" * 255, "é" * 127, "🦉" * 63, "\x00", "a/b\n"]
 )
-def test_right_names(vm: str) -> None:
+def test_valid_vm_name_is_returned_unchanged(vm: str) -> None:
     assert check_vm(vm) is vm
 
 
 @pytest.mark.parametrize(
-    ("vm", "told"),
+    ("vm", "message"),
     [
         ("", "empty"),
         ("x" * 256, "256 bytes"),
@@ -62,19 +62,19 @@ def test_right_names(vm: str) -> None:
         (None, "got NoneType"),
     ],
 )
-def test_wrong_names(vm: object, told: str) -> None:
-    with pytest.raises(BadRequest, match=told):
+def test_invalid_vm_name_is_rejected_with_the_reason(vm: object, message: str) -> None:
+    with pytest.raises(BadRequest, match=message):
         check_vm(vm)
 
 
 @pytest.mark.parametrize(("label", "shown"), [("a\tb", r"'a\\tb'"), ("x" * 256, "'xxx"), (3, "3")])
-def test_wrong_labels(label: object, shown: str) -> None:
-    with pytest.raises(BadRequest, match=f"api must be a str of .*, got {shown}") as told:
+def test_invalid_label_is_rejected_with_a_short_message(label: object, shown: str) -> None:
+    with pytest.raises(BadRequest, match=f"api must be a str of .*, got {shown}") as caught:
         check_label("api", label)
-    assert len(str(told.value)) < 160
+    assert len(str(caught.value)) < 160
 
 
-def test_paths() -> None:
+def test_file_paths_are_accepted_and_urls_and_memory_databases_are_rejected() -> None:
     for path in ("jobs.db", "/a/jobs.db", "a:b", "memory", ":memory:.db", "/:memory:/jobs.db"):
         assert check_path(path) == path
     for path in (":memory:", "/a/:memory:", "file:a", "file:///a", "sqlite:///a", "redis://a"):
@@ -82,7 +82,7 @@ def test_paths() -> None:
             check_path(path)
 
 
-def test_right_seconds() -> None:
+def test_valid_duration_is_returned_as_a_float() -> None:
     assert [check_wait(0), check_wait(0.5), check_wait(MAX_WAIT)] == [0.0, 0.5, MAX_WAIT]
     assert [check_ttl(0.1), check_ttl(MAX_TTL)] == [0.1, MAX_TTL]
     assert isinstance(check_wait(3), float)
@@ -94,7 +94,7 @@ def test_right_seconds() -> None:
     [-1, float("nan"), float("inf"), -float("inf"), 1e9, True, "3", None]
     + [pytest.param(sign * 10**5000, id=f"huge{sign}") for sign in (1, -1)],
 )
-def test_wrong_seconds(check: object, seconds: object) -> None:
+def test_invalid_duration_is_rejected(check: object, seconds: object) -> None:
     with pytest.raises(BadRequest, match="must be a number of seconds from"):
         check(seconds)  # type: ignore[operator]
 
@@ -149,10 +149,10 @@ def test_both_clients_warn_about_a_spelling_and_use_the_name_unchanged(caplog):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("words", [["status"], ["run", "--job", "modify"]], ids=["status", "run"])
-def test_the_command_warns_about_a_spelling_on_stderr(words, tmp_path):
-    command = ["--", "true"] if words[0] == "run" else []
+@pytest.mark.parametrize("args", [["status"], ["run", "--job", "modify"]], ids=["status", "run"])
+def test_the_command_warns_about_a_spelling_on_stderr(args, tmp_path):
+    command = ["--", "true"] if args[0] == "run" else []
     store = f"sqlite://{tmp_path}/jobs.db"
-    done = process(*words, "--store", store, UUID.upper(), *command, capture_output=True)
-    assert done.returncode == 0
-    assert done.stderr.count(f"use {UUID!r} on all controllers") == 1
+    result = process(*args, "--store", store, UUID.upper(), *command, capture_output=True)
+    assert result.returncode == 0
+    assert result.stderr.count(f"use {UUID!r} on all controllers") == 1

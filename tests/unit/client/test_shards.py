@@ -1,4 +1,4 @@
-"""A client over several stores: a VM is always in the same one, and each fails alone."""
+"""Tests of sharded clients: each VM stays on one shard, and shards fail independently."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ def shards() -> Shards:
     return Shards(3)
 
 
-# -- which ----------------------------------------------------------------------------------------
+# -- shard assignment -----------------------------------------------------------------------------
 
 
-def test_which_shard_has_a_vm_never_changes() -> None:
-    """These are for ever: controllers of every version must agree."""
-    told = {vm: [shard_of(vm, count) for count in (1, 2, 3, 8)] for vm in GOLDEN}
-    assert told == GOLDEN
+def test_shard_assignment_matches_the_golden_values() -> None:
+    """The values must never change, because controllers of all versions must agree on them."""
+    actual = {vm: [shard_of(vm, count) for count in (1, 2, 3, 8)] for vm in GOLDEN}
+    assert actual == GOLDEN
 
 
 GOLDEN: dict[str, list[int]] = {
@@ -47,7 +47,7 @@ GOLDEN: dict[str, list[int]] = {
 }
 
 
-def test_one_shard_more_takes_its_share_and_moves_nothing_else() -> None:
+def test_vms_are_spread_evenly_and_move_only_to_an_added_shard() -> None:
     vms = [f"vm-{number}" for number in range(3000)]
     for count in range(1, 9):
         share = Counter(shard_of(vm, count) for vm in vms)
@@ -62,7 +62,7 @@ def test_one_shard_more_takes_its_share_and_moves_nothing_else() -> None:
 # -- blocking -------------------------------------------------------------------------------------
 
 
-def test_a_vm_is_always_in_the_same_shard(shards: Shards) -> None:
+def test_all_clients_use_the_same_shard_for_a_vm(shards: Shards) -> None:
     with (
         sharded_client(shards.opens, ttl=TTL) as jobs,
         sharded_client(shards.opens, ttl=TTL) as other,
@@ -80,13 +80,13 @@ def test_a_vm_is_always_in_the_same_shard(shards: Shards) -> None:
         assert other.list() == []
 
 
-def test_the_loss_of_a_shard_loses_what_was_on_it_and_nothing_else(shards: Shards) -> None:
+def test_shard_failure_loses_only_the_leases_on_that_shard(shards: Shards) -> None:
     jobs = sharded_client(shards.opens, ttl=TTL)
     leases = [jobs.begin(shards.vm(number), Job.MODIFY) for number in range(3)]
-    told = threading.Event()
-    leases[1].on_lost(told.set)
+    notified = threading.Event()
+    leases[1].on_lost(notified.set)
     shards.dead.add(1)
-    assert told.wait(20)
+    assert notified.wait(20)
     assert [lease.lost for lease in leases] == [False, True, False]
     with pytest.raises(LeaseLost):
         leases[1].check()
@@ -127,7 +127,7 @@ def run(steps: Callable[[], Any]) -> None:
     asyncio.run(steps())
 
 
-def test_on_asyncio_too(shards: Shards) -> None:
+def test_shards_open_lazily_and_fail_independently_on_asyncio(shards: Shards) -> None:
     async def steps() -> None:
         jobs = async_sharded_client(shards.opens_async, ttl=TTL)
         with pytest.raises(ClientClosed, match="not open"):
@@ -136,16 +136,18 @@ def test_on_asyncio_too(shards: Shards) -> None:
             assert shards.opened == [0, 2]
             await asyncio.gather(*[jobs.status(shards.vm(1)) for _ in range(8)])
             assert shards.opened == [0, 2, 1]
-            kept = await jobs.begin_async(shards.vm(0), "backup")
-            gone, told = await jobs.begin(shards.vm(1), Job.MODIFY), asyncio.Event()
-            gone.on_lost(told.set)
-            assert [one.vm for one in await jobs.list()] == sorted(shards.vm(n) for n in range(3))
+            surviving = await jobs.begin_async(shards.vm(0), "backup")
+            failing, notified = await jobs.begin(shards.vm(1), Job.MODIFY), asyncio.Event()
+            failing.on_lost(notified.set)
+            assert [status.vm for status in await jobs.list()] == sorted(
+                shards.vm(n) for n in range(3)
+            )
             shards.dead.add(1)
-            await asyncio.wait_for(told.wait(), 20)
-            assert [lease.lost, gone.lost, kept.lost] == [False, True, False]
+            await asyncio.wait_for(notified.wait(), 20)
+            assert [lease.lost, failing.lost, surviving.lost] == [False, True, False]
             with pytest.raises(BackendUnavailable):
                 await jobs.begin(shards.vm(1), Job.MODIFY, wait=0.1)
-            await kept.end()
+            await surviving.end()
             shards.dead.clear()
         with pytest.raises(ClientClosed):
             await jobs.begin(shards.vm(0), Job.MODIFY)
@@ -157,8 +159,8 @@ def test_on_asyncio_too(shards: Shards) -> None:
 # -- several VMs ----------------------------------------------------------------------------------
 
 
-def test_jobs_of_several_shards_are_begun_together(shards: Shards) -> None:
-    """In one order whatever the store; one that does not answer costs that call alone."""
+def test_begin_many_spans_shards_and_releases_all_jobs_if_one_shard_fails(shards: Shards) -> None:
+    """The order of the VMs does not depend on their shards."""
     vms = {shards.vm(number): Job.MODIFY for number in (2, 0, 1)}
     with sharded_client(shards.opens, ttl=0.5) as jobs:
         with jobs.begin_many(vms) as leases:
@@ -170,12 +172,12 @@ def test_jobs_of_several_shards_are_begun_together(shards: Shards) -> None:
         with pytest.raises((BackendUnavailable, OutcomeUnknown)) as caught:
             jobs.begin_many(vms, wait=0.1)
         assert "was one of 3" in caught.value.__notes__[0]
-        left = [len(server.scan()) for server in shards.servers]
-        assert sum(left) == 0
+        record_counts = [len(server.scan()) for server in shards.servers]
+        assert sum(record_counts) == 0
         shards.dead.clear()
 
 
-def test_nothing_is_begun_of_several_if_a_shard_can_not_be_reached(shards: Shards) -> None:
+def test_begin_many_begins_nothing_if_a_shard_cannot_be_opened(shards: Shards) -> None:
     vms = {shards.vm(number): Job.MODIFY for number in range(3)}
     with sharded_client(shards.opens) as jobs:
         shards.dead.add(2)
@@ -184,7 +186,7 @@ def test_nothing_is_begun_of_several_if_a_shard_can_not_be_reached(shards: Shard
         assert [len(server.scan()) for server in shards.servers] == [0, 0, 0]
 
 
-def test_jobs_of_several_shards_are_begun_together_on_asyncio(shards: Shards) -> None:
+def test_begin_many_spans_shards_on_asyncio(shards: Shards) -> None:
     vms = {shards.vm(number): Job.MODIFY for number in range(3)}
 
     async def steps() -> None:
@@ -196,43 +198,47 @@ def test_jobs_of_several_shards_are_begun_together_on_asyncio(shards: Shards) ->
     asyncio.run(steps())
 
 
-# -- by settings ----------------------------------------------------------------------------------
+# -- settings -------------------------------------------------------------------------------------
 
 
 class Section(msgspec.Struct):
     shards: int = 3
 
 
-async def _nothing(*_: object) -> Any:
-    raise AssertionError("this test's own stores are opened")
+async def _unused_source(*_: object) -> Any:
+    raise AssertionError("the test must open its own stores, not the backend's source")
 
 
-def test_the_settings_say_how_many(shards: Shards, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backend's, by `Backend.shards`; each is opened by its number."""
-    asked: list[int] = []
+def test_settings_determine_the_number_of_shards(
+    shards: Shards, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`Backend.shards` gives the count, and each shard is opened by its number."""
+    opened_shards: list[int] = []
 
-    def connects(name, section, namespace, ttl, shard, identity) -> Store:
-        asked.append(shard)
+    def fake_connect(name, section, namespace, ttl, shard, identity) -> Store:
+        opened_shards.append(shard)
         return shards.opens[shard]()
 
-    async def connects_async(name, section, namespace, ttl, shard, identity) -> AsyncStore:
-        asked.append(shard)
+    async def fake_connect_async(name, section, namespace, ttl, shard, identity) -> AsyncStore:
+        opened_shards.append(shard)
         return await shards.opens_async[shard]()
 
-    plain = load({"backend": "sqlite"})
-    assert shards_of(plain) == 1
-    settings = msgspec.structs.replace(plain, section=Section())
-    backend = Backend(settings=Section, source=_nothing, shards=lambda section: section.shards)
+    unsharded = load({"backend": "sqlite"})
+    assert shards_of(unsharded) == 1
+    settings = msgspec.structs.replace(unsharded, section=Section())
+    backend = Backend(
+        settings=Section, source=_unused_source, shards=lambda section: section.shards
+    )
     monkeypatch.setattr(backends, "find", lambda _: backend)
-    monkeypatch.setattr(backends, "connect", connects)
-    monkeypatch.setattr(backends, "connect_async", connects_async)
+    monkeypatch.setattr(backends, "connect", fake_connect)
+    monkeypatch.setattr(backends, "connect_async", fake_connect_async)
     assert shards_of(settings) == 3
     open_backend(settings, shard=2).close()
-    assert asked == [2]
+    assert opened_shards == [2]
     with connect_blocking(settings) as jobs:
         assert isinstance(jobs._router, ShardRouter)
         jobs.begin(shards.vm(1), Job.MODIFY).end()
-    assert asked == [2, 0, 1]
+    assert opened_shards == [2, 0, 1]
 
     async def steps() -> None:
         async with connect_async(settings) as jobs:
@@ -240,4 +246,4 @@ def test_the_settings_say_how_many(shards: Shards, monkeypatch: pytest.MonkeyPat
             await (await jobs.begin(shards.vm(2), Job.MODIFY)).end()
 
     run(steps)
-    assert asked == [2, 0, 1, 0, 2]
+    assert opened_shards == [2, 0, 1, 0, 2]

@@ -1,4 +1,4 @@
-"""A client over several stores opens each when it is first used, and closes them all together."""
+"""Tests that a sharded client opens each shard on first use and closes all shards together."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def shards() -> Shards:
     return Shards(3)
 
 
-# -- opened ---------------------------------------------------------------------------------------
+# -- opening --------------------------------------------------------------------------------------
 
 
-def test_a_shard_is_opened_when_it_is_first_used(shards: Shards) -> None:
+def test_shard_is_opened_once_on_first_use(shards: Shards) -> None:
     with sharded_client(shards.opens, ttl=TTL) as jobs:
         assert shards.opened == [0]
         for _ in range(3):
@@ -42,7 +42,7 @@ def test_a_shard_is_opened_when_it_is_first_used(shards: Shards) -> None:
         assert shards.opened == [0, 2, 1]
 
 
-def test_what_is_away_at_first_costs_its_own_vms_only(shards: Shards) -> None:
+def test_shard_unavailable_at_connect_affects_only_its_own_vms(shards: Shards) -> None:
     shards.dead.add(0)
     with sharded_client(shards.opens, ttl=TTL) as jobs:
         with pytest.raises(BackendUnavailable, match="shard 0"):
@@ -55,113 +55,113 @@ def test_what_is_away_at_first_costs_its_own_vms_only(shards: Shards) -> None:
         sharded_client(shards.opens, ttl=TTL)
 
 
-class Door:
-    """A lock that knows how many have come to it."""
+class CountingLock:
+    """A lock that counts the attempts to acquire it."""
 
     def __init__(self) -> None:
-        self.came = 0
+        self.attempts = 0
         self._lock = threading.RLock()
 
     def __enter__(self) -> None:
-        self.came += 1
+        self.attempts += 1
         self._lock.acquire()
 
     def __exit__(self, *_: object) -> None:
         self._lock.release()
 
 
-def test_who_waits_for_a_shard_that_can_not_be_opened_fails_with_it(shards: Shards) -> None:
-    """Ten that each wait for a connection in turn would wait for ten times as long."""
-    tried: list[int] = []
+def test_threads_waiting_for_a_shard_share_one_failed_connection_attempt(shards: Shards) -> None:
+    """If ten threads tried to connect in turn, the last would wait for ten timeouts."""
+    open_calls: list[int] = []
 
-    def hangs() -> Store:
-        tried.append(1)
-        until(lambda: door.came == 10)
+    def failing_open() -> Store:
+        open_calls.append(1)
+        until(lambda: lock.attempts == 10)
         raise BackendUnavailable("no answer")
 
-    with sharded_client([shards.opens[0], hangs, shards.opens[2]], ttl=TTL) as jobs:
-        door = Door()
-        jobs._router._locks[1] = door  # type: ignore[call-overload]
+    with sharded_client([shards.opens[0], failing_open, shards.opens[2]], ttl=TTL) as jobs:
+        lock = CountingLock()
+        jobs._router._locks[1] = lock  # type: ignore[call-overload]
         with ThreadPoolExecutor(10) as pool:
             calls = [pool.submit(jobs.try_begin, shards.vm(1), Job.MODIFY) for _ in range(10)]
             for call in calls:
                 with pytest.raises(BackendUnavailable, match="no answer"):
                     call.result()
-        assert len(tried) == 1
+        assert len(open_calls) == 1
         jobs._router._openers = shards.opens
         jobs.begin(shards.vm(1), Job.MODIFY).end()
 
 
-def test_tasks_that_wait_for_a_shard_fail_with_it(shards: Shards) -> None:
-    tried: list[int] = []
+def test_tasks_waiting_for_a_shard_share_one_failed_connection_attempt(shards: Shards) -> None:
+    open_calls: list[int] = []
 
-    async def hangs() -> AsyncStore:
-        tried.append(1)
+    async def failing_open() -> AsyncStore:
+        open_calls.append(1)
         for _ in range(3):
-            await asyncio.sleep(0)  # all others come to the lock
+            await asyncio.sleep(0)  # Let all other tasks reach the lock.
         raise BackendUnavailable("no answer")
 
     async def steps() -> None:
-        opens = [shards.opens_async[0], hangs, shards.opens_async[2]]
+        opens = [shards.opens_async[0], failing_open, shards.opens_async[2]]
         async with async_sharded_client(opens, ttl=TTL) as jobs:
             calls = [jobs.try_begin(shards.vm(1), Job.MODIFY) for _ in range(10)]
-            said = await asyncio.gather(*calls, return_exceptions=True)
-            assert {str(one) for one in said} == {"no answer"}
-            assert len(tried) == 1
+            errors = await asyncio.gather(*calls, return_exceptions=True)
+            assert {str(error) for error in errors} == {"no answer"}
+            assert len(open_calls) == 1
             jobs._router._openers = shards.opens_async
             await (await jobs.begin(shards.vm(1), Job.MODIFY)).end()
 
     asyncio.run(steps())
 
 
-# -- closed ---------------------------------------------------------------------------------------
+# -- closing --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("first", [True, False])
-def test_a_signals_handler_can_close_the_client_while_it_opens_a_shard(
-    shards: Shards, first: bool
+@pytest.mark.parametrize("begin_first", [True, False])
+def test_signal_handler_can_close_the_client_while_it_opens_a_shard(
+    shards: Shards, begin_first: bool
 ) -> None:
-    """It runs in the thread that it has interrupted, which could wait for itself for ever."""
+    """The handler runs in the interrupted thread, which could deadlock on its own lock."""
 
     def interrupted() -> Store:
         signal.raise_signal(signal.SIGUSR2)
         return shards.opens[1]()
 
     def handler(_number: int, _frame: object) -> None:
-        if first:
+        if begin_first:
             jobs._router._openers = shards.opens
             keep(jobs.begin(shards.vm(1), Job.QUERY))
         jobs.close()
 
     jobs = sharded_client([shards.opens[0], interrupted, shards.opens[2]], ttl=60.0)
-    before = signal.signal(signal.SIGUSR2, handler)
+    previous_handler = signal.signal(signal.SIGUSR2, handler)
     try:
         with pytest.raises(ClientClosed):
             jobs.begin(shards.vm(1), Job.MODIFY)
     finally:
-        signal.signal(signal.SIGUSR2, before)
+        signal.signal(signal.SIGUSR2, previous_handler)
     assert [server.scan() for server in shards.servers] == [[], [], []]
 
 
-def test_close_ends_all_sessions_and_is_for_ever(shards: Shards) -> None:
+def test_close_ends_all_sessions_and_is_permanent(shards: Shards) -> None:
     jobs = sharded_client(shards.opens, ttl=60.0)
     for vm in VMS:
         keep(jobs.begin(vm, Job.MODIFY))
     lost = jobs.begin("callback", Job.MODIFY)
     refused: list[BaseException] = []
 
-    def closes() -> None:
+    def close_from_callback() -> None:
         try:
             jobs.close()
         except BadRequest as error:
             refused.append(error)
 
-    lost.on_lost(closes)
-    where = shards.servers[shard_of("callback", 3)]
+    lost.on_lost(close_from_callback)
+    callback_server = shards.servers[shard_of("callback", 3)]
     ticket = jobs.status("callback").holders[0].ticket
     jobs.evict("callback", [ticket])
     until(lambda: bool(refused))
-    assert where.scan()
+    assert callback_server.scan()
     jobs.close()
     jobs.close()
     assert [server.scan() for server in shards.servers] == [[], [], []]
@@ -170,7 +170,7 @@ def test_close_ends_all_sessions_and_is_for_ever(shards: Shards) -> None:
             call()
 
 
-def test_a_shard_that_is_dead_at_close_does_not_keep_the_others_open(shards: Shards) -> None:
+def test_shard_that_fails_during_close_does_not_keep_the_others_open(shards: Shards) -> None:
     jobs = sharded_client(shards.opens, ttl=TTL)
     for number in range(3):
         keep(jobs.begin(shards.vm(number), Job.MODIFY))
@@ -180,7 +180,7 @@ def test_a_shard_that_is_dead_at_close_does_not_keep_the_others_open(shards: Sha
     assert [len(server.scan()) for server in shards.servers] == [1, 0, 0]
 
 
-def test_a_close_that_is_interrupted_leaves_no_shard_open(
+def test_interrupted_close_leaves_no_shard_open(
     shards: Shards, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     jobs = sharded_client(shards.opens, ttl=60.0)
@@ -197,39 +197,45 @@ def test_a_close_that_is_interrupted_leaves_no_shard_open(
     until(lambda: not any(server.scan() for server in shards.servers))
 
 
-def test_a_forked_child_is_refused(shards: Shards) -> None:
+def test_forked_child_cannot_use_or_close_the_client(shards: Shards) -> None:
     jobs = sharded_client(shards.opens, ttl=TTL)
-    jobs._router._pid = os.getpid() + 1  # as a child sees it
+    jobs._router._pid = os.getpid() + 1  # Simulate a forked child.
     for call in (lambda: jobs.begin(shards.vm(1), Job.MODIFY), jobs.__enter__):
         with pytest.raises(ClientClosed, match="fork"):
             call()
-    jobs.close()  # which changes nothing
+    jobs.close()  # This has no effect in a child.
     jobs._router._pid = os.getpid()
     jobs.begin(shards.vm(1), Job.MODIFY).end()
     jobs.close()
 
 
-def test_a_close_that_is_cancelled_goes_on(shards: Shards, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As that of one client does: nobody else could end the jobs on the other shards."""
+def test_cancelled_close_continues_in_the_background(
+    shards: Shards, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As with a single store, it must finish: nothing else can end the jobs on the other shards."""
 
     async def steps() -> None:
         jobs = await async_sharded_client(shards.opens_async, ttl=60.0)
         for number in range(3):
             keep(await jobs.begin(shards.vm(number), Job.MODIFY))
-        hangs, goes_on, close = asyncio.Event(), asyncio.Event(), jobs._router._connections[0].close
+        started, resume, close = (
+            asyncio.Event(),
+            asyncio.Event(),
+            jobs._router._connections[0].close,
+        )
 
-        async def slow() -> None:
-            hangs.set()
-            await goes_on.wait()
+        async def slow_close() -> None:
+            started.set()
+            await resume.wait()
             await close()
 
-        monkeypatch.setattr(jobs._router._connections[0], "close", slow)
+        monkeypatch.setattr(jobs._router._connections[0], "close", slow_close)
         closing = asyncio.create_task(jobs.close())
-        await hangs.wait()
+        await started.wait()
         closing.cancel()
         with pytest.raises(asyncio.CancelledError):
             await closing
-        goes_on.set()
+        resume.set()
         while any(server.scan() for server in shards.servers):
             await asyncio.sleep(0.01)
         await jobs.close()

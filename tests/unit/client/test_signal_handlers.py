@@ -1,4 +1,4 @@
-"""A signal's handler that uses the client which it has interrupted: it may close it, no more."""
+"""Tests that a signal handler may close the client it has interrupted, but not call it."""
 
 from __future__ import annotations
 
@@ -15,47 +15,47 @@ from support.wait import until
 
 
 @pytest.fixture
-def interrupted(
+def interrupt_with(
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Callable[[Callable[[], object]], None]]:
-    """Has a handler called in the midst of a step of this thread's, where locks are held."""
-    wall, before = clock.wall, signal.getsignal(signal.SIGUSR2)
+    """Yield a function that arranges for a handler to run while the client's lock is held."""
+    wall, previous_handler = clock.wall, signal.getsignal(signal.SIGUSR2)
 
-    def interrupted(handler: Callable[[], object]) -> None:
-        def interrupting() -> float:
+    def interrupt_with(handler: Callable[[], object]) -> None:
+        def interrupting_wall() -> float:
             if threading.current_thread() is threading.main_thread():
                 monkeypatch.setattr(clock, "wall", wall)
                 signal.raise_signal(signal.SIGUSR2)
             return wall()
 
         signal.signal(signal.SIGUSR2, lambda *_: handler())
-        monkeypatch.setattr(clock, "wall", interrupting)
+        monkeypatch.setattr(clock, "wall", interrupting_wall)
 
-    yield interrupted
-    signal.signal(signal.SIGUSR2, before)
+    yield interrupt_with
+    signal.signal(signal.SIGUSR2, previous_handler)
 
 
-def test_a_handler_may_close_the_client_that_it_has_interrupted(
-    interrupted: Callable[[Callable[[], object]], None],
+def test_handler_can_close_the_client_it_has_interrupted(
+    interrupt_with: Callable[[Callable[[], object]], None],
 ) -> None:
-    """What its threads wait for is held by the thread in which the handler runs."""
+    """The handler's thread holds the lock that the client's threads wait for."""
     client = Client(MemoryStore(MemoryServer()))
-    interrupted(client.close)
+    interrupt_with(client.close)
     with pytest.raises(ClientClosed):
-        _work(client)
+        _begin_and_end_forever(client)
     until(lambda: all("distjob" not in thread.name for thread in threading.enumerate()))
 
 
-def _work(client: Client) -> NoReturn:
+def _begin_and_end_forever(client: Client) -> NoReturn:
     while True:
         client.begin("vm", "modify").end()
 
 
-def test_a_handler_is_refused_all_else_in_the_midst_of_a_step(
-    interrupted: Callable[[Callable[[], object]], None],
+def test_handler_cannot_call_the_client_it_has_interrupted(
+    interrupt_with: Callable[[Callable[[], object]], None],
 ) -> None:
     with Client(MemoryStore(MemoryServer())) as client:
-        interrupted(lambda: client.status("vm"))
+        interrupt_with(lambda: client.status("vm"))
         with pytest.raises(BadRequest, match="a signal handler cannot call the client"):
             client.begin("vm", "modify")
         client.begin("vm", "modify").end()

@@ -1,4 +1,4 @@
-"""The setting ``store_id``, and backends that keep no identity."""
+"""Tests of the setting ``store_id``, which pins a client to one store's identity."""
 
 from unittest.mock import Mock
 
@@ -15,29 +15,29 @@ STORE_ID = "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10"
 
 
 @pytest.mark.parametrize("value", ["", None, "prod", STORE_ID.upper(), f"{STORE_ID}\r", 7])
-def test_value_that_is_no_uuid_is_refused(value):
+def test_store_id_that_is_not_a_uuid_is_rejected(value):
     """An empty variable or template must not remove the pin."""
     with pytest.raises(ConfigError, match=r"store_id: must be .*UUID.*distjob init"):
         load({"store_id": value})
 
 
-def test_settings_that_a_program_builds_are_checked():
+def test_store_id_is_validated_when_settings_are_built_directly():
     with pytest.raises(ConfigError, match="store_id: must be a UUID"):
         Settings(store_id="prod")
 
 
-@pytest.mark.parametrize("given", [{}, {"store_id": STORE_ID}])
-def test_printed_settings_keep_the_pin(given, tmp_path):
+@pytest.mark.parametrize("values", [{}, {"store_id": STORE_ID}])
+def test_printed_settings_keep_the_pin(values, tmp_path):
     file = tmp_path / "distjob.yaml"
-    file.write_text(as_yaml(load(given)))
-    assert load(file).store_id == given.get("store_id", "")
+    file.write_text(as_yaml(load(values)))
+    assert load(file).store_id == values.get("store_id", "")
 
 
 def test_backend_without_identity_refuses_the_pin():
-    refused = "store_id: backend 'memory' does not keep an identity"
-    with pytest.raises(ConfigError, match=refused):
+    message = "store_id: backend 'memory' does not keep an identity"
+    with pytest.raises(ConfigError, match=message):
         load({"backend": "memory", "store_id": STORE_ID})
-    with pytest.raises(ConfigError, match=refused):
+    with pytest.raises(ConfigError, match=message):
         distjob.connect(Settings(backend="memory", store_id=STORE_ID))
     assert invoke("init", "--store", "memory://plain").exit_code == 78
 
