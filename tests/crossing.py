@@ -1,9 +1,10 @@
-"""Processes that each hold three VMs out of ten together, time and again, in an order of chance.
+"""Stress `begin_many` with processes that repeatedly hold three random VMs out of ten.
 
     python tests/crossing.py --config distjob.yaml --processes 100
 
-prints what became of them, and fails if two held a VM, something was left, or somebody gave up whom
-nobody was in the way of. While a VM is held, a file of its name is there that only one can make.
+The program prints a summary as JSON. It fails if two processes held the same VM, a record remains,
+a call returned long after its deadline, or a call timed out without naming a blocker. To detect two
+holders, each holder exclusively creates a marker file with the name of the VM.
 """
 
 from __future__ import annotations
@@ -24,57 +25,57 @@ from support.plugins.processes import started
 
 VMS = [f"vm-{number}" for number in range(10)]
 SLACK = 2.0
-"""Seconds beyond the deadline in which what was held is given back."""
+"""The seconds that a call may take after its deadline to release the jobs it already holds."""
 
 
 def cross(config: Path, *, processes: int, rounds: int, wait: float) -> dict[str, Any]:
-    """Run so many processes to their end; what became of all of their calls."""
+    """Run the worker processes until they exit, and return a summary of their calls."""
     with ExitStack() as stack:
         marks = stack.enter_context(tempfile.TemporaryDirectory())
-        work = [sys.executable, __file__, "--config", str(config), "--marks", marks]
-        work += ["--rounds", str(rounds), "--wait", str(wait), "--seed"]
-        crowd = [
-            stack.enter_context(started([*work, str(seed)], stdout=subprocess.PIPE, text=True))
+        command = [sys.executable, __file__, "--config", str(config), "--marks", marks]
+        command += ["--rounds", str(rounds), "--wait", str(wait), "--seed"]
+        workers = [
+            stack.enter_context(started([*command, str(seed)], stdout=subprocess.PIPE, text=True))
             for seed in range(processes)
         ]
-        told = []
-        for process in crowd:
+        calls = []
+        for process in workers:
             output, _ = process.communicate(timeout=rounds * wait + 120)
             assert process.returncode == 0, output
-            told += json.loads(output)
+            calls += json.loads(output)
     with distjob.connect(config) as jobs:
-        left = [status.vm for status in jobs.list()]
+        remaining_vms = [status.vm for status in jobs.list()]
     return {
-        "done": sum(call["done"] for call in told),
-        "timed out": sum(not call["done"] for call in told),
-        "nobody named": sum(not call["done"] and not call["blockers"] for call in told),
-        "too late": sum(call["seconds"] > wait + SLACK for call in told),
-        "longest": round(max(call["seconds"] for call in told), 1),
-        "left": left,
+        "done": sum(call["done"] for call in calls),
+        "timed out": sum(not call["done"] for call in calls),
+        "nobody named": sum(not call["done"] and not call["blockers"] for call in calls),
+        "too late": sum(call["seconds"] > wait + SLACK for call in calls),
+        "longest": round(max(call["seconds"] for call in calls), 1),
+        "left": remaining_vms,
     }
 
 
 def work(config: Path, marks: Path, seed: int, rounds: int, wait: float) -> list[dict[str, Any]]:
-    """One process."""
-    rng, told = random.Random(seed), []
+    """Run the rounds of one worker process, and return the outcome of each `begin_many` call."""
+    rng, calls = random.Random(seed), []
     with distjob.connect(config) as jobs:
         for _ in range(rounds):
-            vms, begun = rng.sample(VMS, 3), clock.monotonic()
+            vms, start = rng.sample(VMS, 3), clock.monotonic()
             call = {"done": True, "vm": "", "blockers": []}
             try:
                 leases = jobs.begin_many(dict.fromkeys(vms, Job.MODIFY), wait=wait)
             except JobTimeout as error:
-                who = [holder.ticket.owner.pid for holder in error.blockers]
-                call = {"done": False, "vm": error.vm, "blockers": who}
-            call["seconds"] = clock.monotonic() - begun
-            told.append(call)
+                blocker_pids = [holder.ticket.owner.pid for holder in error.blockers]
+                call = {"done": False, "vm": error.vm, "blockers": blocker_pids}
+            call["seconds"] = clock.monotonic() - start
+            calls.append(call)
             if call["done"]:
                 with leases:
                     for vm in vms:
                         (marks / vm).touch(exist_ok=False)
                     for vm in vms:
                         (marks / vm).unlink()
-    return told
+    return calls
 
 
 def main() -> None:
@@ -83,17 +84,17 @@ def main() -> None:
     parser.add_argument("--processes", type=int, default=100)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--wait", type=float, default=60.0)
-    parser.add_argument("--marks", type=Path, help="of one of the processes")
-    parser.add_argument("--seed", type=int, help="of one of the processes")
-    asked = parser.parse_args()
-    if asked.marks:
-        told = work(asked.config, asked.marks, asked.seed, asked.rounds, asked.wait)
-        sys.stdout.write(json.dumps(told))
+    parser.add_argument("--marks", type=Path, help="internal: a worker's folder for marker files")
+    parser.add_argument("--seed", type=int, help="internal: a worker's random seed")
+    args = parser.parse_args()
+    if args.marks:
+        calls = work(args.config, args.marks, args.seed, args.rounds, args.wait)
+        sys.stdout.write(json.dumps(calls))
         return
-    how = {"processes": asked.processes, "rounds": asked.rounds, "wait": asked.wait}
-    found = cross(asked.config, **how)
-    sys.stdout.write(f"{json.dumps(found)}\n")
-    sys.exit(bool(found["nobody named"] or found["too late"] or found["left"]))
+    options = {"processes": args.processes, "rounds": args.rounds, "wait": args.wait}
+    summary = cross(args.config, **options)
+    sys.stdout.write(f"{json.dumps(summary)}\n")
+    sys.exit(bool(summary["nobody named"] or summary["too late"] or summary["left"]))
 
 
 if __name__ == "__main__":

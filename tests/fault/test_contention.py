@@ -1,4 +1,4 @@
-"""Many who play or wait for one VM, and many VMs held by one: what is asked, what is left."""
+"""Test fairness, request counts and cleanup with many waiters for a VM and with many held VMs."""
 
 from __future__ import annotations
 
@@ -17,57 +17,62 @@ from distjob.protocol import wait as waiting
 from support.fixtures.stores import settings_of
 from support.wait import until
 
-CROWD, TEAM = 60, 4
+WAITERS, CLIENTS = 60, 4
 
 
 @pytest.fixture
-def calls(redis_server):
-    """How often the server was asked what, since the last look."""
+def new_commands(redis_server):
+    """Yield a function that counts the Redis commands, by name, since its previous call."""
     with redis.Redis.from_url(redis_server.url) as server:
         before = {}
 
-        def look():
+        def since_last_call():
             now = {k[8:]: v["calls"] for k, v in server.info("commandstats").items()}
-            rise = {name: count - before.get(name, 0) for name, count in now.items()}
+            increase = {name: count - before.get(name, 0) for name, count in now.items()}
             before.update(now)
-            return rise
+            return increase
 
-        look()
-        yield look
-
-
-@pytest.fixture
-def team(clients):
-    return [clients(f"ctl-{number}", wait=60, ttl=30) for number in range(TEAM)]
+        since_last_call()
+        yield since_last_call
 
 
 @pytest.fixture
-def crowd():
-    with ThreadPoolExecutor(CROWD) as pool:
+def waiter_clients(clients):
+    return [clients(f"ctl-{number}", wait=60, ttl=30) for number in range(CLIENTS)]
+
+
+@pytest.fixture
+def waiter_pool():
+    with ThreadPoolExecutor(WAITERS) as pool:
         yield pool
 
 
-def gather(crowd, team, lead, **wait):
-    """A crowd that waits; each one ends its job as soon as it has it.
+def start_waiters(waiter_pool, waiter_clients, holder, **wait):
+    """Start `WAITERS` threads that each begin a job on one VM and end it at once.
 
-    Returns when all are in line, or the first has given up already.
+    Return when all are queued or one has timed out. The result is the threads' futures and a list
+    that collects the tokens in the order of the grants.
     """
-    order = []
+    tokens = []
 
     def work(client):
         with client.begin("vm", Job.MODIFY, **wait) as lease:
-            order.append(lease.token)
+            tokens.append(lease.token)
 
-    futures = [crowd.submit(work, team[number % TEAM]) for number in range(CROWD)]
+    futures = [
+        waiter_pool.submit(work, waiter_clients[number % CLIENTS]) for number in range(WAITERS)
+    ]
     deadline, pause = clock.monotonic() + 60, threading.Event()
-    while len(lead.status("vm").waiters) < CROWD and not any(map(Future.done, futures)):
+    while len(holder.status("vm").waiters) < WAITERS and not any(map(Future.done, futures)):
         assert clock.monotonic() < deadline
         pause.wait(0.05)
-    return futures, order
+    return futures, tokens
 
 
 @pytest.mark.parametrize("open_store", ["redis"], indirect=True)
-def test_an_end_wakes_only_those_it_concerns(clients, team, crowd, calls, monkeypatch):
+def test_end_wakes_at_most_two_waiters(
+    clients, waiter_clients, waiter_pool, new_commands, monkeypatch
+):
     probe, probed = waiting._probe_watched, set()
 
     def recording_probe(state, waiter, watch):
@@ -76,81 +81,84 @@ def test_an_end_wakes_only_those_it_concerns(clients, team, crowd, calls, monkey
         return result
 
     monkeypatch.setattr(waiting, "_probe_watched", recording_probe)
-    lead = clients("lead", ttl=30)
-    lease = lead.begin("vm", Job.MODIFY)
-    futures, order = gather(crowd, team, lead)
+    holder = clients("lead", ttl=30)
+    lease = holder.begin("vm", Job.MODIFY)
+    futures, tokens = start_waiters(waiter_pool, waiter_clients, holder)
     # New waiters delay their first probe. It is a cost of joining, so it must not be counted.
-    until(lambda: len(probed) == CROWD)
-    calls()
+    until(lambda: len(probed) == WAITERS)
+    new_commands()
     lease.end()
     for future in futures:
         future.result(60)
-    asked = calls()
-    assert order == sorted(set(order))
-    assert len(order) == CROWD
-    # Each end wakes the one it lets in, and at most the next, if that watches others now.
-    assert CROWD / 2 < asked["publish"] <= 2 * CROWD + TEAM
-    # One commit to end each job, in which the script gets four keys, and those of whom it wakes;
-    # a few looks besides.
-    assert asked["evalsha"] <= CROWD * 1.5
-    assert asked["get"] - 4 * asked["evalsha"] - asked["publish"] <= CROWD / 4
-    assert lead.list() == []
+    commands = new_commands()
+    assert tokens == sorted(set(tokens))
+    assert len(tokens) == WAITERS
+    # Each end wakes the waiter that gets the job. It also wakes the next waiter if that one now has
+    # to watch different sessions.
+    assert WAITERS / 2 < commands["publish"] <= 2 * WAITERS + CLIENTS
+    # Each end is one commit. Its script reads four keys, and one more for each session that it
+    # wakes. The limits allow for a few additional reads.
+    assert commands["evalsha"] <= WAITERS * 1.5
+    assert commands["get"] - 4 * commands["evalsha"] - commands["publish"] <= WAITERS / 4
+    assert holder.list() == []
 
 
 @pytest.mark.parametrize(
     "open_store", ["memory", "sqlite", "redis", "etcd", "zookeeper"], indirect=True
 )
-def test_a_crowd_that_gives_up_leaves_nothing(clients, team, crowd):
-    lead = clients("lead", ttl=30)
-    with lead.begin("vm", Job.MODIFY):
-        for wait in (4, 16, 64):  # on a busy machine it takes time to get in line
-            futures, order = gather(crowd, team, lead, wait=wait)
-            all_in_line = not any(map(Future.done, futures))
+def test_waiters_that_time_out_leave_nothing_behind(clients, waiter_clients, waiter_pool):
+    holder = clients("lead", ttl=30)
+    with holder.begin("vm", Job.MODIFY):
+        for wait in (4, 16, 64):  # queueing takes longer on a busy machine
+            futures, tokens = start_waiters(waiter_pool, waiter_clients, holder, wait=wait)
+            all_queued = not any(map(Future.done, futures))
             for future in futures:
                 with pytest.raises(JobTimeout):
                     future.result(wait + 60)
-            assert lead.status("vm").waiters == ()
-            assert order == []
-            if all_in_line:
+            assert holder.status("vm").waiters == ()
+            assert tokens == []
+            if all_queued:
                 break
-        assert all_in_line
-    assert lead.list() == []
-    assert not any(client._state.waiting.by_vm or client._state.cache.snapshots for client in team)
+        assert all_queued
+    assert holder.list() == []
+    assert not any(
+        client._state.waiting.by_vm or client._state.cache.snapshots for client in waiter_clients
+    )
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "etcd", "zookeeper"])
 @pytest.mark.second_tier
 def test_none_of_ten_processes_starves(kind, request, tmp_path, fresh_namespace):
-    """When the first of them has had all its turns, each other has had half of its own."""
+    """When the first process has had all its grants, every other process has had at least half."""
     settings = load(settings_of(kind, request, tmp_path, fresh_namespace))
-    turns = run_contention(
+    grants = run_contention(
         DISTJOB, settings, "vm", 10, Workload(hold=0.005, seconds=100.0, max_grants=30)
     )
-    assert Counter(turn.contender for turn in turns) == dict.fromkeys(range(10), 30)
-    had = Counter()
-    for turn in turns:
-        had[turn.contender] += 1
-        if had[turn.contender] == 30:
+    assert Counter(grant.contender for grant in grants) == dict.fromkeys(range(10), 30)
+    grant_counts = Counter()
+    for grant in grants:
+        grant_counts[grant.contender] += 1
+        if grant_counts[grant.contender] == 30:
             break
-    assert min(had[player] for player in range(10)) >= 15, had
+    assert min(grant_counts[contender] for contender in range(10)) >= 15, grant_counts
     store = open_backend(settings)
     assert list(store.scan()) == []
     store.close()
 
 
 @pytest.mark.parametrize("open_store", ["redis"], indirect=True)
-def test_a_thousand_held_jobs_cost_what_one_costs(clients, calls):
+def test_a_thousand_held_jobs_need_no_extra_requests_or_threads(clients, new_commands):
     client = clients("ctl", ttl=1.5)
     threads = threading.active_count()
     leases = [client.begin(f"vm-{number}", Job.MODIFY) for number in range(1000)]
-    calls()
+    new_commands()
     threading.Event().wait(1.5)
-    asked = calls()
+    commands = new_commands()
     # A renewal is one PEXPIRE, and one script that reads the epoch and writes it once per TTL.
     renewal = ("pexpire", "evalsha", "get", "set")
-    assert all(asked.get(name, 0) <= 5 for name in renewal)
-    assert not any(asked[name] for name in asked.keys() - {*renewal, "info", "ping", "time"})
+    assert all(commands.get(name, 0) <= 5 for name in renewal)
+    assert not any(commands[name] for name in commands.keys() - {*renewal, "info", "ping", "time"})
     assert threading.active_count() == threads
     assert not any(lease.lost for lease in leases)
     client.close()
-    calls()
+    new_commands()

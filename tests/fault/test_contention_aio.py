@@ -1,4 +1,4 @@
-"""A thousand tasks: on a VM each, they share round trips; on one VM, each has its turn."""
+"""Test the asyncio client on Redis with up to a thousand tasks, on one VM and on one VM each."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from support.cancellation import cancel_at_each_step
 from support.servers import RedisServer
 
 TASKS = 1000
-PATIENCE = 100.0
+WAIT_TIMEOUT = 100.0
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def settings(redis_server: RedisServer) -> dict[str, Any]:
     }
 
 
-def left(admin: redis.Redis, settings: dict[str, Any]) -> list[bytes]:
+def remaining_keys(admin: redis.Redis, settings: dict[str, Any]) -> list[bytes]:
     """Return the namespace's keys, except for the permanent ones."""
     keys = admin.scan_iter(f"distjob:{{{settings['namespace']}}}:*", count=1000)
     return [
@@ -46,7 +46,7 @@ def left(admin: redis.Redis, settings: dict[str, Any]) -> list[bytes]:
     ]
 
 
-def calls(admin: redis.Redis, command: str) -> int:
+def command_count(admin: redis.Redis, command: str) -> int:
     stats: Any = admin.info("commandstats")
     return int(stats.get(f"cmdstat_{command}", {"calls": 0})["calls"])
 
@@ -59,46 +59,52 @@ def commit_scripts(admin: redis.Redis) -> int:
 
 @pytest.mark.parametrize("clients", [1, 4])
 @pytest.mark.second_tier
-def test_a_thousand_on_one_vm(clients: int, admin: redis.Redis, settings: dict[str, Any]) -> None:
-    """Each is let in once, oldest first; an end wakes two sessions at most, nothing is left."""
-    asked: list[int] = []
-    let_in: list[int] = []
+def test_a_thousand_tasks_on_one_vm_are_served_in_order(
+    clients: int, admin: redis.Redis, settings: dict[str, Any]
+) -> None:
+    """Each task gets the job once, an end wakes at most two sessions, and no key remains."""
+    queue_order: list[int] = []
+    grant_order: list[int] = []
     inside = 0
 
-    async def one(jobs: AsyncClient, number: int) -> None:
+    async def hold_once(jobs: AsyncClient, number: int) -> None:
         nonlocal inside
-        async with jobs.begin("vm", Job.MODIFY, api=str(number), wait=PATIENCE):
+        async with jobs.begin("vm", Job.MODIFY, api=str(number), wait=WAIT_TIMEOUT):
             assert inside == 0
             inside += 1
-            let_in.append(number)
+            grant_order.append(number)
             inside -= 1
 
     async def run() -> None:
         async with AsyncExitStack() as stack:
-            many = [await stack.enter_async_context(aio.connect(settings)) for _ in range(clients)]
-            holder = await many[0].begin("vm", Job.MODIFY)
-            tasks = [asyncio.create_task(one(many[n % clients], n)) for n in range(TASKS)]
-            async with asyncio.timeout(PATIENCE):
-                while len((status := await many[0].status("vm")).waiters) < TASKS:
+            connected = [
+                await stack.enter_async_context(aio.connect(settings)) for _ in range(clients)
+            ]
+            holder = await connected[0].begin("vm", Job.MODIFY)
+            tasks = [
+                asyncio.create_task(hold_once(connected[n % clients], n)) for n in range(TASKS)
+            ]
+            async with asyncio.timeout(WAIT_TIMEOUT):
+                while len((status := await connected[0].status("vm")).waiters) < TASKS:
                     await asyncio.sleep(0.05)
-                asked.extend(int(waiter.api) for waiter in status.waiters)
-                told = calls(admin, "publish")
+                queue_order.extend(int(waiter.api) for waiter in status.waiters)
+                wakeups_before = command_count(admin, "publish")
                 await holder.end()
                 await asyncio.gather(*tasks)
-            assert calls(admin, "publish") - told <= 2 * (TASKS + 1)
-            assert await many[0].list() == []
+            assert command_count(admin, "publish") - wakeups_before <= 2 * (TASKS + 1)
+            assert await connected[0].list() == []
 
     asyncio.run(run())
-    assert let_in == asked
-    assert sorted(let_in) == list(range(TASKS))
+    assert grant_order == queue_order
+    assert sorted(grant_order) == list(range(TASKS))
     if clients == 1:
-        assert let_in == list(range(TASKS)), "one client's calls are served in their order"
-    assert left(admin, settings) == []
+        assert grant_order == list(range(TASKS)), "one client's calls are served in their order"
+    assert remaining_keys(admin, settings) == []
 
 
 @pytest.mark.second_tier
 def test_a_thousand_vms_share_round_trips(admin: redis.Redis, settings: dict[str, Any]) -> None:
-    """One connection for all commits, and one to be woken by; far fewer reads than commits."""
+    """One connection carries the commits, another the wake-ups. Commits are sent in batches."""
 
     async def run() -> tuple[int, int, int]:
         before: Any = admin.info()
@@ -123,18 +129,18 @@ def test_a_thousand_vms_share_round_trips(admin: redis.Redis, settings: dict[str
     assert commits == 2 * 3 * TASKS
     assert reads < commits / 4
     assert connections <= 2
-    assert left(admin, settings) == []
+    assert remaining_keys(admin, settings) == []
 
 
-@pytest.mark.parametrize("how", ["cancelled", "timed out"])
+@pytest.mark.parametrize("outcome", ["cancelled", "timed out"])
 @pytest.mark.second_tier
-def test_a_crowd_that_gives_up_leaves_at_once_and_together(
-    how: str, admin: redis.Redis, settings: dict[str, Any]
+def test_waiters_that_give_up_together_leave_the_queue_in_few_commits(
+    outcome: str, admin: redis.Redis, settings: dict[str, Any]
 ) -> None:
-    """What one client takes out of a VM at one moment is one commit, not one for each."""
+    """A client removes its simultaneously abandoned requests for a VM in a single commit."""
 
-    async def in_line(jobs: AsyncClient, wait: float) -> list[asyncio.Task[Any]]:
-        """All of them; or nobody, if the first has given up before the last was there."""
+    async def queue_waiters(jobs: AsyncClient, wait: float) -> list[asyncio.Task[Any]]:
+        """Return 300 queued tasks, or an empty list if one timed out before all were queued."""
         begins = (jobs.begin("vm", Job.QUERY, wait=wait) for _ in range(300))
         tasks = [asyncio.create_task(begin) for begin in begins]
         while len((await jobs.status("vm")).waiters) < 300:
@@ -148,50 +154,58 @@ def test_a_crowd_that_gives_up_leaves_at_once_and_together(
         async with aio.connect(settings) as jobs, aio.connect(settings) as other:
             holder = await other.begin("vm", Job.MODIFY)
             tasks: list[asyncio.Task[Any]] = []
-            for wait in (4.0, 16.0, PATIENCE):
-                tasks = tasks or await in_line(jobs, PATIENCE if how == "cancelled" else wait)
-            commits = calls(admin, "evalsha")
-            for task in tasks if how == "cancelled" else ():
+            for wait in (4.0, 16.0, WAIT_TIMEOUT):
+                tasks = tasks or await queue_waiters(
+                    jobs, WAIT_TIMEOUT if outcome == "cancelled" else wait
+                )
+            commits = command_count(admin, "evalsha")
+            for task in tasks if outcome == "cancelled" else ():
                 task.cancel()
             results = await asyncio.gather(*tasks, return_exceptions=True)
-            kind = asyncio.CancelledError if how == "cancelled" else JobTimeout
-            assert [type(result) for result in results] == [kind] * 300
-            assert calls(admin, "evalsha") - commits <= 20
+            error_type = asyncio.CancelledError if outcome == "cancelled" else JobTimeout
+            assert [type(result) for result in results] == [error_type] * 300
+            assert command_count(admin, "evalsha") - commits <= 20
             assert not (await other.status("vm")).waiters
             await holder.end()
 
     asyncio.run(run())
-    assert left(admin, settings) == []
+    assert remaining_keys(admin, settings) == []
 
 
-def test_who_has_less_time_than_the_crowd_needs_is_told_who_is_in_the_way(
+def test_short_wait_under_contention_raises_job_timeout_with_the_blocker(
     admin: redis.Redis, settings: dict[str, Any]
 ) -> None:
-    """And loses nothing. Most never come to ask: that the store was silent would be no answer."""
+    """Most tasks time out before they send a request, but the store is not unavailable.
+
+    The client must also keep the lease that it already holds.
+    """
 
     async def run() -> None:
         async with aio.connect(settings) as jobs, aio.connect(settings) as other:
-            holder, mine = await other.begin("vm", Job.MODIFY), await jobs.begin("mine", Job.MODIFY)
+            holder, own_lease = (
+                await other.begin("vm", Job.MODIFY),
+                await jobs.begin("mine", Job.MODIFY),
+            )
             begins = (jobs.begin("vm", Job.MODIFY, wait=0.1) for _ in range(TASKS))
             results = await asyncio.gather(*begins, return_exceptions=True)
             assert {type(result) for result in results} == {JobTimeout}
             assert {len(error.blockers) for error in results if isinstance(error, JobTimeout)} == {
                 1
             }
-            mine.check()
+            own_lease.check()
             await holder.end()
-            await (await jobs.begin("vm", Job.MODIFY, wait=PATIENCE)).end()
+            await (await jobs.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT)).end()
 
     asyncio.run(run())
-    assert left(admin, settings) == []
+    assert remaining_keys(admin, settings) == []
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("blocked", [False, True], ids=["free", "waiting"])
-def test_cancelled_at_the_kth_step(
+def test_cancellation_at_any_step_leaves_nothing_behind(
     blocked: bool, after: bool, admin: redis.Redis, settings: dict[str, Any]
 ) -> None:
-    """For all k, on the real server: no ticket, session or connection is left."""
+    """No ticket, session or connection remains on a real server."""
 
     async def work(jobs: AsyncClient) -> None:
         async with jobs.begin("vm", Job.MODIFY):
@@ -201,7 +215,7 @@ def test_cancelled_at_the_kth_step(
         loaded = load(settings)
         async with aio.connect(settings) as other:
 
-            async def in_the_way() -> Callable[[], Awaitable[None]]:
+            async def block_vm() -> Callable[[], Awaitable[None]]:
                 return (await other.begin("vm", Job.MODIFY)).end
 
             steps = await cancel_at_each_step(
@@ -209,11 +223,11 @@ def test_cancelled_at_the_kth_step(
                 other,
                 lambda: open_backend_async(loaded),
                 after=after,
-                in_the_way=in_the_way if blocked else None,
+                in_the_way=block_vm if blocked else None,
             )
             assert steps >= 2
-            assert sum(b":session:" in key for key in left(admin, settings)) == 1
+            assert sum(b":session:" in key for key in remaining_keys(admin, settings)) == 1
         assert not asyncio.all_tasks() - {asyncio.current_task()}
 
     asyncio.run(run())
-    assert left(admin, settings) == []
+    assert remaining_keys(admin, settings) == []

@@ -1,4 +1,4 @@
-"""The example of docs/examples/control-plane: services in containers, on a real libvirt daemon."""
+"""Test docs/examples/control-plane, whose services run in containers with a real libvirt daemon."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Compose = Callable[..., "subprocess.CompletedProcess[str]"]
 
 @pytest.fixture
 def compose() -> Iterator[Compose]:
-    """Runs compose on the example; in the end nothing is left of it."""
+    """Yield a function that runs `docker compose` on the example, and clean up afterwards."""
     redis = prepared("redis")
     if redis.origin != "docker":
         lacking(f"the example runs in Docker, and here it would be {redis}")
@@ -38,9 +38,9 @@ def compose() -> Iterator[Compose]:
         "CONTROL_PLANE_SITE": sysconfig.get_path("purelib"),
     }
 
-    def compose(*words: str) -> subprocess.CompletedProcess[str]:
+    def compose(*args: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [*compose_command().split(), "-f", str(COMPOSE), "-p", project, *words],
+            [*compose_command().split(), "-f", str(COMPOSE), "-p", project, *args],
             env=environment,
             capture_output=True,
             text=True,
@@ -54,14 +54,16 @@ def compose() -> Iterator[Compose]:
         compose("down", "-v", "-t", "0")
 
 
-def test_no_change_is_lost_and_a_dead_controller_is_succeeded(compose: Compose) -> None:
-    done = compose("run", "--rm", "summary")
-    told = f"{done.stdout}{done.stderr}{compose('logs', '--tail', '20').stdout}"
-    assert done.returncode == 0, told
+def test_no_change_is_lost_and_the_next_holder_recovers_from_a_killed_controller(
+    compose: Compose,
+) -> None:
+    result = compose("run", "--rm", "summary")
+    output = f"{result.stdout}{result.stderr}{compose('logs', '--tail', '20').stdout}"
+    assert result.returncode == 0, output
     for line in (
         "b: killed in round 5 with the VM suspended; responds: False",
         "resumed by the next holder: 1 time",
         "the VM grew by 45056 KiB in 44 rounds of 1024 KiB; running: True",
         "left in the store: nothing",
     ):
-        assert line in done.stdout, told
+        assert line in result.stdout, output

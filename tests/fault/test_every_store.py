@@ -1,4 +1,4 @@
-"""The commands, on every real store: what a newcomer would try first with a settings file."""
+"""Test `demo`, `doctor`, `config check` and the number of connections on every real store."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from distjob.config import load, open_backend
 from support.fixtures.stores import settings_of
 from support.wait import until
 
-SINGLE = ["sqlite", "redis", "etcd", "zookeeper"]
-OPERATIONS = Path(__file__).parents[2] / "docs" / "howto" / "operations.md"
+SINGLE_NODE_STORES = ["sqlite", "redis", "etcd", "zookeeper"]
+OPERATIONS_PAGE = Path(__file__).parents[2] / "docs" / "howto" / "operations.md"
 
 
-def distjob(*words: str | Path) -> subprocess.CompletedProcess[str]:
+def distjob(*args: str | Path) -> subprocess.CompletedProcess[str]:
     script = "from distjob.cli import main; main()"
     return subprocess.run(
-        [sys.executable, "-c", script, *words],
+        [sys.executable, "-c", script, *args],
         capture_output=True,
         text=True,
         timeout=100,
@@ -29,7 +29,8 @@ def distjob(*words: str | Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-def left(config: Path) -> list[str]:
+def stored_vms(config: Path) -> list[str]:
+    """Return the names of the VMs that have a record in the store."""
     store = open_backend(load(config))
     try:
         return [vm for vm, _ in store.scan()]
@@ -37,47 +38,48 @@ def left(config: Path) -> list[str]:
         store.close()
 
 
-@pytest.mark.parametrize("config", SINGLE, indirect=True)
+@pytest.mark.parametrize("config", SINGLE_NODE_STORES, indirect=True)
 @pytest.mark.second_tier
-def test_the_demo(config: Path) -> None:
-    done = distjob("demo", "--config", config)
-    assert (done.returncode, done.stderr) == (0, ""), done.stdout
-    assert "FAILED" not in done.stdout
-    assert len(re.findall(r"^ok ", done.stdout, re.MULTILINE)) == 13
-    assert left(config) == []
+def test_demo_passes_and_leaves_no_record(config: Path) -> None:
+    result = distjob("demo", "--config", config)
+    assert (result.returncode, result.stderr) == (0, ""), result.stdout
+    assert "FAILED" not in result.stdout
+    assert len(re.findall(r"^ok ", result.stdout, re.MULTILINE)) == 13
+    assert stored_vms(config) == []
 
 
-def test_the_doctor(config: Path) -> None:
-    done = distjob("doctor", "--config", config)
-    assert (done.returncode, done.stderr) == (0, ""), done.stdout
-    assert re.search(r"^ok +began a job in [\d.]+ ms, ended it in", done.stdout, re.MULTILINE)
-    assert re.search(r"^ok +a waiter got the job [\d.]+ ms after that", done.stdout, re.MULTILINE)
-    assert left(config) == []
+def test_doctor_passes_and_leaves_no_record(config: Path) -> None:
+    result = distjob("doctor", "--config", config)
+    assert (result.returncode, result.stderr) == (0, ""), result.stdout
+    assert re.search(r"^ok +began a job in [\d.]+ ms, ended it in", result.stdout, re.MULTILINE)
+    assert re.search(r"^ok +a waiter got the job [\d.]+ ms after that", result.stdout, re.MULTILINE)
+    assert stored_vms(config) == []
 
 
-def test_the_check(config: Path) -> None:
-    done = distjob("config", "check", str(config), "--connect")
-    assert (done.returncode, done.stderr) == (0, ""), done.stdout
-    promised = load(config).backend
-    assert f"reached {promised}" in done.stdout
+def test_config_check_reaches_the_store(config: Path) -> None:
+    result = distjob("config", "check", str(config), "--connect")
+    assert (result.returncode, result.stderr) == (0, ""), result.stdout
+    backend = load(config).backend
+    assert f"reached {backend}" in result.stdout
 
 
-@pytest.mark.parametrize("kind", SINGLE)
-def test_connections_of_an_idle_controller(
+@pytest.mark.parametrize("kind", SINGLE_NODE_STORES)
+def test_idle_controller_has_the_documented_number_of_connections(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
-    """As many as the page for operators says."""
-    said = re.search(rf"^\| {kind} \| (\d)", OPERATIONS.read_text(), re.IGNORECASE | re.MULTILINE)
-    assert said
+    documented = re.search(
+        rf"^\| {kind} \| (\d)", OPERATIONS_PAGE.read_text(), re.IGNORECASE | re.MULTILINE
+    )
+    assert documented
     settings = settings_of(kind, request, tmp_path, fresh_namespace) | {"session": {"ttl": 30}}
-    before = connections()
+    before = count_connections()
     with connect(settings):
-        until(lambda: connections() == before + int(said[1]))
+        until(lambda: count_connections() == before + int(documented[1]))
 
 
-def connections() -> int:
-    """The connections of this process that are established."""
-    mine = {file.resolve().name for file in Path("/proc/self/fd").iterdir()}
+def count_connections() -> int:
+    """Return the number of established TCP connections of this process."""
+    open_files = {file.resolve().name for file in Path("/proc/self/fd").iterdir()}
     tables = [Path(f"/proc/self/net/{name}").read_text() for name in ("tcp", "tcp6")]
     rows = [line.split() for table in tables for line in table.splitlines()[1:]]
-    return sum(row[3] == "01" and f"socket:[{row[9]}]" in mine for row in rows)
+    return sum(row[3] == "01" and f"socket:[{row[9]}]" in open_files for row in rows)

@@ -1,7 +1,7 @@
-"""Real processes that are stopped for longer than their TTL, and write when they go on: refused.
+"""Test that a guard refuses the writes of a process that was stopped for longer than its TTL.
 
-A whole `distjob run` is stopped, with its watchdog and its command, as by a host that stands still;
-the command goes on first. What it writes to is guarded by `distjob guard`, as in a user's script.
+The tests stop `distjob run` together with its watchdog and its command, as if the host had frozen.
+The command resumes first. It checks each write with `distjob guard`, as a user's script would.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ pytestmark = [
     pytest.mark.timeout(180),
     pytest.mark.parametrize("config", ["sqlite", "redis", "etcd", "zookeeper"], indirect=True),
 ]
-TTL = 3.0
-"""Of who is stopped."""
-LONG = 20.0
-"""Of who comes next, and must not lose its job on a machine that is busy."""
+STOPPED_TTL = 3.0
+"""The TTL of the process that is stopped."""
+SUCCESSOR_TTL = 20.0
+"""The TTL of the next holder, which must not lose its job on a busy machine."""
 COMMAND = str(Path(sys.executable).parent / "distjob")
-WRITES = """
+SHELL_WRITER = """
 echo ready
 while read -r text; do
     if "$0" guard admit --volatile "$1/marks.db"; then
@@ -39,7 +39,7 @@ while read -r text; do
     fi
 done
 """
-STEP = """
+NESTED_JOB_WRITER = """
 import sys
 import distjob
 from distjob.fencing import Guard
@@ -61,70 +61,73 @@ with distjob.connect(config) as jobs, open(folder + "/disk", "a", buffering=1) a
 
 
 class Writer:
-    """A process that holds a job, and writes a line to the disk for each line that it is sent."""
+    """A process that holds a job and appends each line of its input to the file `disk`."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
         self.stopped: list[int] = []
 
-    def hears(self) -> str:
+    def read_line(self) -> str:
         assert self.process.stdout
         return self.process.stdout.readline().strip()
 
-    def sends(self, text: str) -> None:
+    def send_line(self, text: str) -> None:
         assert self.process.stdin
         self.process.stdin.write(text + "\n")
         self.process.stdin.flush()
 
     def stop(self) -> None:
-        """With all its descendants, the last of them is the command."""
+        """Stop the process and all its descendants. The last descendant is the writing command."""
         self.stopped = [self.process.pid]
-        for pid in self.stopped:  # it grows
+        for pid in self.stopped:  # the loop appends each process's children
             os.kill(pid, signal.SIGSTOP)
-            until(lambda pid=pid: state(pid) == "T")
+            until(lambda pid=pid: process_state(pid) == "T")
             children = Path(f"/proc/{pid}/task/{pid}/children").read_text()
             self.stopped += map(int, children.split())
 
-    def goes_on(self) -> str:
-        """The command does, before its guardians; what it has to say."""
+    def resume(self) -> str:
+        """Resume the command, read its reply, then resume its ancestors. Return the reply."""
         os.kill(self.stopped.pop(), signal.SIGCONT)
-        said = self.hears()
+        reply = self.read_line()
         while self.stopped:
             os.kill(self.stopped.pop(), signal.SIGCONT)
-        return said
+        return reply
 
 
-def state(pid: int) -> str:
+def process_state(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
 @pytest.fixture
-def begin(
+def start_writer(
     start: Callable[..., Any], config: Path, tmp_path: Path
 ) -> Iterator[Callable[..., Writer]]:
-    """Begins a job, by a command of distjob's or a program of its own, and writes on demand."""
-    made: list[Writer] = []
+    """Yield a function that starts a `Writer` and waits until it holds its job.
 
-    def begin(*words: str) -> Writer:
-        session = {"ttl": LONG if made else TTL}
+    With arguments, the function runs that distjob command. Without, it runs `NESTED_JOB_WRITER`.
+    """
+    writers: list[Writer] = []
+
+    def start_writer(*args: str) -> Writer:
+        session = {"ttl": SUCCESSOR_TTL if writers else STOPPED_TTL}
         config.write_text(json.dumps(json.loads(config.read_text()) | {"session": session}))
-        script = ("--config", str(config), "--", "sh", "-c", WRITES, COMMAND, str(tmp_path))
-        own = (sys.executable, "-c", STEP, str(tmp_path), str(config))
+        run_args = ("--config", str(config), "--", "sh", "-c", SHELL_WRITER, COMMAND, str(tmp_path))
+        python_command = (sys.executable, "-c", NESTED_JOB_WRITER, str(tmp_path), str(config))
         writer = Writer(
             start(
-                [COMMAND, *words, *script] if words else own,
+                [COMMAND, *args, *run_args] if args else python_command,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
                 process_group=0,
             )
         )
-        made.append(writer)
-        assert writer.hears() == "ready"
+        writers.append(writer)
+        assert writer.read_line() == "ready"
         return writer
 
-    yield begin
-    for writer in made:
+    yield start_writer
+    for writer in writers:
         for pid in writer.stopped:
             os.kill(pid, signal.SIGKILL)
 
@@ -133,39 +136,44 @@ MIGRATE = ("run", "vm", "--async", "migration out", "--wait", "60")
 MODIFY = ("run", "vm", "--job", "modify", "--wait", "60")
 
 
-@pytest.mark.parametrize(("first", "then"), [(MIGRATE, MODIFY), (MODIFY, MIGRATE)], ids=["1", "2"])
-def test_a_command_that_was_stopped_for_too_long(
-    begin: Callable[..., Writer], tmp_path: Path, first: tuple[str, ...], then: tuple[str, ...]
+@pytest.mark.parametrize(
+    ("first", "second"), [(MIGRATE, MODIFY), (MODIFY, MIGRATE)], ids=["1", "2"]
+)
+def test_guard_refuses_a_command_that_was_stopped_beyond_its_ttl(
+    start_writer: Callable[..., Writer],
+    tmp_path: Path,
+    first: tuple[str, ...],
+    second: tuple[str, ...],
 ) -> None:
-    """A migration while another modified, and a modification while another migrated."""
-    old = begin(*first)
-    old.sends("in time")
-    assert old.hears() == "wrote"
+    """A sync job makes the fence of an earlier async job stale, and vice versa."""
+    old = start_writer(*first)
+    old.send_line("in time")
+    assert old.read_line() == "wrote"
     old.stop()
-    old.sends("too late")
-    new = begin(*then)
-    new.sends("by the next")
-    assert new.hears() == "wrote"
-    assert old.goes_on() == "refused: 1"
+    old.send_line("too late")
+    new = start_writer(*second)
+    new.send_line("by the next")
+    assert new.read_line() == "wrote"
+    assert old.resume() == "refused: 1"
     assert old.process.wait(60) == 70
-    new.sends("and again")
-    assert new.hears() == "wrote"
+    new.send_line("and again")
+    assert new.read_line() == "wrote"
     assert (tmp_path / "disk").read_text().splitlines() == ["in time", "by the next", "and again"]
 
 
 @pytest.mark.second_tier
-def test_a_step_of_a_job_that_was_adopted(
-    begin: Callable[..., Writer], tmp_path: Path, config: Path
+def test_guard_refuses_the_old_owners_nested_job_after_adoption(
+    start_writer: Callable[..., Writer], tmp_path: Path, config: Path
 ) -> None:
-    old = begin()
-    old.sends("in time")
-    assert old.hears() == "wrote"
+    old = start_writer()
+    old.send_line("in time")
+    assert old.read_line() == "wrote"
     old.stop()
-    old.sends("too late")
+    old.send_line("too late")
     with distjob.connect(config) as jobs:
         until(jobs.orphans)
-    new = begin("adopt", "vm", "migration out")
-    new.sends("by the heir")
-    assert new.hears() == "wrote"
-    assert old.goes_on() == "refused: 1"
+    new = start_writer("adopt", "vm", "migration out")
+    new.send_line("by the heir")
+    assert new.read_line() == "wrote"
+    assert old.resume() == "refused: 1"
     assert (tmp_path / "disk").read_text().splitlines() == ["in time", "by the heir"]

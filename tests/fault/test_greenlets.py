@@ -1,6 +1,7 @@
-"""Under eventlet and gevent, where threads are greenlets and select lacks its poll; and on uvloop.
+"""Test the clients under eventlet, gevent and uvloop.
 
-Each program runs in a process of its own, as what was patched stays so.
+eventlet and gevent replace threads with greenlets and remove `select.poll`. Monkey patching cannot
+be undone, so each program runs in a subprocess.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ import pytest
 
 from support.fixtures.stores import settings_of
 
-PATCHED = {
+MONKEY_PATCHES = {
     "eventlet": "import eventlet; eventlet.monkey_patch()",
     "gevent": "from gevent import monkey; monkey.patch_all()",
 }
-HAND_OVER = """
+BLOCKING_PROGRAM = """
 import json, sys, threading
 from distjob import connect, hooks
 
@@ -55,7 +56,7 @@ print("handed over")
 """
 
 
-ON_A_LOOP = """
+ASYNCIO_PROGRAM = """
 import asyncio, json, sys
 from distjob import aio, hooks
 
@@ -92,51 +93,54 @@ async def main():
     print("handed over")
 """
 LOOPS = {
-    "eventlet": (PATCHED["eventlet"], "asyncio.run(main())"),
+    "eventlet": (MONKEY_PATCHES["eventlet"], "asyncio.run(main())"),
     "eventlet's loop": (
-        "import eventlet.hubs; eventlet.hubs.use_hub('asyncio'); " + PATCHED["eventlet"],
+        "import eventlet.hubs; eventlet.hubs.use_hub('asyncio'); " + MONKEY_PATCHES["eventlet"],
         "import eventlet.asyncio; eventlet.asyncio.spawn_for_awaitable(main()).wait()",
     ),
-    "gevent": (PATCHED["gevent"], "asyncio.run(main())"),
+    "gevent": (MONKEY_PATCHES["gevent"], "asyncio.run(main())"),
     "uvloop": ("", "import uvloop; uvloop.run(main())"),
 }
 
 
 def run(program: str, settings: dict[str, Any]) -> None:
     settings = settings | {"session": {"ttl": 3.0}}
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program, json.dumps(settings)],
         capture_output=True,
         text=True,
         check=False,
         timeout=100,
     )
-    assert done.stdout.strip() == "handed over", done.stderr
+    assert result.stdout.strip() == "handed over", result.stderr
 
 
 @pytest.mark.parametrize(
     ("kind", "hub"),
-    [("zookeeper", "gevent"), *product(("sqlite", "redis", "redis-cluster"), PATCHED)],
+    [("zookeeper", "gevent"), *product(("sqlite", "redis", "redis-cluster"), MONKEY_PATCHES)],
 )
-def test_a_job_is_kept_waited_for_and_handed_over(
+def test_blocking_client_renews_and_hands_over_a_job(
     kind: str, hub: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
-    run(PATCHED[hub] + HAND_OVER, settings_of(kind, request, tmp_path, fresh_namespace))
+    run(
+        MONKEY_PATCHES[hub] + BLOCKING_PROGRAM,
+        settings_of(kind, request, tmp_path, fresh_namespace),
+    )
 
 
 @pytest.mark.parametrize(
     ("kind", "hub"),
     [("etcd", "uvloop"), ("zookeeper", "uvloop"), *product(("sqlite", "redis"), LOOPS)],
 )
-def test_so_it_is_on_asyncio(
+def test_asyncio_client_renews_and_hands_over_a_job(
     kind: str, hub: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
-    before, start = LOOPS[hub]
-    program = before + ON_A_LOOP + start
+    setup, start = LOOPS[hub]
+    program = setup + ASYNCIO_PROGRAM + start
     run(program, settings_of(kind, request, tmp_path, fresh_namespace))
 
 
-REFUSED = """
+PRINT_CONFIG_ERRORS = """
 import asyncio, sys
 from distjob import ConfigError, connect
 from distjob.config import load, open_backend_async
@@ -154,15 +158,15 @@ for way in ways:
 @pytest.mark.parametrize(
     ("kind", "hub"), [("etcd", "eventlet"), ("etcd", "gevent"), ("zookeeper", "eventlet")]
 )
-def test_a_library_that_would_wait_for_ever_is_refused(kind: str, hub: str) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", PATCHED[hub] + REFUSED, kind],
+def test_backend_whose_driver_would_hang_under_greenlets_is_refused(kind: str, hub: str) -> None:
+    result = subprocess.run(
+        [sys.executable, "-c", MONKEY_PATCHES[hub] + PRINT_CONFIG_ERRORS, kind],
         capture_output=True,
         text=True,
         check=True,
         timeout=100,
     )
-    told = done.stdout.splitlines()
-    assert len(told) == 2
-    for said in told:
-        assert f"cannot be used in a process whose threads are greenlets ({hub})" in said
+    messages = result.stdout.splitlines()
+    assert len(messages) == 2
+    for message in messages:
+        assert f"cannot be used in a process whose threads are greenlets ({hub})" in message

@@ -1,4 +1,7 @@
-"""Guards in processes that are killed: no mark falls, and bodies of two processes never overlap."""
+"""Test a guard that several processes share, also when they are killed.
+
+The highest admitted token never decreases, and `exclusively` blocks never overlap.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,8 @@ import pytest
 from distjob.fencing import Fence, Guard
 from distjob.rules.jobs import Slot
 
-PATIENCE = 30.0
-ADMIT = """
+TIMEOUT = 30.0
+ADMIT_PROGRAM = """
 import sys
 from distjob.fencing import Fence, Guard
 from distjob.rules.jobs import Slot
@@ -35,7 +38,7 @@ while True:
     token += step
 """
 
-RACE = """
+RACE_PROGRAM = """
 import sys, time
 from distjob.fencing import Fence, Guard
 from distjob.rules.jobs import Slot
@@ -67,7 +70,7 @@ Run = Callable[..., "subprocess.Popen[str]"]
 
 @pytest.fixture
 def run(start: Callable[..., Any]) -> Run:
-    """Runs a program in a process of its own."""
+    """Return a function that starts a Python program in a subprocess."""
 
     def run(program: str, *arguments: object) -> subprocess.Popen[str]:
         command = [sys.executable, "-c", program, *map(str, arguments)]
@@ -79,33 +82,33 @@ def run(start: Callable[..., Any]) -> Run:
     return run
 
 
-def test_no_mark_is_below_an_acknowledged_one(run: Run, tmp_path: Path) -> None:
+def test_admitted_token_survives_sigkill(run: Run, tmp_path: Path) -> None:
     path = tmp_path / "guard.db"
-    chance = random.Random(7)
+    rng = random.Random(7)
     rounds, acknowledged = 0, 0
-    end = time.monotonic() + 4
-    while time.monotonic() < end or rounds < 3:
-        processes = [run(ADMIT, path, 3, offset) for offset in range(3)]
-        for process in processes:  # all have begun
+    deadline = time.monotonic() + 4
+    while time.monotonic() < deadline or rounds < 3:
+        processes = [run(ADMIT_PROGRAM, path, 3, offset) for offset in range(3)]
+        for process in processes:  # wait until each has admitted a token
             assert process.stdout is not None
             assert process.stdout.readline()
         for process in processes:
-            time.sleep(chance.uniform(0, 0.1))
+            time.sleep(rng.uniform(0, 0.1))
             process.send_signal(signal.SIGKILL)
         for process in processes:
-            said, _ = process.communicate(timeout=PATIENCE)
-            complete = said.rpartition("\n")[0].split()
-            assert complete == sorted(complete, key=int)
-            acknowledged = max([acknowledged, *map(int, complete)])
+            output, _ = process.communicate(timeout=TIMEOUT)
+            printed_tokens = output.rpartition("\n")[0].split()
+            assert printed_tokens == sorted(printed_tokens, key=int)
+            acknowledged = max([acknowledged, *map(int, printed_tokens)])
         with Guard(path, volatile=True) as guard:
             assert guard.highest("vm", Slot.SYNC) >= acknowledged
         rounds += 1
     assert acknowledged > rounds
 
 
-def test_bodies_of_two_processes_never_interleave(run: Run, tmp_path: Path) -> None:
+def test_exclusive_blocks_of_two_processes_never_overlap(run: Run, tmp_path: Path) -> None:
     path, log = tmp_path / "guard.db", tmp_path / "log"
-    racers = [run(RACE, path, log, offset) for offset in (1, 2)]
+    racers = [run(RACE_PROGRAM, path, log, offset) for offset in (1, 2)]
     for racer in racers:
         assert racer.stdout
         assert racer.stdout.readline()
@@ -113,19 +116,19 @@ def test_bodies_of_two_processes_never_interleave(run: Run, tmp_path: Path) -> N
         assert racer.stdin
         racer.stdin.write("\n")
         racer.stdin.flush()
-    done = [int(racer.communicate(timeout=PATIENCE)[0]) for racer in racers]
+    block_counts = [int(racer.communicate(timeout=TIMEOUT)[0]) for racer in racers]
     assert all(racer.returncode == 0 for racer in racers)
-    assert min(done) > 0, "one never got in: nothing was raced"
+    assert min(block_counts) > 0, "one process never entered its block, so there was no race"
     lines = [line.split() for line in log.read_text().splitlines()]
-    assert len(lines) == 2 * sum(done)
+    assert len(lines) == 2 * sum(block_counts)
     tokens = []
-    for (enter, token), (leave, same) in zip(lines[::2], lines[1::2], strict=True):
-        assert (enter, leave, token) == ("in", "out", same)
+    for (enter, token), (leave, leave_token) in zip(lines[::2], lines[1::2], strict=True):
+        assert (enter, leave, token) == ("in", "out", leave_token)
         tokens.append(int(token))
     assert tokens == sorted(tokens), "a stale holder acted"
 
 
-def test_a_killed_body_lets_the_others_in(run: Run, tmp_path: Path) -> None:
+def test_kill_inside_an_exclusive_block_releases_the_guard(run: Run, tmp_path: Path) -> None:
     path = tmp_path / "guard.db"
     holder = run(
         "import sys, time\nfrom distjob.fencing import Fence, Guard\n"
@@ -138,7 +141,7 @@ def test_a_killed_body_lets_the_others_in(run: Run, tmp_path: Path) -> None:
     assert holder.stdout is not None
     assert holder.stdout.readline() == "in\n"
     holder.kill()
-    holder.communicate(timeout=PATIENCE)
+    holder.communicate(timeout=TIMEOUT)
     with Guard(path, wait=2, volatile=True) as guard:
         assert guard.highest("vm", Slot.SYNC) == 5
         guard.admit("vm", Fence((Slot.SYNC,), 6, 6, 6))

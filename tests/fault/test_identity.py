@@ -1,4 +1,4 @@
-"""The identity of a namespace, on every real store, blocking and on asyncio."""
+"""Test the identity of a namespace on every real store, with the blocking and asyncio APIs."""
 
 import json
 import sqlite3
@@ -28,7 +28,7 @@ from support.servers.redis_one import redis_process
 from support.wait import until
 
 TTL = 10.0
-OTHER = "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10"
+OTHER_ID = "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10"
 KINDS = ["sqlite", "redis", "redis-sentinel", "redis-cluster", "etcd", "zookeeper"]
 
 
@@ -50,13 +50,13 @@ class Site:
         self.cleanup.callback(store.close)
         return store
 
-    def command(self, *words, **settings):
+    def command(self, *args, **settings):
         file = self.folder / "distjob.yaml"
         file.write_text(json.dumps(self.settings | settings))
-        return invoke(*words, "--config", file)
+        return invoke(*args, "--config", file)
 
-    def init(self, *words, **settings):
-        result = self.command("init", *words, **settings)
+    def init(self, *args, **settings):
+        result = self.command("init", *args, **settings)
         assert result.exit_code == 0, result.output
         return result.stdout.strip()
 
@@ -99,19 +99,19 @@ def api(request):
 
 
 @pytest.fixture(autouse=True)
-def waits(monkeypatch):
-    """The seconds for which `distjob init` would have slept."""
+def init_sleeps(monkeypatch):
+    """Return a list that records the seconds of each sleep of `distjob init`, which is skipped."""
     slept = []
     monkeypatch.setattr(init_command, "sleep", slept.append)
     return slept
 
 
-def test_init_prints_the_identity_that_doctor_shows(site, waits):
+def test_init_prints_the_identity_that_doctor_shows(site, init_sleeps):
     store_id = site.init()
     assert uuid.UUID(store_id).version == 4
     assert site.init() == site.init(store_id=store_id) == store_id
     assert site.init(namespace=f"{site.namespace}-2") != store_id
-    assert waits == []
+    assert init_sleeps == []
     assert f"identity {store_id}, not pinned" in site.command("doctor").stdout
     assert f"identity {store_id}, pinned" in site.command("doctor", store_id=store_id).stdout
 
@@ -119,18 +119,20 @@ def test_init_prints_the_identity_that_doctor_shows(site, waits):
 def test_pinned_identity_must_match(site, api):
     store_id = site.init()
     site.open(api, store_id=store_id).open_session(TTL, "me")
-    with pytest.raises(ConfigError, match=f"has the identity {store_id}, but store_id is {OTHER}"):
-        site.open(api, store_id=OTHER)
+    with pytest.raises(
+        ConfigError, match=f"has the identity {store_id}, but store_id is {OTHER_ID}"
+    ):
+        site.open(api, store_id=OTHER_ID)
 
 
 def test_pinned_client_creates_no_namespace(site, api):
     for _ in range(2):
         with pytest.raises(ConfigError, match=r"has no identity, but store_id.*distjob init"):
-            site.open(api, store_id=OTHER)
+            site.open(api, store_id=OTHER_ID)
     assert not list(site.folder.glob("jobs.db*"))
 
 
-def test_pinned_client_stops_after_data_loss_until_init(site, api, waits):
+def test_pinned_client_stops_after_data_loss_until_init(site, api, init_sleeps):
     store_id = site.init()
     store = site.open(api, Identity(site.namespace, 0.0, store_id))
     session = store.open_session(TTL, "me")
@@ -140,18 +142,18 @@ def test_pinned_client_stops_after_data_loss_until_init(site, api, waits):
         with pytest.raises(BackendUnavailable, match="has no identity"):
             store.open_session(TTL, "me")
     assert site.init(store_id=store_id) == store_id
-    assert waits == [TTL]
+    assert init_sleeps == [TTL]
     committed(store, "vm", b"x", store.open_session(TTL, "me"))
 
 
-def test_init_replaces_another_identity_only_by_force(site, waits):
+def test_init_replaces_another_identity_only_by_force(site, init_sleeps):
     store_id = site.init()
-    refused = site.command("init", store_id=OTHER)
-    assert (refused.exit_code, waits, site.init()) == (78, [], store_id)
-    assert site.init("--force", store_id=OTHER) == site.init() == OTHER
-    assert waits == [TTL]
-    with distjob.connect(site.settings | {"store_id": OTHER}) as client:
-        assert client.list() == []  # every shard has it
+    refused = site.command("init", store_id=OTHER_ID)
+    assert (refused.exit_code, init_sleeps, site.init()) == (78, [], store_id)
+    assert site.init("--force", store_id=OTHER_ID) == site.init() == OTHER_ID
+    assert init_sleeps == [TTL]
+    with distjob.connect(site.settings | {"store_id": OTHER_ID}) as client:
+        assert client.list() == []  # reads every shard, so each has the new identity
 
 
 @pytest.mark.parametrize("recreated", [False, True], ids=["empty", "recreated by another client"])
@@ -185,6 +187,7 @@ def test_namespace_without_identity_gets_one_and_keeps_its_jobs(site):
 
 
 def section_for(kind, address):
+    """Return the backend's section of the settings for a server at ``address``."""
     section = {"url": f"redis://{address}"} if kind == "redis" else {"endpoints": [address]}
     return {kind: {"hosts": address} if kind == "zookeeper" else section}
 
@@ -198,8 +201,8 @@ def second_server(site):
     return server
 
 
-def refusal(call):
-    """The message of the error that ``call`` raises."""
+def unavailable_message(call):
+    """Return the message of the `BackendUnavailable` that ``call`` must raise."""
     with pytest.raises(BackendUnavailable) as caught:
         call()
     return str(caught.value)
@@ -208,7 +211,7 @@ def refusal(call):
 @pytest.mark.long
 @pytest.mark.parametrize("site", ["redis", "etcd", "zookeeper"], indirect=True)
 def test_new_connection_to_another_server_is_refused(site, api):
-    """That server would report every VM as idle and every session as ended."""
+    """The other server would report every VM as idle and every session as ended."""
     first, second = site.server(f"{site.kind}_server"), second_server(site)
     holder = site.open().open_session(TTL, "holder")
     other_id = site.init(**section_for(site.kind, second.address))
@@ -219,14 +222,16 @@ def test_new_connection_to_another_server_is_refused(site, api):
         proxy._target = second.host, second.port
         proxy.cut()
         if site.kind == "zookeeper":  # kazoo's old client may have seen a zxid that is too high
-            until(lambda: "identity" in refusal(lambda: store.open_session(0.2, "me")), 60)
+            until(
+                lambda: "identity" in unavailable_message(lambda: store.open_session(0.2, "me")), 60
+            )
         for call in (
             lambda: store.open_session(TTL, "me"),
             lambda: store.read("vm"),
             lambda: store.remaining([holder]),
             lambda: list(store.scan()),
         ):
-            until(lambda call=call: f"has the identity {other_id}" in refusal(call), 60)
+            until(lambda call=call: f"has the identity {other_id}" in unavailable_message(call), 60)
         store.close()
 
 

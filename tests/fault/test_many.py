@@ -1,4 +1,4 @@
-"""Many processes that each want several VMs together."""
+"""Test `begin_many` with several processes that request overlapping sets of VMs."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from crossing import cross
 
 @pytest.mark.parametrize("config", ["redis"], indirect=True)
 @pytest.mark.second_tier
-def test_processes_whose_requests_cross_are_all_served(config: Path) -> None:
-    """``python tests/crossing.py --processes 100`` does the same with more of them."""
+def test_overlapping_begin_many_calls_all_succeed(config: Path) -> None:
+    """For a larger run, use ``python tests/crossing.py --processes 100``."""
     processes, rounds = 5, 4
-    found = cross(config, processes=processes, rounds=rounds, wait=60.0)
-    longest = found.pop("longest")
-    assert found == {
+    summary = cross(config, processes=processes, rounds=rounds, wait=60.0)
+    longest = summary.pop("longest")
+    assert summary == {
         "done": processes * rounds,
         "timed out": 0,
         "nobody named": 0,

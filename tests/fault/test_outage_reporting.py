@@ -1,6 +1,7 @@
-"""A store that is killed under a client that holds a job: what is seen where, and in which order.
+"""Test how, and in which order, an outage of the store is reported while a client holds a job.
 
-With ``-s`` it prints what each place said, by the second since the kill.
+The sources are hooks, logs, metrics, `/readyz`, the status page and `distjob ls --watch`. With
+``-s``, the test prints each report with the seconds since the store was killed.
 """
 
 from __future__ import annotations
@@ -30,73 +31,79 @@ from support.wait import until
 
 pytestmark = pytest.mark.xdist_group("browser")
 TTL = 6.0
-LS = (sys.executable, "-c", "from distjob.cli import main; main()", "ls", "--watch")
+LS_WATCH = (sys.executable, "-c", "from distjob.cli import main; main()", "ls", "--watch")
 
 
 class Journal:
-    """What was said where, and when, by the seconds since the store was killed."""
+    """The messages of each source, with times relative to `origin`, when the store was killed."""
 
     def __init__(self) -> None:
-        self.began = clock.monotonic()
+        self.origin = clock.monotonic()
         self.lines: list[tuple[float, str, str]] = []
-        self._told: dict[str, str] = {}
+        self._last_message: dict[str, str] = {}
 
-    def say(self, where: str, what: str) -> None:
-        if what and self._told.get(where) != what:  # once, until it changes
-            self._told[where] = what
-            self.lines.append((clock.monotonic(), where, what))
+    def add(self, source: str, message: str) -> None:
+        if message and self._last_message.get(source) != message:  # skip repetitions
+            self._last_message[source] = message
+            self.lines.append((clock.monotonic(), source, message))
 
-    def first(self, where: str, what: str) -> float:
+    def first_time(self, source: str, pattern: str) -> float:
+        """Return the time of the source's first message that matches the pattern."""
         return next(
-            when - self.began
-            for when, at, said in self.lines
-            if at == where and re.search(what, said)
+            timestamp - self.origin
+            for timestamp, entry_source, message in self.lines
+            if entry_source == source and re.search(pattern, message)
         )
 
-    def has(self, where: str, what: str) -> bool:
-        return any(at == where and re.search(what, said) for _, at, said in self.lines)
+    def has(self, source: str, pattern: str) -> bool:
+        return any(
+            entry_source == source and re.search(pattern, message)
+            for _, entry_source, message in self.lines
+        )
 
     def __str__(self) -> str:
         return "\n".join(
-            f"{when - self.began:6.2f} s  {at:8} {said}" for when, at, said in self.lines
+            f"{timestamp - self.origin:6.2f} s  {entry_source:8} {message}"
+            for timestamp, entry_source, message in self.lines
         )
 
 
-class _ToJournal(logging.Handler):
+class _JournalHandler(logging.Handler):
     def __init__(self, journal: Journal) -> None:
         super().__init__()
         self.journal = journal
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= logging.WARNING:
-            self.journal.say("log", f"{record.levelname} {record.getMessage()}")
+            self.journal.add("log", f"{record.levelname} {record.getMessage()}")
 
 
-def _reader(stream: Any, tell: Callable[[str], None]) -> threading.Thread:
+def _start_reader(stream: Any, on_line: Callable[[str], None]) -> threading.Thread:
     def read() -> None:
         for line in stream:
-            tell(line.strip())
+            on_line(line.strip())
 
     reader = threading.Thread(target=read, daemon=True)
     reader.start()
     return reader
 
 
-def _look(journal: Journal, samples: Samples, server: ServeProcess, browser: Any) -> None:
+def _poll_sources(journal: Journal, samples: Samples, server: ServeProcess, browser: Any) -> None:
+    """Add the current output of `/readyz`, the status page and the metrics to the journal."""
     ready = server.request("/readyz")
     trouble = ready.json["store"]["trouble"]
-    journal.say("readyz", f"{ready.status} {trouble}".strip())
-    journal.say("page", browser.find_element(By.ID, "trouble").text)
+    journal.add("readyz", f"{ready.status} {trouble}".strip())
+    journal.add("page", browser.find_element(By.ID, "trouble").text)
     names = ("session_up", "renewals_failed_total", "held")
     values = [samples(name, **({"type": "modify"} if name == "held" else {})) for name in names]
     lost = samples("lost_total", type="modify", how="session")
-    journal.say(
+    journal.add(
         "metrics",
         f"up {values[0]:g}, failed renewals {values[1]:g}, held {values[2]:g}, lost {lost:g}",
     )
 
 
-def test_a_store_is_killed_under_a_client_that_holds(
+def test_store_outage_reports_failed_renewals_before_the_lost_lease(
     redis_server: Any, fresh_namespace: str, tmp_path: Path, samples: Samples, browser: Any
 ) -> None:
     settings = {
@@ -105,11 +112,11 @@ def test_a_store_is_killed_under_a_client_that_holds(
         "redis": {"url": redis_server.url, "timeout": 1.0},
     }
     journal = Journal()
-    handler, log = _ToJournal(journal), logging.getLogger("distjob")
+    handler, log = _JournalHandler(journal), logging.getLogger("distjob")
 
     def hook(event: Event) -> None:
         if isinstance(event, RenewalFailed | Lost | SessionLost | SessionOpened):
-            journal.say("hook", type(event).__name__)
+            journal.add("hook", type(event).__name__)
 
     log.addHandler(handler)
     config = tmp_path / "distjob.yaml"
@@ -118,51 +125,61 @@ def test_a_store_is_killed_under_a_client_that_holds(
         connect(settings, hooks=[hook, LogHook(), samples.metrics]) as jobs,
     ):
         config.write_text((tmp_path / "serve.json").read_text())
-        watching = subprocess.Popen(
-            [*LS, "--config", str(config)],
+        ls_process = subprocess.Popen(
+            [*LS_WATCH, "--config", str(config)],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
             env=os.environ | {"PYTHONUNBUFFERED": "1"},
         )
-        reader = _reader(watching.stdout, partial(journal.say, "ls"))
+        reader = _start_reader(ls_process.stdout, partial(journal.add, "ls"))
         browser.get(server.url)
         try:
             lease = jobs.begin("vm-1", "modify")
-            look = partial(_look, journal, samples, server, browser)
+            poll = partial(_poll_sources, journal, samples, server, browser)
             until(lambda: "vm-1" in browser.find_element(By.ID, "vms").text)
             until(lambda: journal.has("ls", "vm-1"))
-            look()
-            journal.began = clock.monotonic()
+            poll()
+            journal.origin = clock.monotonic()
             redis_server.kill()
             try:
-                until(lambda: look() or samples("session_up") == 0)
+                until(lambda: poll() or samples("session_up") == 0)
                 assert lease.lost
                 until(lambda: journal.has("ls", "Redis"))
                 until(lambda: journal.has("page", "has not answered"))
-                look()
+                poll()
             finally:
                 redis_server.start()
             until(
                 lambda: (
-                    look() or (server.request("/readyz").status == 200 and samples("session_up"))
+                    poll() or (server.request("/readyz").status == 200 and samples("session_up"))
                 )
             )
             until(lambda: not browser.find_element(By.ID, "trouble").is_displayed())
         finally:
-            watching.send_signal(signal.SIGINT)
-            end(watching)
+            ls_process.send_signal(signal.SIGINT)
+            end(ls_process)
             reader.join(20)
             log.removeHandler(handler)
             print(f"\n{journal}")
 
-    assert journal.first("hook", "RenewalFailed") < journal.first("hook", "^Lost")
-    assert journal.first("log", "could not be renewed") < journal.first("log", "is lost after")
-    assert journal.first("metrics", "up 1, failed renewals [1-9]") < journal.first(
+    assert journal.first_time("hook", "RenewalFailed") < journal.first_time("hook", "^Lost")
+    assert journal.first_time("log", "could not be renewed") < journal.first_time(
+        "log", "is lost after"
+    )
+    assert journal.first_time("metrics", "up 1, failed renewals [1-9]") < journal.first_time(
         "metrics", "up 0"
     )
     assert journal.has("metrics", "up 0, .* held 0, lost 1")
     assert journal.has("readyz", "^503 .")
-    assert not journal.has("ls", "its jobs are lost"), "it holds none"
-    assert journal.first("hook", "SessionOpened") < 0, "before the kill"
-    assert sum(at == "hook" and said == "SessionOpened" for _, at, said in journal.lines) == 2
+    assert not journal.has("ls", "its jobs are lost"), "`ls` holds no jobs"
+    assert journal.first_time("hook", "SessionOpened") < 0, (
+        "the first session opens before the kill"
+    )
+    assert (
+        sum(
+            entry_source == "hook" and message == "SessionOpened"
+            for _, entry_source, message in journal.lines
+        )
+        == 2
+    )

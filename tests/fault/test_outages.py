@@ -1,4 +1,4 @@
-"""The client on every kind of server: restarted, failed over, and with its session ended there."""
+"""Test the client when a real server restarts, fails over, hangs or ends the client's session."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from distjob.protocol.state import HOUSEKEEPING
 from support.fixtures.stores import REAL, settings_of
 
 TTL = 4.0
-PATIENCE = 60.0
-NETWORK = [kind for kind in REAL if kind != "sqlite"]
-SERVERS = {"redis": "redis_server", "etcd": "etcd_server", "zookeeper": "zookeeper_server"}
+WAIT_TIMEOUT = 60.0
+NETWORK_STORES = [kind for kind in REAL if kind != "sqlite"]
+SERVER_FIXTURES = {"redis": "redis_server", "etcd": "etcd_server", "zookeeper": "zookeeper_server"}
 
 
-@pytest.fixture(params=NETWORK)
+@pytest.fixture(params=NETWORK_STORES)
 def kind(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -37,68 +37,69 @@ def settings(
 
 
 @pytest.fixture
-def make(settings: Any) -> Iterator[Callable[[str], Client]]:
-    made: list[Client] = []
+def make_client(settings: Any) -> Iterator[Callable[[str], Client]]:
+    """Yield a function that opens a client with a controller name. Close them all afterwards."""
+    clients: list[Client] = []
 
-    def make(name: str) -> Client:
-        made.append(Client(open_backend(settings), controller=name, ttl=TTL))
-        return made[-1]
+    def make_client(name: str) -> Client:
+        clients.append(Client(open_backend(settings), controller=name, ttl=TTL))
+        return clients[-1]
 
-    yield make
-    for client in made:
+    yield make_client
+    for client in clients:
         client.close()
 
 
-def until(condition: Callable[[], object], seconds: float = PATIENCE) -> None:
+def until(condition: Callable[[], object], seconds: float = WAIT_TIMEOUT) -> None:
     deadline, pause = clock.monotonic() + seconds, threading.Event()
     while not condition():
-        assert clock.monotonic() < deadline, "it did not come about"
+        assert clock.monotonic() < deadline, "timed out waiting for the condition"
         pause.wait(0.02)
 
 
 def restart(kind: str, request: pytest.FixtureRequest) -> None:
-    """Kill the server and start it again; of several the one that leads: another takes over."""
-    if kind in SERVERS:
-        server = request.getfixturevalue(SERVERS[kind])
+    """Kill and restart a single server, or make a cluster fail over to another node."""
+    if kind in SERVER_FIXTURES:
+        server = request.getfixturevalue(SERVER_FIXTURES[kind])
         server.kill()
         server.start()
         return
     request.getfixturevalue(kind.replace("-", "_")).fail_over()
 
 
-def test_servers_that_restart_while_jobs_are_held_and_waited_for(
-    kind: str, request: pytest.FixtureRequest, make: Callable[[str], Client], pool: Any
+def test_waiter_gets_the_job_after_a_server_restart(
+    kind: str, request: pytest.FixtureRequest, make_client: Callable[[str], Client], pool: Any
 ) -> None:
-    """Who held goes on or is told of the loss, who waited is let in, and nothing is left."""
-    a, b = make("a"), make("b")
+    """The holder keeps its lease or learns of the loss, and no record remains in the store."""
+    a, b = make_client("a"), make_client("b")
     lease = a.begin("vm", Job.MODIFY)
-    call = pool.submit(b.begin, "vm", Job.MODIFY, wait=PATIENCE)
+    call = pool.submit(b.begin, "vm", Job.MODIFY, wait=WAIT_TIMEOUT)
     until(lambda: len(a.status("vm").waiters) == 1)
     restart(kind, request)
     # Before the client has reconnected, `end` could run out of time and raise OutcomeUnknown.
     restarted = clock.monotonic()
-    renewed_since = 0.9 * TTL  # a lease lasts this long from the request that renewed it
-    until(lambda: lease.lost or clock.monotonic() + lease.remaining > restarted + renewed_since)
+    lease_duration = 0.9 * TTL  # a lease lasts this long from the request that renewed it
+    until(lambda: lease.lost or clock.monotonic() + lease.remaining > restarted + lease_duration)
     try:
         lease.end()
-        kept = True
+        survived = True
     except LeaseLost:
-        kept = False
-    with call.result(PATIENCE) as won:
-        assert won.token > lease.token
-        won.check()
-    assert lease.ended if kept else lease.lost
-    with a.begin("vm", Job.MODIFY, wait=PATIENCE) as again:
-        assert again.token > won.token
+        survived = False
+    with call.result(WAIT_TIMEOUT) as waiter_lease:
+        assert waiter_lease.token > lease.token
+        waiter_lease.check()
+    assert lease.ended if survived else lease.lost
+    with a.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT) as next_lease:
+        assert next_lease.token > waiter_lease.token
     until(lambda: a.list() == [])
 
 
 def end_session(settings: Any, request: pytest.FixtureRequest, kind: str, session: str) -> None:
-    """By the means of the server, from outside."""
+    """End a session directly on the server, without the client's knowledge."""
     namespace = settings.namespace
     if settings.backend == "redis":
         group: Any = request.getfixturevalue(
-            kind.replace("-", "_") if "-" in kind else SERVERS[kind]
+            kind.replace("-", "_") if "-" in kind else SERVER_FIXTURES[kind]
         )
         nodes = [group.primary()] if hasattr(group, "primary") else getattr(group, "nodes", [group])
         for node in nodes:
@@ -112,7 +113,8 @@ def end_session(settings: Any, request: pytest.FixtureRequest, kind: str, sessio
         node = group.leader() if "-" in kind else group
         lease = session.split(".")[1]
         assert "revoked" in node.cli("lease", "revoke", lease)
-    elif settings.backend == "sqlite":  # by another process: closing the file here frees its locks
+    elif settings.backend == "sqlite":
+        # Use another process: closing the file in this one would release its POSIX file locks.
         program = "import sqlite3, sys; file = sqlite3.connect(sys.argv[1], isolation_level=None)"
         program += "; file.execute('DELETE FROM session WHERE id = ?', (sys.argv[2],))"
         subprocess.run([sys.executable, "-c", program, settings.section.path, session], check=True)
@@ -124,40 +126,40 @@ def end_session(settings: Any, request: pytest.FixtureRequest, kind: str, sessio
         client.close()
 
 
-def test_a_session_that_is_ended_at_the_server(
+def test_session_ended_on_the_server_loses_its_lease_and_the_waiter_gets_the_job(
     kind: str,
     settings: Any,
     request: pytest.FixtureRequest,
-    make: Callable[[str], Client],
+    make_client: Callable[[str], Client],
     pool: Any,
 ) -> None:
-    a, b = make("a"), make("b")
+    a, b = make_client("a"), make_client("b")
     lease = a.begin("vm", Job.MODIFY)
     lost = threading.Event()
     lease.on_lost(lost.set)
-    call = pool.submit(b.begin, "vm", Job.MODIFY, wait=PATIENCE)
+    call = pool.submit(b.begin, "vm", Job.MODIFY, wait=WAIT_TIMEOUT)
     until(lambda: len(a.status("vm").waiters) == 1)
     [holder] = b.status("vm").holders
     end_session(settings, request, kind, holder.session)
     ended = clock.monotonic()
-    assert lost.wait(TTL), "the holder was not told within its TTL"
+    assert lost.wait(TTL), "the holder was not notified within its TTL"
     assert lease.lost
     with pytest.raises(LeaseLost, match="'vm'"):
         lease.end()
-    with call.result(PATIENCE) as won:
+    with call.result(WAIT_TIMEOUT) as waiter_lease:
         assert clock.monotonic() - ended < TTL + 2
-        assert won.token > lease.token
-    with a.begin("vm", Job.MODIFY, wait=PATIENCE):
-        assert [one.controller for one in b.status("vm").holders] == ["a"]
+        assert waiter_lease.token > lease.token
+    with a.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT):
+        assert [entry.controller for entry in b.status("vm").holders] == ["a"]
     assert a.list() == []
 
 
 @pytest.mark.parametrize("kind", REAL)
-def test_whose_session_is_ended_learns_of_it_before_another_is_let_in(
-    kind: str, settings: Any, request: pytest.FixtureRequest, make: Callable[[str], Client]
+def test_holder_of_an_ended_session_is_notified_without_a_renewal(
+    kind: str, settings: Any, request: pytest.FixtureRequest, make_client: Callable[[str], Client]
 ) -> None:
-    """Not by the next renewal, of which there is none here."""
-    a, b = make("a"), make("b")
+    """The next renewal is postponed by an hour, so it cannot be what detects the loss."""
+    a, b = make_client("a"), make_client("b")
     lease = a.begin("vm", Job.MODIFY)
     lost = threading.Event()
     lease.on_lost(lost.set)
@@ -167,42 +169,42 @@ def test_whose_session_is_ended_learns_of_it_before_another_is_let_in(
         assert session is not None
         session.next_renewal = session.deadline = clock.monotonic() + 3600
     end_session(settings, request, kind, session.id)
-    with b.begin("vm", Job.MODIFY, wait=PATIENCE):
-        assert lost.wait(PATIENCE), "the holder was not told"
+    with b.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT):
+        assert lost.wait(WAIT_TIMEOUT), "the holder was not notified"
 
 
 @pytest.mark.parametrize("kind", ["redis", "etcd", "zookeeper"])
-def test_a_server_that_hangs_keeps_nobody_for_longer_than_he_waits(
+def test_hung_server_does_not_block_calls_beyond_their_deadlines(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
-    """A call has several questions, and the store's time-out is for the answer to one."""
-    tree = settings_of(kind, request, tmp_path, fresh_namespace)
-    tree[kind]["timeout"] = 6.0
-    with Client(open_backend(load(tree)), ttl=15.0) as jobs:
+    """A call may send several requests, and the store's timeout limits only a single request."""
+    raw_settings = settings_of(kind, request, tmp_path, fresh_namespace)
+    raw_settings[kind]["timeout"] = 6.0
+    with Client(open_backend(load(raw_settings)), ttl=15.0) as jobs:
         lease = jobs.begin("vm", Job.MODIFY)
-        long = jobs.begin_async("long", AsyncJob.BACKUP)
-        server = request.getfixturevalue(SERVERS[kind])
+        async_job = jobs.begin_async("long", AsyncJob.BACKUP)
+        server = request.getfixturevalue(SERVER_FIXTURES[kind])
         server.pause()
         try:
             for call in (
-                lambda: long.allow(Job.QUERY),
+                lambda: async_job.allow(Job.QUERY),
                 lambda: jobs.abort("long"),
                 lambda: jobs.try_begin("other", Job.MODIFY),
                 lambda: jobs.begin("another", Job.MODIFY, wait=0.5),
             ):
-                begun = clock.monotonic()
+                started = clock.monotonic()
                 with pytest.raises((BackendUnavailable, OutcomeUnknown)):
                     call()
-                assert clock.monotonic() - begun < 5.0
-            begun = clock.monotonic()
+                assert clock.monotonic() - started < 5.0
+            started = clock.monotonic()
             with pytest.raises((OutcomeUnknown, LeaseLost)):
                 lease.end()
-            assert clock.monotonic() - begun < 11.0
+            assert clock.monotonic() - started < 11.0
         finally:
             server.resume()
-        jobs.begin("vm", Job.MODIFY, wait=PATIENCE).end()
-        if long.lost:
+        jobs.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT).end()
+        if async_job.lost:
             until(jobs.sweep)
         else:
-            long.end()
+            async_job.end()
         until(lambda: jobs.list() == [])

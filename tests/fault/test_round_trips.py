@@ -1,4 +1,4 @@
-"""What begin, end and hand-over ask of the servers, by the servers' own counters."""
+"""Count the requests of begin, end and hand-over with the servers' own counters."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ from distjob.store import Committed
 from support.backends.request_counts import counter
 from support.fixtures.stores import REAL, settings_of
 
-Asked = Callable[[], Mapping[str, int]]
-NETWORK = [kind for kind in REAL if kind != "sqlite"]
-_SCRIPT = {"evalsha": 1, "get": 3, "time": 1}
-"""Redis counts what a script calls, too: with these the commit is the only thing that was sent.
+RequestCounter = Callable[[], Mapping[str, int]]
+NETWORK_STORES = [kind for kind in REAL if kind != "sqlite"]
+_SCRIPT_COMMANDS = {"evalsha": 1, "get": 3, "time": 1}
+"""The Redis commands of one commit. Redis also counts the commands that a script calls.
 
 A grant also reads the epoch.
 """
-ONCE = {
-    "redis": ({**_SCRIPT, "get": 4, "set": 2}, {**_SCRIPT, "set": 1, "del": 1}),
+EXPECTED_REQUESTS = {
+    "redis": ({**_SCRIPT_COMMANDS, "get": 4, "set": 2}, {**_SCRIPT_COMMANDS, "set": 1, "del": 1}),
     "etcd": ({"Txn": 1}, {"Txn": 1}),
     "zookeeper": ({"packets_received": 1}, {"packets_received": 1}),
 }
-"""What begin and end ask, in one round trip each."""
-QUIET = {"pexpire", "ping", "LeaseKeepAlive"}
-"""What the background thread asks."""
+"""The requests of a begin and of an end, by backend. Each takes one round trip."""
+BACKGROUND_REQUESTS = {"pexpire", "ping", "LeaseKeepAlive"}
+"""The requests of the background thread, which are not counted."""
 
 
-@pytest.fixture(params=NETWORK)
+@pytest.fixture(params=NETWORK_STORES)
 def settings(request, tmp_path, fresh_namespace) -> Iterator[Settings]:
     with ExitStack() as stack:
         if request.param == "zookeeper-cluster":
@@ -45,53 +45,62 @@ def settings(request, tmp_path, fresh_namespace) -> Iterator[Settings]:
 
 
 @pytest.fixture
-def asked(settings: Settings) -> Asked:
+def count_requests(settings: Settings) -> RequestCounter:
     return counter(settings)
 
 
-def cost(asked: Asked, call: Callable[[], Any]) -> tuple[Any, dict[str, int]]:
-    before = asked()
+def measure(count_requests: RequestCounter, call: Callable[[], Any]) -> tuple[Any, dict[str, int]]:
+    """Return the result of ``call`` and the number of requests that it sent, by name."""
+    before = count_requests()
     result = call()
-    after = asked()
-    rise = {name: count - before.get(name, 0) for name, count in after.items()}
-    return result, {name: count for name, count in rise.items() if count and name not in QUIET}
+    after = count_requests()
+    increase = {name: count - before.get(name, 0) for name, count in after.items()}
+    return result, {
+        name: count for name, count in increase.items() if count and name not in BACKGROUND_REQUESTS
+    }
 
 
-def test_begin_and_end_are_one_round_trip_each(settings: Settings, asked: Asked) -> None:
-    """In one of several tries: now and then the background thread asks, too."""
+def test_begin_and_end_are_one_round_trip_each(
+    settings: Settings, count_requests: RequestCounter
+) -> None:
+    """One of several attempts must match, because background requests may be counted too."""
     begins, ends = [], []
     with Client(open_backend(settings)) as jobs:
         jobs.begin("vm", Job.MODIFY).end()
         for _ in range(6):
-            lease, found = cost(asked, lambda: jobs.begin("vm", Job.MODIFY))
-            begins.append(found)
-            ends.append(cost(asked, lease.end)[1])
-    begin, end = ONCE[settings.backend]
+            lease, counts = measure(count_requests, lambda: jobs.begin("vm", Job.MODIFY))
+            begins.append(counts)
+            ends.append(measure(count_requests, lease.end)[1])
+    begin, end = EXPECTED_REQUESTS[settings.backend]
     assert begin in begins, begins
     assert end in ends, ends
 
 
-def test_an_unknown_vm_costs_no_more(settings: Settings, asked: Asked) -> None:
+def test_begin_on_a_new_vm_is_one_round_trip(
+    settings: Settings, count_requests: RequestCounter
+) -> None:
     with Client(open_backend(settings)) as jobs:
         jobs.begin("known", Job.MODIFY).end()
-        told = []
+        begins = []
         for number in range(6):
-            lease, found = cost(asked, lambda n=number: jobs.begin(f"vm-{n}", Job.MODIFY))
-            told.append(found)
+            lease, counts = measure(
+                count_requests, lambda n=number: jobs.begin(f"vm-{n}", Job.MODIFY)
+            )
+            begins.append(counts)
             lease.end()
-    assert ONCE[settings.backend][0] in told, told
+    assert EXPECTED_REQUESTS[settings.backend][0] in begins, begins
 
 
-def wakes(settings: Settings, asked: Asked) -> int:
-    """How many wake-ups the servers have sent out, or puts and sets they have made of sessions."""
+def count_wakeups(settings: Settings, count_requests: RequestCounter) -> int:
+    """Return the number of wake-ups so far. On etcd, this counts all puts, including records."""
     if settings.backend == "redis":
-        found = asked()
-        return found.get("publish", 0) + found.get("spublish", 0)
+        counts = count_requests()
+        return counts.get("publish", 0) + counts.get("spublish", 0)
     if settings.backend == "etcd":
         with urllib.request.urlopen(f"http://{settings.section.endpoints[0]}/metrics") as page:
-            said = page.read().decode()
-        found = re.search(r"^etcd_(?:debugging_)?mvcc_put_total (\S+)$", said, re.MULTILINE)
-        return int(float(found[1]))
+            metrics = page.read().decode()
+        match = re.search(r"^etcd_(?:debugging_)?mvcc_put_total (\S+)$", metrics, re.MULTILINE)
+        return int(float(match[1]))
     client = KazooClient(hosts=settings.section.hosts)
     client.start()
     client.sync("/")
@@ -102,17 +111,19 @@ def wakes(settings: Settings, asked: Asked) -> int:
     return sum(stat.version for stat in stats if stat)
 
 
-@pytest.mark.parametrize("crowd", [2, 200])
+@pytest.mark.parametrize("waiters", [2, 200])
 @pytest.mark.second_tier
-def test_a_hand_over_wakes_two_at_most(settings: Settings, asked: Asked, crowd: int) -> None:
-    """One is let in, one is first in line from now on; the others sleep."""
+def test_hand_over_wakes_at_most_two_waiters(
+    settings: Settings, count_requests: RequestCounter, waiters: int
+) -> None:
+    """Only the new holder and the new head of the queue are woken."""
     store = open_backend(settings)
     try:
-        sessions = [store.open_session(60.0, "waiter") for _ in range(crowd)]
+        sessions = [store.open_session(60.0, "waiter") for _ in range(waiters)]
         with Client(open_backend(settings)) as jobs:
             lease = jobs.begin("vm", Job.MODIFY)
-            seen: Any = store.read("vm")
-            record, version = decode("vm", seen.version, seen.value), seen.version
+            snapshot: Any = store.read("vm")
+            record, version = decode("vm", snapshot.version, snapshot.value), snapshot.version
             for session in sessions:
                 ticket = Ticket(
                     id=f"{session}.1", session=session, owner=Owner("w", "host", 1), api="x",
@@ -122,14 +133,14 @@ def test_a_hand_over_wakes_two_at_most(settings: Settings, asked: Asked, crowd: 
                 reply = store.commit("vm", version, encode(record), session, ())
                 assert isinstance(reply, Committed)
                 version = reply.version
-            assert len(jobs.status("vm").waiters) == crowd
-            before = wakes(settings, asked)
+            assert len(jobs.status("vm").waiters) == waiters
+            before = count_wakeups(settings, count_requests)
             lease.end()
-            sent = wakes(settings, asked) - before
+            sent = count_wakeups(settings, count_requests) - before
             if settings.backend == "etcd":
                 sent -= 1  # the record's own put
             assert 1 <= sent <= 2
-            assert [one.session for one in jobs.status("vm").holders] == sessions[:1]
+            assert [holder.session for holder in jobs.status("vm").holders] == sessions[:1]
     finally:
         for session in sessions:
             store.close_session(session)

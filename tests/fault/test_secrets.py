@@ -1,4 +1,4 @@
-"""No password is in a log, an error, a hook's event or a repr, whatever goes wrong on the way."""
+"""Test that connection failures do not reveal a password in logs, errors, hook events or reprs."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ from support.wait import until
 SECRET = "hunter2hunter2"
 
 
-def section(kind: str, port: int, folder: str) -> dict[str, Any]:
-    """With a password, for what listens on ``port``; what it makes there is others' not to use."""
+def section_with_password(kind: str, port: int, folder: str) -> dict[str, Any]:
+    """Return the backend's section of the settings for a server on ``port``.
+
+    ZooKeeper restricts the nodes that this user creates, so they go into a separate ``folder``.
+    """
     login = {"user": "me", "password": SECRET, "timeout": 0.5}
     match kind:
         case "redis":
@@ -34,70 +37,75 @@ def section(kind: str, port: int, folder: str) -> dict[str, Any]:
     raise AssertionError(kind)
 
 
-@pytest.mark.parametrize("how", ["threads", "asyncio"])
+@pytest.mark.parametrize("api", ["threads", "asyncio"])
 @pytest.mark.parametrize("kind", ["redis", "etcd", "zookeeper"])
-def test_no_password_is_logged_or_told(
+def test_password_is_not_in_logs_errors_events_or_reprs(
     kind: str,
-    how: str,
+    api: str,
     request: pytest.FixtureRequest,
     fresh_namespace: str,
     records: list[logging.LogRecord],
 ) -> None:
-    told: list[Event] = []
-    said: list[str] = []
+    events: list[Event] = []
+    texts: list[str] = []
 
     def client(port: int) -> Any:
-        own = section(kind, port, fresh_namespace)
-        settings = load({"namespace": fresh_namespace, "backend": kind, kind: own})
-        said.append(repr(settings))
-        hooks = [told.append, LogHook(), _fails]
-        if how == "asyncio":
+        backend_section = section_with_password(kind, port, fresh_namespace)
+        settings = load({"namespace": fresh_namespace, "backend": kind, kind: backend_section})
+        texts.append(repr(settings))
+        hooks = [events.append, LogHook(), _failing_hook]
+        if api == "asyncio":
             return ProxyClient(partial(open_backend_async, settings), ttl=2.0, hooks=hooks)
         return Client(open_backend(settings), ttl=2.0, hooks=hooks)
 
     with pytest.raises(DistjobError) as caught:
         client(free_port())
-    said.append(_all_of(caught.value))
+    texts.append(_error_chain_text(caught.value))
     server = request.getfixturevalue(f"{kind}_server")
     with Proxy((server.host, server.port)) as proxy:
         jobs = client(proxy.port)
-        said.append(repr(jobs))
+        texts.append(repr(jobs))
         lease = jobs.begin("vm", "modify")
         proxy.cut()
-        said.append(_tried(jobs))
+        texts.append(_begin_error_text(jobs))
         proxy.stall()
         until(lambda: lease.lost)
         with pytest.raises(DistjobError) as caught:
             lease.end()
-        said.append(_all_of(caught.value))
+        texts.append(_error_chain_text(caught.value))
         proxy.flow()
-        until(lambda: any(isinstance(event, Lost) for event in told))
+        until(lambda: any(isinstance(event, Lost) for event in events))
         proxy.refuse()
-        said.append(_tried(jobs))
+        texts.append(_begin_error_text(jobs))
         proxy.accept()
         with contextlib.suppress(BackendUnavailable):  # etcd's client may not have noticed yet
             jobs.__exit__(None, None, None)
     assert records
-    assert told
-    form = logging.Formatter("%(name)s %(message)s")
-    for text in (*said, *map(repr, told), *(form.format(r) + repr(vars(r)) for r in records)):
+    assert events
+    formatter = logging.Formatter("%(name)s %(message)s")
+    for text in (
+        *texts,
+        *map(repr, events),
+        *(formatter.format(r) + repr(vars(r)) for r in records),
+    ):
         assert SECRET not in text
 
 
-def _fails(_event: Event) -> None:
+def _failing_hook(_event: Event) -> None:
     raise ValueError("so that a traceback is logged")
 
 
-def _tried(jobs: Any) -> str:
-    """What is said, if anything."""
+def _begin_error_text(jobs: Any) -> str:
+    """Begin and end a job. Return the text of the error, or "" on success."""
     try:
         jobs.begin("other", "modify", wait=0.1).end()
     except DistjobError as error:
-        return _all_of(error)
+        return _error_chain_text(error)
     return ""
 
 
-def _all_of(error: BaseException | None) -> str:
+def _error_chain_text(error: BaseException | None) -> str:
+    """Return the messages, reprs and attributes of an error and of all its causes."""
     text = ""
     while error is not None:
         text += f"{error} {error!r} {vars(error)}"

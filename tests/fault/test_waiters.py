@@ -1,7 +1,7 @@
-"""A controller that dies, or is stopped, while it waits for a job that would outlive it.
+"""Test a controller that is killed or stopped while it waits for a job that can be orphaned.
 
-Whoever ends the job before it lets it in, as its session lives yet. It has not begun that job, so
-that no orphan may stay of it when its session ends.
+The holder's end grants the job to that controller, because its session has not expired yet. The
+controller never started the work, so the job must not become an orphan when the session expires.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from distjob import Job, connect
 from support.wait import until
 
 TTL = 2.0
-WAITER = """
+WAITER_PROGRAM = """
 import sys, distjob
 with distjob.connect(sys.argv[1]) as jobs:
     jobs.begin_async("vm", "backup", on_owner_loss="orphan", wait=60)
@@ -27,7 +27,7 @@ with distjob.connect(sys.argv[1]) as jobs:
 
 
 @pytest.mark.parametrize(
-    ("config", "how"),
+    ("config", "signum"),
     [
         ("sqlite", signal.SIGKILL),
         ("redis", signal.SIGSTOP),
@@ -36,18 +36,18 @@ with distjob.connect(sys.argv[1]) as jobs:
     ],
     indirect=["config"],
 )
-def test_no_orphan_stays_of_one_that_had_not_begun(
-    config: Path, how: signal.Signals, start: Callable[..., Any]
+def test_job_granted_to_a_dead_waiter_does_not_become_an_orphan(
+    config: Path, signum: signal.Signals, start: Callable[..., Any]
 ) -> None:
     settings = json.loads(config.read_text()) | {"session": {"ttl": TTL}}
     config.write_text(json.dumps(settings))
     with connect(config) as jobs:
         lease = jobs.begin("vm", Job.MODIFY)
-        waiter = start([sys.executable, "-c", WAITER, str(config)])
+        waiter = start([sys.executable, "-c", WAITER_PROGRAM, str(config)])
         until(lambda: jobs.status("vm").waiters)
-        waiter.send_signal(how)
+        waiter.send_signal(signum)
         lease.end()
-        [let_in] = jobs.status("vm").holders
-        assert let_in.pid == waiter.pid
+        [holder] = jobs.status("vm").holders
+        assert holder.pid == waiter.pid
         jobs.begin("vm", Job.MODIFY, wait=60).end()
         assert jobs.status("vm").idle

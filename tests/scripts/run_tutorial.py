@@ -1,14 +1,18 @@
-"""Follows a tutorial as a reader would: types what it says, in terminals, and sees what it shows.
+"""Run a tutorial's commands in terminals, and compare their output with the page.
 
     python3 tests/scripts/run_tutorial.py docs/tutorial/two-controllers.md [STORE]
 
-A fence that is Python or YAML and begins with ``# NAME`` is written to that file, a ``sh`` is
-typed, a ``text`` must then be seen. ``# terminal 2`` at the top says in which terminal, else it is
-the first. Numbers may differ, blanks too; ``...`` stands for anything. What shows nothing must
-succeed.
-Where a page has several files of one name, STORE (sqlite) chooses by their ``backend:``.
-Run like this, it types the installation too, and leaves the folder ``tutorial`` behind.
-Needs nothing but Python and bash.
+The page's fenced code blocks are processed in order:
+
+- A Python or YAML block that begins with ``# NAME`` is written to the file NAME.
+- A ``sh`` block is typed into terminal 1, or into terminal N if it begins with ``# terminal N``.
+  It must exit with status 0, unless a ``text`` block follows it.
+- A ``text`` block must appear in the terminal's output. Numbers and whitespace may differ, and
+  ``...`` matches anything.
+
+If the page has a variant of a block for each store, STORE (default: sqlite) selects one.
+The command above also runs the installation steps, and leaves the folder ``tutorial`` behind.
+This script needs only Python and bash.
 """
 
 from __future__ import annotations
@@ -29,11 +33,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-LIMIT = 90.0
-"""Seconds that one fence may take, unless another is said: the installation is one."""
-_FENCE = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-_TOP = re.compile(r"# (?:terminal (\d+)|([\w.-]+\.\w+))\n")
-_END = "\x1e"
+BLOCK_TIMEOUT = 90.0
+"""The default timeout of one code block in seconds. It is long enough for the installation."""
+_CODE_BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+_HEADER = re.compile(r"# (?:terminal (\d+)|([\w.-]+\.\w+))\n")
+_STATUS_DELIMITER = "\x1e"
 _ESCAPE = re.compile(r"\x1b\[[\d;?]*[a-zA-Z]")
 
 
@@ -41,63 +45,76 @@ class Terminal:
     """A shell whose output goes to a terminal of 100 columns."""
 
     def __init__(self, name: str, folder: Path, environ: Mapping[str, str], limit: float) -> None:
-        self.name, self._limit = name, limit
-        self._heard = threading.Condition()
-        self._seen, self._looked, self._typed, self._back = "", 0, 0, 0
-        self._screen, behind = pty.openpty()
-        fcntl.ioctl(behind, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 100, 0, 0))
+        self.name, self._timeout = name, limit
+        self._output_changed = threading.Condition()
+        self._output, self._command_offset, self._commands_sent, self._delimiters_read = "", 0, 0, 0
+        self._master_fd, slave_fd = pty.openpty()
+        fcntl.ioctl(slave_fd, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 100, 0, 0))
         self._shell = subprocess.Popen(
             ["bash", "--norc", "--noprofile"],
-            stdin=subprocess.PIPE, stdout=behind, stderr=behind, text=True,
-            cwd=folder, env=dict(environ), start_new_session=True,
-        )  # fmt: skip
-        os.close(behind)
+            stdin=subprocess.PIPE,
+            stdout=slave_fd,
+            stderr=slave_fd,
+            text=True,
+            cwd=folder,
+            env=dict(environ),
+            start_new_session=True,
+        )
+        os.close(slave_fd)
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
     def _read(self) -> None:
         while True:
             try:
-                some = os.read(self._screen, 65536)
-            except OSError:  # how Linux says that nobody has the terminal open any more
+                chunk = os.read(self._master_fd, 65536)
+            except OSError:  # Linux raises EIO when no process has the terminal open
                 return
-            with self._heard:
-                self._seen += some.decode(errors="replace")
-                self._back = self._seen.count(_END)
-                self._heard.notify_all()
+            with self._output_changed:
+                self._output += chunk.decode(errors="replace")
+                self._delimiters_read = self._output.count(_STATUS_DELIMITER)
+                self._output_changed.notify_all()
 
     def type(self, text: str) -> None:
-        """Type ``text`` as soon as the shell waits for it."""
-        self._wait()
-        with self._heard:
-            self._looked = len(self._seen)
-            self._typed += 1
+        """Wait for the previous command to finish, then send ``text`` to the shell."""
+        self._wait_until_idle()
+        with self._output_changed:
+            self._command_offset = len(self._output)
+            self._commands_sent += 1
         assert self._shell.stdin
         self._shell.stdin.write(f"{{\n{text}\n}} </dev/null; printf '\\036%s\\036' $?\n")
         self._shell.stdin.flush()
 
-    def succeed(self) -> None:
-        """Wait until the shell is back; what it did must have succeeded."""
-        self._wait()
-        if (status := self._seen.split(_END)[-2]) != "0":
-            raise AssertionError(f"terminal {self.name}: status {status}: {self._shown()}")
+    def expect_success(self) -> None:
+        """Wait for the last command to finish, and check that its exit status is 0."""
+        self._wait_until_idle()
+        if (status := self._output.split(_STATUS_DELIMITER)[-2]) != "0":
+            raise AssertionError(f"terminal {self.name}: status {status}: {self._command_output()}")
 
-    def _wait(self) -> None:
-        with self._heard:
-            if not self._heard.wait_for(lambda: self._back == 2 * self._typed, self._limit):
-                raise AssertionError(f"terminal {self.name} is busy still: {self._shown()}")
+    def _wait_until_idle(self) -> None:
+        with self._output_changed:
+            if not self._output_changed.wait_for(
+                lambda: self._delimiters_read == 2 * self._commands_sent, self._timeout
+            ):
+                raise AssertionError(
+                    f"terminal {self.name} is still busy: {self._command_output()}"
+                )
 
-    def _shown(self) -> str:
-        """What has been shown since something was typed last."""
-        text = _ESCAPE.sub("", self._seen[self._looked :])
-        return re.sub(f"{_END}\\d*{_END}?", "", text).replace("\r", "")
+    def _command_output(self) -> str:
+        """Return the output since the last command was sent, without control sequences."""
+        text = _ESCAPE.sub("", self._output[self._command_offset :])
+        return re.sub(f"{_STATUS_DELIMITER}\\d*{_STATUS_DELIMITER}?", "", text).replace("\r", "")
 
-    def see(self, lines: list[str]) -> None:
-        """Wait until ``lines`` have been shown, in their order."""
-        shapes = [_shape(line) for line in lines]
-        with self._heard:
-            if not self._heard.wait_for(lambda: _in_order(shapes, self._shown()), self._limit):
-                raise AssertionError(f"terminal {self.name}: no {lines} in: {self._shown()}")
+    def expect_lines(self, lines: list[str]) -> None:
+        """Wait until ``lines`` have appeared in the output, in this order."""
+        patterns = [_line_pattern(line) for line in lines]
+        with self._output_changed:
+            if not self._output_changed.wait_for(
+                lambda: _match_in_order(patterns, self._command_output()), self._timeout
+            ):
+                raise AssertionError(
+                    f"terminal {self.name}: no {lines} in: {self._command_output()}"
+                )
 
     def __enter__(self) -> Self:
         return self
@@ -112,16 +129,17 @@ class Terminal:
         assert self._shell.stdin
         self._shell.stdin.close()
         self._shell.wait()
-        self._reader.join(LIMIT)
-        os.close(self._screen)
+        self._reader.join(BLOCK_TIMEOUT)
+        os.close(self._master_fd)
 
 
-def _shape(line: str) -> re.Pattern[str]:
+def _line_pattern(line: str) -> re.Pattern[str]:
+    """Return a pattern for an expected line in which numbers, hosts and whitespace may differ."""
     parts = re.findall(r"\.\.\.|\([^()]+, pid \d+\)|\d[\d.]*|\s+|[^\s\d.(]+|.", line.strip())
-    return re.compile("".join(map(_loosely, parts)))
+    return re.compile("".join(map(_part_pattern, parts)))
 
 
-def _loosely(part: str) -> str:
+def _part_pattern(part: str) -> str:
     if part == "...":
         return ".*"
     if part.isspace():
@@ -131,21 +149,21 @@ def _loosely(part: str) -> str:
     return r"\(.*, pid \d+\)" if ", pid " in part else re.escape(part)
 
 
-def _in_order(shapes: list[re.Pattern[str]], text: str) -> bool:
+def _match_in_order(patterns: list[re.Pattern[str]], text: str) -> bool:
     rest = iter(text.splitlines())
-    return all(any(shape.search(line) for line in rest) for shape in shapes)
+    return all(any(pattern.search(line) for line in rest) for pattern in patterns)
 
 
 def fences(page: str, store: str) -> Iterator[tuple[str, str, str]]:
-    """What is to be done: kind, the terminal or file, and the text."""
-    for found in _FENCE.finditer(page):
-        kind, text = found.groups()
-        of_another = re.search(r"backend: (\w+)\n|deploy/(\w+)/", text)
-        if of_another and store not in of_another.groups():
+    """Yield the language, terminal or file name, and text of each code block for ``store``."""
+    for match in _CODE_BLOCK.finditer(page):
+        kind, text = match.groups()
+        store_match = re.search(r"backend: (\w+)\n|deploy/(\w+)/", text)
+        if store_match and store not in store_match.groups():
             continue
-        top = _TOP.match(text)
-        name = (top[1] or top[2]) if top else ""
-        yield kind, name, text[top.end() :] if top and top[1] else text
+        header = _HEADER.match(text)
+        name = (header[1] or header[2]) if header else ""
+        yield kind, name, text[header.end() :] if header and header[1] else text
 
 
 def follow(
@@ -154,17 +172,18 @@ def follow(
     *,
     store: str = "sqlite",
     environ: Mapping[str, str] = os.environ,
-    limit: float = LIMIT,
+    limit: float = BLOCK_TIMEOUT,
 ) -> int:
-    """Follow ``page``, in terminals that are opened in ``folder``; how many fences it had.
+    """Run the code blocks of ``page``, and return their number.
 
-    Files are written into its folder ``tutorial``. ``limit``: seconds that one fence may take.
+    Terminals start in ``folder``, and files are written to its subfolder ``tutorial``. ``limit`` is
+    the timeout of one block in seconds.
     """
     terminals: dict[str, Terminal] = {}
-    last, shows, count = "1", True, 0
+    last, checked, count = "1", True, 0
     with ExitStack() as stack:
 
-        def at(name: str) -> Terminal:
+        def terminal(name: str) -> Terminal:
             if name not in terminals:
                 terminals[name] = stack.enter_context(Terminal(name, folder, environ, limit))
             return terminals[name]
@@ -172,24 +191,24 @@ def follow(
         for kind, name, text in fences(page, store):
             count += 1
             if kind == "text":
-                at(name or last).see(text.splitlines())
-                shows = True
+                terminal(name or last).expect_lines(text.splitlines())
+                checked = True
                 continue
-            if not shows:
-                at(last).succeed()
-            shows = True
+            if not checked:
+                terminal(last).expect_success()
+            checked = True
             if kind == "sh":
-                last, shows = name or "1", False
-                at(last).type(text)
+                last, checked = name or "1", False
+                terminal(last).type(text)
             else:
                 (folder / "tutorial" / name).write_text(text)
-        if not shows:
-            at(last).succeed()
+        if not checked:
+            terminal(last).expect_success()
     return count
 
 
 if __name__ == "__main__":
-    home = Path(__file__).parents[2]
-    chosen = sys.argv[2] if len(sys.argv) > 2 else "sqlite"
-    done = follow((home / sys.argv[1]).read_text(), home, store=chosen)
-    print(f"{sys.argv[1]} on {chosen}: all {done} steps are as it says")
+    root = Path(__file__).parents[2]
+    store_name = sys.argv[2] if len(sys.argv) > 2 else "sqlite"
+    block_count = follow((root / sys.argv[1]).read_text(), root, store=store_name)
+    print(f"{sys.argv[1]} on {store_name}: all {block_count} steps are as it says")
