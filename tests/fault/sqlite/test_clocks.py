@@ -1,4 +1,4 @@
-"""Containers that share a file, but not a clock or a boot id: none takes the other for dead."""
+"""Containers that share a database but not a clock or boot id do not expire live sessions."""
 
 from __future__ import annotations
 
@@ -30,26 +30,28 @@ OWN_BOOT_ID = (
 )
 
 
-def _possible(way: tuple[str, ...], folder: Path) -> tuple[str, ...]:
-    """``way``, if this user may and this kernel can."""
-    if "--mount" in way:
+def prefix_or_skip(prefix: tuple[str, ...], folder: Path) -> tuple[str, ...]:
+    """Return the complete ``unshare`` command prefix, or skip the test if it cannot run here."""
+    if "--mount" in prefix:
         (folder / "boot_id").write_text("11111111-2222-3333-4444-555555555555\n")
-        way = (*way, str(folder / "boot_id"))
+        prefix = (*prefix, str(folder / "boot_id"))
     if not shutil.which("unshare") or os.geteuid():
-        pytest.skip("only root can make namespaces, by unshare")
-    if subprocess.run([*way, "true"], check=False, capture_output=True).returncode:
-        pytest.skip("no such namespaces here")
-    return way
+        pytest.skip("creating namespaces requires root and unshare")
+    if subprocess.run([*prefix, "true"], check=False, capture_output=True).returncode:
+        pytest.skip("this kind of namespace is not available")
+    return prefix
 
 
-@pytest.mark.parametrize("way", [OWN_CLOCK, OWN_BOOT_ID], ids=["clock", "boot id"])
+@pytest.mark.parametrize("prefix", [OWN_CLOCK, OWN_BOOT_ID], ids=["clock", "boot id"])
 @pytest.mark.second_tier
-def test_one_with_its_own_is_not_taken_for_dead(way: tuple[str, ...], tmp_path: Path) -> None:
+def test_holder_with_another_clock_or_boot_id_expires_only_after_it_dies(
+    prefix: tuple[str, ...], tmp_path: Path
+) -> None:
     config = tmp_path / "distjob.json"  # JSON is YAML
     settings = {"session": {"ttl": TTL}, "sqlite": {"path": str(tmp_path / "jobs.db")}}
     config.write_text(json.dumps(settings))
     holder = subprocess.Popen(
-        [*_possible(way, tmp_path), sys.executable, "-c", HOLDER, str(config)],
+        [*prefix_or_skip(prefix, tmp_path), sys.executable, "-c", HOLDER, str(config)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -59,9 +61,9 @@ def test_one_with_its_own_is_not_taken_for_dead(way: tuple[str, ...], tmp_path: 
     try:
         assert holder.stdout.readline() == "held\n"
         with connect(config) as jobs:
-            with pytest.raises(JobTimeout):  # though it was watched for longer than its TTL
+            with pytest.raises(JobTimeout):  # the wait is longer than the holder's TTL
                 jobs.begin("vm", "modify", wait=2 * TTL)
             holder.kill()
-            jobs.begin("vm", "modify", wait=20 * TTL).end()  # dead, it is found to be
+            jobs.begin("vm", "modify", wait=20 * TTL).end()  # the dead holder's session expires
     finally:
         end(holder)

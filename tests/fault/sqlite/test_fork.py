@@ -1,6 +1,7 @@
-"""Controllers on SQLite that fork: nothing is lost in the parent, and nothing in a child.
+"""Controllers on SQLite that fork: neither the parent nor the child loses a write.
 
-SQLite alone fails here: a child inherits its memory of locks, but not the locks.
+Plain SQLite is not fork-safe: a child inherits SQLite's record of its file locks, but not the
+locks.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from distjob_sqlite.database import Database
 pytestmark = pytest.mark.forks
 
 ROUNDS = 20
-LONG = 20.0
-"""Seconds that a fork would take, in the test that uses `patient`, if it waited in vain."""
+FORK_TIMEOUT = 20.0
+"""Seconds that a fork waits for a running call, in the tests that use `long_fork_timeout`."""
 
 
 def connect(path: Path, busy_timeout: float = 5.0) -> Store:
@@ -38,7 +39,7 @@ def connect(path: Path, busy_timeout: float = 5.0) -> Store:
 
 
 def database_of(store: Any) -> Database:
-    """The connection by which verbs are done."""
+    """Return the connection that the store uses for its operations."""
     database: Database = store.verbs.source.database
     return database
 
@@ -62,33 +63,37 @@ def client(path: Path) -> Iterator[Client]:
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A fork waits so long for a call that a machine that is just busy can't be mistaken for it."""
-    monkeypatch.setattr(FORKS, "TIMEOUT", LONG)
+def long_fork_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raise the fork's timeout, so that a busy machine is not mistaken for a blocked fork."""
+    monkeypatch.setattr(FORKS, "TIMEOUT", FORK_TIMEOUT)
 
 
 def fork(work: Callable[[], object]) -> Callable[[], str]:
-    """Run ``work`` in a forked child; what was returned waits for what it returned, or raised."""
+    """Run ``work`` in a forked child, and return a function that waits for the child.
+
+    That function returns the repr of the result, or the exception's type and message.
+    """
     receive, send = os.pipe()
     if (pid := os.fork()) == 0:
         try:
-            said = repr(work())
-        except BaseException as error:  # noqa: BLE001  a test's child must not run pytest's exit
-            said = f"{type(error).__name__}: {error}"
-        os.write(send, said.encode())
+            output = repr(work())
+        except BaseException as error:  # noqa: BLE001  the child must not return into pytest
+            output = f"{type(error).__name__}: {error}"
+        os.write(send, output.encode())
         os._exit(0)
     os.close(send)
 
     def wait() -> str:
         with os.fdopen(receive, "rb") as file:
-            said = file.read().decode()
+            output = file.read().decode()
         os.waitpid(pid, 0)
-        return said
+        return output
 
     return wait
 
 
 def write(store: Store, prefix: str) -> None:
+    """Commit `ROUNDS` records whose VM names start with ``prefix``."""
     session = store.open_session(10.0, prefix)
     for number in range(ROUNDS):
         reply = store.commit(f"{prefix}-{number}", ABSENT, b"x", session, ())
@@ -96,31 +101,36 @@ def write(store: Store, prefix: str) -> None:
 
 
 def parent_and_child(path: Path) -> None:
-    """The parent holds a job, and closes and exits before the child, which connects anew."""
-    parent_is_there, parents_end = os.pipe()
-    child_is_ready, childs_end = os.pipe()
+    """Fork while holding a job, then close and exit before the child, which has its own client."""
+    parent_alive_read, parent_alive_write = os.pipe()
+    child_ready_read, child_ready_write = os.pipe()
     client = Client(connect(path), controller="parent")
     lease = client.begin("parents", "modify")
     if os.fork() == 0:
-        os.close(parents_end)
-        work_in_child(path, lambda: os.write(childs_end, b"x"), lambda: os.read(parent_is_there, 1))
+        os.close(parent_alive_write)
+        work_in_child(
+            path, lambda: os.write(child_ready_write, b"x"), lambda: os.read(parent_alive_read, 1)
+        )
         os._exit(0)
-    os.close(childs_end)
-    assert os.read(child_is_ready, 1) == b"x"
+    os.close(child_ready_write)
+    assert os.read(child_ready_read, 1) == b"x"
     lease.end()
     client.begin("parents", "modify").end()
     client.close()
 
 
-def work_in_child(path: Path, tell: Callable[[], object], wait: Callable[[], object]) -> None:
+def work_in_child(
+    path: Path, notify_ready: Callable[[], object], wait: Callable[[], object]
+) -> None:
+    """Write records and hold a job, both before and after the parent exits."""
     store = connect(path)
     with Client(connect(path), controller="child", wait=5) as client:
         assert client.try_begin("parents", "modify") is None, "the parent holds it"
         client.begin("childs", "modify").end()
         lease = client.begin("childs", "modify")
         write(store, "before")
-        tell()
-        wait()  # for the end of the parent
+        notify_ready()
+        wait()  # until the parent has exited
         write(store, "after")
         client.begin("parents", "modify").end()
         status = subprocess.run(
@@ -132,7 +142,11 @@ def work_in_child(path: Path, tell: Callable[[], object], wait: Callable[[], obj
 
 
 def run_parent_and_child(path: Path, hooks: str) -> tuple[str, set[str]]:
-    """What a third process sees of the child's job meanwhile, and what is there in the end."""
+    """Run `parent_and_child` in a new process, "with" or "without" the fork hooks.
+
+    Return what a third process printed about the child's job, and the VMs that have a record at the
+    end.
+    """
     ended = subprocess.run(
         [sys.executable, "-W", "ignore", __file__, hooks, path],
         stdout=subprocess.PIPE,
@@ -148,34 +162,34 @@ def run_parent_and_child(path: Path, hooks: str) -> tuple[str, set[str]]:
 WRITTEN = {f"{when}-{number}" for when in ("before", "after") for number in range(ROUNDS)}
 
 
-def test_the_parent_ends_before_the_child(path: Path) -> None:
-    seen, found = run_parent_and_child(path, "with")
-    assert seen == "child holds childs"
-    assert WRITTEN - found == set()
+def test_child_loses_nothing_when_the_parent_exits_first(path: Path) -> None:
+    status_output, stored_vms = run_parent_and_child(path, "with")
+    assert status_output == "child holds childs"
+    assert WRITTEN - stored_vms == set()
     with closing(sqlite3.connect(path)) as file:
         assert file.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
-def test_without_the_hooks_it_would_be_lost(path: Path) -> None:
-    """That the test above tests something."""
-    seen, found = run_parent_and_child(path, "without")
-    assert seen != "child holds childs" or WRITTEN - found != set()
+def test_child_loses_writes_without_the_fork_hooks(path: Path) -> None:
+    """This is the control case for the previous test."""
+    status_output, stored_vms = run_parent_and_child(path, "without")
+    assert status_output != "child holds childs" or WRITTEN - stored_vms != set()
 
 
-@pytest.mark.usefixtures("patient")
-def test_the_parent_works_on_through_forks(client: Client, path: Path) -> None:
+@pytest.mark.usefixtures("long_fork_timeout")
+def test_parent_keeps_working_while_it_forks(client: Client, path: Path) -> None:
     held = client.begin("held", "modify")
-    stop, failures, turns = threading.Event(), list[DistjobError](), [0]
+    stop, failures, iterations = threading.Event(), list[DistjobError](), [0]
 
     def work() -> None:
         while not stop.is_set():
             try:
                 client.begin("worked", "modify").end()
-                turns[0] += 1
+                iterations[0] += 1
             except DistjobError as error:
                 failures.append(error)
 
-    def work_anew() -> str:
+    def work_with_new_client() -> str:
         with Client(connect(path), controller="worker") as worker:
             assert worker.try_begin("held", "modify") is None
             worker.begin("childs", "modify").end()
@@ -187,23 +201,23 @@ def test_the_parent_works_on_through_forks(client: Client, path: Path) -> None:
     children, slowest = [], 0.0
     try:
         for _ in range(12):
-            before = turns[0]
-            begun = clock.monotonic()
-            children.append(fork(work_anew))
-            slowest = max(slowest, clock.monotonic() - begun)
-            while turns[0] <= before and thread.is_alive() and not failures:
+            before = iterations[0]
+            started = clock.monotonic()
+            children.append(fork(work_with_new_client))
+            slowest = max(slowest, clock.monotonic() - started)
+            while iterations[0] <= before and thread.is_alive() and not failures:
                 stop.wait(0.001)
-        said = [child() for child in children]
+        output = [child() for child in children]
     finally:
         stop.set()
         thread.join()
     assert failures == []
-    assert said == ["'worked'"] * len(children)
-    assert slowest < LONG, "a fork waited for a call that it could not wait for"
+    assert output == ["'worked'"] * len(children)
+    assert slowest < FORK_TIMEOUT, "a fork waited for a call until its timeout"
     held.end()
 
 
-def test_a_lease_of_the_parent_is_the_parents(client: Client) -> None:
+def test_child_cannot_end_a_lease_of_the_parent(client: Client) -> None:
     lease = client.begin("vm", "modify")
     assert fork(lease.end)().startswith(ClientClosed.__name__)
     assert fork(client.close)() == "None"
@@ -212,45 +226,47 @@ def test_a_lease_of_the_parent_is_the_parents(client: Client) -> None:
 
 
 @pytest.mark.parametrize("forks", [1, 2])
-def test_mail_that_came_in_between_is_found(store: Store, path: Path, forks: int) -> None:
-    """Each connection counts the changes by itself: a new one may say the number of the old."""
-    me = store.open_session(10.0, "me")
-    assert list(store.receive(me, 0.0)) == []
+def test_wakeup_committed_by_a_child_is_received_after_the_fork(
+    store: Store, path: Path, forks: int
+) -> None:
+    """SQLite's change counter is per connection, so a reopened one may repeat the old value."""
+    session = store.open_session(10.0, "me")
+    assert list(store.receive(session, 0.0)) == []
 
     def wake() -> int:
         with closing(connect(path)) as child:
             reply = child.commit(
-                "vm", child.read("vm").version, b"x", child.open_session(10.0, "child"), (me,)
+                "vm", child.read("vm").version, b"x", child.open_session(10.0, "child"), (session,)
             )
         assert isinstance(reply, Committed)
         return reply.version
 
     for _ in range(forks):
         version = int(fork(wake)())
-        assert list(store.receive(me, 0.0)) == [Woken(vm="vm", version=version, value=b"x")]
+        assert list(store.receive(session, 0.0)) == [Woken(vm="vm", version=version, value=b"x")]
 
 
-@pytest.mark.usefixtures("patient")
-def test_a_poll_under_way_goes_on(store: Store, path: Path) -> None:
-    me = store.open_session(10.0, "me")
+@pytest.mark.usefixtures("long_fork_timeout")
+def test_running_receive_survives_forks_without_blocking_them(store: Store, path: Path) -> None:
+    session = store.open_session(10.0, "me")
     received: list[object] = []
-    thread = threading.Thread(target=lambda: received.extend(store.receive(me, 20.0)))
+    thread = threading.Thread(target=lambda: received.extend(store.receive(session, 20.0)))
     thread.start()
     slowest = 0.0
     for _ in range(20):
-        begun = clock.monotonic()
+        started = clock.monotonic()
         child = fork(lambda: None)
-        slowest = max(slowest, clock.monotonic() - begun)
+        slowest = max(slowest, clock.monotonic() - started)
         assert child() == "None"
     with closing(connect(path)) as other:
-        other.commit("vm", ABSENT, b"x", other.open_session(10.0, "other"), (me,))
+        other.commit("vm", ABSENT, b"x", other.open_session(10.0, "other"), (session,))
     thread.join(10)
     assert len(received) == 1
-    assert slowest < LONG
+    assert slowest < FORK_TIMEOUT
 
 
-def test_busy_threads_let_a_fork_pass(store: Store, path: Path) -> None:
-    """They take the file again and again, and a lock is not fair."""
+def test_busy_threads_do_not_starve_a_fork(store: Store, path: Path) -> None:
+    """The threads keep reacquiring the connection's lock, which is not fair."""
     stop = threading.Event()
     session = store.open_session(10.0, "me")
 
@@ -258,7 +274,7 @@ def test_busy_threads_let_a_fork_pass(store: Store, path: Path) -> None:
         while not stop.is_set():
             store.commit(vm, store.read(vm).version, b"x", session, ())
 
-    def connect_anew() -> bool:
+    def renew_with_new_store() -> bool:
         with closing(connect(path)) as child:
             return child.keep_alive(session)
 
@@ -266,15 +282,15 @@ def test_busy_threads_let_a_fork_pass(store: Store, path: Path) -> None:
     for thread in threads:
         thread.start()
     try:
-        assert [fork(connect_anew)() for _ in range(10)] == ["True"] * 10
+        assert [fork(renew_with_new_store)() for _ in range(10)] == ["True"] * 10
     finally:
         stop.set()
         for thread in threads:
             thread.join()
 
 
-@pytest.mark.usefixtures("patient")
-def test_who_waits_for_another_process_lets_a_fork_pass(
+@pytest.mark.usefixtures("long_fork_timeout")
+def test_commit_waiting_for_another_process_does_not_block_a_fork(
     store: Store, path: Path, start: Callable[..., Any]
 ) -> None:
     session = store.open_session(10.0, "me")
@@ -290,18 +306,20 @@ def test_who_waits_for_another_process_lets_a_fork_pass(
     )
     thread.start()
     threading.Event().wait(0.05)
-    begun = clock.monotonic()
+    started = clock.monotonic()
     child = fork(lambda: write(connect(path), "childs"))
-    took = clock.monotonic() - begun
+    elapsed = clock.monotonic() - started
     writer.communicate(b"\n", timeout=10)
     assert child() == "None"
     thread.join(10)
     assert isinstance(replies[0], Committed)
-    assert took < LONG
+    assert elapsed < FORK_TIMEOUT
     assert len(list(store.scan())) == ROUNDS + 1
 
 
-def test_a_child_forked_in_a_transaction_is_refused(store: Store, path: Path) -> None:
+def test_child_forked_during_a_transaction_cannot_use_that_database(
+    store: Store, path: Path
+) -> None:
     session = store.open_session(10.0, "me")
     inside, leave = threading.Event(), threading.Event()
 
@@ -317,7 +335,7 @@ def test_a_child_forked_in_a_transaction_is_refused(store: Store, path: Path) ->
     link.symlink_to(path)
     waits = [
         fork(lambda: store.keep_alive(session)),
-        fork(lambda: store.receive(session, 0.0)),  # of the other connection, which was idle
+        fork(lambda: store.receive(session, 0.0)),  # uses the other connection, which was idle
         fork(lambda: connect(path)),
         fork(lambda: connect(link)),
         fork(lambda: write(connect(path.with_name("another.db")), "x")),
@@ -325,17 +343,19 @@ def test_a_child_forked_in_a_transaction_is_refused(store: Store, path: Path) ->
     ]
     leave.set()
     thread.join()
-    said = [wait() for wait in waits]
-    assert [word.partition(":")[0] for word in said] == [BackendUnavailable.__name__] * 4 + [
+    output = [wait() for wait in waits]
+    assert [text.partition(":")[0] for text in output] == [BackendUnavailable.__name__] * 4 + [
         "None"
     ] * 2
-    assert all("before a fork" in word for word in said[:2])
-    assert all("forked while" in word for word in said[2:4])
+    assert all("before a fork" in text for text in output[:2])
+    assert all("forked while" in text for text in output[2:4])
     assert store.keep_alive(session)
     assert fork(lambda: connect(path).keep_alive(session))() == "True"
 
 
-def test_a_child_that_leaves_a_transaction_changes_nothing(store: Store, path: Path) -> None:
+def test_child_that_exits_an_inherited_transaction_does_not_commit_it(
+    store: Store, path: Path
+) -> None:
     session = store.open_session(10.0, "me")
     with database_of(store).transaction() as sql:
         sql.execute("DELETE FROM session")
@@ -350,14 +370,14 @@ def test_a_child_that_leaves_a_transaction_changes_nothing(store: Store, path: P
 
 
 def test_an_inherited_connection_is_not_closed_at_exit(path: Path) -> None:
-    """Its closing would remove the WAL by name: here one that holds a killed writer's commits."""
+    """Closing it would delete the WAL by name, and here the WAL has a killed writer's commits."""
     subprocess.run([sys.executable, "-W", "ignore", __file__, "exit", path], timeout=60, check=True)
     with closing(connect(path)) as store:
         assert len(list(store.scan())) == ROUNDS
 
 
 def exit_after_a_fork_in_a_transaction(path: Path) -> None:
-    """The child exits as programs do, so that Python collects what is left."""
+    """Let the child exit normally, so that Python finalizes the inherited connection."""
     store = connect(path)
     parent_has_closed, closed = os.pipe()
     with database_of(store).transaction():
@@ -372,8 +392,8 @@ def exit_after_a_fork_in_a_transaction(path: Path) -> None:
     assert os.waitpid(pid, 0)[1] == 0
 
 
-def test_hooks_of_others_find_it_in_use(store: Store) -> None:
-    """They may run between our hook and the fork: what they open would be inherited."""
+def test_store_is_unavailable_to_other_fork_hooks(store: Store) -> None:
+    """They may run after distjob's hook, and the child would inherit a connection they open."""
     FORKS.before()
     try:
         with pytest.raises(BackendUnavailable, match="is forking"):
@@ -383,7 +403,7 @@ def test_hooks_of_others_find_it_in_use(store: Store) -> None:
     assert store.read("vm").version == ABSENT
 
 
-def test_a_file_lost_during_a_fork_is_not_made_anew(store: Store, path: Path) -> None:
+def test_database_deleted_during_a_fork_is_not_recreated(store: Store, path: Path) -> None:
     fork(lambda: None)()
     for file in path.parent.glob("jobs.db*"):
         file.unlink()
@@ -396,8 +416,9 @@ def test_a_file_lost_during_a_fork_is_not_made_anew(store: Store, path: Path) ->
     assert path.stat().st_size == 0
 
 
-def main(what: str, path: Path) -> None:
-    match what:
+def main(mode: str, path: Path) -> None:
+    """Run one of the helper processes that the tests start."""
+    match mode:
         case "with":
             parent_and_child(path)
         case "without":

@@ -1,4 +1,4 @@
-"""A disk that is full: jobs can be ended all the same."""
+"""Jobs can still be ended when the disk is full."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from distjob import connect
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of eight megabytes."""
+    """Mount a file system of 8 MB, and yield its path."""
     folder = tmp_path / "disk"
     folder.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(folder)]
@@ -27,7 +27,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill(disk: Path) -> None:
-    """Until not one byte is left."""
+    """Write to a file until the disk has no free byte."""
     with suppress(OSError), (disk / "filler").open("wb", buffering=0) as file:
         while True:
             file.write(b"x" * 512)
@@ -37,7 +37,7 @@ def test_jobs_can_be_ended_on_a_full_disk(disk: Path) -> None:
     database = disk / "jobs.db"
     with connect({"sqlite": {"path": str(database)}}) as jobs:
         held = [jobs.begin(f"vm-{number}", "modify") for number in range(20)]
-        with closing(sqlite3.connect(database)) as sql:  # the WAL begins anew
+        with closing(sqlite3.connect(database)) as sql:  # empty the WAL
             assert sql.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0] == 0
         for _ in range(5):
             jobs.begin("vm", "modify").end()
@@ -49,8 +49,10 @@ def test_jobs_can_be_ended_on_a_full_disk(disk: Path) -> None:
 
 @pytest.mark.parametrize("jobs_held", [20, 2500], ids=["a new file", "one that has grown"])
 @pytest.mark.second_tier
-def test_so_they_can_be_where_no_checkpoint_was_made(disk: Path, jobs_held: int) -> None:
-    """What the WAL holds has its place in the file, which nobody else can take."""
+def test_jobs_can_be_ended_on_a_full_disk_without_a_prior_checkpoint(
+    disk: Path, jobs_held: int
+) -> None:
+    """The database file has already reserved the space for the pages that are in the WAL."""
     with connect({"session": {"ttl": 60}, "sqlite": {"path": str(disk / "jobs.db")}}) as jobs:
         held = [jobs.begin(f"vm-{number}", "modify") for number in range(jobs_held)]
         fill(disk)

@@ -1,7 +1,7 @@
-"""Processes that count up in one file are killed (SIGKILL) at random moments.
+"""Processes that increment a counter in one database are killed (SIGKILL) at random moments.
 
-Each writes down what was acknowledged, after the acknowledgement. Whatever the moment, the file
-must open, be whole, hold every acknowledged commit, and at most one more for each kill.
+Each process logs a commit after it was acknowledged. Afterwards the database must open, be intact,
+and contain every acknowledged commit and at most one more for each kill.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PROCESSES = 3
 
 
 def count_up(path: str, log: str) -> None:
-    """What each process does until it is killed."""
+    """Increment the counter, and log each acknowledged commit, until the process is killed."""
     store = connect(Path(path))
     session = store.open_session(5.0, "counter")
     acknowledged = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
@@ -57,25 +57,26 @@ def start(path: Path, log: Path) -> BaseProcess:
 
 
 def wait_for_work(process: BaseProcess, log: Path, pause: threading.Event) -> None:
-    until = clock.monotonic() + 30
+    """Wait until the process has logged its first commit."""
+    deadline = clock.monotonic() + 30
     while not (log.exists() and log.stat().st_size):
         assert process.exitcode is None, f"a process ended by itself: {process.exitcode}"
-        assert clock.monotonic() < until
+        assert clock.monotonic() < deadline
         pause.wait(0.002)
 
 
 @pytest.mark.forks
 @pytest.mark.parametrize("seed", [1])
 def test_sigkill_loses_nothing_acknowledged(tmp_path: Path, seed: int) -> None:
-    chance, pause = random.Random(seed), threading.Event()
+    rng, pause = random.Random(seed), threading.Event()
     path = tmp_path / "jobs.db"
     logs = [tmp_path / f"acknowledged-{n}" for n in range(KILLS + PROCESSES)]
     running = [(start(path, log), log) for log in logs[:PROCESSES]]
     try:
         for log in logs[PROCESSES:]:
-            victim, written = running.pop(chance.randrange(PROCESSES))
-            wait_for_work(victim, written, pause)
-            pause.wait(chance.random() * 0.05)
+            victim, victim_log = running.pop(rng.randrange(PROCESSES))
+            wait_for_work(victim, victim_log, pause)
+            pause.wait(rng.random() * 0.05)
             victim.kill()
             victim.join(10)
             assert victim.exitcode == -signal.SIGKILL
@@ -92,17 +93,17 @@ def test_sigkill_loses_nothing_acknowledged(tmp_path: Path, seed: int) -> None:
         for line in log.read_text().splitlines()
     )
     counts = [count for _, count in acknowledged]
-    assert counts == sorted(set(counts)), "two commits counted the same, or versions fell"
+    assert counts == sorted(set(counts)), "two commits wrote the same count, or versions decreased"
     store = connect(path)
-    found = store.read("vm")
+    record = store.read("vm")
     session = store.open_session(10.0, "after")
-    reply = store.commit("vm", found.version, b"x", session, ())
+    reply = store.commit("vm", record.version, b"x", session, ())
     store.close()
-    assert found.value is not None
-    assert counts[-1] <= int(found.value) <= len(counts) + len(logs)
-    assert found.version >= acknowledged[-1][0]
+    assert record.value is not None
+    assert counts[-1] <= int(record.value) <= len(counts) + len(logs)
+    assert record.version >= acknowledged[-1][0]
     assert isinstance(reply, Committed)
-    assert reply.version > found.version
+    assert reply.version > record.version
     with closing(sqlite3.connect(path)) as file:
         assert file.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
         assert file.execute("PRAGMA foreign_key_check").fetchall() == []

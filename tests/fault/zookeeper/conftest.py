@@ -1,4 +1,4 @@
-"""Makes the fixtures of `zookeeper_stores` known to the tests of this folder."""
+"""Makes the fixtures of `support.backends.zookeeper` available to the tests in this folder."""
 
 from __future__ import annotations
 

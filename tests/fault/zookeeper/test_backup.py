@@ -1,4 +1,4 @@
-"""Servers that are restored from a backup, with and without running controllers."""
+"""Tokens keep increasing after a restore from backup, with and without running controllers."""
 
 from __future__ import annotations
 
@@ -16,105 +16,110 @@ from support.backends.zookeeper import Open
 from support.servers import ZookeeperCluster, ZookeeperNode
 from support.wait import until
 
-LONG = 60.0
-"""Seconds; a session that outlives a restart of all servers."""
+LONG_TTL = 60.0
+"""A session TTL, in seconds, that is long enough to outlast a restart of all servers."""
 
 
 @pytest.mark.parametrize("first", ["who held a session", "who had none", "both"])
 @pytest.mark.second_tier
-def test_tokens_rise_after_a_restored_backup(
+def test_tokens_increase_after_a_restore_under_running_controllers(
     spawn_zookeeper: Callable[..., ZookeeperNode],
     opened: Open,
     pool: ThreadPoolExecutor,
     first: str,
 ) -> None:
-    """Else a guard would take the old holder for the new one."""
+    """Otherwise a guard would accept the old holder's token and reject the new holder's."""
     node, ttl = spawn_zookeeper(), 5.0
     stores = [opened(node.hosts, ttl) for _ in range(2)]
-    me = stores[0].open_session(ttl, "me")
+    session = stores[0].open_session(ttl, "me")
     node.back_up()
     for _ in range(20):
-        assert stores[0].keep_alive(me)
-        last = committed(stores[0], "vm", b"y", me)
+        assert stores[0].keep_alive(session)
+        last = committed(stores[0], "vm", b"y", session)
     assert stores[1].read("vm").version == last
     node.restore()
     node.start()
     if first == "who had none":
         stores.reverse()
 
-    def go_on(store: Store) -> str:
+    def reopen_session(store: Store) -> str:
         return try_until(lambda: store.open_session(2 * ttl, "heir"))
 
-    heirs = list(pool.map(go_on, stores) if first == "both" else map(go_on, stores))
-    assert committed(stores[0], "vm", b"z", heirs[0]) > last
-    assert committed(stores[1], "vm", b"z", heirs[1]) > last
-    assert stores[0].keep_alive(heirs[0]), "nobody ends the sessions a second time"
+    new_sessions = list(
+        pool.map(reopen_session, stores) if first == "both" else map(reopen_session, stores)
+    )
+    assert committed(stores[0], "vm", b"z", new_sessions[0]) > last
+    assert committed(stores[1], "vm", b"z", new_sessions[1]) > last
+    assert stores[0].keep_alive(new_sessions[0]), "the sessions must not be ended a second time"
 
 
 @pytest.mark.parametrize("first", ["renews", "commits"])
-def test_sessions_of_before_a_restored_backup_are_lost(
+def test_sessions_opened_before_a_restore_are_lost(
     zookeeper_cluster: ZookeeperCluster, opened: Open, first: str
 ) -> None:
-    """They are in the backup, and would live on beside grants that it does not know of.
+    """The backup contains these sessions, but not the grants that were made after it.
 
-    An ensemble lets their clients in, as the election has raised the zxid. What they know of a VM
-    may match by chance what another has written since.
+    An ensemble accepts their clients again, because the election has raised the zxid. A version
+    that such a client has cached may by chance match a record that another client has written
+    since.
     """
-    store, ttl = opened(zookeeper_cluster.hosts, 30.0), LONG
-    me = store.open_session(ttl, "me")
-    committed(store, "vm", b"in the backup", me)
+    store, ttl = opened(zookeeper_cluster.hosts, 30.0), LONG_TTL
+    session = store.open_session(ttl, "me")
+    committed(store, "vm", b"in the backup", session)
     for node in zookeeper_cluster.nodes:
         node.back_up()
-    assert store.keep_alive(me)
-    last = committed(store, "vm", b"forgotten", me)
+    assert store.keep_alive(session)
+    last = committed(store, "vm", b"forgotten", session)
     for node in zookeeper_cluster.nodes:
         node.restore()
     for node in zookeeper_cluster.nodes:
-        node.machine.start()  # none of them answers alone
+        node.machine.start()  # start all first: a server without a quorum does not respond
     zookeeper_cluster.heal()
     other = opened(zookeeper_cluster.hosts, 30.0)
-    you = other.open_session(ttl, "you")
-    theirs = committed(other, "vm", b"theirs", you)
+    other_session = other.open_session(ttl, "you")
+    other_version = committed(other, "vm", b"theirs", other_session)
     if first == "renews":
-        has_given_up = try_until(lambda: store.keep_alive(me))
-        assert isinstance(has_given_up, Void)
-        assert "backup" in has_given_up.why
-    reply = try_until(lambda: store.commit("vm", last, b"mine", me, ()))
-    assert reply == Gone(frozenset({me}))
-    assert other.read("vm") == Versioned(theirs, b"theirs")
-    again = try_until(lambda: store.open_session(ttl, "again"))
-    assert not other.keep_alive(you), "who came later has versions that have to rise, too"
-    assert committed(store, "vm", b"z", again) > max(last, theirs)
+        renewal = try_until(lambda: store.keep_alive(session))
+        assert isinstance(renewal, Void)
+        assert "backup" in renewal.why
+    reply = try_until(lambda: store.commit("vm", last, b"mine", session, ()))
+    assert reply == Gone(frozenset({session}))
+    assert other.read("vm") == Versioned(other_version, b"theirs")
+    new_session = try_until(lambda: store.open_session(ttl, "again"))
+    assert not other.keep_alive(other_session), (
+        "sessions opened since the restore need the new base too"
+    )
+    assert committed(store, "vm", b"z", new_session) > max(last, other_version)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("running", [False, True], ids=["idle backup", "backup with a session"])
 @pytest.mark.second_tier
-def test_tokens_rise_after_a_restore_while_all_controllers_were_stopped(
+def test_tokens_increase_after_a_restore_while_all_controllers_were_stopped(
     spawn_zookeeper, opened, running
 ):
     node = spawn_zookeeper()
     store = opened(node.hosts, 20.0)  # the servers keep its nodes for 38 s after the restore
     if running:
         store.open_session(0.1, "in the backup")
-    old_enough = clock.monotonic() + (full_timeout(0.1) if running else 0.0)
+    overdue_at = clock.monotonic() + (full_timeout(0.1) if running else 0.0)
     node.back_up()
-    session = store.open_session(LONG, "after the backup")
+    session = store.open_session(LONG_TTL, "after the backup")
     last = [committed(store, "vm", b"x", session) for _ in range(50)][-1]
     store.close()
     node.restore()
     node.start()
-    until(lambda: clock.monotonic() > old_enough)
+    until(lambda: clock.monotonic() > overdue_at)
     store = opened(node.hosts)
-    assert committed(store, "vm", b"y", store.open_session(LONG, "after the restore")) > last
+    assert committed(store, "vm", b"y", store.open_session(LONG_TTL, "after the restore")) > last
 
 
-def test_base_does_not_change_under_a_session(opened, hosts, admin, layout):
-    """Two sessions with different bases would give out tokens that fall."""
+def test_base_does_not_change_while_a_session_is_open(opened, hosts, admin, layout):
+    """Two sessions with different version bases would issue decreasing tokens."""
     first, second = opened(hosts), opened(hosts)
-    session = first.open_session(LONG, "first")
+    session = first.open_session(LONG_TTL, "first")
     before = admin.get(layout.format)[0]
-    second.open_session(LONG, "second")
+    second.open_session(LONG_TTL, "second")
     assert admin.get(layout.format)[0] == before
     assert first.keep_alive(session)
 
@@ -128,24 +133,24 @@ def test_base_is_not_raised_if_a_session_opens_meanwhile(opened, hosts, admin, l
         return clock.wall() + 86_400
 
     monkeypatch.setattr(restore, "wall", open_another_session_first)
-    store.open_session(LONG, "me")
+    store.open_session(LONG_TTL, "me")
     assert admin.exists(layout.session("another"))
     assert admin.get(layout.format)[0] == before
 
 
 def test_clock_that_is_behind_does_not_lower_tokens(opened, hosts, monkeypatch):
     store = opened(hosts)
-    session = store.open_session(LONG, "me")
+    session = store.open_session(LONG_TTL, "me")
     last = committed(store, "vm", b"x", session)
     store.close_session(session)
     monkeypatch.setattr(restore, "wall", lambda: clock.wall() - 3600)
-    assert committed(store, "vm", b"y", store.open_session(LONG, "me")) > last
+    assert committed(store, "vm", b"y", store.open_session(LONG_TTL, "me")) > last
 
 
 def test_session_that_only_looks_overdue_is_not_ended(opened, hosts, monkeypatch, caplog):
     """The leader's clock may have been set forward."""
     holder = opened(hosts)
-    session = holder.open_session(LONG, "holder")
+    session = holder.open_session(LONG_TTL, "holder")
     monkeypatch.setattr(restore, "full_timeout", lambda _: -0.001)
     with ThreadPoolExecutor(1) as pool:
         connecting = pool.submit(opened, hosts)

@@ -1,4 +1,4 @@
-"""Connecting to ZooKeeper: credentials, TLS, limits, and everything that can be wrong with them."""
+"""Connecting to ZooKeeper: authentication, ACLs, TLS, and misconfigured servers."""
 
 from __future__ import annotations
 
@@ -29,42 +29,45 @@ Spawn = Callable[..., ZookeeperNode]
 
 
 def exercise(store: Blocking) -> None:
-    me = store.open_session(TTL, "me")
-    version = committed(store, "vm", b"x", me, me)
-    receive_woken(store, me, version)
-    assert store.keep_alive(me)
-    assert store.remaining([me])[me] > 0
-    committed(store, "vm", None, me)
-    store.close_session(me)
+    """Check that the store works: open a session, commit, receive a wake-up, renew and clean up."""
+    session = store.open_session(TTL, "me")
+    version = committed(store, "vm", b"x", session, session)
+    receive_woken(store, session, version)
+    assert store.keep_alive(session)
+    assert store.remaining([session])[session] > 0
+    committed(store, "vm", None, session)
+    store.close_session(session)
 
 
-def refused(kind: type[DistjobError], match: str, call: Callable[[], object]) -> None:
-    """``call`` raises, soon, without the secret, and leaves no thread."""
-    before, begun = threading.active_count(), clock.monotonic()
-    with pytest.raises(kind, match=match) as caught:
+def assert_rejected(error_type: type[DistjobError], match: str, call: Callable[[], object]) -> None:
+    """Assert that ``call`` raises within 5 seconds, and leaks neither the password nor a thread."""
+    before, started = threading.active_count(), clock.monotonic()
+    with pytest.raises(error_type, match=match) as caught:
         call()
-    assert clock.monotonic() - begun < 5
+    assert clock.monotonic() - started < 5
     assert SECRET not in f"{caught.value} {caught.value!r} {caught.value.__cause__!r}"
     wait_for(lambda: threading.active_count() <= before, "all threads ended", 2.0)
 
 
-# -- who may do what -----------------------------------------------------------------------------
+# -- authentication and ACLs ----------------------------------------------------------------------
 
 
-def test_digest_keeps_others_out(
+def test_digest_authentication_rejects_other_users(
     hosts: str,
     opened: Open,
     admin: KazooClient,
     fresh_namespace: str,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    below = f"{hosts}/{fresh_namespace}/of/ours"
+    hosts_with_chroot = f"{hosts}/{fresh_namespace}/of/ours"
     with caplog.at_level(1):
-        exercise(opened(below, user="distjob", password=SECRET))
-        exercise(opened(below, user="distjob", password=SECRET))
+        exercise(opened(hosts_with_chroot, user="distjob", password=SECRET))
+        exercise(opened(hosts_with_chroot, user="distjob", password=SECRET))
     assert SECRET not in caplog.text
-    refused(ConfigError, "user", lambda: opened(below, user="distjob", password="other"))
-    refused(ConfigError, "user", lambda: opened(below))
+    assert_rejected(
+        ConfigError, "user", lambda: opened(hosts_with_chroot, user="distjob", password="other")
+    )
+    assert_rejected(ConfigError, "user", lambda: opened(hosts_with_chroot))
     layout = Layout(fresh_namespace, f"/{fresh_namespace}/of/ours")
     admin.add_auth("digest", ":".join(SUPERUSER))
     folders = (layout.vms, layout.sessions, layout.heartbeats, layout.wakes)
@@ -74,19 +77,21 @@ def test_digest_keeps_others_out(
     assert nodes(admin, layout.root) == 6
 
 
-def test_a_user_who_may_only_read(
+def test_read_only_permission_is_rejected_at_connect(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    """Found out when connecting, for each folder, rather than with a job held."""
+    """Each parent node is checked at connect, not later while a job is held."""
     opened(hosts)
     for path in (layout.vms, layout.sessions, layout.heartbeats, layout.wakes):
         admin.set_acls(path, [make_acl("world", "anyone", read=True, admin=True)])
-        refused(ConfigError, "permission denied", lambda: opened(hosts))
+        assert_rejected(ConfigError, "permission denied", lambda: opened(hosts))
         admin.set_acls(path, [make_acl("world", "anyone", all=True)])
     opened(hosts)
 
 
-def test_sasl(spawn_zookeeper: Spawn, opened: Open, tmp_path: Path) -> None:
+def test_sasl_accepts_only_the_right_password_and_survives_a_restart(
+    spawn_zookeeper: Spawn, opened: Open, tmp_path: Path
+) -> None:
     password = "sasl-s3cret"
     jaas = tmp_path / "jaas.conf"
     jaas.write_text(
@@ -102,9 +107,9 @@ def test_sasl(spawn_zookeeper: Spawn, opened: Open, tmp_path: Path) -> None:
     store = opened(node.hosts, user="distjob", password=password, auth="sasl")
     exercise(store)
     wrong = {"user": "distjob", "password": SECRET, "auth": "sasl"}
-    refused(ConfigError, "refused.*fips-mode", lambda: opened(node.hosts, **wrong))
-    refused(ConfigError, "user", lambda: opened(node.hosts))
-    node.kill()  # a login that is cut short is, to kazoo, a wrong password: it gives up for ever
+    assert_rejected(ConfigError, "refused.*fips-mode", lambda: opened(node.hosts, **wrong))
+    assert_rejected(ConfigError, "user", lambda: opened(node.hosts))
+    node.kill()  # kazoo treats an interrupted login as a wrong password, and never reconnects.
     node.start()
     assert try_until(lambda: store.open_session(TTL, "again"))
 
@@ -113,14 +118,15 @@ def test_sasl(spawn_zookeeper: Spawn, opened: Open, tmp_path: Path) -> None:
 
 
 @pytest.mark.second_tier
-def test_names_answers_and_recipes_with_tls(
+def test_tls_verifies_the_server_and_works_with_settings_or_a_recipe(
     spawn_zookeeper: Spawn, opened: Open, certificates: Path
 ) -> None:
     node = spawn_zookeeper(
         {
             "ssl.keyStore.location": "{dir}/server.pem",
             "ssl.trustStore.location": "{dir}/ca.crt",
-            "ssl.trustStore.type": "PEM",  # only those that end with .pem are known for it
+            # ZooKeeper infers this type only for files that end in .pem
+            "ssl.trustStore.type": "PEM",
         },
         files=[certificates / "server.pem", certificates / "ca.crt"],
         tls=True,
@@ -134,76 +140,82 @@ def test_names_answers_and_recipes_with_tls(
     }
     store = opened(hosts, **files)
     exercise(store)
-    me = store.open_session(TTL, "me")
-    for number in range(100):  # many answers in one TLS record must not be left lying
-        assert isinstance(store.commit(f"vm-{number}", ABSENT, b"x" * 100, me, ()), Committed)
+    session = store.open_session(TTL, "me")
+    for number in range(100):  # responses that share a TLS record must not stay in the buffer
+        assert isinstance(store.commit(f"vm-{number}", ABSENT, b"x" * 100, session, ()), Committed)
     assert len(list(store.scan())) == 100
-    refused(ConfigError, "ca_file", lambda: opened(hosts, tls=True))
-    by_name = f"localhost:{node.tls_port}"  # signed, but for another name
-    refused(ConfigError, "host name", lambda: opened(by_name, **files))
-    # TLS of kazoo's own, by the user's recipe.
-    by_recipe = {
+    assert_rejected(ConfigError, "ca_file", lambda: opened(hosts, tls=True))
+    hosts_by_name = (
+        f"localhost:{node.tls_port}"  # the certificate is valid, but for another host name
+    )
+    assert_rejected(ConfigError, "host name", lambda: opened(hosts_by_name, **files))
+    # A recipe can use kazoo's own TLS options instead.
+    kazoo_options = {
         "use_ssl": True,
         "ca": files["ca_file"],
         "certfile": files["cert_file"],
         "keyfile": files["key_file"],
     }
-    exercise(opened(hosts, recipe=by_recipe))
+    exercise(opened(hosts, recipe=kazoo_options))
 
 
-def test_tls_files_that_are_wrong(opened: Open, tmp_path: Path) -> None:
+def test_missing_or_invalid_ca_file_is_rejected(opened: Open, tmp_path: Path) -> None:
     hosts = "127.0.0.1:1"
-    refused(ConfigError, "/ca.pem", lambda: opened(hosts, tls=True, ca_file="/ca.pem"))
+    assert_rejected(ConfigError, "/ca.pem", lambda: opened(hosts, tls=True, ca_file="/ca.pem"))
     (tmp_path / "ca.pem").write_text("no certificate", encoding="utf-8")
     wrong = str(tmp_path / "ca.pem")
-    refused(ConfigError, "ca.pem", lambda: opened(hosts, tls=True, ca_file=wrong))
+    assert_rejected(ConfigError, "ca.pem", lambda: opened(hosts, tls=True, ca_file=wrong))
 
 
-# -- wrong servers -------------------------------------------------------------------------------
+# -- misconfigured and unresponsive servers -------------------------------------------------------
 
 
-def test_a_server_that_hangs_is_passed_over(hosts: str, opened: Open) -> None:
-    """It lets in, and then says nothing; kazoo would give it half of its session's time."""
+def test_unresponsive_server_is_skipped_at_connect(hosts: str, opened: Open) -> None:
+    """It accepts the connection but sends nothing. kazoo would wait half its session timeout."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        silent = f"127.0.0.1:{listener.getsockname()[1]}"
-        begun = clock.monotonic()
-        store = opened(f"{silent},{hosts}", recipe={"randomize_hosts": False}, timeout=1.0)
+        silent_address = f"127.0.0.1:{listener.getsockname()[1]}"
+        started = clock.monotonic()
+        store = opened(f"{silent_address},{hosts}", recipe={"randomize_hosts": False}, timeout=1.0)
         exercise(store)
-        assert clock.monotonic() - begun < 8
+        assert clock.monotonic() - started < 8
 
 
-def test_servers_that_are_no_ensemble_are_refused(
+def test_servers_that_are_not_one_ensemble_are_rejected(
     zookeeper_server: ZookeeperNode, spawn_zookeeper: Spawn, opened: Open
 ) -> None:
-    """kazoo goes to any of them: each controller might be granted the same job at another one."""
+    """kazoo picks any server, so two controllers could get the same job from different servers."""
     hosts = f"{zookeeper_server.address},{spawn_zookeeper().address}"
-    refused(ConfigError, "not one ensemble.*join them", lambda: opened(hosts))
+    assert_rejected(ConfigError, "not one ensemble.*join them", lambda: opened(hosts))
 
 
-def test_a_server_that_grants_too_little(hosts: str, opened: Open) -> None:
-    """Sessions of ZooKeeper's own must outlive ours; this one grants a minute."""
-    refused(ConfigError, "60 s at most.*maxSessionTimeout", lambda: opened(hosts, ttl=42.0))
+def test_server_with_too_short_a_session_timeout_is_rejected(hosts: str, opened: Open) -> None:
+    """The ZooKeeper session must outlive the distjob session; this server allows at most 60 s."""
+    assert_rejected(ConfigError, "60 s at most.*maxSessionTimeout", lambda: opened(hosts, ttl=42.0))
     exercise(opened(hosts, ttl=41.0))
 
 
-def test_a_server_that_grants_more_than_is_asked_for(spawn_zookeeper: Spawn, opened: Open) -> None:
-    """It delays nobody: a witness ends the sessions of the dead."""
+def test_long_minimum_session_timeout_does_not_delay_expiry(
+    spawn_zookeeper: Spawn, opened: Open
+) -> None:
+    """An expired session is ended by another client, not by ZooKeeper's timeout."""
     node = spawn_zookeeper({"minSessionTimeout": "30000"})
     store, other = opened(node.hosts, 1.0), opened(node.hosts, 1.0)
     session = store.open_session(1.0, "me")
     assert 0 < other.remaining([session])[session] <= 1.0
-    begun = clock.monotonic()
+    started = clock.monotonic()
     wait_for(lambda: other.remaining([session])[session] == 0.0, "the session ended", 10.0)
-    assert clock.monotonic() - begun < 1.0 + other.guarantees.grace
+    assert clock.monotonic() - started < 1.0 + other.guarantees.grace
 
 
 def test_unknown_layout_is_refused_and_not_changed(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    """Its clients would not see the jobs of this one's."""
+    """Clients with different layouts would not see each other's jobs."""
     for path in (layout.root, layout.vms, layout.sessions, f"{layout.root}/epoch"):
         admin.ensure_path(path)
     admin.create(layout.format, b"2")
     admin.create(layout.vm("vm"), b"=record")
-    refused(ConfigError, "format 2, .*format 4.*run the same version", lambda: opened(hosts))
+    assert_rejected(
+        ConfigError, "format 2, .*format 4.*run the same version", lambda: opened(hosts)
+    )
     assert admin.get(layout.vm("vm"))[0] == b"=record"

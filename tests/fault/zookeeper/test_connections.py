@@ -1,4 +1,4 @@
-"""Connections and ZooKeeper sessions that are lost, replaced, silent, and let go of."""
+"""Lost, replaced, unresponsive and closed connections and ZooKeeper sessions."""
 
 from __future__ import annotations
 
@@ -20,128 +20,133 @@ from support.backends.zookeeper import TTL, Open, counted, kazoo_of, nodes, rene
 from support.servers import wait_for
 
 
-def take_over(hosts: str, client_id: Any) -> bool:
-    """End a ZooKeeper session as the server would, by its password; False: it has ended."""
-    taker = KazooClient(hosts=hosts, client_id=client_id)
-    taker.start()
-    taken = taker.client_id == client_id
-    taker.stop()
-    taker.close()
-    return taken
+def end_zookeeper_session(hosts: str, client_id: Any) -> bool:
+    """End a ZooKeeper session by resuming it with its password and then closing it.
+
+    To its owner this looks like an expiry. Return False if the session had already ended.
+    """
+    client = KazooClient(hosts=hosts, client_id=client_id)
+    client.start()
+    resumed = client.client_id == client_id
+    client.stop()
+    client.close()
+    return resumed
 
 
-# -- the ZooKeeper session below ------------------------------------------------------------------
+# -- the underlying ZooKeeper session -------------------------------------------------------------
 
 
-def test_an_expired_session_is_a_lost_one(hosts: str, opened: Open) -> None:
-    """kazoo makes a new ZooKeeper session by itself, in which nothing of the old one lives."""
+def test_expiry_of_the_zookeeper_session_ends_the_distjob_session(hosts: str, opened: Open) -> None:
+    """kazoo opens a new ZooKeeper session automatically, without the old one's ephemeral nodes."""
     store, other = opened(hosts), opened(hosts)
-    me, you = store.open_session(TTL, "me"), other.open_session(TTL, "you")
-    version = committed(store, "vm", b"x", me)
-    assert other.remaining([me])[me] > 0
-    receiving = Receiving(store, me, PATIENCE)
-    assert take_over(hosts, kazoo_of(store).client_id)
-    assert other.receive(you, PATIENCE) == [Ended(session=me)]
-    told: Sequence[Event] = receiving.result()
-    assert Ended(session=me) in told, "at once, not with the next renewal"
-    assert not store.keep_alive(me)
-    gone = Gone(sessions=frozenset({me}))
-    assert store.commit("vm", version, b"y", me, ()) == gone
-    assert other.commit("vm", version, b"y", you, (me,)) == gone
-    again = try_until(lambda: store.open_session(TTL, "me"))
-    assert isinstance(store.commit("vm", version, b"y", again, (again,)), Committed)
-    assert store.receive(again, PATIENCE)
+    session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
+    version = committed(store, "vm", b"x", session)
+    assert other.remaining([session])[session] > 0
+    receiving = Receiving(store, session, PATIENCE)
+    assert end_zookeeper_session(hosts, kazoo_of(store).client_id)
+    assert other.receive(other_session, PATIENCE) == [Ended(session=session)]
+    events: Sequence[Event] = receiving.result()
+    assert Ended(session=session) in events, "must be reported at once, not at the next renewal"
+    assert not store.keep_alive(session)
+    gone = Gone(sessions=frozenset({session}))
+    assert store.commit("vm", version, b"y", session, ()) == gone
+    assert other.commit("vm", version, b"y", other_session, (session,)) == gone
+    new_session = try_until(lambda: store.open_session(TTL, "me"))
+    assert isinstance(store.commit("vm", version, b"y", new_session, (new_session,)), Committed)
+    assert store.receive(new_session, PATIENCE)
 
 
-def test_who_follows_others_loses_its_session_without_noise(
+def test_expiry_while_watching_other_sessions_logs_no_exception(
     hosts: str, opened: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """kazoo tells all watches of it, with an event that has no path."""
+    """kazoo reports the expiry to every watch, with an event that has no path."""
     store, other = opened(hosts), opened(hosts)
-    me, you = store.open_session(TTL, "me"), other.open_session(TTL, "you")
-    assert store.remaining([you])[you] > 0
-    receiving = Receiving(store, me, PATIENCE)
-    assert take_over(hosts, kazoo_of(store).client_id)
-    assert Ended(session=me) in receiving.result()
-    again = try_until(lambda: store.open_session(TTL, "me"))
-    assert store.keep_alive(again)
+    session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
+    assert store.remaining([other_session])[other_session] > 0
+    receiving = Receiving(store, session, PATIENCE)
+    assert end_zookeeper_session(hosts, kazoo_of(store).client_id)
+    assert Ended(session=session) in receiving.result()
+    new_session = try_until(lambda: store.open_session(TTL, "me"))
+    assert store.keep_alive(new_session)
     assert [record.getMessage() for record in caplog.records if record.exc_info] == []
 
 
-def test_another_zookeeper_session_than_before_is_a_loss(hosts: str, opened: Open) -> None:
-    """ClickHouse Keeper gives one without a word to whom it does not know any more."""
+def test_reconnect_with_a_different_zookeeper_session_ends_the_session(
+    hosts: str, opened: Open
+) -> None:
+    """ClickHouse Keeper silently gives a new session to a client whose session it has forgotten."""
     store = opened(hosts)
-    me = store.open_session(TTL, "me")
+    session = store.open_session(TTL, "me")
     client = kazoo_of(store)
-    client._reset_session()  # the next connection asks for a session of its own
-    receiving = Receiving(store, me, PATIENCE)
+    client._reset_session()  # the next connection requests a new session
+    receiving = Receiving(store, session, PATIENCE)
     source_of(store).connection.reconnect()
-    assert Ended(session=me) in receiving.result()
-    assert not store.keep_alive(me)
-    again = try_until(lambda: store.open_session(TTL, "again"))
-    assert store.keep_alive(again)
+    assert Ended(session=session) in receiving.result()
+    assert not store.keep_alive(session)
+    new_session = try_until(lambda: store.open_session(TTL, "again"))
+    assert store.keep_alive(new_session)
 
 
-def test_a_client_that_servers_never_let_in_again_is_replaced(hosts: str, opened: Open) -> None:
-    """They were restored from a backup: kazoo has seen a zxid that they do not know of."""
+def test_kazoo_client_that_the_servers_keep_rejecting_is_replaced(hosts: str, opened: Open) -> None:
+    """After a restore from backup, the servers reject a client that has seen a later zxid."""
     ttl = 2.0
     store = opened(hosts, ttl)
-    me = store.open_session(ttl, "me")
-    receiving = Receiving(store, me, PATIENCE)
+    session = store.open_session(ttl, "me")
+    receiving = Receiving(store, session, PATIENCE)
     before = kazoo_of(store)
     before.last_zxid = 2**62
     source_of(store).connection.reconnect()
     with pytest.raises(BackendUnavailable):
         receiving.result()
-    assert kazoo_of(store) is before, "its session may live"
-    again = try_until(lambda: store.open_session(ttl, "again"))
+    assert kazoo_of(store) is before, "not replaced yet: the session may still be alive"
+    new_session = try_until(lambda: store.open_session(ttl, "again"))
     assert kazoo_of(store) is not before
-    assert store.keep_alive(again)
-    assert not store.keep_alive(me)
-    version = committed(store, "vm", b"x", again, again)
-    receive_woken(store, again, version)
+    assert store.keep_alive(new_session)
+    assert not store.keep_alive(session)
+    version = committed(store, "vm", b"x", new_session, new_session)
+    receive_woken(store, new_session, version)
 
 
-def test_a_suspension_shorter_than_the_ttl_is_no_loss(
+def test_session_survives_a_disconnect_shorter_than_the_ttl(
     proxy: Proxy, through: str, opened: Open
 ) -> None:
     store = opened(through)
-    me = store.open_session(TTL, "me")
+    session = store.open_session(TTL, "me")
     proxy.cut()
-    assert try_until(lambda: store.keep_alive(me))
-    assert isinstance(store.commit("vm", ABSENT, b"x", me, (me,)), Committed)
+    assert try_until(lambda: store.keep_alive(session))
+    assert isinstance(store.commit("vm", ABSENT, b"x", session, (session,)), Committed)
 
 
-def test_who_is_cut_off_is_ended_by_its_witness(
+def test_session_of_a_partitioned_client_is_ended_by_another_client(
     proxy: Proxy, through: str, hosts: str, opened: Open
 ) -> None:
-    """Long before its ZooKeeper session would expire."""
+    """This happens after one TTL, long before the ZooKeeper session would expire."""
     store, other = opened(through, 2.0), opened(hosts)
-    me, you = store.open_session(2.0, "me"), other.open_session(TTL, "you")
-    assert other.remaining([me])[me] > 0
-    begun = clock.monotonic()
+    session, other_session = store.open_session(2.0, "me"), other.open_session(TTL, "you")
+    assert other.remaining([session])[session] > 0
+    started = clock.monotonic()
     proxy.refuse()
-    wait_until_ended(other, me)
-    assert 1.8 < clock.monotonic() - begun < 2.0 + other.guarantees.grace
-    assert other.receive(you, PATIENCE) == [Ended(session=me)]
+    wait_until_ended(other, session)
+    assert 1.8 < clock.monotonic() - started < 2.0 + other.guarantees.grace
+    assert other.receive(other_session, PATIENCE) == [Ended(session=session)]
     proxy.accept()
     assert try_until(lambda: store.open_session(2.0, "again"))
-    assert not store.keep_alive(me)
+    assert not store.keep_alive(session)
 
 
-def test_a_new_session_ends_what_was_left_of_the_last(
+def test_opening_a_session_removes_the_nodes_of_the_expired_one(
     proxy: Proxy, through: str, hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
     store = opened(through, 1.0)
-    me = store.open_session(1.0, "me")
-    assert admin.get_children(layout.sessions) == [me]
+    session = store.open_session(1.0, "me")
+    assert admin.get_children(layout.sessions) == [session]
     threading.Event().wait(1.1)
-    again = store.open_session(1.0, "again")
-    assert admin.get_children(layout.sessions) == [again]
+    new_session = store.open_session(1.0, "again")
+    assert admin.get_children(layout.sessions) == [new_session]
     assert nodes(admin, layout.root) == 6 + 3
 
 
-def test_a_session_whose_opening_was_lost_leaves_no_node(
+def test_open_session_with_a_lost_reply_leaves_no_node(
     proxy: Proxy, through: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
     store = opened(through)
@@ -149,122 +154,127 @@ def test_a_session_whose_opening_was_lost_leaves_no_node(
     with pytest.raises(BackendUnavailable) as caught:
         store.open_session(TTL, "lost owner")
     assert caught.value.unanswered
-    next_one = try_until(lambda: store.open_session(TTL, "next"))
-    assert admin.get_children(layout.sessions) == [next_one]
+    new_session = try_until(lambda: store.open_session(TTL, "next"))
+    assert admin.get_children(layout.sessions) == [new_session]
     assert nodes(admin, layout.root) == 6 + 3
 
 
 # -- connections ----------------------------------------------------------------------------------
 
 
-def test_nothing_is_queued_while_there_is_no_connection(
+def test_requests_fail_fast_and_are_not_queued_while_disconnected(
     proxy: Proxy, through: str, opened: Open
 ) -> None:
     store = opened(through, timeout=1.0)
-    me = store.open_session(TTL, "me")
-    receiving = Receiving(store, me, PATIENCE)
+    session = store.open_session(TTL, "me")
+    receiving = Receiving(store, session, PATIENCE)
     proxy.refuse()
     with pytest.raises(BackendUnavailable, match="no connection"):
         receiving.result()
-    begun = clock.monotonic()
-    for call in (lambda: store.commit("vm", ABSENT, b"x", me, ()), lambda: store.keep_alive(me)):
+    started = clock.monotonic()
+    for call in (
+        lambda: store.commit("vm", ABSENT, b"x", session, ()),
+        lambda: store.keep_alive(session),
+    ):
         with pytest.raises(BackendUnavailable, match="not connected") as caught:
             call()
         assert not caught.value.unanswered
-    assert clock.monotonic() - begun < 0.5
+    assert clock.monotonic() - started < 0.5
     proxy.accept()
-    assert try_until(lambda: store.receive(me, 1.0)) == [Missed()]
-    assert store.receive(me, 0.0) == []
+    assert try_until(lambda: store.receive(session, 1.0)) == [Missed()]
+    assert store.receive(session, 0.0) == []
     assert store.read("vm").version == ABSENT
-    version = committed(store, "vm", b"y", me, me)
-    assert receive_woken(store, me, version)[-1] == Woken(vm="vm", version=version, value=b"y")
+    version = committed(store, "vm", b"y", session, session)
+    assert receive_woken(store, session, version)[-1] == Woken(vm="vm", version=version, value=b"y")
 
 
-def test_a_wake_up_while_the_connection_was_lost_is_received(
+def test_wakeup_sent_while_disconnected_is_received_after_reconnect(
     proxy: Proxy, through: str, hosts: str, opened: Open
 ) -> None:
     store, other = opened(through), opened(hosts)
-    me, you = store.open_session(TTL, "me"), other.open_session(TTL, "you")
+    session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     proxy.refuse()
-    version = committed(other, "vm", b"x", you, me)
+    version = committed(other, "vm", b"x", other_session, session)
     proxy.accept()
     events: list[Event] = []
     while len(events) < 2:
-        events += try_until(lambda: store.receive(me, 1.0))
+        events += try_until(lambda: store.receive(session, 1.0))
     assert events == [Missed(), Woken(vm="vm", version=version, value=b"x")]
 
 
-def test_a_server_that_is_silent_is_left_for_another(
+def test_request_timeout_switches_to_another_server(
     proxy: Proxy, through: str, hosts: str, opened: Open
 ) -> None:
-    """A cable that was pulled: kazoo alone would notice after more than a TTL."""
+    """The connection stalls, as if a cable were pulled. kazoo alone would need more than a TTL."""
     ttl = 6.0
     store = opened(through, ttl, timeout=0.5)
-    me = store.open_session(ttl, "me")
-    kazoo_of(store).set_hosts(f"{through},{hosts}")  # from now on there is another way
+    session = store.open_session(ttl, "me")
+    kazoo_of(store).set_hosts(f"{through},{hosts}")  # add a direct address to switch to
     proxy.stall()
-    begun = clock.monotonic()
-    # told by our own time-out, or by kazoo's, whichever is first
+    started = clock.monotonic()
+    # The error comes from distjob's timeout or from kazoo's, whichever expires first.
     with pytest.raises(BackendUnavailable, match=r"within|ConnectionLoss") as caught:
-        store.commit("vm", ABSENT, b"x", me, ())
+        store.commit("vm", ABSENT, b"x", session, ())
     assert caught.value.unanswered
-    assert try_until(lambda: store.keep_alive(me))
-    assert clock.monotonic() - begun < 0.9 * ttl
-    assert try_until(lambda: store.receive(me, PATIENCE)) == [Missed()]
+    assert try_until(lambda: store.keep_alive(session))
+    assert clock.monotonic() - started < 0.9 * ttl
+    assert try_until(lambda: store.receive(session, PATIENCE)) == [Missed()]
 
 
-def test_who_only_listens_notices_a_silent_server(
+def test_client_that_only_receives_detects_an_unresponsive_server(
     proxy: Proxy, through: str, hosts: str, opened: Open
 ) -> None:
     store, other = opened(through, 3.0), opened(hosts)
-    me, you = store.open_session(30.0, "me"), other.open_session(TTL, "you")
+    session, other_session = store.open_session(30.0, "me"), other.open_session(TTL, "you")
     kazoo_of(store).set_hosts(hosts)
-    receiving = Receiving(store, me, PATIENCE)
+    receiving = Receiving(store, session, PATIENCE)
     proxy.stall()
-    committed(other, "vm", b"x", you, me)
+    committed(other, "vm", b"x", other_session, session)
     assert Missed() in receiving.result()
     assert receiving.seconds < 10
 
 
-def test_nobody_is_asked_whether_he_lives_who_answers_anyway(hosts: str, opened: Open) -> None:
+def test_server_is_probed_only_when_there_is_no_other_traffic(hosts: str, opened: Open) -> None:
     store = opened(hosts, 1.5)
-    me = store.open_session(1.5, "me")
+    session = store.open_session(1.5, "me")
     with counted(store) as sent:
-        receiving = Receiving(store, me, 3.0)
-        renewed_for(store, me, 3.0, 0.2)
+        receiving = Receiving(store, session, 3.0)
+        renewed_for(store, session, 3.0, 0.2)
         assert receiving.result() == []
         assert {type(request).__name__ for request in sent} == {"Transaction"}
         del sent[:]
-        store.receive(me, 1.2)
+        store.receive(session, 1.2)
         assert [type(request).__name__ for request in sent] == ["Exists"] * len(sent)
-        assert 1 <= len(sent) <= 2, "where nothing else is, a third of a TTL is waited"
+        assert 1 <= len(sent) <= 2, "an idle connection is probed every third of a TTL"
 
 
-def test_close_waits_for_no_answer(proxy: Proxy, through: str, opened: Open) -> None:
+def test_close_does_not_wait_for_an_unresponsive_server(
+    proxy: Proxy, through: str, opened: Open
+) -> None:
     store = opened(through, timeout=0.3)
     store.open_session(TTL, "me")
     proxy.stall()
-    begun = clock.monotonic()
+    started = clock.monotonic()
     store.close()
-    assert clock.monotonic() - begun < 2
+    assert clock.monotonic() - started < 2
 
 
-def test_close_ends_the_zookeeper_session_only_if_none_of_ours_is_left(
+def test_close_ends_the_zookeeper_session_only_if_no_distjob_session_is_open(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
     before = threading.active_count()
     store = opened(hosts)
     store.close_session(store.open_session(TTL, "me"))
-    session = kazoo_of(store).client_id
+    client_id = kazoo_of(store).client_id
     store.close()
-    assert not take_over(hosts, session)
-    left = opened(hosts)
-    name = left.open_session(TTL, "me")
-    session = kazoo_of(left).client_id
-    left.close()
-    left.close()
+    assert not end_zookeeper_session(hosts, client_id)
+    store_with_session = opened(hosts)
+    session = store_with_session.open_session(TTL, "me")
+    client_id = kazoo_of(store_with_session).client_id
+    store_with_session.close()
+    store_with_session.close()
     wait_for(lambda: threading.active_count() == before, "all threads ended", 2.0)
-    assert admin.get_children(layout.sessions) == [name]
+    assert admin.get_children(layout.sessions) == [session]
     with pytest.raises(BackendUnavailable, match="closed"):
-        left.read("vm")
-    assert take_over(hosts, session)
+        store_with_session.read("vm")
+    assert end_zookeeper_session(hosts, client_id)

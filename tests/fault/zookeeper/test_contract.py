@@ -1,4 +1,4 @@
-"""The fault contract on ZooKeeper."""
+"""Runs the fault contract suite against ZooKeeper."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from support.servers import ZookeeperNode
 
 
 class ZookeeperHarness(Harness):
-    cannot = {"small": "ZooKeeper has no bound that it stays alive behind"}  # noqa: RUF012
+    cannot = {"small": "ZooKeeper has no storage limit that it survives reaching"}  # noqa: RUF012
 
     def __init__(
         self, node: ZookeeperNode, secure: Callable[[], ZookeeperNode], files: Path
@@ -40,14 +40,14 @@ class ZookeeperHarness(Harness):
     def secured(self) -> Secured:
         node = self._secure()
         ca = {"tls": True, "ca_file": str(self._files / "ca.crt")}
-        own = {
+        client_cert = {
             "cert_file": str(self._files / "client.crt"),
             "key_file": str(self._files / "client.key"),
         }
         return Secured(
             address=f"127.0.0.1:{node.tls_port}",
-            right={**ca, **own},
-            wrong=[ca, {"tls": True, **own}, {}],
+            right={**ca, **client_cert},
+            wrong=[ca, {"tls": True, **client_cert}, {}],
         )
 
 
@@ -62,7 +62,8 @@ class TestZookeeperFaults(FaultContract):
                 {
                     "ssl.keyStore.location": "{dir}/server.pem",
                     "ssl.trustStore.location": "{dir}/ca.crt",
-                    "ssl.trustStore.type": "PEM",  # only those that end with .pem are known for it
+                    # ZooKeeper infers this type only for files that end in .pem
+                    "ssl.trustStore.type": "PEM",
                 },
                 files=[certificates / "server.pem", certificates / "ca.crt"],
                 tls=True,

@@ -1,4 +1,4 @@
-"""What is said of the servers behind the settings."""
+"""The findings of ``distjob doctor`` for real ZooKeeper servers."""
 
 from __future__ import annotations
 
@@ -15,60 +15,66 @@ if TYPE_CHECKING:
     import pytest
 
 
-def examined(store: Blocking) -> dict[str, str]:
+def run_doctor(store: Blocking) -> dict[str, str]:
+    """Run the doctor's checks, and return each finding's level by its message."""
     assert backend.examine is not None
     return {finding.what: finding.level for finding in backend.examine(store)}
 
 
-def level_of(found: dict[str, str], part: str) -> str:
-    (level,) = {level for what, level in found.items() if part in what}
+def level_of(levels: dict[str, str], fragment: str) -> str:
+    """Return the level of the findings whose message contains ``fragment``; they must all agree."""
+    (level,) = {level for message, level in levels.items() if fragment in message}
     return level
 
 
-def test_one_server(hosts: str, opened: Open) -> None:
-    found = examined(opened(hosts))
-    assert level_of(found, "standalone") == "ok"
-    assert level_of(found, "only one server:") == "warning"
-    assert level_of(found, "open ACLs") == "ok"
-    assert "danger" not in found.values()
+def test_standalone_server_gets_a_warning_but_no_danger(hosts: str, opened: Open) -> None:
+    levels = run_doctor(opened(hosts))
+    assert level_of(levels, "standalone") == "ok"
+    assert level_of(levels, "only one server:") == "warning"
+    assert level_of(levels, "open ACLs") == "ok"
+    assert "danger" not in levels.values()
 
 
-def test_nodes_that_are_open_to_all(hosts: str, opened: Open, fresh_namespace: str) -> None:
-    below = f"{hosts}/{fresh_namespace}"
-    opened(below)
-    found = examined(opened(below, user="distjob", password="s3cret"))
-    assert level_of(found, "was created before zookeeper.user was set") == "warning"
+def test_nodes_with_open_acls_get_a_warning_once_a_user_is_set(
+    hosts: str, opened: Open, fresh_namespace: str
+) -> None:
+    hosts_with_chroot = f"{hosts}/{fresh_namespace}"
+    opened(hosts_with_chroot)
+    levels = run_doctor(opened(hosts_with_chroot, user="distjob", password="s3cret"))
+    assert level_of(levels, "was created before zookeeper.user was set") == "warning"
 
 
-def test_a_password_that_can_be_read_is_warned_of(
+def test_password_without_tls_gets_a_warning_except_on_loopback(
     hosts: str,
     opened: Open,
     fresh_namespace: str,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Not on loopback: the test takes that for a network."""
-    below = f"{hosts}/{fresh_namespace}"
-    opened(below, user="distjob", password="s3cret")
+    """The test patches the loopback check, so that the local server counts as remote."""
+    hosts_with_chroot = f"{hosts}/{fresh_namespace}"
+    opened(hosts_with_chroot, user="distjob", password="s3cret")
     assert "without TLS" not in caplog.text
     monkeypatch.setattr(connection, "stays_here", lambda _: False)
-    store = opened(below, user="distjob", password="s3cret")
+    store = opened(hosts_with_chroot, user="distjob", password="s3cret")
     assert "is reached without TLS: the password can be read" in caplog.text
     assert "s3cret" not in caplog.text
-    assert level_of(examined(store), "no TLS") == "warning"
+    assert level_of(run_doctor(store), "no TLS") == "warning"
 
 
-def test_an_ensemble(zookeeper_cluster: ZookeeperCluster, opened: Open) -> None:
+def test_ensemble_gets_warnings_for_unlisted_and_unreachable_servers(
+    zookeeper_cluster: ZookeeperCluster, opened: Open
+) -> None:
     store = opened(zookeeper_cluster.hosts, timeout=5.0)
-    found = examined(store)
-    assert [what for what in found if ", leader" in what]
-    assert "danger" not in found.values()
-    one = zookeeper_cluster.nodes[0]
-    if one.version == "3.8.0":
-        assert level_of(found, f"{one.address} can leave a request unanswered") == "warning"
-    assert level_of(examined(opened(one.hosts)), "lists only one server") == "warning"
-    one.kill()
+    levels = run_doctor(store)
+    assert [message for message in levels if ", leader" in message]
+    assert "danger" not in levels.values()
+    node = zookeeper_cluster.nodes[0]
+    if node.version == "3.8.0":
+        assert level_of(levels, f"{node.address} can leave a request unanswered") == "warning"
+    assert level_of(run_doctor(opened(node.hosts)), "lists only one server") == "warning"
+    node.kill()
     try_until(lambda: store.read("vm"))
-    found = examined(store)
-    assert level_of(found, "2 of 3 servers") == "warning"
-    assert level_of(found, f"{one.address} cannot be reached") == "warning"
+    levels = run_doctor(store)
+    assert level_of(levels, "2 of 3 servers") == "warning"
+    assert level_of(levels, f"{node.address} cannot be reached") == "warning"

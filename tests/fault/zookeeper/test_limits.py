@@ -1,4 +1,4 @@
-"""Servers that were wiped, and servers that do not take what is asked of them: each is told."""
+"""Wiped servers, and servers that limit request size, node count or connections."""
 
 from __future__ import annotations
 
@@ -24,52 +24,54 @@ if TYPE_CHECKING:
 Spawn = Callable[..., ZookeeperNode]
 
 
-def test_servers_that_were_wiped_under_a_store(
+def test_wiped_servers_end_the_session_and_tokens_keep_increasing(
     zookeeper_server: ZookeeperNode, opened: Open
 ) -> None:
-    """kazoo has seen a later zxid, and is not let in again; tokens go on rising."""
+    """The servers reject the kazoo client, which has seen a later zxid, so it must be replaced."""
     ttl = 3.0
     store = opened(zookeeper_server.hosts, ttl)
-    me = store.open_session(ttl, "me")
+    session = store.open_session(ttl, "me")
     for number in range(50):
-        last = committed(store, f"vm-{number}", b"x", me)
+        last = committed(store, f"vm-{number}", b"x", session)
     before = kazoo_of(store)
     zookeeper_server.wipe()
     zookeeper_server.start()
-    again = try_until(lambda: store.open_session(ttl, "again"))
+    new_session = try_until(lambda: store.open_session(ttl, "again"))
     assert kazoo_of(store) is not before
-    assert not store.keep_alive(me)
+    assert not store.keep_alive(session)
     assert list(store.scan()) == []
-    assert committed(store, "vm-0", b"y", again) > last
+    assert committed(store, "vm-0", b"y", new_session) > last
 
 
-def test_a_namespace_that_was_removed_under_a_store(
+def test_tokens_keep_increasing_after_the_namespace_is_deleted_and_recreated(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    """And made again by another: each goes by the base that its session began with."""
+    """Another client recreates it. Each client uses the version base of its current session."""
     store = opened(hosts)
-    me = store.open_session(TTL, "me")
-    committed(store, "vm", b"x", me)
+    session = store.open_session(TTL, "me")
+    committed(store, "vm", b"x", session)
     admin.delete(layout.root, recursive=True)
     other = opened(hosts)
     last = committed(other, "vm", b"y", other.open_session(TTL, "you"))
-    again = open_after_data_loss(store, TTL, "again")
+    new_session = open_after_data_loss(store, TTL, "again")
     assert store.read("vm").version == last
-    assert committed(store, "vm", b"z", again) > last
+    assert committed(store, "vm", b"z", new_session) > last
 
 
-def test_a_server_that_takes_little_at_once(spawn_zookeeper: Spawn, opened: Open) -> None:
+def test_server_with_a_small_request_limit_is_rejected(
+    spawn_zookeeper: Spawn, opened: Open
+) -> None:
     node = spawn_zookeeper(jvm="-Djute.maxbuffer=100000")
     with pytest.raises(ConfigError, match=r"1040000 bytes, so jobs.*jute\.maxbuffer"):
         opened(node.hosts)
 
 
-def fill(store: Store, me: str) -> None:
+def commit_ten_records(store: Store, session: str) -> None:
     for number in range(10):
-        assert isinstance(store.commit(f"vm-{number}", ABSENT, b"x", me, ()), Committed)
+        assert isinstance(store.commit(f"vm-{number}", ABSENT, b"x", session, ()), Committed)
 
 
-def test_a_connection_that_is_lost_at_the_wrong_moment_says_nothing_of_limits(
+def test_disconnect_during_the_size_check_is_not_mistaken_for_a_limit(
     proxy: Proxy, through: str, opened: Open
 ) -> None:
     proxy.drop_next_request(holding=b"x" * 1000)
@@ -79,32 +81,34 @@ def test_a_connection_that_is_lost_at_the_wrong_moment_says_nothing_of_limits(
 
 
 @pytest.mark.second_tier
-def test_a_long_line_keeps_nobody_from_committing(hosts: str, opened: Open) -> None:
-    """What a thousand have appended since the last commit is more than a server takes at once."""
+def test_commit_succeeds_after_many_large_log_entries(hosts: str, opened: Open) -> None:
+    """The entries appended since the last commit exceed the server's size limit for one request."""
     store, other = opened(hosts), opened(hosts)
-    me = store.open_session(TTL, "me")
-    version = committed(store, "vm", b"value", me)
-    line = "ディスク".encode() * 300
+    session = store.open_session(TTL, "me")
+    version = committed(store, "vm", b"value", session)
+    entry = "ディスク".encode() * 300
     for _ in range(100):
-        assert store.keep_alive(me)
-        found = store.append("vm", line, me)
-    assert isinstance(found, Versioned)
-    assert found.value == b"value" + b"\n%d %b" % (version, line) * 100
-    assert other.read("vm") == found
-    you = other.open_session(TTL, "you")
-    assert isinstance(other.commit("vm", found.version, None, you, ()), Committed)
+        assert store.keep_alive(session)
+        record = store.append("vm", entry, session)
+    assert isinstance(record, Versioned)
+    assert record.value == b"value" + b"\n%d %b" % (version, entry) * 100
+    assert other.read("vm") == record
+    other_session = other.open_session(TTL, "you")
+    assert isinstance(other.commit("vm", record.version, None, other_session, ()), Committed)
     assert list(store.scan()) == []
-    assert store.keep_alive(me)
+    assert store.keep_alive(session)
 
 
 @pytest.mark.second_tier
-def test_quotas_and_a_host_with_too_many_connections(spawn_zookeeper: Spawn, opened: Open) -> None:
+def test_exceeded_quota_and_connection_limit_are_named_in_errors(
+    spawn_zookeeper: Spawn, opened: Open
+) -> None:
     node = spawn_zookeeper({"maxClientCnxns": "2"}, jvm="-Dzookeeper.enforceQuota=true")
     store = opened(node.hosts)
-    me = store.open_session(TTL, "me")
+    session = store.open_session(TTL, "me")
     node.cli("setquota", "-N", "3", source_of(store).layout.vms)
     with pytest.raises(BackendUnavailable, match=r"a quota is exceeded: run listquota") as caught:
-        fill(store, me)
+        commit_ten_records(store, session)
     assert not caught.value.unanswered
     with pytest.raises(BackendUnavailable, match="quota"):
         opened(node.hosts)
@@ -115,8 +119,10 @@ def test_quotas_and_a_host_with_too_many_connections(spawn_zookeeper: Spawn, ope
     def advice() -> list[str]:
         assert backend.examine is not None
         return [
-            found.advice for found in backend.examine(second) if "without a response" in found.what
+            finding.advice
+            for finding in backend.examine(second)
+            if "without a response" in finding.what
         ]
 
-    # One of the two connections may be cut for a moment, which makes room.
-    until(lambda: any("maxClientCnxns" in told for told in advice()))
+    # One of the two connections may drop briefly, so that the doctor's is accepted. Retry.
+    until(lambda: any("maxClientCnxns" in text for text in advice()))

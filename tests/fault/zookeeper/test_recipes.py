@@ -1,4 +1,7 @@
-"""A client of the user's making: what settings can't say gets in, and the rest stays ours."""
+"""`ZookeeperRecipe.make`: a user's factory for kazoo clients, for options that settings lack.
+
+The factory adds its options, but distjob still starts, replaces and stops the clients.
+"""
 
 from __future__ import annotations
 
@@ -26,21 +29,21 @@ if TYPE_CHECKING:
 LOGIN = ("digest", "theirs:s3cret")
 
 
-class Recipe:
-    """Counts the clients that it makes; they log in by what distjob knows nothing of."""
+class RecordingFactory:
+    """A factory that records its clients. They log in with credentials unknown to distjob."""
 
     def __init__(self) -> None:
-        self.made: list[KazooClient] = []
+        self.clients: list[KazooClient] = []
 
     def __call__(self, **options: Any) -> KazooClient:
         acl = [make_digest_acl(*LOGIN[1].split(":"), all=True)]
-        self.made.append(KazooClient(auth_data=[LOGIN], default_acl=acl, **options))
-        return self.made[-1]
+        self.clients.append(KazooClient(auth_data=[LOGIN], default_acl=acl, **options))
+        return self.clients[-1]
 
 
 @pytest.fixture
 def layout(fresh_namespace: str) -> Layout:
-    """Below a node of its own: who makes ``/distjob`` on a new server has that for itself."""
+    """Use a chroot, because the test's ACL on a shared ``/distjob`` would lock other tests out."""
     return Layout(fresh_namespace, f"/{fresh_namespace}")
 
 
@@ -50,28 +53,30 @@ def connect(hosts: str, namespace: str, make: Any, ttl: float = TTL) -> Store:
 
 
 @pytest.fixture
-def recipe() -> Iterator[Recipe]:
-    recipe = Recipe()
+def recipe() -> Iterator[RecordingFactory]:
+    recipe = RecordingFactory()
     yield recipe
-    for client in recipe.made:
-        assert not client.connected, "all were let go of"
+    for client in recipe.clients:
+        assert not client.connected, "every client must have been stopped"
 
 
-def test_all_is_done_with_the_clients_that_it_makes(
-    hosts: str, fresh_namespace: str, recipe: Recipe, admin: KazooClient, layout: Layout
+def test_store_uses_the_factorys_client_and_its_acl(
+    hosts: str, fresh_namespace: str, recipe: RecordingFactory, admin: KazooClient, layout: Layout
 ) -> None:
     store = connect(hosts, fresh_namespace, recipe)
-    assert kazoo_of(store) is recipe.made[0]
-    me = store.open_session(TTL, "me")
-    version = committed(store, "vm", b"x", me, me)
-    receive_woken(store, me, version)
-    assert store.keep_alive(me)
+    assert kazoo_of(store) is recipe.clients[0]
+    session = store.open_session(TTL, "me")
+    version = committed(store, "vm", b"x", session, session)
+    receive_woken(store, session, version)
+    assert store.keep_alive(session)
     admin.add_auth(*LOGIN)
-    assert admin.get_acls(layout.session(me))[0][0].id.id.startswith("theirs:")
+    assert admin.get_acls(layout.session(session))[0][0].id.id.startswith("theirs:")
     store.close()
 
 
-def test_jobs_on_it(hosts: str, fresh_namespace: str, recipe: Recipe) -> None:
+def test_jobs_work_with_a_recipe_in_both_apis(
+    hosts: str, fresh_namespace: str, recipe: RecordingFactory
+) -> None:
     section = ZookeeperRecipe(hosts=f"{hosts}/{fresh_namespace}", make=recipe)
     settings = Settings(backend="zookeeper", namespace=fresh_namespace, section=section)
     with distjob.connect(settings) as jobs, jobs.begin("vm", Job.MODIFY) as lease:
@@ -87,51 +92,53 @@ def test_jobs_on_it(hosts: str, fresh_namespace: str, recipe: Recipe) -> None:
     asyncio.run(steps())
 
 
-def test_it_is_asked_again_for_the_next_session(
-    hosts: str, fresh_namespace: str, recipe: Recipe
+def test_factory_is_called_again_when_the_client_is_replaced(
+    hosts: str, fresh_namespace: str, recipe: RecordingFactory
 ) -> None:
     store = connect(hosts, fresh_namespace, recipe, 1.0)
     store.open_session(1.0, "me")
-    assert len(recipe.made) == 1
-    recipe.made[0].last_zxid = 2**62  # as if the servers had been restored
+    assert len(recipe.clients) == 1
+    recipe.clients[0].last_zxid = 2**62  # as if the servers had been restored
     source_of(store).connection.reconnect()
-    again = try_until(lambda: store.open_session(1.0, "again"))
-    assert len(recipe.made) > 1
-    assert store.keep_alive(again)
+    new_session = try_until(lambda: store.open_session(1.0, "again"))
+    assert len(recipe.clients) > 1
+    assert store.keep_alive(new_session)
     store.close()
 
 
 @pytest.mark.parametrize("started", [True, False])
-def test_one_that_gives_away_a_client_of_its_own(
+def test_factory_that_returns_an_existing_client_is_rejected(
     hosts: str, fresh_namespace: str, started: bool, layout: Layout
 ) -> None:
-    """It is not used, and not touched."""
-    theirs = KazooClient(hosts=hosts)
+    """distjob neither uses nor changes that client."""
+    existing_client = KazooClient(hosts=hosts)
     if started:
-        theirs.start()
+        existing_client.start()
     with pytest.raises(ConfigError, match=r"ZookeeperRecipe\.make"):
-        connect(hosts, fresh_namespace, lambda **_: theirs)
-    assert theirs.connected is started
-    assert not theirs.state_listeners
-    theirs.stop()
-    theirs.close()
+        connect(hosts, fresh_namespace, lambda **_: existing_client)
+    assert existing_client.connected is started
+    assert not existing_client.state_listeners
+    existing_client.stop()
+    existing_client.close()
 
 
-def test_one_that_starts_it(hosts: str, fresh_namespace: str) -> None:
-    made: list[KazooClient] = []
+def test_factory_that_starts_the_client_is_rejected(hosts: str, fresh_namespace: str) -> None:
+    clients: list[KazooClient] = []
 
-    def starts(**options: Any) -> KazooClient:
-        made.append(KazooClient(**options))
-        made[-1].start()
-        return made[-1]
+    def make_started_client(**options: Any) -> KazooClient:
+        clients.append(KazooClient(**options))
+        clients[-1].start()
+        return clients[-1]
 
     with pytest.raises(ConfigError, match="must not start"):
-        connect(hosts, fresh_namespace, starts)
-    made[0].stop()
-    made[0].close()
+        connect(hosts, fresh_namespace, make_started_client)
+    clients[0].stop()
+    clients[0].close()
 
 
-def test_settings_that_do_not_go_with_the_ttl(recipe: Recipe) -> None:
+def test_timeout_above_the_ttl_is_rejected_before_a_client_is_created(
+    recipe: RecordingFactory,
+) -> None:
     with pytest.raises(ConfigError, match=r"zookeeper\.timeout: must be at most session\.ttl"):
         connect("a", "default", recipe, 0.5)
-    assert recipe.made == []
+    assert recipe.clients == []

@@ -1,4 +1,4 @@
-"""Servers that die, hang, and are not enough; a holder that is killed; a process that forks."""
+"""Servers that die, hang or lose their quorum, and a holder that is killed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from distjob.testing.contract.helpers import PATIENCE
 from support.backends.zookeeper import TTL, Open, kazoo_of, source_of
 from support.servers import ZookeeperCluster, ZookeeperNode, wait_for
 
-_HOLD = """
+HOLDER_SCRIPT = """
 import json, sys
 from distjob import Client, Job
 from distjob.config import load, open_backend
@@ -36,7 +36,7 @@ sys.stdin.read()
 
 
 def address(store: Any) -> str:
-    """Of the server that a store is connected to."""
+    """Return the address of the server that the store is connected to."""
     host, port = source_of(store).connection.sockets.transport.getpeername()[:2]
     return f"{host}:{port}"
 
@@ -44,10 +44,10 @@ def address(store: Any) -> str:
 # -- the holder dies ------------------------------------------------------------------------------
 
 
-def test_a_holder_that_is_killed_is_succeeded_within_the_ttl_and_a_second(
+def test_waiter_gets_the_job_of_a_killed_holder_within_ttl_plus_grace(
     zookeeper_cluster: ZookeeperCluster, opened: Open, fresh_namespace: str
 ) -> None:
-    """Also where the servers would keep its ZooKeeper session for twice as long."""
+    """The servers would keep the holder's ZooKeeper session for twice as long."""
     ttl = 3.0
     settings = {
         "namespace": fresh_namespace,
@@ -59,7 +59,7 @@ def test_a_holder_that_is_killed_is_succeeded_within_the_ttl_and_a_second(
         Client(opened(zookeeper_cluster.hosts, ttl), ttl=ttl) as jobs,
         ThreadPoolExecutor(1) as pool,
         subprocess.Popen(
-            [sys.executable, "-c", _HOLD, json.dumps(settings)],
+            [sys.executable, "-c", HOLDER_SCRIPT, json.dumps(settings)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -68,13 +68,13 @@ def test_a_holder_that_is_killed_is_succeeded_within_the_ttl_and_a_second(
         assert holder.stdout is not None
         assert holder.stdout.readline() == "held\n"
         waiting = pool.submit(jobs.begin, "vm", Job.MODIFY, wait=PATIENCE)
-        wait_for(lambda: jobs.status("vm").waiters, "somebody in line")
-        threading.Event().wait(ttl / 2)  # it has renewed since
+        wait_for(lambda: jobs.status("vm").waiters, "a waiter in the queue")
+        threading.Event().wait(ttl / 2)  # let the holder renew its session
         holder.kill()
-        died = clock.monotonic()
+        killed_at = clock.monotonic()
         lease = waiting.result()
-        took = clock.monotonic() - died
-        assert 0.5 * ttl < took < ttl + jobs.guarantees.grace
+        elapsed = clock.monotonic() - killed_at
+        assert 0.5 * ttl < elapsed < ttl + jobs.guarantees.grace
         lease.end()
 
 
@@ -83,16 +83,16 @@ def test_a_holder_that_is_killed_is_succeeded_within_the_ttl_and_a_second(
 
 def test_a_restart_keeps_sessions_and_values(zookeeper_server: ZookeeperNode, opened: Open) -> None:
     store = opened(zookeeper_server.hosts)
-    me = store.open_session(30.0, "me")
-    version = committed(store, "vm", b"x", me)
+    session = store.open_session(30.0, "me")
+    version = committed(store, "vm", b"x", session)
     zookeeper_server.kill()
     zookeeper_server.start()
-    assert try_until(lambda: store.keep_alive(me))
+    assert try_until(lambda: store.keep_alive(session))
     assert store.read("vm") == Versioned(version=version, value=b"x")
-    assert isinstance(store.commit("vm", version, b"y", me, (me,)), Committed)
+    assert isinstance(store.commit("vm", version, b"y", session, (session,)), Committed)
 
 
-def test_the_leader_dies_while_jobs_are_held(
+def test_sessions_and_records_survive_the_death_of_the_leader(
     zookeeper_cluster: ZookeeperCluster, opened: Open
 ) -> None:
     stores = [opened(zookeeper_cluster.hosts) for _ in range(3)]
@@ -100,68 +100,68 @@ def test_the_leader_dies_while_jobs_are_held(
     versions = [committed(store, f"vm-{n}", b"x", sessions[n]) for n, store in enumerate(stores)]
     zookeeper_cluster.leader().kill()
     for number, store in enumerate(stores):
-        me = sessions[number]
-        assert try_until(lambda store=store, me=me: store.keep_alive(me))
+        session = sessions[number]
+        assert try_until(lambda store=store, session=session: store.keep_alive(session))
         reply = try_until(
-            lambda store=store, me=me, n=number: store.commit(
-                f"vm-{n}", versions[n], b"y", me, (me,)
+            lambda store=store, session=session, n=number: store.commit(
+                f"vm-{n}", versions[n], b"y", session, (session,)
             )
         )
         assert isinstance(reply, Committed)
         assert reply.version > max(versions)
-        receive_woken(store, me, reply.version)
+        receive_woken(store, session, reply.version)
 
 
-@pytest.mark.parametrize("how", ["kill", "pause"])
-def test_a_session_moves_to_another_server(
-    zookeeper_cluster: ZookeeperCluster, opened: Open, how: str
+@pytest.mark.parametrize("failure", ["kill", "pause"])
+def test_session_moves_to_another_server_when_its_server_fails(
+    zookeeper_cluster: ZookeeperCluster, opened: Open, failure: str
 ) -> None:
-    """In time for the lease, whether its server dies or hangs."""
+    """The move finishes before the lease expires, whether the server dies or hangs."""
     store, other = (opened(zookeeper_cluster.hosts, timeout=1.0) for _ in range(2))
-    me, you = store.open_session(TTL, "me"), other.open_session(30.0, "you")
-    version = committed(store, "vm", b"x", me)
+    session, other_session = store.open_session(TTL, "me"), other.open_session(30.0, "you")
+    version = committed(store, "vm", b"x", session)
     before = address(store)
-    getattr(next(node for node in zookeeper_cluster.nodes if node.address == before), how)()
-    hung = clock.monotonic()
-    assert try_until(lambda: store.keep_alive(me))
-    assert clock.monotonic() - hung < 0.9 * TTL
+    getattr(next(node for node in zookeeper_cluster.nodes if node.address == before), failure)()
+    failed_at = clock.monotonic()
+    assert try_until(lambda: store.keep_alive(session))
+    assert clock.monotonic() - failed_at < 0.9 * TTL
     assert address(store) != before
-    assert try_until(lambda: other.remaining([me]))[me] > 0
-    last = try_until(lambda: committed(other, "vm", b"y", you, me))
+    assert try_until(lambda: other.remaining([session]))[session] > 0
+    last = try_until(lambda: committed(other, "vm", b"y", other_session, session))
     assert last > version
-    assert try_until(lambda: receive_woken(store, me, last))[-1].value == b"y"
+    assert try_until(lambda: receive_woken(store, session, last))[-1].value == b"y"
 
 
-def test_without_a_majority_nothing_is_granted_renewed_nor_believed(
+def test_liveness_checks_renewals_and_commits_fail_without_a_quorum(
     zookeeper_cluster: ZookeeperCluster, opened: Open
 ) -> None:
-    """A leader goes on answering reads for a while after the last follower was heard of."""
+    """A leader keeps serving reads for a while after it has lost its followers."""
     leader = zookeeper_cluster.leader()
     store = opened(leader.hosts, timeout=0.5)
-    me = store.open_session(TTL, "me")
-    version = committed(store, "vm", b"x", me)
+    session = store.open_session(TTL, "me")
+    version = committed(store, "vm", b"x", session)
     client = kazoo_of(store)
     for node in zookeeper_cluster.nodes:
         if node is not leader:
             node.pause()
-    assert client.exists("/distjob"), "it answers"
+    assert client.exists("/distjob"), "the leader must still serve reads"
     with pytest.raises(BackendUnavailable):
         store.remaining(["it says that it does not know this one"])
     with pytest.raises(BackendUnavailable):
-        store.keep_alive(me)
+        store.keep_alive(session)
     with pytest.raises(BackendUnavailable):
-        store.commit("vm", version, b"y", me, ())
+        store.commit("vm", version, b"y", session, ())
 
 
 # -- clients --------------------------------------------------------------------------------------
 
 
-def test_what_kazoo_gives_up_is_started_again(
+def test_kazoo_client_that_stopped_reconnecting_is_replaced(
     zookeeper_server: ZookeeperNode, opened: Open
 ) -> None:
-    """A login that is cut short is, to kazoo, a wrong password: it never connects again."""
+    """kazoo treats an interrupted login as a wrong password, and never reconnects."""
     store = opened(zookeeper_server.hosts)
-    me = store.open_session(TTL, "me")
+    session = store.open_session(TTL, "me")
     client = kazoo_of(store)
 
     def refuse(*_: object, **__: object) -> None:
@@ -170,13 +170,13 @@ def test_what_kazoo_gives_up_is_started_again(
     client.handler.create_connection = refuse
     source_of(store).connection.reconnect()
     wait_for(lambda: client.client_state == KeeperState.CLOSED, "kazoo gave up")
-    assert not store.keep_alive(me)
-    again = try_until(lambda: store.open_session(TTL, "me"))
-    assert store.keep_alive(again)
+    assert not store.keep_alive(session)
+    new_session = try_until(lambda: store.open_session(TTL, "me"))
+    assert store.keep_alive(new_session)
     assert kazoo_of(store) is not client
 
 
-def test_no_noise(
+def test_reconnect_and_close_log_nothing(
     proxy: Proxy, through: str, opened: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO):

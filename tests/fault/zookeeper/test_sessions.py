@@ -1,4 +1,4 @@
-"""Sessions on ZooKeeper: who ends them, when, and that none is ended which was renewed."""
+"""Session expiry on ZooKeeper: other clients end an expired session, but never a renewed one."""
 
 from __future__ import annotations
 
@@ -20,143 +20,154 @@ if TYPE_CHECKING:
     from kazoo.client import KazooClient
 
 
-# -- by a witness ---------------------------------------------------------------------------------
+# -- expiry by an observing client ----------------------------------------------------------------
 
 
 def test_a_session_that_is_not_renewed_is_ended_although_kazoo_pings(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
     store, other = opened(hosts), opened(hosts)
-    watching, session = other.open_session(TTL, "watching"), store.open_session(1.0, "me")
+    observer_session, session = other.open_session(TTL, "watching"), store.open_session(1.0, "me")
     assert 0.9 < other.remaining([session])[session] <= 1.0
-    begun = clock.monotonic()
+    started = clock.monotonic()
     wait_until_ended(other, session)
-    assert clock.monotonic() - begun >= 0.9
-    assert other.receive(watching, PATIENCE) == [Ended(session=session)]
-    assert store.receive(session, PATIENCE) == [Ended(session=session)], "its owner hears of it"
+    assert clock.monotonic() - started >= 0.9
+    assert other.receive(observer_session, PATIENCE) == [Ended(session=session)]
+    assert store.receive(session, PATIENCE) == [Ended(session=session)], "the owner is notified"
     assert not store.keep_alive(session)
     assert store.commit("vm", ABSENT, b"x", session, ()) == Gone(sessions=frozenset({session}))
     for folder in (layout.sessions, layout.heartbeats, layout.wakes):
-        assert admin.get_children(folder) == [watching]
+        assert admin.get_children(folder) == [observer_session]
 
 
-def test_its_time_is_counted_from_the_last_renewal(hosts: str, opened: Open) -> None:
-    """Whoever waits is told of each: it does not count from when it asked."""
+def test_remaining_time_counts_from_the_last_renewal(hosts: str, opened: Open) -> None:
+    """The observer watches every renewal, so it does not count from the time of its query."""
     store, other = opened(hosts), opened(hosts)
     other.open_session(TTL, "watching")
     session = store.open_session(3.0, "me")
     assert other.remaining([session])[session] > 2.9
     threading.Event().wait(1.0)
     assert store.keep_alive(session)
-    renewed = clock.monotonic()
+    renewed_at = clock.monotonic()
     threading.Event().wait(1.0)
-    left = other.remaining([session])[session]
-    assert 3.0 - (clock.monotonic() - renewed) - 0.1 <= left <= 2.1
+    remaining = other.remaining([session])[session]
+    assert 3.0 - (clock.monotonic() - renewed_at) - 0.1 <= remaining <= 2.1
     wait_until_ended(other, session)
-    assert clock.monotonic() - renewed >= 2.9
+    assert clock.monotonic() - renewed_at >= 2.9
 
 
-def test_of_one_that_died_long_ago_nobody_waits_for_a_ttl(hosts: str, opened: Open) -> None:
-    """A client's own renewals tell it since when another has made none."""
-    store, newcomer, stranger = opened(hosts), opened(hosts), opened(hosts)
-    session, me = store.open_session(2.0, "died"), newcomer.open_session(2.0, "me")
-    stranger.open_session(TTL, "has not renewed yet")
-    renewed_for(newcomer, me, 2.6, 0.4)
-    assert stranger.remaining([session])[session] > 1.5
-    assert newcomer.remaining([session]) == {session: 0.0}
-    assert stranger.remaining([session]) == {session: 0.0}
+def test_long_expired_session_is_ended_without_waiting_another_ttl(
+    hosts: str, opened: Open
+) -> None:
+    """The zxids of an observer's own renewals show how old another session's heartbeat is."""
+    store, renewing_observer, idle_observer = opened(hosts), opened(hosts), opened(hosts)
+    session, own_session = (
+        store.open_session(2.0, "died"),
+        renewing_observer.open_session(2.0, "me"),
+    )
+    idle_observer.open_session(TTL, "has not renewed yet")
+    renewed_for(renewing_observer, own_session, 2.6, 0.4)
+    assert idle_observer.remaining([session])[session] > 1.5
+    assert renewing_observer.remaining([session]) == {session: 0.0}
+    assert idle_observer.remaining([session]) == {session: 0.0}
 
 
 def test_a_session_that_is_renewed_is_never_ended(hosts: str, opened: Open) -> None:
-    store, witnesses = opened(hosts), [opened(hosts) for _ in range(3)]
+    store, observers = opened(hosts), [opened(hosts) for _ in range(3)]
     session = store.open_session(1.0, "me")
     done = threading.Event()
-    found: list[float] = []
+    samples: list[float] = []
 
-    def watch(witness: Any) -> None:
-        mine = witness.open_session(1.0, "witness")
+    def watch(observer: Any) -> None:
+        observer_session = observer.open_session(1.0, "witness")
         while not done.is_set():
-            witness.keep_alive(mine)
-            found.append(witness.remaining([session])[session])
+            observer.keep_alive(observer_session)
+            samples.append(observer.remaining([session])[session])
             done.wait(0.05)
 
-    threads = [threading.Thread(target=watch, args=(witness,)) for witness in witnesses]
+    threads = [threading.Thread(target=watch, args=(observer,)) for observer in observers]
     for thread in threads:
         thread.start()
     renewed_for(store, session, 5.0, 0.3)
     done.set()
     for thread in threads:
         thread.join()
-    assert len(found) > 50
-    assert min(found) > 0.0
+    assert len(samples) > 50
+    assert min(samples) > 0.0
 
 
-@pytest.mark.parametrize("checked", [True, False])
-@pytest.mark.parametrize("heard", [True, False])
-def test_a_renewal_between_the_look_and_the_end(
-    hosts: str, opened: Open, monkeypatch: pytest.MonkeyPatch, checked: bool, heard: bool
+@pytest.mark.parametrize("version_checked", [True, False])
+@pytest.mark.parametrize("renewal_observed", [True, False])
+def test_version_check_saves_a_session_renewed_just_before_it_is_ended(
+    hosts: str,
+    opened: Open,
+    monkeypatch: pytest.MonkeyPatch,
+    version_checked: bool,
+    renewal_observed: bool,
 ) -> None:
-    """The witness has seen it stand still for a TTL; the check of its end finds the renewal.
+    """The observer has seen no heartbeat for a TTL, but the version check detects a late renewal.
 
-    Also if the witness's own watch has told of it meanwhile.
+    This also holds if the observer's own watch has reported the renewal in the meantime.
     """
     store, other = opened(hosts), opened(hosts)
     session = store.open_session(TTL, "me")
-    witness = source_of(other)._expirer
+    observer = source_of(other)._expirer
     assert other.remaining([session])[session] > 0
-    seen = witness._heartbeats._observations[session]
-    seen.written_by -= 2 * TTL
-    end_dead = witness._end_expired
+    observation = observer._heartbeats._observations[session]
+    observation.written_by -= 2 * TTL
+    end_expired = observer._end_expired
 
-    async def late(due: Mapping[str, int]) -> Any:
-        before = seen.version
+    async def renew_then_end(due: Mapping[str, int]) -> Any:
+        before = observation.version
         assert dict(due) == {session: before}
-        if not heard:
-            monkeypatch.setattr(witness._heartbeats, "observe", lambda *_: None)
+        if not renewal_observed:
+            monkeypatch.setattr(observer._heartbeats, "observe", lambda *_: None)
         assert store.keep_alive(session)
-        if heard:
-            wait_for(lambda: seen.version != before, "the renewal heard of")
-        # Without the check any version would do: what would happen.
-        return await end_dead(due if checked else {session: -1})
+        if renewal_observed:
+            wait_for(lambda: observation.version != before, "the renewal observed")
+        # Control case: version -1 matches any version, which disables the check.
+        return await end_expired(due if version_checked else {session: -1})
 
-    monkeypatch.setattr(witness, "_end_expired", late)
-    left = other.remaining([session])[session]
-    assert (left > 0) is checked
-    assert store.keep_alive(session) is checked
+    monkeypatch.setattr(observer, "_end_expired", renew_then_end)
+    remaining = other.remaining([session])[session]
+    assert (remaining > 0) is version_checked
+    assert store.keep_alive(session) is version_checked
 
 
-def test_one_that_is_gone_for_a_server_that_lags_is_not_ended(
+def test_session_missing_on_a_lagging_server_is_not_ended(
     hosts: str, opened: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is asked about before this server has heard of it; a majority knows better."""
+    """The observer's server does not have the session's node yet, but the quorum does."""
     store, other = opened(hosts), opened(hosts)
-    witness = source_of(other)._expirer
-    look = witness._read_sessions
+    observer = source_of(other)._expirer
+    read_sessions = observer._read_sessions
 
-    async def blind(some: Sequence[str], *, follow: bool) -> dict[str, Any]:
-        await look(some, follow=follow)
+    async def read_no_sessions(sessions: Sequence[str], *, follow: bool) -> dict[str, Any]:
+        await read_sessions(sessions, follow=follow)
         return {}
 
     session = store.open_session(TTL, "me")
-    monkeypatch.setattr(witness, "_read_sessions", blind)
+    monkeypatch.setattr(observer, "_read_sessions", read_no_sessions)
     assert other.remaining([session, "never was"]) == {session: TTL, "never was": 0.0}
     assert store.keep_alive(session)
 
 
-def test_an_operator_ends_a_session_by_its_node(
+def test_deleting_the_session_node_ends_the_session(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
     store, other = opened(hosts), opened(hosts)
-    me, you = store.open_session(TTL, "me"), other.open_session(TTL, "you")
-    version = committed(store, "vm", b"x", me)
-    assert other.remaining([me])[me] > 0
-    receiving = Receiving(store, me, PATIENCE)
-    admin.delete(layout.session(me))
-    assert receiving.result() == [Ended(session=me)]
-    assert other.receive(you, PATIENCE) == [Ended(session=me)]
-    assert other.remaining([me]) == {me: 0.0}
-    source_of(store)._sessions.own[me].lost = False  # as if it had not heard of it
-    assert not store.keep_alive(me)
-    assert store.commit("vm", version, b"y", me, ()) == Gone(sessions=frozenset({me}))
-    other.close_session(me)
+    own_session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
+    version = committed(store, "vm", b"x", own_session)
+    assert other.remaining([own_session])[own_session] > 0
+    receiving = Receiving(store, own_session, PATIENCE)
+    admin.delete(layout.session(own_session))
+    assert receiving.result() == [Ended(session=own_session)]
+    assert other.receive(other_session, PATIENCE) == [Ended(session=own_session)]
+    assert other.remaining([own_session]) == {own_session: 0.0}
+    source_of(store)._sessions.own[own_session].lost = False  # as if the owner had missed the event
+    assert not store.keep_alive(own_session)
+    assert store.commit("vm", version, b"y", own_session, ()) == Gone(
+        sessions=frozenset({own_session})
+    )
+    other.close_session(own_session)
     assert nodes(admin, layout.wakes) == nodes(admin, layout.heartbeats) == 1

@@ -1,7 +1,7 @@
-"""A commit that hangs on its way, and a settling that overtakes it: it never arrives late.
+"""A commit that is delayed in the network is never applied after its session has been settled.
 
-The proxy holds its bytes back while the client goes on, by another connection, to the same server
-or to another one, or with another ZooKeeper session altogether; then they arrive.
+The proxy holds the commit's bytes back while the client continues on a new connection: to the same
+server, to another server, or with a new ZooKeeper session. Then the proxy delivers the bytes.
 """
 
 from __future__ import annotations
@@ -28,117 +28,122 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def hanging(store: Blocking, proxy: Proxy, me: str) -> Iterator[None]:
-    """A commit is on its way, and arrives when this ends; its caller has given it up."""
+def delayed_commit(store: Blocking, proxy: Proxy, session: str) -> Iterator[None]:
+    """Send a commit that times out in the stalled proxy, and deliver it when the block ends."""
     proxy.stall()
     with pytest.raises(BackendUnavailable) as caught:
-        store.commit("vm", ABSENT, b"late", me, ())
+        store.commit("vm", ABSENT, b"late", session, ())
     assert caught.value.unanswered
     yield
     proxy.flow()
 
 
-def stays_so(store: Blocking, value: bytes | None) -> None:
-    """What was held back has reached the server by now, and changed nothing."""
+def assert_value_stays(store: Blocking, value: bytes | None) -> None:
+    """Assert that the record keeps ``value`` for a second, while the delayed commit arrives."""
     for _ in range(20):
         assert store.read("vm").value == value
         threading.Event().wait(0.05)
 
 
-def test_a_commit_that_was_sent_before_is_refused_after(
+def test_commit_sent_while_a_settle_is_in_flight_is_rejected(
     proxy: Proxy, through: str, opened: Open, pool: ThreadPoolExecutor
 ) -> None:
-    """On one connection, the settling first: the commit names how often it was settled before."""
+    """The commits follow the settle on one connection, and still carry the old settle number."""
     store = opened(through, PATIENCE, timeout=PATIENCE)
-    me = store.open_session(PATIENCE, "me")
-    under_way = kazoo_of(store)._pending
+    session = store.open_session(PATIENCE, "me")
+    in_flight = kazoo_of(store)._pending
     proxy.stall()
-    settling = pool.submit(store.settle, me)
-    wait_for(lambda: len(under_way) == 1, "the settling sent")
+    settling = pool.submit(store.settle, session)
+    wait_for(lambda: len(in_flight) == 1, "the settle sent")
     commits = [
-        pool.submit(store.commit, "vm", expected, b"x", me, ()) for expected in (ABSENT, ABSENT)
+        pool.submit(store.commit, "vm", expected, b"x", session, ())
+        for expected in (ABSENT, ABSENT)
     ]
-    wait_for(lambda: len(under_way) == 3, "the commits sent")
+    wait_for(lambda: len(in_flight) == 3, "the commits sent")
     proxy.flow()
     settling.result(PATIENCE)
     assert [commit.result(PATIENCE) for commit in commits] == [Settled(), Settled()]
     assert store.read("vm").version == ABSENT
-    assert isinstance(store.commit("vm", ABSENT, b"x", me, ()), Committed)
+    assert isinstance(store.commit("vm", ABSENT, b"x", session, ()), Committed)
 
 
-def test_a_settling_whose_reply_was_lost(proxy: Proxy, through: str, opened: Open) -> None:
-    """Commits are told so until they know how often it was settled: once."""
+def test_lost_settle_reply_rejects_only_the_next_commit(
+    proxy: Proxy, through: str, opened: Open
+) -> None:
+    """The rejected commit makes the client learn the new settle number."""
     store = opened(through)
-    me = store.open_session(TTL, "me")
+    session = store.open_session(TTL, "me")
     proxy.drop_next_reply(b"/session/")
     with pytest.raises(BackendUnavailable):
-        store.settle(me)
-    assert try_until(lambda: store.keep_alive(me))
-    assert store.commit("vm", ABSENT, b"x", me, ()) == Settled()
-    assert isinstance(store.commit("vm", ABSENT, b"x", me, ()), Committed)
+        store.settle(session)
+    assert try_until(lambda: store.keep_alive(session))
+    assert store.commit("vm", ABSENT, b"x", session, ()) == Settled()
+    assert isinstance(store.commit("vm", ABSENT, b"x", session, ()), Committed)
 
 
-def test_the_client_goes_on_by_another_connection(
+def test_delayed_commit_is_not_applied_after_a_settle_on_a_new_connection(
     proxy: Proxy, through: str, hosts: str, opened: Open
 ) -> None:
-    """To the same server, which lets go of the old connection."""
+    """The new connection goes to the same server, which closes the old one."""
     store = opened(through, timeout=0.5)
-    me = store.open_session(TTL, "me")
+    session = store.open_session(TTL, "me")
     kazoo_of(store).set_hosts(hosts)
-    with hanging(store, proxy, me):
-        try_until(lambda: store.settle(me))
-        version = committed(store, "other", b"x", me)
-    stays_so(store, None)
+    with delayed_commit(store, proxy, session):
+        try_until(lambda: store.settle(session))
+        version = committed(store, "other", b"x", session)
+    assert_value_stays(store, None)
     assert store.read("other").version == version
 
 
-def test_the_client_goes_on_by_another_server(
+def test_delayed_commit_is_not_applied_after_a_settle_on_another_server(
     zookeeper_cluster: ZookeeperCluster, opened: Open
 ) -> None:
-    """The old one still has the connection, and passes on what comes by it."""
+    """The first server still has the old connection, and forwards its requests to the leader."""
     first, *others = zookeeper_cluster.nodes
     with Proxy((first.host, first.port)) as proxy:
         store = opened(f"127.0.0.1:{proxy.port}", timeout=0.5)
-        me = store.open_session(TTL, "me")
+        session = store.open_session(TTL, "me")
         kazoo_of(store).set_hosts(",".join(node.hosts for node in others))
-        with hanging(store, proxy, me):
-            try_until(lambda: store.settle(me))
-            version = committed(store, "other", b"x", me)
-        stays_so(store, None)
+        with delayed_commit(store, proxy, session):
+            try_until(lambda: store.settle(session))
+            version = committed(store, "other", b"x", session)
+        assert_value_stays(store, None)
         assert store.read("other").version == version
-        assert store.keep_alive(me)
+        assert store.keep_alive(session)
 
 
-@pytest.mark.parametrize("then", ["settles", "opens the next session", "does nothing"])
-def test_the_client_goes_on_with_another_zookeeper_session(
-    zookeeper_cluster: ZookeeperCluster, opened: Open, then: str
+@pytest.mark.parametrize("next_action", ["settles", "opens the next session", "does nothing"])
+def test_delayed_commit_of_a_replaced_client_is_blocked_by_a_settle_or_a_new_session(
+    zookeeper_cluster: ZookeeperCluster, opened: Open, next_action: str
 ) -> None:
-    """It gave its own session up. ZooKeeper knows of no order between that one and the next."""
+    """ZooKeeper does not order the requests of the old and the new ZooKeeper session."""
     ttl = 3.0
     first, *others = zookeeper_cluster.nodes
-    elsewhere = ",".join(node.hosts for node in others)
-    looker = opened(elsewhere)
+    other_hosts = ",".join(node.hosts for node in others)
+    observer = opened(other_hosts)
     with Proxy((first.host, first.port)) as proxy:
         store = opened(f"127.0.0.1:{proxy.port}", ttl, timeout=0.5)
-        me = store.open_session(ttl, "me")
+        session = store.open_session(ttl, "me")
         connection = source_of(store).connection
-        made = connection._make_client
+        make_client = connection._make_client
 
-        def made_for_elsewhere() -> Any:
-            client = made()
-            client.set_hosts(elsewhere)
+        def make_client_for_other_hosts() -> Any:
+            client = make_client()
+            client.set_hosts(other_hosts)
             return client
 
-        with hanging(store, proxy, me):
-            wait_for(lambda: not connection.connected, "the silent server was left")
-            connection._make_client = made_for_elsewhere
+        with delayed_commit(store, proxy, session):
+            wait_for(lambda: not connection.connected, "disconnected from the stalled server")
+            connection._make_client = make_client_for_other_hosts
             now(connection.replace())
-            assert looker.remaining([me])[me] > 0, "the servers keep the old one yet"
-            if then == "settles":
-                store.settle(me)
-            elif then == "opens the next session":
+            assert observer.remaining([session])[session] > 0, (
+                "the servers must still have the old session"
+            )
+            if next_action == "settles":
+                store.settle(session)
+            elif next_action == "opens the next session":
                 store.open_session(ttl, "again")
-        if then == "does nothing":  # what would happen
-            wait_for(lambda: looker.read("vm").value == b"late", "the late commit applied")
+        if next_action == "does nothing":  # control case: nothing blocks the commit
+            wait_for(lambda: observer.read("vm").value == b"late", "the late commit applied")
         else:
-            stays_so(looker, None)
+            assert_value_stays(observer, None)

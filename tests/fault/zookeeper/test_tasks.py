@@ -1,4 +1,4 @@
-"""The ZooKeeper store on asyncio: tasks side by side, and cancelled at any moment."""
+"""The ZooKeeper store on asyncio: concurrent tasks and cancellation."""
 
 from __future__ import annotations
 
@@ -24,90 +24,90 @@ if TYPE_CHECKING:
     from kazoo.client import KazooClient
 
 
-# -- side by side ---------------------------------------------------------------------------------
+# -- concurrency ----------------------------------------------------------------------------------
 
 
-def test_many_commits_share_one_connection_and_make_no_thread(
+def test_concurrent_commits_share_one_connection_and_start_no_thread(
     hosts: str, fresh_namespace: str
 ) -> None:
     async def steps() -> None:
         async with connected(hosts, fresh_namespace, 30.0, timeout=30.0) as store:
-            me = await store.open_session(60.0, "me")
-            receiving = asyncio.create_task(store.receive(me, 60.0))
-            before, most = threading.active_count(), 0
+            session = await store.open_session(60.0, "me")
+            receiving = asyncio.create_task(store.receive(session, 60.0))
+            before, max_threads = threading.active_count(), 0
             pipelined = 0
             commits = [
-                asyncio.create_task(store.commit(f"vm-{n}", ABSENT, b"x", me, ()))
+                asyncio.create_task(store.commit(f"vm-{n}", ABSENT, b"x", session, ()))
                 for n in range(500)
             ]
             while any(not commit.done() for commit in commits):
                 await asyncio.sleep(0)
-                most = max(most, threading.active_count())
+                max_threads = max(max_threads, threading.active_count())
                 pipelined = max(pipelined, len(kazoo_of(store)._pending))
             replies = await asyncio.gather(*commits)
-            assert most == before
+            assert max_threads == before
             assert pipelined > 10
             assert len({reply.version for reply in replies}) == 500
             assert {vm async for vm, _ in store.scan()} == {f"vm-{n}" for n in range(500)}
-            await asyncio.gather(*(store.keep_alive(me) for _ in range(50)))
+            await asyncio.gather(*(store.keep_alive(session) for _ in range(50)))
             store.interrupt()
             assert await receiving == []
 
     play(steps())
 
 
-def test_a_silent_server_holds_up_no_other_task(
+def test_unresponsive_server_does_not_block_the_event_loop(
     proxy: Proxy, through: str, fresh_namespace: str
 ) -> None:
-    """More than kazoo's pipe can take: what does not fit is not sent."""
+    """There are more requests than kazoo's wake-up pipe can hold. The excess is never sent."""
 
     async def steps() -> None:
         async with connected(through, fresh_namespace, timeout=6.0) as store:
-            me = await store.open_session(30.0, "me")
+            session = await store.open_session(30.0, "me")
             proxy.stall()
-            begun, longest = clock.monotonic(), 0.0
+            started, longest_pause = clock.monotonic(), 0.0
             commits = [
-                asyncio.create_task(store.commit(f"vm-{n}", ABSENT, b"x" * 20_000, me, ()))
+                asyncio.create_task(store.commit(f"vm-{n}", ABSENT, b"x" * 20_000, session, ()))
                 for n in range(1000)
             ]
             while any(not commit.done() for commit in commits):
                 last = clock.monotonic()
                 await asyncio.sleep(0.01)
-                longest = max(longest, clock.monotonic() - last)
-            assert clock.monotonic() - begun < 20
-            assert longest < 4, "the loop was held up"
+                longest_pause = max(longest_pause, clock.monotonic() - last)
+            assert clock.monotonic() - started < 20
+            assert longest_pause < 4, "the event loop was blocked"
             errors = [commit.exception() for commit in commits]
             assert all(isinstance(error, BackendUnavailable) for error in errors)
             unanswered = [getattr(error, "unanswered", None) for error in errors]
             assert unanswered[0] is True
             assert unanswered[-1] is False
             proxy.flow()
-            assert await try_until(lambda: store.keep_alive(me))
-            await try_until(lambda: committed(store, "vm-999", me))
+            assert await try_until(lambda: store.keep_alive(session))
+            await try_until(lambda: committed(store, "vm-999", session))
 
     play(steps())
 
 
-def test_a_renewal_does_not_stand_in_line(hosts: str, fresh_namespace: str) -> None:
+def test_renewal_does_not_queue_behind_commits(hosts: str, fresh_namespace: str) -> None:
     async def steps() -> None:
         async with connected(hosts, fresh_namespace, 30.0, timeout=30.0) as store:
-            me = await store.open_session(60.0, "me")
+            session = await store.open_session(60.0, "me")
             commits = [
-                asyncio.create_task(store.commit(f"vm-{n}", ABSENT, b"x", me, ()))
+                asyncio.create_task(store.commit(f"vm-{n}", ABSENT, b"x", session, ()))
                 for n in range(1000)
             ]
             await asyncio.sleep(0)
-            assert await store.keep_alive(me)
+            assert await store.keep_alive(session)
             assert sum(commit.done() for commit in commits) < 700
             assert all(isinstance(reply, Committed) for reply in await asyncio.gather(*commits))
 
     play(steps())
 
 
-# -- cancelled ------------------------------------------------------------------------------------
+# -- cancellation ---------------------------------------------------------------------------------
 
 
-def test_a_session_whose_opening_was_cancelled_leaves_no_node(
+def test_cancelled_open_session_leaves_no_node(
     proxy: Proxy, through: str, admin: KazooClient, fresh_namespace: str, layout: Layout
 ) -> None:
     async def steps() -> None:
@@ -126,31 +126,34 @@ def test_a_session_whose_opening_was_cancelled_leaves_no_node(
     play(steps())
 
 
-def test_what_was_missed_is_told_although_who_asked_first_was_cancelled(
+def test_missed_is_reported_even_if_the_first_receive_was_cancelled(
     proxy: Proxy, through: str, hosts: str, fresh_namespace: str
 ) -> None:
-    """The watch that it set fires all the same, and so hides that there was a gap."""
+    """The watch that the cancelled call set still fires, which could hide the gap in the events."""
 
     async def steps() -> None:
         async with (
             connected(through, fresh_namespace) as store,
             connected(hosts, fresh_namespace) as other,
         ):
-            me, you = await store.open_session(TTL, "me"), await other.open_session(TTL, "you")
+            session, other_session = (
+                await store.open_session(TTL, "me"),
+                await other.open_session(TTL, "you"),
+            )
             client, feed = kazoo_of(store), source_of(store)._sessions.feed
             proxy.cut()
             await try_until(lambda: store.read("vm"))
             proxy.stall()
-            receiving = asyncio.create_task(store.receive(me, PATIENCE))
+            receiving = asyncio.create_task(store.receive(session, PATIENCE))
             while not client._pending:
                 await asyncio.sleep(0.01)
             receiving.cancel()
             await asyncio.wait([receiving])
             proxy.flow()
-            version = await committed(other, "vm", you, me)
+            version = await committed(other, "vm", other_session, session)
             while not feed._events:
                 await asyncio.sleep(0.01)
-            events = [*await store.receive(me, PATIENCE), *await store.receive(me, 0.0)]
+            events = [*await store.receive(session, PATIENCE), *await store.receive(session, 0.0)]
             assert set(map(type, events)) == {Missed, Woken}
             assert Woken(vm="vm", version=version, value=b"x") in events
 

@@ -1,4 +1,4 @@
-"""The ZooKeeper store on asyncio: servers that are lost and come back, and letting go."""
+"""The ZooKeeper store on asyncio: lost connections, server failures and shutdown."""
 
 from __future__ import annotations
 
@@ -29,89 +29,91 @@ if TYPE_CHECKING:
     from kazoo.client import KazooClient
 
 
-# -- lost and back --------------------------------------------------------------------------------
+# -- lost connections and sessions ----------------------------------------------------------------
 
 
 @pytest.mark.parametrize("applied", [True, False])
-def test_all_that_is_under_way_on_a_connection_is_unanswered(
+def test_commits_in_flight_on_a_lost_connection_are_reported_as_unanswered(
     proxy: Proxy, through: str, fresh_namespace: str, applied: bool
 ) -> None:
     async def steps() -> None:
         async with connected(through, fresh_namespace) as store:
-            me = await store.open_session(TTL, "me")
+            session = await store.open_session(TTL, "me")
             (proxy.drop_next_reply if applied else proxy.drop_next_request)(b"/vm/")
             replies = await asyncio.gather(
-                *(store.commit(f"vm-{n}", ABSENT, b"x", me, ()) for n in range(50)),
+                *(store.commit(f"vm-{n}", ABSENT, b"x", session, ()) for n in range(50)),
                 return_exceptions=True,
             )
             lost = [reply for reply in replies if isinstance(reply, BackendUnavailable)]
             assert lost
             assert any(error.unanswered for error in lost)
-            assert await try_until(lambda: store.keep_alive(me))
+            assert await try_until(lambda: store.keep_alive(session))
             for number, reply in enumerate(replies):
-                found = await store.read(f"vm-{number}")
+                record = await store.read(f"vm-{number}")
                 if isinstance(reply, Committed):
-                    assert found.version == reply.version
+                    assert record.version == reply.version
                 elif isinstance(reply, BackendUnavailable) and not reply.unanswered:
-                    assert found.version == ABSENT
-                await committed(store, f"vm-{number}", me)
+                    assert record.version == ABSENT
+                await committed(store, f"vm-{number}", session)
 
     play(steps())
 
 
-def test_the_end_of_a_session_that_is_not_renewed(hosts: str, fresh_namespace: str) -> None:
+def test_session_that_is_not_renewed_ends_and_both_clients_are_notified(
+    hosts: str, fresh_namespace: str
+) -> None:
     async def steps() -> None:
         async with (
             connected(hosts, fresh_namespace) as store,
             connected(hosts, fresh_namespace) as other,
         ):
-            watching = await other.open_session(TTL, "watching")
+            observer_session = await other.open_session(TTL, "watching")
             session = await store.open_session(0.5, "me")
             receiving = asyncio.create_task(store.receive(session, PATIENCE))
             async with asyncio.timeout(PATIENCE):
-                while (left := (await other.remaining([session]))[session]) > 0:
-                    await asyncio.sleep(left)
-            assert await other.receive(watching, PATIENCE) == [Ended(session=session)]
+                while (remaining := (await other.remaining([session]))[session]) > 0:
+                    await asyncio.sleep(remaining)
+            assert await other.receive(observer_session, PATIENCE) == [Ended(session=session)]
             assert await receiving == [Ended(session=session)]
             assert not await store.keep_alive(session)
 
     play(steps())
 
 
-def test_the_leader_dies_under_a_crowd(
+def test_no_acknowledged_commit_is_lost_when_the_leader_dies_under_load(
     zookeeper_cluster: ZookeeperCluster, fresh_namespace: str
 ) -> None:
     async def steps() -> None:
         async with connected(zookeeper_cluster.hosts, fresh_namespace) as store:
-            me = await store.open_session(60.0, "me")
+            session = await store.open_session(60.0, "me")
 
             async def count(vm: str) -> int:
-                """By compare-and-set; how often it was surely done."""
-                surely = 0
+                """Try 20 compare-and-set increments, and return how many were acknowledged."""
+                acknowledged = 0
                 for _ in range(20):
-                    found = await try_until(lambda: store.read(vm))
-                    value = b"%d" % (int(found.value or b"0") + 1)
+                    record = await try_until(lambda: store.read(vm))
+                    value = b"%d" % (int(record.value or b"0") + 1)
                     with contextlib.suppress(BackendUnavailable):
-                        reply = await store.commit(vm, found.version, value, me, ())
-                        surely += isinstance(reply, Committed)
-                return surely
+                        reply = await store.commit(vm, record.version, value, session, ())
+                        acknowledged += isinstance(reply, Committed)
+                return acknowledged
 
             counting = [asyncio.create_task(count(f"vm-{n}")) for n in range(20)]
             await asyncio.sleep(0.1)
             await asyncio.to_thread(zookeeper_cluster.leader().kill)
-            surely = await asyncio.gather(*counting)
-            assert await try_until(lambda: store.keep_alive(me))
-            for number, times in enumerate(surely):
-                found = await try_until(lambda n=number: store.read(f"vm-{n}"))
-                assert times <= int(found.value or b"0") <= 20
+            acknowledged = await asyncio.gather(*counting)
+            assert await try_until(lambda: store.keep_alive(session))
+            for number, times in enumerate(acknowledged):
+                record = await try_until(lambda n=number: store.read(f"vm-{n}"))
+                assert times <= int(record.value or b"0") <= 20
 
     play(steps())
 
 
-# -- letting go -----------------------------------------------------------------------------------
+# -- shutdown -------------------------------------------------------------------------------------
 
 
-def test_answers_that_come_when_the_loop_is_closed(
+def test_responses_after_the_event_loop_has_closed_log_no_warning(
     proxy: Proxy,
     through: str,
     fresh_namespace: str,
@@ -124,15 +126,15 @@ def test_answers_that_come_when_the_loop_is_closed(
     async def steps() -> None:
         store = await connect(through, fresh_namespace)
         clients.append(kazoo_of(store))
-        me = await store.open_session(TTL, "me")
+        session = await store.open_session(TTL, "me")
         proxy.stall()
-        for commit in await under_way(store, me, 20):
+        for commit in await under_way(store, session, 20):
             commit.cancel()
-        receiving = asyncio.create_task(store.receive(me, PATIENCE))
+        receiving = asyncio.create_task(store.receive(session, PATIENCE))
         await asyncio.sleep(0)
         receiving.cancel()
         await asyncio.wait([receiving])
-        # It is not closed: the loop ends first.
+        # The store is deliberately left open, so that the loop closes first.
 
     with caplog.at_level(logging.WARNING):
         play(steps())
@@ -144,7 +146,7 @@ def test_answers_that_come_when_the_loop_is_closed(
 
 
 @pytest.mark.usefixtures("no_thread_left")
-def test_no_noise(
+def test_reconnect_and_close_log_nothing(
     proxy: Proxy, through: str, fresh_namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def steps() -> None:

@@ -1,4 +1,4 @@
-"""Values on ZooKeeper: what a commit costs, what it compares, and what is left behind."""
+"""Records on ZooKeeper: requests per commit, version checks, races, and cleanup of nodes."""
 
 from __future__ import annotations
 
@@ -24,56 +24,58 @@ if TYPE_CHECKING:
     from kazoo.client import KazooClient
     from proxy import Proxy
 
-# -- what it costs --------------------------------------------------------------------------------
+# -- requests per commit, and the version cache ---------------------------------------------------
 
 
-def test_a_commit_is_one_request_whatever_was_seen_before(hosts: str, opened: Open) -> None:
+def test_commit_is_one_request_wherever_its_version_came_from(hosts: str, opened: Open) -> None:
     store = opened(hosts)
-    me = store.open_session(TTL, "me")
+    session = store.open_session(TTL, "me")
     known = ABSENT
     with counted(store) as sent:
         for value in (b"one", b"two", None, b"three"):
-            reply = store.commit("vm", known, value, me, ())
+            reply = store.commit("vm", known, value, session, ())
             assert isinstance(reply, Committed)
             known = reply.version if value is not None else ABSENT
         assert len(sent) == 4
     woken = opened(hosts)
-    you = woken.open_session(TTL, "you")
-    committed(store, "vm", b"four", me, you)
-    event = receive_woken(woken, you, 0)[-1]
+    other_session = woken.open_session(TTL, "you")
+    committed(store, "vm", b"four", session, other_session)
+    event = receive_woken(woken, other_session, 0)[-1]
     ((_, scanned),) = woken.scan()
     read = woken.read("vm")
     assert event.version == scanned.version == read.version
     with counted(woken) as sent:
-        assert isinstance(woken.commit("vm", event.version, b"five", you, ()), Committed)
-        assert isinstance(woken.commit("vm", scanned.version, b"six", you, ()), Stale)
-    assert len(sent) == 3, "who was woken commits without a read, and a refused one looks once"
+        assert isinstance(woken.commit("vm", event.version, b"five", other_session, ()), Committed)
+        assert isinstance(woken.commit("vm", scanned.version, b"six", other_session, ()), Stale)
+    assert len(sent) == 3, "a commit after a wake-up needs no read, and a stale one reads once"
 
 
-def test_a_number_without_more_is_told_the_rest(hosts: str, opened: Open) -> None:
+def test_commit_with_a_plain_int_version_gets_stale_with_the_full_version(
+    hosts: str, opened: Open
+) -> None:
     store = opened(hosts)
-    me = store.open_session(TTL, "me")
-    version = int(committed(store, "vm", b"one", me))
+    session = store.open_session(TTL, "me")
+    version = int(committed(store, "vm", b"one", session))
     for number in (version, version + 1):
-        stale = store.commit("vm", number, b"?", me, ())
+        stale = store.commit("vm", number, b"?", session, ())
         assert stale == Stale(version=version, value=b"one")
-    reply = store.commit("vm", stale.version, b"two", me, ())
+    reply = store.commit("vm", stale.version, b"two", session, ())
     assert isinstance(reply, Committed)
     assert store.commit("vm", version, b"?", "ended", ()) == Gone(sessions=frozenset({"ended"}))
 
 
-def test_threads_that_read_more_vms_than_are_remembered(
+def test_version_cache_eviction_is_thread_safe(
     hosts: str, opened: Open, layout: Layout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They come to what is remembered side by side: here with one answer, so that they meet."""
+    """The threads decode one prefetched response, so that no I/O keeps them from racing."""
     monkeypatch.setattr("distjob_zookeeper.source.VERSION_CACHE_SIZE", 2)
     store = opened(hosts)
     committed(store, "vm", b"x", store.open_session(TTL, "me"))
-    answer = kazoo_of(store).get(layout.vm("vm"))
+    response = kazoo_of(store).get(layout.vm("vm"))
 
     def read(number: int) -> None:
-        for turn in range(3000):
-            source_of(store)._decode(f"vm-{(number + turn) % 7}", *answer)
+        for iteration in range(3000):
+            source_of(store)._decode(f"vm-{(number + iteration) % 7}", *response)
 
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
@@ -84,182 +86,190 @@ def test_threads_that_read_more_vms_than_are_remembered(
         sys.setswitchinterval(before)
 
 
-# -- what comes between two requests --------------------------------------------------------------
+# -- writes between two requests ------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("way", ["read", "append", "scan", "stale"])
-@pytest.mark.parametrize("lines", [0, 1])
-def test_a_value_and_its_lines_are_of_one_moment(
-    hosts: str, opened: Open, monkeypatch: pytest.MonkeyPatch, way: str, lines: int
+@pytest.mark.parametrize("operation", ["read", "append", "scan", "stale"])
+@pytest.mark.parametrize("extra_entries", [0, 1])
+def test_record_and_log_entries_are_read_as_one_snapshot(
+    hosts: str, opened: Open, monkeypatch: pytest.MonkeyPatch, operation: str, extra_entries: int
 ) -> None:
-    """Others append and commit between any two requests that are sent together."""
+    """Another client appends or commits between any two requests of a batch."""
     store, other = opened(hosts), opened(hosts)
-    me, you = store.open_session(TTL, "me"), other.open_session(TTL, "you")
-    committed(other, "vm", b"value", you)
-    for number in range(lines + 1):
-        other.append("vm", b"early %d" % number, you)
+    session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
+    committed(other, "vm", b"value", other_session)
+    for number in range(extra_entries + 1):
+        other.append("vm", b"early %d" % number, other_session)
 
-    def take() -> None:
-        """All lines, but for the one that comes next."""
-        found = other.read("vm")
-        assert isinstance(other.commit("vm", found.version, b"next", you, ()), Committed)
-        other.append("vm", b"after it", you)
+    def consume_entries() -> None:
+        """Commit, which consumes all log entries, and then append a new one."""
+        result = other.read("vm")
+        assert isinstance(other.commit("vm", result.version, b"next", other_session, ()), Committed)
+        other.append("vm", b"after it", other_session)
 
-    happen: list[Callable[[], object]] = []
-    for line in (b"a", b"b", b"c"):
-        happen += [lambda line=line: other.append("vm", line, you), take]  # type: ignore[misc]
-    some = iter(happen[lines:])
-    interrupt(store, monkeypatch, some)
-    if way == "read":
-        found = store.read("vm")
-    elif way == "append":
-        answer = store.append("vm", b"mine", me)
-        assert isinstance(answer, Versioned)
-        found = answer
-    elif way == "scan":
-        ((_, found),) = store.scan()
+    actions: list[Callable[[], object]] = []
+    for entry in (b"a", b"b", b"c"):
+        actions += [lambda entry=entry: other.append("vm", entry, other_session), consume_entries]  # type: ignore[misc]
+    pending_actions = iter(actions[extra_entries:])
+    interleave(store, monkeypatch, pending_actions)
+    if operation == "read":
+        result = store.read("vm")
+    elif operation == "append":
+        response = store.append("vm", b"mine", session)
+        assert isinstance(response, Versioned)
+        result = response
+    elif operation == "scan":
+        ((_, result),) = store.scan()
     else:
-        stale = store.commit("vm", ABSENT, b"?", me, ())
+        stale = store.commit("vm", ABSENT, b"?", session, ())
         assert isinstance(stale, Stale)
-        found = Versioned(stale.version, stale.value)
-    assert next(some, None), "it came to rest although others went on"
-    assert found == other.read("vm")
-    assert isinstance(store.commit("vm", found.version, b"last", me, ()), Committed)
+        result = Versioned(stale.version, stale.value)
+    assert next(pending_actions, None), "the read must finish before the other client stops writing"
+    assert result == other.read("vm")
+    assert isinstance(store.commit("vm", result.version, b"last", session, ()), Committed)
     assert other.read("vm").value == b"last"
 
 
-def interrupt(
-    store: Any, monkeypatch: pytest.MonkeyPatch, happen: Iterator[Callable[[], object]]
+def interleave(
+    store: Any, monkeypatch: pytest.MonkeyPatch, actions: Iterator[Callable[[], object]]
 ) -> None:
-    """Let the next of ``happen`` come between any two requests that are sent together."""
+    """Make the store send batches one request at a time, and run the next action between two."""
     connection = source_of(store).connection
-    ask = connection.request
+    send = connection.request
 
-    async def one_by_one(*asks: Any, **how: Any) -> list[Any]:
-        answers = []
-        for number, one in enumerate(asks):
+    async def send_separately(*requests: Any, **kwargs: Any) -> list[Any]:
+        responses = []
+        for number, request in enumerate(requests):
             if number:
-                next(happen, lambda: None)()
-            answers += await ask(one, **how)
-        return answers
+                next(actions, lambda: None)()
+            responses += await send(request, **kwargs)
+        return responses
 
-    monkeypatch.setattr(connection, "request", one_by_one)
+    monkeypatch.setattr(connection, "request", send_separately)
 
 
 # -- lost replies ---------------------------------------------------------------------------------
 
 
-def test_a_line_that_was_put_there_and_not_read_is_in_doubt(
+def test_append_is_in_doubt_if_reading_the_result_fails(
     hosts: str, through: str, proxy: Proxy, opened: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A commit has come between the value and its lines; they are read anew as the server goes."""
+    """A commit between reading the record and its entries forces a re-read, which then fails."""
     store, other = opened(through), opened(hosts)
-    me, you = store.open_session(TTL, "me"), other.open_session(TTL, "you")
-    committed(other, "vm", b"value", you)
+    session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
+    committed(other, "vm", b"value", other_session)
     assert store.read("vm").value == b"value"
 
-    def take() -> None:
-        found = other.read("vm")
-        assert found.value is not None
-        assert found.value.endswith(b" mine")
-        assert isinstance(other.commit("vm", found.version, b"with mine", you, ()), Committed)
+    def consume_entries() -> None:
+        result = other.read("vm")
+        assert result.value is not None
+        assert result.value.endswith(b" mine")
+        assert isinstance(
+            other.commit("vm", result.version, b"with mine", other_session, ()), Committed
+        )
 
-    happen = iter([lambda: None, take, proxy.refuse])
-    interrupt(store, monkeypatch, happen)
+    actions = iter([lambda: None, consume_entries, proxy.refuse])
+    interleave(store, monkeypatch, actions)
     with pytest.raises(BackendUnavailable) as caught:
-        store.append("vm", b"mine", me)
-    assert next(happen, None) is None
+        store.append("vm", b"mine", session)
+    assert next(actions, None) is None
     assert caught.value.unanswered
 
 
-def test_an_error_tells_nothing_of_the_request_before_it(
+def test_append_is_in_doubt_if_only_its_read_is_denied(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    """Who may write a line, and not read it, has written it."""
+    """A client with write but no read permission has appended its entry despite the error."""
     store, other = opened(hosts), opened(hosts)
-    me, you = store.open_session(TTL, "me"), other.open_session(TTL, "you")
-    committed(other, "vm", b"value", you)
+    session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
+    committed(other, "vm", b"value", other_session)
     assert store.read("vm").value == b"value"
     everything_but_reading = make_acl(
         "world", "anyone", write=True, create=True, delete=True, admin=True
     )
     admin.set_acls(layout.vm("vm"), [everything_but_reading])
     with pytest.raises(BackendUnavailable, match="NoAuth") as caught:
-        store.append("vm", b"mine", me)
+        store.append("vm", b"mine", session)
     admin.set_acls(layout.vm("vm"), OPEN_ACL_UNSAFE)
-    found = other.read("vm").value
-    assert found is not None
-    assert found.endswith(b" mine")
+    result = other.read("vm").value
+    assert result is not None
+    assert result.endswith(b" mine")
     assert caught.value.unanswered
 
 
-def test_merged_wake_ups_are_missed(hosts: str, opened: Open) -> None:
+def test_overwritten_wakeup_is_reported_as_missed(hosts: str, opened: Open) -> None:
     store, other = opened(hosts), opened(hosts)
-    me, you = store.open_session(TTL, "me"), other.open_session(TTL, "you")
+    session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     busy = threading.Event()
     kazoo_of(store).handler.callback_queue.put(lambda: busy.wait(PATIENCE))
-    committed(other, "vm-1", b"x", you, me)
-    last = committed(other, "vm-2", b"y", you, me)
+    committed(other, "vm-1", b"x", other_session, session)
+    last = committed(other, "vm-2", b"y", other_session, session)
     busy.set()
-    events = store.receive(me, PATIENCE)
+    events = store.receive(session, PATIENCE)
     assert events == [Missed(), Woken(vm="vm-2", version=last, value=b"y")]
 
 
 # -- idle VMs -------------------------------------------------------------------------------------
 
 
-def test_an_idle_vm_leaves_nothing(
+def test_idle_vm_leaves_no_node(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
     store = opened(hosts)
-    me = store.open_session(TTL, "me")
+    session = store.open_session(TTL, "me")
     before = nodes(admin, layout.root)
     for number in range(50):
-        first = store.commit(f"vm-{number}", ABSENT, b"x", me, ())
+        first = store.commit(f"vm-{number}", ABSENT, b"x", session, ())
         assert isinstance(first, Committed)
-        second = store.commit(f"vm-{number}", first.version, b"y", me, ())
+        second = store.commit(f"vm-{number}", first.version, b"y", session, ())
         assert isinstance(second, Committed)
         assert nodes(admin, layout.root) == before + 2
-        assert isinstance(store.commit(f"vm-{number}", second.version, None, me, ()), Committed)
-        assert isinstance(store.commit(f"vm-{number}", ABSENT, None, me, ()), Committed)
+        assert isinstance(
+            store.commit(f"vm-{number}", second.version, None, session, ()), Committed
+        )
+        assert isinstance(store.commit(f"vm-{number}", ABSENT, None, session, ()), Committed)
     assert nodes(admin, layout.root) == before
 
 
-def test_a_version_of_an_earlier_life_never_matches(
+def test_version_of_an_earlier_incarnation_never_matches(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    """The same data version, of another node of that name: only the life keeps them apart."""
-    sleeper, other = opened(hosts), opened(hosts)
-    me, you = sleeper.open_session(TTL, "me"), other.open_session(TTL, "you")
-    knows = committed(sleeper, "vm", b"x", me)
-    committed(other, "vm", None, you)
-    held = committed(other, "vm", b"held by another", you)
-    assert isinstance(knows, Version)
-    assert isinstance(held, Version)
-    assert knows.data_version == held.data_version == admin.get(layout.vm("vm"))[1].version
-    assert knows.incarnation != held.incarnation
-    stale = Stale(version=held, value=b"held by another")
+    """The recreated node has the same data version, so only the incarnation differs."""
+    stale_store, other = opened(hosts), opened(hosts)
+    session, other_session = stale_store.open_session(TTL, "me"), other.open_session(TTL, "you")
+    old_version = committed(stale_store, "vm", b"x", session)
+    committed(other, "vm", None, other_session)
+    new_version = committed(other, "vm", b"held by another", other_session)
+    assert isinstance(old_version, Version)
+    assert isinstance(new_version, Version)
+    assert (
+        old_version.data_version
+        == new_version.data_version
+        == admin.get(layout.vm("vm"))[1].version
+    )
+    assert old_version.incarnation != new_version.incarnation
+    stale = Stale(version=new_version, value=b"held by another")
     for value in (b"wrong grant", None):
-        assert sleeper.commit("vm", knows, value, me, ()) == stale
-    # What would have happened: the server itself sees no difference.
-    wrong = Version(knows, held.incarnation, knows.data_version)
-    assert isinstance(sleeper.commit("vm", wrong, b"wrong grant", me, ()), Committed)
+        assert stale_store.commit("vm", old_version, value, session, ()) == stale
+    # Control case: with the new incarnation, the server accepts the old data version.
+    forged = Version(old_version, new_version.incarnation, old_version.data_version)
+    assert isinstance(stale_store.commit("vm", forged, b"wrong grant", session, ()), Committed)
 
 
-def test_lives_that_come_and_go_while_many_commit(hosts: str, opened: Open) -> None:
-    """Each counts up what it finds, or begins anew; nothing is lost or done twice."""
+def test_concurrent_creates_and_deletes_get_unique_versions(hosts: str, opened: Open) -> None:
+    """Each thread creates the record if it is absent, and deletes it otherwise."""
     stores = [opened(hosts) for _ in range(3)]
-    won: list[tuple[int, int]] = []
+    successes: list[tuple[int, int]] = []
 
     def work(number: int) -> None:
         store = stores[number]
-        me = store.open_session(30.0, "worker")
+        session = store.open_session(30.0, "worker")
         version: int = ABSENT
-        while sum(who == number for who, _ in won) < 40:
+        while sum(worker == number for worker, _ in successes) < 40:
             value = b"%d" % number if version == ABSENT else None
-            reply = store.commit("vm", version, value, me, ())
+            reply = store.commit("vm", version, value, session, ())
             if isinstance(reply, Committed):
-                won.append((number, reply.version))
+                successes.append((number, reply.version))
                 version = ABSENT if value is None else reply.version
             else:
                 assert isinstance(reply, Stale)
@@ -270,92 +280,97 @@ def test_lives_that_come_and_go_while_many_commit(hosts: str, opened: Open) -> N
         thread.start()
     for thread in threads:
         thread.join(60)
-    versions = [version for _, version in won]
+    versions = [version for _, version in successes]
     assert len(versions) >= 120
     assert len(set(versions)) == len(versions)
 
 
-# -- what others do to the nodes -------------------------------------------------------------------
+# -- nodes changed by other programs --------------------------------------------------------------
 
 
-def test_a_folder_that_was_deleted_is_made_again(
+def test_deleted_parent_node_is_recreated(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
     store = opened(hosts)
-    me = store.open_session(TTL, "me")
-    version = committed(store, "vm", b"x", me)
+    session = store.open_session(TTL, "me")
+    version = committed(store, "vm", b"x", session)
     admin.delete(layout.vms, recursive=True)
     assert list(store.scan()) == []
-    assert store.commit("vm", version, b"y", me, ()) == Stale(version=ABSENT, value=None)
-    assert isinstance(store.commit("vm", ABSENT, b"y", me, ()), Committed)
+    assert store.commit("vm", version, b"y", session, ()) == Stale(version=ABSENT, value=None)
+    assert isinstance(store.commit("vm", ABSENT, b"y", session, ()), Committed)
     admin.delete(layout.vms, recursive=True)
-    assert isinstance(store.commit("vm", ABSENT, None, me, ()), Committed)
+    assert isinstance(store.commit("vm", ABSENT, None, session, ()), Committed)
     assert store.read("vm") == Versioned(version=ABSENT, value=None)
 
 
-def test_all_was_deleted_under_a_store(
+def test_deleting_the_namespace_ends_the_session_and_a_new_one_works(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
     store = opened(hosts)
-    me = store.open_session(TTL, "me")
-    version = committed(store, "vm", b"x", me)
+    session = store.open_session(TTL, "me")
+    version = committed(store, "vm", b"x", session)
     admin.delete(layout.root, recursive=True)
-    assert not store.keep_alive(me)
-    assert store.commit("vm", version, b"y", me, ()) == Gone(sessions=frozenset({me}))
-    again = open_after_data_loss(store, TTL, "again")
-    assert store.commit("vm", version, b"y", again, ()) == Stale(version=ABSENT, value=None)
-    assert isinstance(store.commit("vm", ABSENT, b"y", again, ()), Committed)
+    assert not store.keep_alive(session)
+    assert store.commit("vm", version, b"y", session, ()) == Gone(sessions=frozenset({session}))
+    new_session = open_after_data_loss(store, TTL, "again")
+    assert store.commit("vm", version, b"y", new_session, ()) == Stale(version=ABSENT, value=None)
+    assert isinstance(store.commit("vm", ABSENT, b"y", new_session, ()), Committed)
 
 
-def test_what_others_wrote_is_no_record(
+def test_foreign_data_in_a_vm_node_is_a_record_error(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
     store = opened(hosts)
-    me = store.open_session(TTL, "me")
-    for theirs in (b"theirs", b""):
-        admin.create(layout.vm("vm"), theirs)
-        for call in (lambda: store.read("vm"), lambda: store.commit("vm", ABSENT, b"x", me, ())):
+    session = store.open_session(TTL, "me")
+    for foreign_data in (b"theirs", b""):
+        admin.create(layout.vm("vm"), foreign_data)
+        for call in (
+            lambda: store.read("vm"),
+            lambda: store.commit("vm", ABSENT, b"x", session, ()),
+        ):
             with pytest.raises(RecordError, match="'vm'"):
                 call()
-        version = committed(store, "other", b"x", me)
-        found = dict(store.scan())
-        assert "VM 'vm' does not contain a record" in found.pop("vm").why
-        assert found == {"other": Versioned(version, b"x")}
-        store.commit("other", version, None, me, ())
+        version = committed(store, "other", b"x", session)
+        result = dict(store.scan())
+        assert "VM 'vm' does not contain a record" in result.pop("vm").why
+        assert result == {"other": Versioned(version, b"x")}
+        store.commit("other", version, None, session, ())
         admin.delete(layout.vm("vm"))
 
 
-def test_nodes_that_somebody_has_changed_by_hand_are_told(
+def test_manually_changed_children_raise_record_error(
     hosts: str, opened: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    """Rather than that a commit is tried for ever."""
+    """Otherwise the commit would be retried forever."""
     store = opened(hosts)
-    me = store.open_session(TTL, "me")
-    version = committed(store, "vm", b"x", me)
+    session = store.open_session(TTL, "me")
+    version = committed(store, "vm", b"x", session)
     admin.create(f"{layout.vm('vm')}/theirs")
     with pytest.raises(RecordError, match="changed the children"):
-        store.commit("vm", version, None, me, ())
-    reply = store.commit("vm", version, b"y", me, ())
+        store.commit("vm", version, None, session, ())
+    reply = store.commit("vm", version, b"y", session, ())
     assert isinstance(reply, Committed)
     assert isinstance(reply.version, Version)
     admin.delete(f"{layout.vm('vm')}/{reply.version.incarnation}")
     for value in (b"z", None):
         with pytest.raises(RecordError, match="changed the children"):
-            store.commit("vm", store.read("vm").version, value, me, ())
+            store.commit("vm", store.read("vm").version, value, session, ())
     admin.delete(layout.vm("vm"), recursive=True)
-    assert isinstance(store.commit("vm", ABSENT, b"y", me, ()), Committed)
+    assert isinstance(store.commit("vm", ABSENT, b"y", session, ()), Committed)
 
 
-def test_wake_ups_of_many_leave_the_value_out(hosts: str, opened: Open) -> None:
+def test_wakeups_for_many_sessions_omit_a_large_value(hosts: str, opened: Open) -> None:
     store = opened(hosts)
-    names = [store.open_session(TTL, "waits") for _ in range(40)]
-    reply = store.commit("vm", ABSENT, b"x" * 60_000, names[0], names)
+    sessions = [store.open_session(TTL, "waits") for _ in range(40)]
+    reply = store.commit("vm", ABSENT, b"x" * 60_000, sessions[0], sessions)
     assert isinstance(reply, Committed)
-    for name in names:
-        woken = [event for event in store.receive(name, PATIENCE) if isinstance(event, Woken)]
+    for session in sessions:
+        woken = [event for event in store.receive(session, PATIENCE) if isinstance(event, Woken)]
         assert woken == [Woken(vm="vm", version=reply.version, value=None)]
     last = woken[-1].version
     with pytest.raises(RecordError, match="wake-ups"):
-        store.commit("vm", last, b"x" * MAX_VALUE_BYTES, names[0], names * 10 + ["z" * 90_000])
-    assert isinstance(store.commit("vm", last, None, names[0], ()), Committed)
-    assert store.keep_alive(names[0])
+        store.commit(
+            "vm", last, b"x" * MAX_VALUE_BYTES, sessions[0], sessions * 10 + ["z" * 90_000]
+        )
+    assert isinstance(store.commit("vm", last, None, sessions[0], ()), Committed)
+    assert store.keep_alive(sessions[0])

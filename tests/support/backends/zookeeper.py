@@ -1,4 +1,4 @@
-"""What tests of the ZooKeeper store share: stores of one namespace, a proxy, an admin's look."""
+"""Fixtures and helpers for the ZooKeeper tests: stores, a fault proxy and a plain kazoo client."""
 
 from __future__ import annotations
 
@@ -26,23 +26,30 @@ Open = Callable[..., Blocking]
 
 @pytest.fixture
 def proxy(zookeeper_server: ZookeeperNode) -> Iterator[Proxy]:
+    """Yield a fault-injecting TCP proxy in front of the ZooKeeper server."""
     with Proxy((zookeeper_server.host, zookeeper_server.port)) as proxy:
         yield proxy
 
 
 @pytest.fixture
 def through(proxy: Proxy) -> str:
+    """Return the ``hosts`` setting that connects through the proxy."""
     return f"127.0.0.1:{proxy.port}"
 
 
 @pytest.fixture
 def hosts(zookeeper_server: ZookeeperNode) -> str:
+    """Return the ``hosts`` setting that connects directly to the server."""
     return zookeeper_server.hosts
 
 
 @pytest.fixture
 def opened(fresh_namespace: str) -> Iterator[Open]:
-    """Opens stores: ``opened(hosts, ttl, **settings)``; ``recipe``: options of kazoo's."""
+    """Yield ``opened(hosts, ttl, recipe, **settings)``, which opens a blocking store.
+
+    All stores share the test's namespace and are closed after the test. ``recipe`` holds extra
+    keyword arguments for `KazooClient`.
+    """
     with ExitStack() as closing:
 
         def opened(
@@ -61,7 +68,7 @@ def opened(fresh_namespace: str) -> Iterator[Open]:
 
 @pytest.fixture
 def admin(hosts: str) -> Iterator[KazooClient]:
-    """A plain client, which sees all."""
+    """Yield a plain kazoo client, with which a test inspects and changes nodes directly."""
     client = KazooClient(hosts=hosts)
     client.start()
     yield client
@@ -71,31 +78,33 @@ def admin(hosts: str) -> Iterator[KazooClient]:
 
 @pytest.fixture
 def layout(fresh_namespace: str) -> Layout:
+    """Return the node paths of the test's namespace."""
     return Layout(fresh_namespace)
 
 
 @pytest.fixture
 def no_thread_left(zookeeper_server: ZookeeperNode) -> Iterator[None]:
+    """Check that all threads which the test started have ended after it."""
     before = set(threading.enumerate())
     yield
     wait_for(lambda: set(threading.enumerate()) <= before, "all threads ended", 5.0)
 
 
 def source_of(store: Any) -> ZookeeperSource:
-    """What is behind a store, blocking or not."""
+    """Return the `ZookeeperSource` of a blocking or asyncio store."""
     source = getattr(store, "verbs", store).source
     assert isinstance(source, ZookeeperSource)
     return source
 
 
 def kazoo_of(store: Any) -> KazooClient:
-    """The client that a store uses now."""
+    """Return the store's current kazoo client."""
     return source_of(store).connection.client
 
 
 @contextmanager
 def counted(store: Any) -> Iterator[list[Any]]:
-    """What requests are sent meanwhile."""
+    """Yield a list that collects the requests which the store sends inside the block."""
     client, sent = kazoo_of(store), []
     send = client._call
 
@@ -111,13 +120,13 @@ def counted(store: Any) -> Iterator[list[Any]]:
 
 
 def nodes(admin: KazooClient, path: str) -> int:
-    """How many there are below ``path``."""
+    """Count all descendants of the node at ``path``."""
     below = [f"{path}/{name}" for name in admin.get_children(path)]
     return len(below) + sum(nodes(admin, one) for one in below)
 
 
 def renewed_for(store: Any, session: str, seconds: float, pause: float) -> None:
-    """Keep a session alive for a while, as a client does."""
+    """Renew a session every ``pause`` seconds, for ``seconds`` in total."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         assert store.keep_alive(session)

@@ -1,4 +1,4 @@
-"""What tests of the ZooKeeper store on asyncio share: a loop that is watched, a store in it."""
+"""Helpers for the tests of the ZooKeeper store on asyncio."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ PATIENCE = 20.0
 
 
 def play(steps: Coroutine[Any, Any, None]) -> None:
-    """Run ``steps`` in a loop that is watched."""
+    """Run the coroutine ``steps`` with `support.aio.run` and a timeout of 60 seconds."""
     run(steps, 60.0)
 
 
 async def connect(hosts: str, namespace: str, ttl: float = TTL, **settings: Any) -> OpenStore:
+    """Open an asyncio store, which the caller must close."""
     section = ZookeeperSettings(hosts=hosts, **settings)
     store = await backends.connect_async("zookeeper", section, namespace, ttl)
     assert isinstance(store, OpenStore)
@@ -35,6 +36,7 @@ async def connect(hosts: str, namespace: str, ttl: float = TTL, **settings: Any)
 async def connected(
     hosts: str, namespace: str, ttl: float = TTL, **settings: Any
 ) -> AsyncIterator[OpenStore]:
+    """Open an asyncio store for the duration of the block."""
     store = await connect(hosts, namespace, ttl, **settings)
     try:
         yield store
@@ -43,13 +45,14 @@ async def connected(
 
 
 async def committed(store: OpenStore, vm: str, author: str, *wake: str) -> int:
+    """Write ``b"x"`` as the VM's record, wake the sessions ``wake``, and return the new version."""
     reply = await store.commit(vm, (await store.read(vm)).version, b"x", author, wake)
     assert isinstance(reply, Committed)
     return reply.version
 
 
 async def try_until(call: Callable[[], Awaitable[T]]) -> T:
-    """What ``call`` returns, once the store can be reached again."""
+    """Retry ``call`` while it raises `BackendUnavailable`, and return its result."""
     async with asyncio.timeout(PATIENCE):
         while True:
             try:
@@ -59,7 +62,10 @@ async def try_until(call: Callable[[], Awaitable[T]]) -> T:
 
 
 async def under_way(store: OpenStore, me: str, vms: int) -> list[asyncio.Task[Any]]:
-    """Commits that are sent and not answered, if the proxy is stalled."""
+    """Start ``vms`` commits in the session ``me``, and return their tasks once all are in flight.
+
+    The proxy must be stalled, so that no commit gets a response.
+    """
     tasks = [
         asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", me, ()))
         for number in range(vms)

@@ -1,4 +1,4 @@
-"""Since when a session was not renewed, as a witness knows it; and that none is ended too soon."""
+"""`HeartbeatTracker` computes the remaining time of a session, and never ends one too early."""
 
 from __future__ import annotations
 
@@ -14,88 +14,92 @@ TTL = 9.0
 
 
 @pytest.fixture
-def beats() -> HeartbeatTracker:
-    beats = HeartbeatTracker()
-    beats.track("s", TTL, 100.0)
-    return beats
+def tracker() -> HeartbeatTracker:
+    tracker = HeartbeatTracker()
+    tracker.track("s", TTL, 100.0)
+    return tracker
 
 
-def test_nothing_is_known_of_who_was_not_read(beats: HeartbeatTracker) -> None:
-    assert beats.remaining("s", 105.0) == (TTL, None)
-    assert beats.remaining("nobody asked for this one", 105.0) == (0.0, None)
+def test_unread_session_has_a_full_ttl_and_untracked_session_has_none(
+    tracker: HeartbeatTracker,
+) -> None:
+    assert tracker.remaining("s", 105.0) == (TTL, None)
+    assert tracker.remaining("nobody asked for this one", 105.0) == (0.0, None)
 
 
-def test_it_is_counted_from_when_it_was_seen_to_change(beats: HeartbeatTracker) -> None:
-    beats.observe("s", 4, 1000, 100.0)
-    assert beats.remaining("s", 103.0) == (TTL - 3, 4)
-    beats.observe("s", 4, 1000, 104.0)
-    assert beats.remaining("s", 104.0) == (TTL - 4, 4)
-    beats.observe("s", 5, 1010, 106.0)
-    assert beats.remaining("s", 106.0) == (TTL, 5)
-    assert beats.remaining("s", 105.9) == (TTL, 5), "never more than the TTL"
-    assert beats.remaining("s", 115.0) == (0.0, 5)
+def test_remaining_time_counts_from_the_last_observed_change(tracker: HeartbeatTracker) -> None:
+    tracker.observe("s", 4, 1000, 100.0)
+    assert tracker.remaining("s", 103.0) == (TTL - 3, 4)
+    tracker.observe("s", 4, 1000, 104.0)
+    assert tracker.remaining("s", 104.0) == (TTL - 4, 4)
+    tracker.observe("s", 5, 1010, 106.0)
+    assert tracker.remaining("s", 106.0) == (TTL, 5)
+    assert tracker.remaining("s", 105.9) == (TTL, 5), "never more than the TTL"
+    assert tracker.remaining("s", 115.0) == (0.0, 5)
 
 
-def test_an_older_state_counts_anew(beats: HeartbeatTracker) -> None:
-    """Of a server that lags, or was restored: what is compared is what it says."""
-    beats.observe("s", 5, 1010, 100.0)
-    beats.observe("s", 4, 1000, 106.0)
-    assert beats.remaining("s", 106.0) == (TTL, 4)
+def test_older_version_restarts_the_countdown(tracker: HeartbeatTracker) -> None:
+    """A lagging or restored server returns an older version, which is then the one to compare."""
+    tracker.observe("s", 5, 1010, 100.0)
+    tracker.observe("s", 4, 1000, 106.0)
+    assert tracker.remaining("s", 106.0) == (TTL, 4)
 
 
-def test_a_write_of_ones_own_came_after_all_beats_of_smaller_zxids(beats: HeartbeatTracker) -> None:
-    for zxid, answered in ((900, 80.0), (1005, 83.0), (1030, 86.0)):
-        beats.record_own_write(beats.zxid_epoch, zxid, answered)
-    beats.observe("s", 4, 1000, 100.0)
-    assert beats.remaining("s", 100.0)[0] == TTL - 17, "it was written before 1005, so before 83.0"
-    beats.observe("s", 5, 1010, 100.0)
-    assert beats.remaining("s", 100.0)[0] == TTL - 14
-    beats.observe("s", 6, 1031, 100.0)
-    assert beats.remaining("s", 100.0)[0] == TTL, "it is later than all that is known"
+def test_own_write_with_a_larger_zxid_bounds_the_time_of_a_heartbeat(
+    tracker: HeartbeatTracker,
+) -> None:
+    for zxid, confirmed_at in ((900, 80.0), (1005, 83.0), (1030, 86.0)):
+        tracker.record_own_write(tracker.zxid_epoch, zxid, confirmed_at)
+    tracker.observe("s", 4, 1000, 100.0)
+    assert tracker.remaining("s", 100.0)[0] == TTL - 17, "written before zxid 1005, so before 83.0"
+    tracker.observe("s", 5, 1010, 100.0)
+    assert tracker.remaining("s", 100.0)[0] == TTL - 14
+    tracker.observe("s", 6, 1031, 100.0)
+    assert tracker.remaining("s", 100.0)[0] == TTL, "written after all own writes"
 
 
-def test_writes_of_another_zookeeper_session_tell_nothing(beats: HeartbeatTracker) -> None:
-    era = beats.zxid_epoch
-    beats.record_own_write(era, 1005, 83.0)
-    beats.new_zxid_epoch()
-    beats.record_own_write(era, 1030, 86.0)  # answered before, told late
-    beats.observe("s", 4, 1000, 100.0)
-    assert beats.remaining("s", 100.0)[0] == TTL
+def test_own_writes_of_an_earlier_zxid_epoch_are_ignored(tracker: HeartbeatTracker) -> None:
+    epoch = tracker.zxid_epoch
+    tracker.record_own_write(epoch, 1005, 83.0)
+    tracker.new_zxid_epoch()
+    tracker.record_own_write(epoch, 1030, 86.0)  # confirmed in the old epoch, recorded late
+    tracker.observe("s", 4, 1000, 100.0)
+    assert tracker.remaining("s", 100.0)[0] == TTL
 
 
-def test_who_is_asked_for_is_followed_for_a_while(beats: HeartbeatTracker) -> None:
-    assert beats.is_followed("s", 100.0 + 1.4 * TTL)
-    assert not beats.is_followed("s", 100.0 + 1.6 * TTL)
-    beats.track("s", TTL, 120.0)
-    assert beats.is_followed("s", 121.0)
-    assert beats.forget("s")
-    assert not beats.forget("s")
-    assert not beats.is_followed("s", 121.0)
-    beats.observe("s", 4, 1000, 122.0)
-    assert beats.remaining("s", 122.0) == (0.0, None), (
-        "what ended stays so, unless it is asked for again"
+def test_session_is_followed_for_a_limited_time_after_each_query(tracker: HeartbeatTracker) -> None:
+    assert tracker.is_followed("s", 100.0 + 1.4 * TTL)
+    assert not tracker.is_followed("s", 100.0 + 1.6 * TTL)
+    tracker.track("s", TTL, 120.0)
+    assert tracker.is_followed("s", 121.0)
+    assert tracker.forget("s")
+    assert not tracker.forget("s")
+    assert not tracker.is_followed("s", 121.0)
+    tracker.observe("s", 4, 1000, 122.0)
+    assert tracker.remaining("s", 122.0) == (0.0, None), (
+        "a forgotten session stays ended until it is tracked again"
     )
 
 
-def test_those_whom_nobody_asks_for_are_forgotten(beats: HeartbeatTracker) -> None:
+def test_sessions_that_are_no_longer_queried_are_evicted(tracker: HeartbeatTracker) -> None:
     for number in range(5000):
-        beats.track(f"s-{number}", TTL, 100.0 + number)
-    assert len(beats._observations) < 1100
+        tracker.track(f"s-{number}", TTL, 100.0 + number)
+    assert len(tracker._observations) < 1100
 
 
-# -- a campaign -----------------------------------------------------------------------------------
+# -- randomized simulation ------------------------------------------------------------------------
 
 
-class World:
-    """One beat, its owner, servers that lag, and a witness that reads when and where it likes."""
+class Simulation:
+    """A seeded run with a session's owner, lagging servers, and an observer that reads randomly."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.now, self.zxid = 0.0, 0
         self.log: list[tuple[float, int, int]] = [(0.0, 0, 0)]
-        """Of the beat: when it was applied, version, zxid."""
-        self.believes_until = 0.9 * TTL
-        self.beats = HeartbeatTracker()
+        """The heartbeat's history, as (time applied, version, zxid)."""
+        self.valid_until = 0.9 * TTL
+        self.tracker = HeartbeatTracker()
         self.ended = False
 
     def run(self) -> None:
@@ -103,12 +107,20 @@ class World:
             self.now += self.rng.choice((0.01, 0.3, 1.0, 3.0))
             if self.ended:
                 return
-            self.rng.choice((self.renew, self.look, self.look, self.write, self.judge))()
+            self.rng.choice(
+                (
+                    self.renew,
+                    self.read_heartbeat,
+                    self.read_heartbeat,
+                    self.write,
+                    self.end_if_expired,
+                )
+            )()
 
     def renew(self) -> None:
-        """The owner sends now; it is applied, and answered, later, or not at all."""
+        """Send a renewal, which may be delayed or lost, and whose response may be lost."""
         sent = self.now
-        if sent >= self.believes_until:
+        if sent >= self.valid_until:
             return
         self.now += self.rng.choice((0.0, 0.1, 2.0))
         if self.rng.random() < 0.3:
@@ -116,87 +128,103 @@ class World:
         self.zxid += 1
         self.log.append((self.now, self.log[-1][1] + 1, self.zxid))
         if self.rng.random() < 0.8:
-            self.believes_until = max(self.believes_until, sent + 0.9 * TTL)
+            self.valid_until = max(self.valid_until, sent + 0.9 * TTL)
 
     def write(self) -> None:
+        """Record a write by the observer itself, and sometimes start a new zxid epoch."""
         self.zxid += 1
-        zxid, era = self.zxid, self.beats.zxid_epoch
+        zxid, epoch = self.zxid, self.tracker.zxid_epoch
         self.now += self.rng.choice((0.0, 0.1, 2.0))
-        self.beats.record_own_write(era, zxid, self.now)
+        self.tracker.record_own_write(epoch, zxid, self.now)
         if self.rng.random() < 0.1:
-            self.beats.new_zxid_epoch()
+            self.tracker.new_zxid_epoch()
 
-    def look(self) -> None:
+    def read_heartbeat(self) -> None:
+        """Let the observer read the heartbeat."""
         _, version, zxid = self.rng.choice(self.log[-3:])  # this server may lag
-        self.beats.track("s", TTL, self.now)
+        self.tracker.track("s", TTL, self.now)
         self.now += self.rng.choice((0.0, 0.5))
-        self.beats.observe("s", version, zxid, self.now)
+        self.tracker.observe("s", version, zxid, self.now)
 
-    def judge(self) -> None:
-        left, version = self.beats.remaining("s", self.now)
-        if self.rng.random() < 0.3:  # it is renewed, and heard of, before the end arrives
+    def end_if_expired(self) -> None:
+        """End the session if the tracker allows it, and assert that its owner has given it up."""
+        remaining, version = self.tracker.remaining("s", self.now)
+        if self.rng.random() < 0.3:  # a renewal is applied and observed before the end arrives
             self.renew()
-            self.look()
-        if left <= 0 and version == self.log[-1][1]:
-            self.ended = True  # as the servers would, by the check
-            assert self.now >= self.believes_until, "its owner still counts on it"
+            self.read_heartbeat()
+        if remaining <= 0 and version == self.log[-1][1]:
+            self.ended = True  # the servers' version check has passed
+            assert self.now >= self.valid_until, "its owner still counts on it"
 
 
-def test_no_session_is_ended_on_which_its_owner_counts() -> None:
-    worlds = [World(seed) for seed in range(2000)]
-    for world in worlds:
-        world.run()
-    assert sum(world.ended for world in worlds) > 100
+def test_session_is_never_ended_while_its_owner_relies_on_it() -> None:
+    simulations = [Simulation(seed) for seed in range(2000)]
+    for simulation in simulations:
+        simulation.run()
+    assert sum(simulation.ended for simulation in simulations) > 100
 
 
-def too_early(beats: HeartbeatTracker, session: str, now: float) -> tuple[float, int | None]:
-    seen = beats._observations.get(session)
-    return (0.7 * TTL - (now - seen.written_by), seen.version) if seen else (0.0, None)
-
-
-def before_it_was_asked(
-    beats: HeartbeatTracker, session: str, now: float
+def remaining_with_short_ttl(
+    tracker: HeartbeatTracker, session: str, now: float
 ) -> tuple[float, int | None]:
-    seen = beats._observations.get(session)
-    return (TTL - now, seen.version) if seen else (0.0, None)
+    """Replace `remaining` with a bug: wait for only 0.7 TTL."""
+    observation = tracker._observations.get(session)
+    return (
+        (0.7 * TTL - (now - observation.written_by), observation.version)
+        if observation
+        else (0.0, None)
+    )
 
 
-class Later(int):
-    """A version that is looked up when it is compared: of another moment than the time left."""
+def remaining_from_time_zero(
+    tracker: HeartbeatTracker, session: str, now: float
+) -> tuple[float, int | None]:
+    """Replace `remaining` with a bug: count from time 0, not from the last heartbeat."""
+    observation = tracker._observations.get(session)
+    return (TTL - now, observation.version) if observation else (0.0, None)
 
-    beats: HeartbeatTracker
+
+class LazyVersion(int):
+    """A version that is looked up only when it is compared, later than the remaining time."""
+
+    tracker: HeartbeatTracker
 
     def __eq__(self, other: object) -> bool:
-        seen = self.beats._observations.get("s")
-        return seen is not None and seen.version == other
+        observation = self.tracker._observations.get("s")
+        return observation is not None and observation.version == other
 
     __hash__ = int.__hash__
 
 
-def of_two_moments(beats: HeartbeatTracker, session: str, now: float) -> tuple[float, int | None]:
-    left, _ = LEFT(beats, session, now)
-    version = Later(0)
-    version.beats = beats
-    return left, version
+def remaining_with_late_version(
+    tracker: HeartbeatTracker, session: str, now: float
+) -> tuple[float, int | None]:
+    """Replace `remaining` with a bug: read the time and the version at different moments."""
+    remaining, _ = REAL_REMAINING(tracker, session, now)
+    version = LazyVersion(0)
+    version.tracker = tracker
+    return remaining, version
 
 
-LEFT = module.HeartbeatTracker.remaining
+REAL_REMAINING = module.HeartbeatTracker.remaining
 
 
-@pytest.mark.parametrize("wrong", [too_early, before_it_was_asked, of_two_moments])
-def test_the_campaign_finds_a_mistake(wrong: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module.HeartbeatTracker, "remaining", wrong)
+@pytest.mark.parametrize(
+    "buggy", [remaining_with_short_ttl, remaining_from_time_zero, remaining_with_late_version]
+)
+def test_simulation_detects_an_injected_bug(buggy: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module.HeartbeatTracker, "remaining", buggy)
     with pytest.raises(AssertionError, match="counts on it"):
-        test_no_session_is_ended_on_which_its_owner_counts()
+        test_session_is_never_ended_while_its_owner_relies_on_it()
 
 
-def test_the_campaign_finds_writes_of_another_era(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The zxid of a beat is taken for larger than it is: it was written later than is believed."""
-    saw = module.HeartbeatTracker.observe
+def test_simulation_detects_zxids_that_are_not_comparable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a heartbeat's zxid appears smaller than it is, the heartbeat appears older than it is."""
+    real_observe = module.HeartbeatTracker.observe
 
-    def wrong(beats: HeartbeatTracker, session: str, version: int, zxid: int, now: float) -> None:
-        saw(beats, session, version, zxid - 2, now)
+    def buggy(tracker: HeartbeatTracker, session: str, version: int, zxid: int, now: float) -> None:
+        real_observe(tracker, session, version, zxid - 2, now)
 
-    monkeypatch.setattr(module.HeartbeatTracker, "observe", wrong)
+    monkeypatch.setattr(module.HeartbeatTracker, "observe", buggy)
     with pytest.raises(AssertionError, match="counts on it"):
-        test_no_session_is_ended_on_which_its_owner_counts()
+        test_session_is_never_ended_while_its_owner_relies_on_it()

@@ -1,4 +1,4 @@
-"""How kazoo is asked: results that come late, twice, at once, or never; room; no private names."""
+"""Requests through kazoo: results, timeouts, the in-flight limit, and the kazoo API in use."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from distjob_zookeeper.client.requests import (
 from distjob_zookeeper.client.sockets import SocketHandler
 from support.fixtures.concurrency import Play, in_tasks, in_threads
 
-PATIENCE = 20.0
+TIMEOUT = 20.0
 
 
 @pytest.fixture
@@ -56,20 +56,20 @@ def handler() -> Iterator[SequentialThreadingHandler]:
 
 
 @pytest.fixture
-def answer(handler: SequentialThreadingHandler) -> Callable[[], RequestResult]:
+def new_result(handler: SequentialThreadingHandler) -> Callable[[], RequestResult]:
     return partial(RequestResult, handler)
 
 
-def later(call: Callable[[], object]) -> None:
-    """In another thread, soon."""
+def call_later(call: Callable[[], object]) -> None:
+    """Run ``call`` in another thread after 20 ms."""
     timer = threading.Timer(0.02, call)
     timer.daemon = True
     timer.start()
 
 
-def client(heard: float = float("inf"), abort: Callable[[], object] = print) -> Any:
-    """kazoo's, as far as it is asked here; what is asked is answered by the tests."""
-    transport = SimpleNamespace(last_read_at=heard, abort=abort, aborted=False)
+def client(last_read_at: float = float("inf"), abort: Callable[[], object] = print) -> Any:
+    """Return a stub of a kazoo client. The tests set the results of its requests themselves."""
+    transport = SimpleNamespace(last_read_at=last_read_at, abort=abort, aborted=False)
     return SimpleNamespace(
         handler=SimpleNamespace(transport=transport),
         logger=SimpleNamespace(last_message=""),
@@ -78,82 +78,88 @@ def client(heard: float = float("inf"), abort: Callable[[], object] = print) -> 
     )
 
 
-# -- answers --------------------------------------------------------------------------------------
+# -- results --------------------------------------------------------------------------------------
 
 
-def test_it_is_told_once_and_at_once_in_the_thread_that_has_it(
-    answer: Callable[[], RequestResult],
+def test_callback_runs_once_and_immediately_in_the_thread_that_sets_the_result(
+    new_result: Callable[[], RequestResult],
 ) -> None:
-    told: list[object] = []
+    notified: list[object] = []
 
-    def tell() -> None:
-        told.append(threading.current_thread())
+    def callback() -> None:
+        notified.append(threading.current_thread())
 
-    first, second = answer(), answer()
-    first.on_ready(tell)
+    first, second = new_result(), new_result()
+    first.on_ready(callback)
     first.set(1)
-    first.set_exception(RuntimeError())  # kazoo does so with what was queued as a connection broke
-    assert told == [threading.current_thread()]
+    first.set_exception(RuntimeError())  # kazoo does this to a queued request on disconnect
+    assert notified == [threading.current_thread()]
     second.set_exception(ConnectionLoss())
-    second.on_ready(tell)
-    assert len(told) == 2
+    second.on_ready(callback)
+    assert len(notified) == 2
 
 
-def test_it_is_told_although_the_handler_was_stopped(
-    handler: SequentialThreadingHandler, answer: Callable[[], RequestResult]
+def test_callback_runs_even_if_the_handler_was_stopped(
+    handler: SequentialThreadingHandler, new_result: Callable[[], RequestResult]
 ) -> None:
-    """kazoo throws away what its thread has not called yet."""
-    told = threading.Event()
-    waiting = answer()
-    waiting.on_ready(told.set)
+    """A stopped kazoo handler discards the callbacks that it has not run yet."""
+    notified = threading.Event()
+    waiting = new_result()
+    waiting.on_ready(notified.set)
     handler.stop()
     waiting.set(1)
-    assert told.is_set()
+    assert notified.is_set()
 
 
 @pytest.mark.parametrize("before", [0, 1, 2, 3])
 @pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 2, 0)])
-def test_all_answers_are_awaited(
-    play: Play, answer: Callable[[], RequestResult], before: int, order: tuple[int, ...]
+def test_request_waits_for_all_results_in_any_order(
+    play: Play, new_result: Callable[[], RequestResult], before: int, order: tuple[int, ...]
 ) -> None:
     async def steps(world: World) -> None:
-        asks = Requester(client(), world, PATIENCE)
-        answers = [answer() for _ in order]
-        for place in order[:before]:
-            answers[place].set(place)
+        requester = Requester(client(), world, TIMEOUT)
+        results = [new_result() for _ in order]
+        for index in order[:before]:
+            results[index].set(index)
 
-        def rest() -> None:
-            for place in order[before:]:
-                answers[place].set(place)
+        def set_remaining() -> None:
+            for index in order[before:]:
+                results[index].set(index)
 
-        later(rest)
-        assert await asks.request(*(lambda _, one=one: one for one in answers)) == [0, 1, 2]
+        call_later(set_remaining)
+        assert await requester.request(*(lambda _, item=item: item for item in results)) == [
+            0,
+            1,
+            2,
+        ]
 
     play(steps)
 
 
 @pytest.mark.parametrize("change", [False, True])
-def test_nobody_waits_longer_than_is_said(
-    play: Play, answer: Callable[[], RequestResult], change: bool
+def test_timeout_raises_a_fault_and_leaves_only_a_write_in_doubt(
+    play: Play, new_result: Callable[[], RequestResult], change: bool
 ) -> None:
     async def steps(world: World) -> None:
-        asks = Requester(client(), world, 0.05)
+        requester = Requester(client(), world, 0.05)
         with pytest.raises(Fault, match=r"there:2181 did not answer within 0\.05 s") as caught:
-            await asks.request(lambda _: answer(), change=change)
+            await requester.request(lambda _: new_result(), change=change)
         assert caught.value.made == ("unknown" if change else "no")
 
     play(steps)
 
 
-def test_what_a_multi_was_refused_for(answer: Callable[[], RequestResult]) -> None:
+def test_failed_multi_reports_the_failing_operation_or_raises(
+    new_result: Callable[[], RequestResult],
+) -> None:
     async def steps(world: World) -> None:
-        asks = Requester(client(), world, PATIENCE)
+        requester = Requester(client(), world, TIMEOUT)
 
         async def outcome(*results: object) -> object:
-            done = answer()
+            done = new_result()
             done.set(list(results))
-            (found,) = await asks.request(lambda _: done, change=True)
-            return found
+            (response,) = await requester.request(lambda _: done, change=True)
+            return response
 
         bad = BadVersionError()
         refused = await outcome(RolledBackError(), bad, RuntimeInconsistency())
@@ -170,140 +176,142 @@ def test_what_a_multi_was_refused_for(answer: Callable[[], RequestResult]) -> No
     in_threads(steps)
 
 
-def test_what_errors_mean(answer: Callable[[], RequestResult]) -> None:
+def test_errors_leave_only_writes_in_doubt_and_no_node_is_returned(
+    new_result: Callable[[], RequestResult],
+) -> None:
     async def steps(world: World) -> None:
-        asks = Requester(client(), world, PATIENCE)
-        for error, made in ((ConnectionLoss(), "unknown"), (RuntimeError("xids"), "unknown")):
-            done = answer()
+        requester = Requester(client(), world, TIMEOUT)
+        for error, applied in ((ConnectionLoss(), "unknown"), (RuntimeError("xids"), "unknown")):
+            done = new_result()
             done.set_exception(error)
             with pytest.raises(Fault) as caught:
-                await asks.request(lambda _, done=done: done, change=True)
-            assert caught.value.made == made
+                await requester.request(lambda _, done=done: done, change=True)
+            assert caught.value.made == applied
             assert caught.value.__cause__ is error
             with pytest.raises(Fault) as caught:
-                await asks.request(lambda _, done=done: done)
+                await requester.request(lambda _, done=done: done)
             assert caught.value.made == "no"
-        gone = answer()
+        gone = new_result()
         gone.set_exception(NoNodeError())
-        (found,) = await asks.request(lambda _: gone)
-        assert isinstance(found, NoNodeError)
+        (response,) = await requester.request(lambda _: gone)
+        assert isinstance(response, NoNodeError)
 
     in_threads(steps)
 
 
-def test_a_server_is_left_if_nothing_at_all_was_heard_of_it(
-    answer: Callable[[], RequestResult],
+def test_timeout_aborts_the_socket_only_if_nothing_was_received(
+    new_result: Callable[[], RequestResult],
 ) -> None:
     aborted: list[bool] = []
-    deaf = client(heard=0.0, abort=lambda: aborted.append(True))
+    silent_client = client(last_read_at=0.0, abort=lambda: aborted.append(True))
 
     async def steps(world: World) -> None:
-        asks = Requester(deaf, world, 0.02)
+        requester = Requester(silent_client, world, 0.02)
         with pytest.raises(Fault):
-            await asks.request(lambda _: answer())
+            await requester.request(lambda _: new_result())
         assert len(aborted) == 1
-        deaf.handler.transport.last_read_at = float("inf")  # something else came meanwhile
+        silent_client.handler.transport.last_read_at = float("inf")  # other data has arrived since
         with pytest.raises(Fault):
-            await asks.request(lambda _: answer())
+            await requester.request(lambda _: new_result())
         assert len(aborted) == 1
 
     in_threads(steps)
 
 
-# -- room -----------------------------------------------------------------------------------------
+# -- in-flight limit ------------------------------------------------------------------------------
 
 
-def test_there_is_room_for_so_many_and_then_one_by_one_in_order() -> None:
+def test_full_limiter_admits_waiters_in_order() -> None:
     async def steps(world: World) -> None:
-        room = InflightLimiter(world, 10)
-        assert await room.acquire(10, 0.0)
-        let_in: list[int] = []
+        limiter = InflightLimiter(world, 10)
+        assert await limiter.acquire(10, 0.0)
+        admitted: list[int] = []
 
         async def enter(number: int, size: int) -> None:
-            assert await room.acquire(size, PATIENCE)
-            let_in.append(number)
+            assert await limiter.acquire(size, TIMEOUT)
+            admitted.append(number)
 
         tasks = [asyncio.create_task(enter(number, size)) for number, size in enumerate((1, 11, 1))]
-        assert not await room.acquire(1, 0.05), "not within its time"
-        assert let_in == []
-        later(room.release)
+        assert not await limiter.acquire(1, 0.05), "must time out"
+        assert admitted == []
+        call_later(limiter.release)
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        assert let_in == [0]
-        room.release()
-        tasks[1].cancel()  # it would have waited for all of them
+        assert admitted == [0]
+        limiter.release()
+        tasks[1].cancel()  # its batch would have waited until nothing is in flight
         await tasks[2]
-        assert let_in == [0, 2]
-        room.release(10)
-        assert await room.acquire(11, 0.0), "alone, any batch has room"
+        assert admitted == [0, 2]
+        limiter.release(10)
+        assert await limiter.acquire(11, 0.0), "an idle limiter admits a batch of any size"
 
     in_tasks(steps)
 
 
-def test_whoever_is_cancelled_as_he_is_let_in_gives_it_back() -> None:
+def test_waiter_cancelled_as_it_is_admitted_releases_its_capacity() -> None:
     async def steps(world: World) -> None:
-        room = InflightLimiter(world, 1)
-        assert await room.acquire(1, 0.0)
-        task = asyncio.create_task(room.acquire(1, PATIENCE))
+        limiter = InflightLimiter(world, 1)
+        assert await limiter.acquire(1, 0.0)
+        task = asyncio.create_task(limiter.acquire(1, TIMEOUT))
         await asyncio.sleep(0)
-        room.release()
+        limiter.release()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert await room.acquire(1, 0.0)
+        assert await limiter.acquire(1, 0.0)
 
     in_tasks(steps)
 
 
-def test_many_threads_share_the_room() -> None:
+def test_limit_holds_across_threads() -> None:
     world = Threads()
-    room, inside, most = InflightLimiter(world, 3), [], []
+    limiter, in_flight, counts = InflightLimiter(world, 3), [], []
 
     def work() -> None:
         for _ in range(200):
-            assert now(room.acquire(1, PATIENCE))
-            inside.append(1)
-            most.append(len(inside))
-            inside.pop()
-            room.release()
+            assert now(limiter.acquire(1, TIMEOUT))
+            in_flight.append(1)
+            counts.append(len(in_flight))
+            in_flight.pop()
+            limiter.release()
 
     threads = [threading.Thread(target=work) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(PATIENCE)
-    assert len(most) == 1600
-    assert max(most) <= 3
-    assert now(room.acquire(3, 0.0))
+        thread.join(TIMEOUT)
+    assert len(counts) == 1600
+    assert max(counts) <= 3
+    assert now(limiter.acquire(3, 0.0))
     world.close()
 
 
-# -- kazoo's names --------------------------------------------------------------------------------
+# -- kazoo's API ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs"),
+    ("make_subclass", "make_base"),
     [
         (lambda: RequestResult(SequentialThreadingHandler()), lambda: AsyncResult(None)),
         (lambda: SocketHandler(1.0, 1.0, None), SequentialThreadingHandler),
     ],
 )
-def test_what_stands_on_kazoos_classes_hides_nothing_of_them(
-    ours: Callable[[], Any], theirs: Callable[[], Any]
+def test_subclasses_of_kazoo_classes_override_only_the_intended_names(
+    make_subclass: Callable[[], Any], make_base: Callable[[], Any]
 ) -> None:
-    made, base = ours(), theirs()
-    added = set(vars(made)) - set(vars(base))
+    instance, base = make_subclass(), make_base()
+    added = set(vars(instance)) - set(vars(base))
     assert added
     assert not [name for name in added if hasattr(base, name)]
-    changed = {name for name in vars(type(made)) if not name.startswith("__")}
+    changed = {name for name in vars(type(instance)) if not name.startswith("__")}
     public = {name for name in changed if hasattr(base, name)}
     assert public <= {"set", "set_exception", "async_result", "create_connection", "select", "stop"}
 
 
-def test_kazoo_has_the_names_that_are_used() -> None:
-    """A canary for its next release: `kazoo<3` is what these were looked up in."""
+def test_kazoo_has_every_attribute_that_the_backend_uses() -> None:
+    """This detects an incompatible kazoo release. The names were verified for ``kazoo<3``."""
     assert int(kazoo.__version__.partition(".")[0]) < 3
-    made, _ = client_factory(ZookeeperSettings(hosts="a:1,[::1]:2"), 20.0)
-    client = made()
+    make_client, _ = client_factory(ZookeeperSettings(hosts="a:1,[::1]:2"), 20.0)
+    client = make_client()
     for name in (
         *("start_async", "stop", "close", "add_listener", "client_id", "client_state", "connected"),
         *("get_async", "get_children_async", "exists_async", "sync_async", "get_acls_async"),
@@ -311,12 +319,12 @@ def test_kazoo_has_the_names_that_are_used() -> None:
         *("keyfile", "keyfile_password", "verify_certs", "check_hostname"),
     ):
         assert hasattr(client, name), name
-    steps = client.transaction()
-    steps.create("/a", b"", ephemeral=True)
-    steps.check("/a", 0)
-    steps.set_data("/a", b"", 0)
-    steps.delete("/a")
-    assert len(steps.operations) == 4
+    transaction = client.transaction()
+    transaction.create("/a", b"", ephemeral=True)
+    transaction.check("/a", 0)
+    transaction.set_data("/a", b"", 0)
+    transaction.delete("/a")
+    assert len(transaction.operations) == 4
     for name in ("async_result", "create_connection", "select", "stop", "sleep_func"):
         assert callable(getattr(SequentialThreadingHandler, name)), name
     assert isinstance(client.handler.async_result(), RequestResult)
@@ -325,39 +333,40 @@ def test_kazoo_has_the_names_that_are_used() -> None:
         client.handler.async_result().get_nowait()
 
 
-def test_a_recipe_must_pass_on_what_it_is_given() -> None:
-    seen: dict[str, Any] = {}
+def test_recipe_that_drops_the_handler_or_adds_a_chroot_is_rejected() -> None:
+    received_options: dict[str, Any] = {}
 
-    def keeps(**options: Any) -> KazooClient:
-        seen.update(options)
+    def passes_options(**options: Any) -> KazooClient:
+        received_options.update(options)
         return KazooClient(**options, read_only=False)
 
-    made, _ = client_factory(ZookeeperRecipe(hosts="a", make=keeps), 20.0)
-    assert made() is not made()
-    assert seen["timeout"] == 20.0
+    make_client, _ = client_factory(ZookeeperRecipe(hosts="a", make=passes_options), 20.0)
+    assert make_client() is not make_client()
+    assert received_options["timeout"] == 20.0
 
-    def forgets(**_: Any) -> KazooClient:
+    def drops_options(**_: Any) -> KazooClient:
         return KazooClient(hosts="a")
 
-    def chroot(**options: Any) -> KazooClient:
+    def adds_chroot(**options: Any) -> KazooClient:
         return KazooClient(**{**options, "hosts": "a/below"})
 
-    for wrong, what in ((forgets, "handler"), (chroot, "chroot")):
-        made, _ = client_factory(ZookeeperRecipe(hosts="a", make=wrong), 20.0)
-        with pytest.raises(ConfigError, match=what):
-            made()
+    for factory, message in ((drops_options, "handler"), (adds_chroot, "chroot")):
+        make_client, _ = client_factory(ZookeeperRecipe(hosts="a", make=factory), 20.0)
+        with pytest.raises(ConfigError, match=message):
+            make_client()
 
 
-def test_the_limit_leaves_room_for_the_urgent() -> None:
+def test_limit_leaves_capacity_for_urgent_requests() -> None:
+    """At about 270 unsent requests, kazoo blocks the caller on its wake-up pipe."""
     assert requests.MAX_IN_FLIGHT + 50 < 270
 
 
-def test_an_answer_is_freed_without_the_collector() -> None:
-    """With a hundred thousand leases each of its rounds holds all threads up for half a second."""
-    answer, rung = RequestResult(SequentialThreadingHandler()), threading.Event()
-    requests._when_all_ready([answer], rung.set)
-    answer.set(b"x")
-    kept = weakref.ref(answer)
-    del answer
-    assert rung.is_set()
-    assert kept() is None
+def test_result_is_freed_without_the_garbage_collector() -> None:
+    """With 100,000 leases, each garbage collection pauses all threads for half a second."""
+    result, ready = RequestResult(SequentialThreadingHandler()), threading.Event()
+    requests._when_all_ready([result], ready.set)
+    result.set(b"x")
+    reference = weakref.ref(result)
+    del result
+    assert ready.is_set()
+    assert reference() is None

@@ -1,4 +1,4 @@
-"""The zookeeper section: bounds, what its repr hides, and that it needs no kazoo."""
+"""The ``zookeeper`` settings: validation, the hidden password, and loading without kazoo."""
 
 from __future__ import annotations
 
@@ -39,41 +39,43 @@ def test_the_password_is_hidden() -> None:
         {"host": "a"},
     ],
 )
-def test_what_is_refused(section: dict[str, object]) -> None:
+def test_invalid_section_fails_validation(section: dict[str, object]) -> None:
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(section, ZookeeperSettings)
 
 
 @pytest.mark.parametrize(
-    ("hosts", "found", "chroot"),
+    ("hosts", "addresses", "chroot"),
     [
         ("a", [("a", 2181)], ""),
         ("a:1,b:2", [("a", 1), ("b", 2)], ""),
         ("a:1,[::1]:2/x//y/", [("a", 1), ("::1", 2)], "/x/y"),
     ],
 )
-def test_hosts_and_chroot(hosts: str, found: list[tuple[str, int]], chroot: str) -> None:
+def test_hosts_are_split_into_addresses_and_chroot(
+    hosts: str, addresses: list[tuple[str, int]], chroot: str
+) -> None:
     settings = msgspec.convert({"hosts": hosts}, ZookeeperSettings)
-    made, below = client_factory(settings, 20.0)
-    client = made()
-    assert (client.hosts, below) == (found, chroot)
+    make_client, parsed_chroot = client_factory(settings, 20.0)
+    client = make_client()
+    assert (client.hosts, parsed_chroot) == (addresses, chroot)
     assert client.chroot == ""
 
 
-LIKE = "must be like zk1:2181,zk2:2181,zk3:2181/chroot"
-TLS = "requires TLS: set zookeeper.tls"
+HOSTS_MESSAGE = "must be like zk1:2181,zk2:2181,zk3:2181/chroot"
+TLS_MESSAGE = "requires TLS: set zookeeper.tls"
 
 
 @pytest.mark.parametrize(
-    ("section", "key", "right"),
+    ("section", "key", "message"),
     [
-        ({"hosts": ""}, "hosts", LIKE),
-        ({"hosts": "a b"}, "hosts", LIKE),
-        ({"hosts": ["a b", "c"]}, "hosts", LIKE),
-        ({"hosts": []}, "hosts", LIKE),
+        ({"hosts": ""}, "hosts", HOSTS_MESSAGE),
+        ({"hosts": "a b"}, "hosts", HOSTS_MESSAGE),
+        ({"hosts": ["a b", "c"]}, "hosts", HOSTS_MESSAGE),
+        ({"hosts": []}, "hosts", HOSTS_MESSAGE),
         ({"hosts": [1]}, "hosts[0]", "must be text, got a whole number"),
-        ({"hosts": "a:secret@b"}, "hosts", LIKE),
-        ({"hosts": "/only"}, "hosts", LIKE),
+        ({"hosts": "a:secret@b"}, "hosts", HOSTS_MESSAGE),
+        ({"hosts": "/only"}, "hosts", HOSTS_MESSAGE),
         ({"hosts": "a:port"}, "hosts", "the port after ':' must be a number"),
         ({"hosts": "a:1,b:2:3"}, "hosts", "the port after"),
         ({"hosts": "a:99999999"}, "hosts", "the port after"),
@@ -82,30 +84,32 @@ TLS = "requires TLS: set zookeeper.tls"
         ({"password": "secret"}, "password", "requires zookeeper.user"),
         ({"auth": "sasl"}, "auth", "sasl requires a user: set zookeeper.user"),
         ({"user": "a:b"}, "user", "must be text of at most 255 characters, none of them ':'"),
-        ({"ca_file": "/secret"}, "ca_file", TLS),
-        ({"cert_file": "/secret"}, "cert_file", TLS),
+        ({"ca_file": "/secret"}, "ca_file", TLS_MESSAGE),
+        ({"cert_file": "/secret"}, "cert_file", TLS_MESSAGE),
         ({"tls": True, "key_file": "/secret"}, "key_file", "requires zookeeper.cert_file"),
     ],
 )
-def test_what_is_said_of_it(section: dict[str, object], key: str, right: str) -> None:
+def test_error_names_the_key_and_the_rule_but_no_secret(
+    section: dict[str, object], key: str, message: str
+) -> None:
     with pytest.raises(ConfigError) as caught:
         load({"zookeeper": section})
-    assert str(caught.value).startswith(f"settings: zookeeper.{key}: {right}")
+    assert str(caught.value).startswith(f"settings: zookeeper.{key}: {message}")
     assert "secret" not in str(caught.value)
 
 
-def test_needs_no_kazoo() -> None:
+def test_settings_and_guarantees_load_without_kazoo() -> None:
     code = (
         "import sys; sys.modules['kazoo'] = None; import distjob_zookeeper as z; "
         "print(z.backend.settings().hosts, *z.backend.promises)"
     )
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True
     )
-    assert done.stdout.split() == ["localhost:2181", "single", "ensemble"]
+    assert process.stdout.split() == ["localhost:2181", "single", "ensemble"]
 
 
-def test_promises_by_topology() -> None:
+def test_guarantees_depend_on_the_topology() -> None:
     single, ensemble = backend.promises["single"], backend.promises["ensemble"]
     assert (single.failover, ensemble.failover) == ("none", "quorum")
     assert single.durable
@@ -113,8 +117,8 @@ def test_promises_by_topology() -> None:
     assert not ensemble.versions_survive_loss
 
 
-def test_zookeepers_own_sessions_outlive_ours() -> None:
-    """What the leader may not have heard of, twice 0.9 TTL, and half a tick of its default."""
+def test_zookeeper_session_outlives_the_distjob_session() -> None:
+    """The timeout covers twice 0.9 TTL that the leader may miss, plus half a default tick."""
     for ttl in (0.5, 3.0, 10.0, 20.0):
         assert full_timeout(ttl) >= 2 * 0.9 * ttl + 1.5
-    assert full_timeout(21.0) <= 20 * 2.0, "what a server of tickTime 2 s grants"
+    assert full_timeout(21.0) <= 20 * 2.0, "the maximum of a server with a tickTime of 2 s"
