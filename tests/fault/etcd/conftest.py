@@ -1,6 +1,7 @@
-"""What the tests of etcd's bad days have in common: a proxy before it, and stores of either world.
+"""Fixtures for the etcd fault tests: a fault proxy, and blocking or asyncio stores.
 
-A test that asks for `connect` is run in threads and on asyncio, where each call is a task.
+A test that uses `connect` runs twice: with a blocking store, and with an asyncio store on which
+each call runs as a task.
 """
 
 from __future__ import annotations
@@ -24,22 +25,25 @@ Connect = Callable[..., Store]
 
 @pytest.fixture(params=["threads", "asyncio"])
 def open_store(request: pytest.FixtureRequest) -> Iterator[Open]:
-    """Opens a store by its section, a namespace and a TTL; the test closes it."""
+    """Yield a function that opens a store from settings, a namespace and a TTL.
+
+    The caller must close the store.
+    """
     if request.param == "threads":
         yield opened
         return
     thread = LoopThread()
-    # Older gRPC grumbles where there are several loops.
+    # All stores share one loop, because older gRPC releases log errors if there are several.
     yield lambda section, namespace, ttl: OnLoop(
         partial(opened_async, section, namespace, ttl), thread
     )
-    left = thread.close()
-    assert not left, left
+    leftovers = thread.close()
+    assert not leftovers, leftovers
 
 
 @pytest.fixture
 def connect(open_store: Open, etcd_server: EtcdNode, fresh_namespace: str) -> Iterator[Connect]:
-    """Opens a store on the tests' own server, or on another address."""
+    """Yield a function that opens a store on the shared etcd server, or on the given addresses."""
     with contextlib.ExitStack() as closing:
 
         def connect(
@@ -59,12 +63,12 @@ def connect(open_store: Open, etcd_server: EtcdNode, fresh_namespace: str) -> It
 
 @pytest.fixture
 def proxy(etcd_server: EtcdNode) -> Iterator[Proxy]:
-    """Leads to the tests' own server."""
+    """Yield a fault proxy in front of the shared etcd server."""
     with Proxy((etcd_server.host, etcd_server.port)) as proxy:
         yield proxy
 
 
 @pytest.fixture
 def through(proxy: Proxy, connect: Connect) -> Store:
-    """A store behind the proxy."""
+    """Return a store that connects through the proxy."""
     return connect(proxy.address)

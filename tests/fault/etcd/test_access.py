@@ -1,4 +1,4 @@
-"""The etcd store where one must be let in: users, tokens that end, TLS of both sides."""
+"""Authentication of the etcd store: users, expiring auth tokens, and mutual TLS."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ Connected = Callable[..., AbstractContextManager[Store]]
 
 
 @pytest.fixture(params=["spawn_etcd", "spawn_newer_etcd"])
-def guarded(request: pytest.FixtureRequest) -> EtcdNode:
-    """A server that asks for a password; tokens end a second after their last use."""
+def auth_server(request: pytest.FixtureRequest) -> EtcdNode:
+    """Return a server that requires a password, with auth tokens that expire after a second."""
     spawn: Spawn = request.getfixturevalue(request.param)
-    return guard(spawn("--auth-token-ttl=1"))
+    return enable_auth(spawn("--auth-token-ttl=1"))
 
 
-def guard(node: EtcdNode) -> EtcdNode:
-    """Make the users root, distjob (as documented) and reader; and ask for passwords."""
-    for words in (
+def enable_auth(node: EtcdNode) -> EtcdNode:
+    """Create the users root, distjob (with the documented role) and reader, and enable auth."""
+    for args in (
         ("user", "add", "root:root"),
         ("user", "grant-role", "root", "root"),
         ("role", "add", "distjob"),
@@ -53,33 +53,33 @@ def guard(node: EtcdNode) -> EtcdNode:
         ("user", "add", f"reader:{SECRET}"),
         ("user", "grant-role", "reader", "reader"),
     ):
-        # The roles root and distjob may be there: etcd has made the first, or not, by version.
+        # Depending on its version, etcd may already have created the root role.
         with contextlib.suppress(RuntimeError):
-            node.cli("role", "add", "root") if words[-1] == "root" else None
-        node.cli(*words)
+            node.cli("role", "add", "root") if args[-1] == "root" else None
+        node.cli(*args)
     node.cli("auth", "enable")
     return node
 
 
-def as_root(node: EtcdNode, *words: str) -> str:
-    return node.cli("--user", "root:root", *words)
+def as_root(node: EtcdNode, *args: str) -> str:
+    return node.cli("--user", "root:root", *args)
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def connected(request: pytest.FixtureRequest) -> Connected:
-    """Connects by settings, within ``with``; the store on asyncio in a loop of its own."""
+    """Return a context manager that opens a blocking store, or an asyncio store on its own loop."""
 
     @contextlib.contextmanager
     def connected(node: EtcdNode, namespace: str = "ns", **settings: object) -> Iterator[Store]:
         prefix = "https://" if node.scheme == "https" else ""
-        chosen = EtcdSettings(
+        section = EtcdSettings(
             **{"endpoints": (f"{prefix}{node.address}",), "timeout": 5.0, **settings}  # type: ignore[arg-type]
         )
         store: Store
         if request.param == "asyncio":
-            store = OnLoop(partial(opened_async, chosen, namespace, TTL))
+            store = OnLoop(partial(opened_async, section, namespace, TTL))
         else:
-            store = opened(chosen, namespace, TTL)
+            store = opened(section, namespace, TTL)
         with contextlib.closing(store):
             yield store
 
@@ -87,27 +87,27 @@ def connected(request: pytest.FixtureRequest) -> Connected:
 
 
 def exercise(store: Store) -> None:
-    """Every verb once."""
-    me = store.open_session(TTL, "me")
-    assert store.keep_alive(me)
-    version = commit_waking(store, me)
-    assert list(store.receive(me, 5.0)) == [Woken("vm", version, b"woken")]
+    """Run a session through the store's basic operations and check the results."""
+    session = store.open_session(TTL, "me")
+    assert store.keep_alive(session)
+    version = commit_waking(store, session)
+    assert list(store.receive(session, 5.0)) == [Woken("vm", version, b"woken")]
     assert [vm for vm, _ in store.scan()] == ["vm"]
-    assert store.remaining([me])[me] > 0
-    store.commit("vm", version, None, me, ())
-    store.close_session(me)
-    assert store.remaining([me]) == {me: 0.0}
+    assert store.remaining([session])[session] > 0
+    store.commit("vm", version, None, session, ())
+    store.close_session(session)
+    assert store.remaining([session]) == {session: 0.0}
     store.interrupt()
 
 
-def assert_secret(error: BaseException, settings: EtcdSettings | None = None) -> None:
-    """The password is in no error, nor in the repr of the settings."""
-    told = [repr(settings)] if settings else []
+def assert_password_hidden(error: BaseException, settings: EtcdSettings | None = None) -> None:
+    """Assert that the password is in neither the error, its causes, nor the settings' repr."""
+    texts = [repr(settings)] if settings else []
     cause: BaseException | None = error
     while cause is not None:
-        told += [str(cause), repr(cause)]
+        texts += [str(cause), repr(cause)]
         cause = cause.__cause__
-    assert not [text for text in told if SECRET in text]
+    assert not [text for text in texts if SECRET in text]
 
 
 # -- users and tokens ---------------------------------------------------------------------------
@@ -121,85 +121,93 @@ REFUSED = (
 )
 
 
-def test_users_that_are_let_in_and_refused(guarded: EtcdNode, connected: Connected) -> None:
-    with connected(guarded, **USER) as store:
+def test_documented_user_is_accepted_and_bad_credentials_are_rejected(
+    auth_server: EtcdNode, connected: Connected
+) -> None:
+    with connected(auth_server, **USER) as store:
         exercise(store)
         if isinstance(store, Blocking):
             assert backend.examine is not None
-            said = {finding.what for finding in backend.examine(store)}
-            assert "authentication is on" in said
-    for user, words in REFUSED:
-        with pytest.raises(ConfigError, match=words) as caught, connected(guarded, **user):
+            messages = {finding.what for finding in backend.examine(store)}
+            assert "authentication is on" in messages
+    for user, message in REFUSED:
+        with pytest.raises(ConfigError, match=message) as caught, connected(auth_server, **user):
             pass
-        assert_secret(caught.value, EtcdSettings(**user))
+        assert_password_hidden(caught.value, EtcdSettings(**user))
 
 
 @pytest.mark.second_tier
-def test_a_password_that_can_be_read_is_warned_of(
-    guarded: EtcdNode,
+def test_password_without_tls_logs_a_warning_except_on_loopback(
+    auth_server: EtcdNode,
     connected: Connected,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Not on loopback: the test takes that for a network."""
-    with connected(guarded, **USER):
+    """For the second connection, the test makes loopback count as a remote address."""
+    with connected(auth_server, **USER):
         assert "without TLS" not in caplog.text
     monkeypatch.setattr(cluster, "stays_here", lambda _: False)
-    with connected(guarded, **USER):
+    with connected(auth_server, **USER):
         assert "is reached without TLS: the password can be read" in caplog.text
     assert SECRET not in caplog.text
 
 
 @pytest.mark.second_tier
-def test_tokens_that_have_ended_are_renewed(guarded: EtcdNode, connected: Connected) -> None:
-    """By time, and with the server that gave them; for requests, and for the watch."""
-    with connected(guarded, **USER) as store:
-        me = store.open_session(TTL, "me")
+def test_expired_auth_tokens_are_renewed(auth_server: EtcdNode, connected: Connected) -> None:
+    """Tokens expire by time and on a restart. Both requests and the watch must renew them."""
+    with connected(auth_server, **USER) as store:
+        session = store.open_session(TTL, "me")
         before = source_of(store).cluster._token
         assert before
         threading.Event().wait(2.5)
-        version = commit_waking(store, me)
+        version = commit_waking(store, session)
         assert source_of(store).cluster._token != before
-        assert list(store.receive(me, 5.0)) == [Woken("vm", version, b"woken")]
+        assert list(store.receive(session, 5.0)) == [Woken("vm", version, b"woken")]
         threading.Event().wait(2.5)
-        you = store.open_session(TTL, "you")  # a new watch on a stream with a token that has ended
-        version = commit_waking(store, you)
-        assert received(store, you, Woken("vm", version, b"woken"))
-        guarded.kill()
-        guarded.start()
-        last = try_until(lambda: commit_waking(store, you))
-        assert received(store, you, Woken("vm", last, b"woken"))
+        other_session = store.open_session(
+            TTL, "you"
+        )  # the watch stream's token has expired by now
+        version = commit_waking(store, other_session)
+        assert received(store, other_session, Woken("vm", version, b"woken"))
+        auth_server.kill()
+        auth_server.start()
+        last = try_until(lambda: commit_waking(store, other_session))
+        assert received(store, other_session, Woken("vm", last, b"woken"))
 
 
 @pytest.mark.second_tier
-def test_a_right_that_is_taken_away(guarded: EtcdNode, connected: Connected) -> None:
-    with connected(guarded, **USER) as store:
-        me = store.open_session(60.0, "me")
-        as_root(guarded, "role", "revoke-permission", "distjob", "distjob/", "--prefix=true")
+def test_revoked_permission_fails_requests_until_it_is_granted_again(
+    auth_server: EtcdNode, connected: Connected
+) -> None:
+    with connected(auth_server, **USER) as store:
+        session = store.open_session(60.0, "me")
+        as_root(auth_server, "role", "revoke-permission", "distjob", "distjob/", "--prefix=true")
         with pytest.raises(
             BackendUnavailable, match="readwrite on the prefix distjob/ns/ "
         ) as caught:
             store.read("vm")
         assert not caught.value.unanswered
         as_root(
-            guarded,
+            auth_server,
             *("role", "grant-permission", "distjob", "readwrite", "distjob/", "--prefix=true"),
         )
-        assert store.keep_alive(me)
+        assert store.keep_alive(session)
         exercise(store)
 
 
-def test_passwords_asked_for_later(spawn_etcd: Spawn, connected: Connected) -> None:
+def test_store_keeps_working_when_auth_is_enabled_after_connect(
+    spawn_etcd: Spawn, connected: Connected
+) -> None:
     node = spawn_etcd()
     with connected(node, **USER) as store:
-        me = store.open_session(60.0, "me")  # that takes many commands
-        guard(node)
-        version = commit_waking(store, me)
-        assert received(store, me, Woken("vm", version, b"woken"))
+        session = store.open_session(60.0, "me")  # a long TTL, because enabling auth is slow
+        enable_auth(node)
+        version = commit_waking(store, session)
+        assert received(store, session, Woken("vm", version, b"woken"))
         exercise(store)
 
 
-_TOKEN_OF_THE_USERS = """
+_SUPPLIED_CLIENT_SCRIPT = """
 import sys
 import pyetcd
 from distjob.config import Settings, open_backend
@@ -217,12 +225,12 @@ assert client.metadata
 
 
 @pytest.mark.second_tier
-def test_the_token_of_the_users_client(guarded: EtcdNode) -> None:
+def test_auth_token_of_a_supplied_client_is_used(auth_server: EtcdNode) -> None:
     if subprocess.run(
         [sys.executable, "-c", "import pyetcd"], capture_output=True, check=False
     ).returncode:
         lacking("there is no pyetcd (etcd-sdk-python)")
-    command = [sys.executable, "-c", _TOKEN_OF_THE_USERS, guarded.address, SECRET]
+    command = [sys.executable, "-c", _SUPPLIED_CLIENT_SCRIPT, auth_server.address, SECRET]
     subprocess.run(command, timeout=30, check=True)
 
 
@@ -230,8 +238,8 @@ def test_the_token_of_the_users_client(guarded: EtcdNode) -> None:
 
 
 @pytest.fixture
-def secured(spawn_etcd: Spawn, certificates: Path) -> EtcdNode:
-    """A server that asks for a certificate of its CA."""
+def tls_server(spawn_etcd: Spawn, certificates: Path) -> EtcdNode:
+    """Return a server that requires a client certificate signed by its CA."""
     return spawn_etcd(
         "--cert-file={dir}/server.crt",
         "--key-file={dir}/server.key",
@@ -242,27 +250,27 @@ def secured(spawn_etcd: Spawn, certificates: Path) -> EtcdNode:
     )
 
 
-def test_names_and_channels_with_tls(
-    secured: EtcdNode, certificates: Path, connected: Connected
+def test_tls_verifies_ca_and_server_name_and_accepts_a_supplied_channel(
+    tls_server: EtcdNode, certificates: Path, connected: Connected
 ) -> None:
     ca = {"ca_file": str(certificates / "ca.crt")}
-    own = {
+    client_cert = {
         "cert_file": str(certificates / "client.crt"),
         "key_file": str(certificates / "client.key"),
     }
-    with connected(secured, server_name="127.0.0.1", **ca, **own) as store:
+    with connected(tls_server, server_name="127.0.0.1", **ca, **client_cert) as store:
         exercise(store)
-    with pytest.raises(ConfigError, match=r"etcd\.ca_file"), connected(secured, **own):
-        pass  # gRPC's own CAs did not sign it
+    with pytest.raises(ConfigError, match=r"etcd\.ca_file"), connected(tls_server, **client_cert):
+        pass  # the certificate is not signed by one of gRPC's default CAs
     with (
         pytest.raises(ConfigError, match=r"etcd\.server_name"),
-        connected(secured, server_name="elsewhere.example", **ca, **own),
+        connected(tls_server, server_name="elsewhere.example", **ca, **client_cert),
     ):
         pass
     credentials = grpc.ssl_channel_credentials(
         *((certificates / name).read_bytes() for name in ("ca.crt", "client.key", "client.crt"))
     )
-    with grpc.secure_channel(secured.address, credentials) as channel:
+    with grpc.secure_channel(tls_server.address, credentials) as channel:
         store = opened(EtcdRecipe(client=channel), "ns", TTL)
         exercise(store)
         store.close()

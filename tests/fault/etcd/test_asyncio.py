@@ -1,6 +1,6 @@
-"""The etcd store on asyncio: tasks side by side, cancelled, closed under each other.
+"""The asyncio etcd store: concurrent tasks, cancellation, and closing with calls in flight.
 
-What both worlds have in common is in the other files.
+The other files in this folder test the behaviour that it shares with the blocking store.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from support.backends.etcd import TTL, opened_async
 from support.servers import EtcdNode
 
 
-def play(steps: Coroutine[Any, Any, None]) -> None:
-    """Run ``steps``; no task may be left then, and the loop must not have complained."""
+def run_checked(steps: Coroutine[Any, Any, None]) -> None:
+    """Run ``steps``, then assert that no task is left and that the loop reported no error."""
 
-    async def watched() -> None:
-        complaints: list[str] = []
+    async def run_and_check() -> None:
+        loop_errors: list[str] = []
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, told: complaints.append(str(told)))
+        loop.set_exception_handler(lambda _, context: loop_errors.append(str(context)))
         await asyncio.wait_for(steps, 60.0)
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        assert not left
+        leftover_tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        assert not leftover_tasks
         gc.collect()
         await asyncio.sleep(0)
-        assert not complaints
+        assert not loop_errors
 
-    asyncio.run(watched())
+    asyncio.run(run_and_check())
 
 
 async def connect(address: str, namespace: str) -> AsyncStore:
@@ -60,7 +60,7 @@ async def committed(store: AsyncStore, vm: str, value: bytes, author: str, *wake
 
 
 async def received(store: AsyncStore, session: str, last: Event) -> list[Event]:
-    """Events up to ``last``, whatever is raised meanwhile."""
+    """Collect the session's events until ``last`` arrives, retrying on `BackendUnavailable`."""
     events: list[Event] = []
     async with asyncio.timeout(20.0):
         while last not in events:
@@ -69,10 +69,12 @@ async def received(store: AsyncStore, session: str, last: Event) -> list[Event]:
     return events
 
 
-async def in_flight(commits: int, store: AsyncStore, me: str) -> list[asyncio.Task[Any]]:
-    """Tasks whose commits are sent and not answered, if the proxy is stalled."""
+async def start_commits(
+    commits: int, store: AsyncStore, session_id: str
+) -> list[asyncio.Task[Any]]:
+    """Start ``commits`` commit tasks, which stay in flight while the proxy is stalled."""
     tasks = [
-        asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", me, ()))
+        asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", session_id, ()))
         for number in range(commits)
     ]
     await asyncio.sleep(0.1)
@@ -82,121 +84,124 @@ async def in_flight(commits: int, store: AsyncStore, me: str) -> list[asyncio.Ta
 def test_many_commits_share_one_connection(proxy: Proxy, fresh_namespace: str) -> None:
     async def steps() -> None:
         async with connected(proxy.address, fresh_namespace) as store:
-            me = await store.open_session(TTL, "me")
-            commits = [store.commit(f"vm-{i}", ABSENT, b"%d" % i, me, (me,)) for i in range(300)]
-            replies = await asyncio.gather(*commits, store.keep_alive(me))
+            session_id = await store.open_session(TTL, "me")
+            commits = [
+                store.commit(f"vm-{i}", ABSENT, b"%d" % i, session_id, (session_id,))
+                for i in range(300)
+            ]
+            replies = await asyncio.gather(*commits, store.keep_alive(session_id))
             assert replies.pop() is True
             versions = {f"vm-{i}": reply.version for i, reply in enumerate(replies)}  # type: ignore[union-attr]
             assert len(set(versions.values())) == 300
             assert len(proxy._clients) == 1
-            found = {vm: value.version async for vm, value in store.scan()}
-            assert found == versions
+            results = {vm: value.version async for vm, value in store.scan()}
+            assert results == versions
             last = max(versions, key=versions.__getitem__)
             events = await received(
-                store, me, Woken(last, versions[last], last.partition("-")[2].encode())
+                store, session_id, Woken(last, versions[last], last.partition("-")[2].encode())
             )
             assert len(events) == 300
 
-    play(steps())
+    run_checked(steps())
 
 
-def test_the_next_loop_hears_nothing_of_calls_that_a_close_cut_off(
+def test_calls_aborted_by_close_cause_no_errors_in_the_next_loop(
     proxy: Proxy, fresh_namespace: str
 ) -> None:
-    """GRPC says the last word of a call later than its end, and to whichever loop is there then."""
-    complaints: list[str] = []
+    """The final gRPC callback of a call comes after the call ends, possibly in a later loop."""
+    loop_errors: list[str] = []
 
     async def steps() -> None:
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, told: complaints.append(str(told)))
+        loop.set_exception_handler(lambda _, context: loop_errors.append(str(context)))
         store = await connect(proxy.address, fresh_namespace)
-        me = await store.open_session(TTL, "me")
+        session_id = await store.open_session(TTL, "me")
         proxy.stall()
-        tasks = await in_flight(1000, store, me)
+        tasks = await start_commits(1000, store, session_id)
         await store.close()
-        found = await asyncio.gather(*tasks, return_exceptions=True)
-        assert {type(outcome) for outcome in found} == {BackendUnavailable}
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+        assert {type(outcome) for outcome in results} == {BackendUnavailable}
         proxy.flow()
 
     for _ in range(5):
-        asyncio.run(steps())  # and not a moment longer
-    assert not complaints
+        asyncio.run(steps())  # the loop closes at once, without waiting for late callbacks
+    assert not loop_errors
 
 
-def test_stores_come_and_go(etcd_server: EtcdNode, fresh_namespace: str) -> None:
+def test_closed_store_leaves_no_tasks(etcd_server: EtcdNode, fresh_namespace: str) -> None:
     async def steps() -> None:
         before = asyncio.all_tasks()
-        for turn in range(10):
+        for iteration in range(10):
             async with connected(etcd_server.address, fresh_namespace) as store:
-                if turn % 2:
-                    me = await store.open_session(TTL, "me")
-                    await committed(store, "vm", b"x", me, me)
+                if iteration % 2:
+                    session_id = await store.open_session(TTL, "me")
+                    await committed(store, "vm", b"x", session_id, session_id)
             assert asyncio.all_tasks() == before
 
-    play(steps())
+    run_checked(steps())
 
 
-def test_a_store_that_listens_needs_no_thread(etcd_server: EtcdNode, fresh_namespace: str) -> None:
-    """GRPC's asyncio has one for the whole process, which the first store starts."""
+def test_watch_starts_no_thread(etcd_server: EtcdNode, fresh_namespace: str) -> None:
+    """The first store starts the single thread that grpc.aio uses for the whole process."""
 
     async def steps() -> None:
         async with connected(etcd_server.address, fresh_namespace):
             before = set(threading.enumerate())
             async with connected(etcd_server.address, fresh_namespace) as store:
-                me = await store.open_session(TTL, "me")
-                version = await committed(store, "vm", b"x", me, me)
-                await received(store, me, Woken("vm", version, b"x"))
+                session_id = await store.open_session(TTL, "me")
+                version = await committed(store, "vm", b"x", session_id, session_id)
+                await received(store, session_id, Woken("vm", version, b"x"))
                 assert set(threading.enumerate()) <= before
 
-    play(steps())
+    run_checked(steps())
 
 
-def test_the_watch_outlives_a_program_that_cancels_all_tasks(
+def test_watch_recovers_when_the_application_cancels_all_tasks(
     etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
     async def steps() -> None:
-        ours = asyncio.all_tasks()
+        initial_tasks = asyncio.all_tasks()
         async with connected(etcd_server.address, fresh_namespace) as store:
-            me = await store.open_session(TTL, "me")
+            session_id = await store.open_session(TTL, "me")
             for _ in range(5):
-                version = await committed(store, "vm", b"x", me, me)
-                await received(store, me, Woken("vm", version, b"x"))
-                assert [task.cancel() for task in asyncio.all_tasks() - ours]
+                version = await committed(store, "vm", b"x", session_id, session_id)
+                await received(store, session_id, Woken("vm", version, b"x"))
+                assert [task.cancel() for task in asyncio.all_tasks() - initial_tasks]
 
-    play(steps())
+    run_checked(steps())
 
 
-def test_a_reader_that_dies_is_told_and_another_reads(
+def test_crashed_watch_reader_is_reported_and_replaced(
     etcd_server: EtcdNode, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def steps() -> None:
-        complaints: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+        loop_errors: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, told: complaints.put_nowait(told))
+        loop.set_exception_handler(lambda _, context: loop_errors.put_nowait(context))
         async with connected(etcd_server.address, fresh_namespace) as store:
-            me = await store.open_session(TTL, "me")
+            session_id = await store.open_session(TTL, "me")
             with monkeypatch.context() as broken:
                 broken.setattr("distjob_etcd.watches.Watches.handle_response", lambda *_: 1 / 0)
-                version = await committed(store, "vm", b"x", me, me)
-                assert isinstance((await complaints.get())["exception"], ZeroDivisionError)
-            await received(store, me, Woken("vm", version, b"x"))
+                version = await committed(store, "vm", b"x", session_id, session_id)
+                assert isinstance((await loop_errors.get())["exception"], ZeroDivisionError)
+            await received(store, session_id, Woken("vm", version, b"x"))
 
-    play(steps())
+    run_checked(steps())
 
 
-def test_another_process_is_told(
+def test_calls_from_a_forked_process_fail_and_leave_the_store_usable(
     etcd_server: EtcdNode, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def steps() -> None:
         async with connected(etcd_server.address, fresh_namespace) as store:
             with monkeypatch.context() as forked:
                 forked.setattr("os.getpid", lambda: -1)
-                for verb in (store.read("vm"), store.receive("x", 1.0), store.keep_alive("x")):
-                    assert "before a fork" in str(await failed(verb))
+                for call in (store.read("vm"), store.receive("x", 1.0), store.keep_alive("x")):
+                    assert "before a fork" in str(await failed(call))
                 store.interrupt()
                 await store.close()
                 with pytest.raises(BackendUnavailable, match="forked"):
                     await connect(etcd_server.address, fresh_namespace)
             assert (await store.read("vm")).value is None
 
-    play(steps())
+    run_checked(steps())

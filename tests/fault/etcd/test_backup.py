@@ -1,4 +1,4 @@
-"""A cluster that is restored from a backup under living controllers, and a namespace that goes."""
+"""Restoring etcd from a backup, or deleting a namespace, while controllers are running."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TTL = 60.0
 
 @pytest.fixture
 def connect(fresh_namespace: str) -> Iterator[Connect]:
-    """What a cluster answers is looked at in one place, which both worlds share."""
+    """Open blocking stores only: the asyncio store checks responses with the same code."""
     with contextlib.ExitStack() as closing:
 
         def connect(node: EtcdNode) -> Store:
@@ -32,66 +32,71 @@ def connect(fresh_namespace: str) -> Iterator[Connect]:
         yield connect
 
 
-def test_sessions_of_before_a_restored_backup_are_lost(
+def test_restore_from_backup_ends_existing_sessions(
     spawn_etcd: Callable[..., EtcdNode], connect: Connect
 ) -> None:
-    """They are in the backup and would live on, beside grants that the backup does not know of."""
+    """The backup contains the sessions but not their later grants, so they must not stay alive."""
     node = spawn_etcd()
     store = connect(node)
-    me, you, third = (store.open_session(TTL, "me") for _ in range(3))
-    committed(store, "held since", b"x", me)
+    session, second_session, third_session = (store.open_session(TTL, "me") for _ in range(3))
+    committed(store, "held since", b"x", session)
     backup = node.back_up()
     for _ in range(20):
-        committed(store, "vm", b"y", me)
+        committed(store, "vm", b"y", session)
     node.restore(backup)
     node.start()
-    given_up = try_until(lambda: store.keep_alive(me))
-    assert isinstance(given_up, Void)
-    assert "revision went back" in given_up.why
-    assert store.commit("vm", ABSENT, b"z", you, ()) == Gone(frozenset({you}))
-    received(store, you, Ended(you))
-    again = store.open_session(TTL, "again")
-    ended = store.remaining([me, you, third, again])
-    assert ended == {me: 0.0, you: 0.0, third: 0.0, again: TTL}, "they were ended in the store, too"
-    assert store.keep_alive(again)
-    assert isinstance(store.commit("vm", ABSENT, b"z", again, ()), Committed)
+    result = try_until(lambda: store.keep_alive(session))
+    assert isinstance(result, Void)
+    assert "revision went back" in result.why
+    assert store.commit("vm", ABSENT, b"z", second_session, ()) == Gone(frozenset({second_session}))
+    received(store, second_session, Ended(second_session))
+    new_session = store.open_session(TTL, "again")
+    remaining = store.remaining([session, second_session, third_session, new_session])
+    assert remaining == {session: 0.0, second_session: 0.0, third_session: 0.0, new_session: TTL}, (
+        "the old sessions must end in etcd"
+    )
+    assert store.keep_alive(new_session)
+    assert isinstance(store.commit("vm", ABSENT, b"z", new_session, ()), Committed)
 
 
-@pytest.mark.parametrize("first", ["who held a session", "who had none"])
-def test_tokens_rise_after_a_restored_backup(
+@pytest.mark.parametrize("first", ["with session", "without session"])
+def test_fencing_tokens_keep_increasing_after_a_restore(
     spawn_etcd: Callable[..., EtcdNode], connect: Connect, first: str
 ) -> None:
-    """Else a guard would take the old holder for the new one."""
+    """Otherwise, a fencing guard would mistake the old holder for the new one."""
     node = spawn_etcd()
     stores = [connect(node) for _ in range(2)]
     backup = node.back_up()
-    me = stores[0].open_session(TTL, "me")
-    last = [committed(stores[0], "vm", b"y", me) for _ in range(20)][-1]
+    session = stores[0].open_session(TTL, "me")
+    last = [committed(stores[0], "vm", b"y", session) for _ in range(20)][-1]
     assert stores[1].read("vm").version == last
     node.restore(backup)
     node.start()
-    if first == "who had none":
+    if first == "without session":
         stores.reverse()
-    heirs = [try_until(lambda one=one: one.open_session(TTL, "heir")) for one in stores]  # type: ignore[misc]
-    assert committed(stores[0], "vm", b"z", heirs[0]) > last
-    assert committed(stores[1], "vm", b"z", heirs[1]) > last
-    assert stores[0].keep_alive(heirs[0]), "nobody ends the sessions a second time"
+    new_sessions = [
+        try_until(lambda store=store: store.open_session(TTL, "heir"))  # type: ignore[misc]
+        for store in stores
+    ]
+    assert committed(stores[0], "vm", b"z", new_sessions[0]) > last
+    assert committed(stores[1], "vm", b"z", new_sessions[1]) > last
+    assert stores[0].keep_alive(new_sessions[0]), "the second store must not end the sessions again"
 
 
-def test_a_namespace_that_was_removed_under_a_store(
+def test_versions_keep_increasing_after_the_namespace_is_deleted(
     connect: Connect, etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    """And made again by another: each goes by the base that its session began with."""
+    """Another store recreates the namespace. Each session uses the version base from its start."""
     store = connect(etcd_server)
-    me = store.open_session(TTL, "me")
-    committed(store, "vm", b"x", me)
+    session = store.open_session(TTL, "me")
+    committed(store, "vm", b"x", session)
     etcd_server.cli("del", "--prefix", f"distjob/{fresh_namespace}/")
-    assert not store.keep_alive(me)
+    assert not store.keep_alive(session)
     other = connect(etcd_server)
     last = committed(other, "vm", b"y", other.open_session(TTL, "you"))
-    again = open_after_data_loss(store, TTL, "again")
+    new_session = open_after_data_loss(store, TTL, "again")
     assert store.read("vm").version == last
-    assert committed(store, "vm", b"z", again) > last
+    assert committed(store, "vm", b"z", new_session) > last
     etcd_server.cli("del", "--prefix", f"distjob/{fresh_namespace}/")
     assert committed(store, "vm", b"z", open_after_data_loss(store, TTL, "first again")) > last
     etcd_server.cli("put", f"distjob/{fresh_namespace}/format", "99 1")

@@ -1,4 +1,4 @@
-"""The etcd store on three members that are killed, paused, cut off, or led by another."""
+"""The etcd store on three members: killed, paused and partitioned members, and leader changes."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ Connect = Callable[..., Store]
 
 
 @pytest.fixture(autouse=True)
-def _in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The members are asked in the order in which a test names them."""
+def _fixed_member_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the store try the members in the order in which the test lists them."""
     monkeypatch.setattr("distjob_etcd.client.members.shuffled", list)
 
 
@@ -39,177 +39,195 @@ def connect(etcd_cluster: EtcdCluster, fresh_namespace: str) -> Iterator[Connect
         def connect(
             nodes: Sequence[EtcdNode] = etcd_cluster.nodes, timeout: float = TIMEOUT
         ) -> Store:
-            chosen = EtcdSettings(endpoints=tuple(node.address for node in nodes), timeout=timeout)
-            store = tried(lambda: opened(chosen, fresh_namespace, TTL))
+            section = EtcdSettings(endpoints=tuple(node.address for node in nodes), timeout=timeout)
+            store = retry(lambda: opened(section, fresh_namespace, TTL))
             closing.callback(store.close)
             return store
 
         yield connect
 
 
-def tried(call: Callable[[], Any]) -> Any:
-    """What ``call`` returns when the cluster can be reached again."""
-    until, pause = clock.monotonic() + 20.0, threading.Event()
+def retry(call: Callable[[], Any]) -> Any:
+    """Retry ``call`` for up to 20 seconds on `BackendUnavailable`, and return its result."""
+    deadline, pause = clock.monotonic() + 20.0, threading.Event()
     while True:
         try:
             return call()
         except BackendUnavailable:
-            assert clock.monotonic() < until
+            assert clock.monotonic() < deadline
             pause.wait(0.05)
 
 
-def others(cluster: EtcdCluster, *without: EtcdNode) -> list[EtcdNode]:
+def other_nodes(cluster: EtcdCluster, *without: EtcdNode) -> list[EtcdNode]:
     return [node for node in cluster.nodes if node not in without]
 
 
-def test_guarantees_of_a_cluster(connect: Connect) -> None:
+def test_cluster_reports_quorum_failover_and_three_members(connect: Connect) -> None:
     store = connect()
     assert store.guarantees.failover == "quorum"
     assert store.guarantees.shortest_ttl <= 2.0
-    found = list(backend.examine(store)) if backend.examine else []
-    assert any("3 members" in finding.what for finding in found if finding.level == "ok")
+    result = list(backend.examine(store)) if backend.examine else []
+    assert any("3 members" in finding.what for finding in result if finding.level == "ok")
 
 
-def test_a_member_that_is_down_is_left_at_once(connect: Connect, etcd_cluster: EtcdCluster) -> None:
-    """Nothing is unanswered: what was never sent goes to the next member."""
+def test_store_switches_from_a_killed_member_immediately(
+    connect: Connect, etcd_cluster: EtcdCluster
+) -> None:
+    """A request that was never sent goes to the next member, so at most one commit fails."""
     leader = etcd_cluster.leader()
-    down = others(etcd_cluster, leader)[0]
-    store = connect([down, *others(etcd_cluster, down)])
-    me = store.open_session(TTL, "me")
+    down = other_nodes(etcd_cluster, leader)[0]
+    store = connect([down, *other_nodes(etcd_cluster, down)])
+    session = store.open_session(TTL, "me")
     assert source_of(store).cluster.name == down.address
     down.kill()
-    failed_once = 0
+    failures = 0
     for number in range(5):
         try:
-            reply = store.commit(f"vm-{number}", ABSENT, b"x", me, ())
-        except BackendUnavailable:  # sent into a connection that had just ended
-            failed_once += 1
+            reply = store.commit(f"vm-{number}", ABSENT, b"x", session, ())
+        except BackendUnavailable:  # sent on a connection that had just closed
+            failures += 1
         else:
             assert isinstance(reply, Committed)
-    assert failed_once <= 1
+    assert failures <= 1
     assert source_of(store).cluster.name != down.address
-    newcomer = connect([down, *others(etcd_cluster, down)])
-    assert isinstance(newcomer.commit("vm", ABSENT, b"x", me, ()), Committed)
+    new_store = connect([down, *other_nodes(etcd_cluster, down)])
+    assert isinstance(new_store.commit("vm", ABSENT, b"x", session, ()), Committed)
 
 
-def test_a_wait_goes_on_at_another_member(connect: Connect, etcd_cluster: EtcdCluster) -> None:
+def test_watch_resumes_on_another_member_without_losing_events(
+    connect: Connect, etcd_cluster: EtcdCluster
+) -> None:
     leader = etcd_cluster.leader()
-    first = others(etcd_cluster, leader)[0]
-    store, direct = connect([first, *others(etcd_cluster, first)]), connect([leader])
-    me, other = store.open_session(TTL, "me"), direct.open_session(TTL, "other")
+    first = other_nodes(etcd_cluster, leader)[0]
+    store, direct = connect([first, *other_nodes(etcd_cluster, first)]), connect([leader])
+    session, other = store.open_session(TTL, "me"), direct.open_session(TTL, "other")
     assert store.remaining([other])[other] > 0
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(received, store, me, Ended(other))
+        waiting = pool.submit(received, store, session, Ended(other))
         for number in range(20):
-            reply = direct.commit(f"vm-{number}", ABSENT, b"x", other, (me,))
+            reply = direct.commit(f"vm-{number}", ABSENT, b"x", other, (session,))
             assert isinstance(reply, Committed)
             if number == 10:
                 first.kill()
         direct.close_session(other)
         events = waiting.result(30.0)
     last = Woken("vm-19", reply.version, b"x")
-    if last not in events:  # of another watch: in any order
-        events += received(store, me, last)
+    if last not in events:  # the two watches deliver their events in any order
+        events += received(store, session, last)
     assert [event.vm for event in events if isinstance(event, Woken)] == [
         f"vm-{number}" for number in range(20)
     ]
 
 
-def test_a_paused_member_costs_one_answer(connect: Connect, etcd_cluster: EtcdCluster) -> None:
-    leader = etcd_cluster.leader()
-    first = others(etcd_cluster, leader)[0]
-    store = connect([first, *others(etcd_cluster, first)])
-    me = store.open_session(TTL, "me")
-    first.pause()
-    begun = clock.monotonic()
-    error = failed(lambda: store.commit("vm", ABSENT, b"x", me, ()))
-    assert error.unanswered
-    assert TIMEOUT * 0.8 < clock.monotonic() - begun < TIMEOUT + 1.0
-    begun = clock.monotonic()
-    reply = store.commit("vm", ABSENT, b"y", me, (me,))
-    assert isinstance(reply, Committed)
-    assert received(store, me, Woken("vm", reply.version, b"y"))
-    assert clock.monotonic() - begun < 2.0
-
-
-def test_a_paused_member_costs_a_read_less_than_its_timeout(
+def test_paused_member_times_out_only_one_commit(
     connect: Connect, etcd_cluster: EtcdCluster
 ) -> None:
     leader = etcd_cluster.leader()
-    first = others(etcd_cluster, leader)[0]
-    store = connect([first, *others(etcd_cluster, first)], timeout=3.0)
-    me = store.open_session(TTL, "me")
+    first = other_nodes(etcd_cluster, leader)[0]
+    store = connect([first, *other_nodes(etcd_cluster, first)])
+    session = store.open_session(TTL, "me")
     first.pause()
-    begun = clock.monotonic()
-    assert store.keep_alive(me)
-    assert store.read("vm").value is None
-    assert clock.monotonic() - begun < 2.5
-    newcomer = connect([first, *others(etcd_cluster, first)], timeout=3.0)
-    assert isinstance(newcomer.commit("vm", ABSENT, b"x", me, ()), Committed)
-
-
-def test_the_leader_is_killed(connect: Connect, etcd_cluster: EtcdCluster) -> None:
-    store = connect()
-    me = store.open_session(TTL, "me")
-    version = store.commit("vm", ABSENT, b"one", me, (me,)).version  # type: ignore[union-attr]
-    etcd_cluster.leader().kill()
-    assert tried(lambda: store.keep_alive(me))
-    found = tried(lambda: store.read("vm"))
-    assert found.version == version
-    reply = tried(lambda: store.commit("vm", version, b"two", me, (me,)))
+    start = clock.monotonic()
+    error = failed(lambda: store.commit("vm", ABSENT, b"x", session, ()))
+    assert error.unanswered
+    assert TIMEOUT * 0.8 < clock.monotonic() - start < TIMEOUT + 1.0
+    start = clock.monotonic()
+    reply = store.commit("vm", ABSENT, b"y", session, (session,))
     assert isinstance(reply, Committed)
-    assert Woken("vm", version, b"one") in received(store, me, Woken("vm", reply.version, b"two"))
+    assert received(store, session, Woken("vm", reply.version, b"y"))
+    assert clock.monotonic() - start < 2.0
 
 
-def test_leaders_come_and_go(connect: Connect, etcd_cluster: EtcdCluster) -> None:
-    """The session is renewed through it, and every commit that was told is there."""
+def test_reads_switch_from_a_paused_member_before_the_timeout(
+    connect: Connect, etcd_cluster: EtcdCluster
+) -> None:
+    leader = etcd_cluster.leader()
+    first = other_nodes(etcd_cluster, leader)[0]
+    store = connect([first, *other_nodes(etcd_cluster, first)], timeout=3.0)
+    session = store.open_session(TTL, "me")
+    first.pause()
+    start = clock.monotonic()
+    assert store.keep_alive(session)
+    assert store.read("vm").value is None
+    assert clock.monotonic() - start < 2.5
+    new_store = connect([first, *other_nodes(etcd_cluster, first)], timeout=3.0)
+    assert isinstance(new_store.commit("vm", ABSENT, b"x", session, ()), Committed)
+
+
+def test_session_record_and_events_survive_a_killed_leader(
+    connect: Connect, etcd_cluster: EtcdCluster
+) -> None:
     store = connect()
-    me = store.open_session(TTL, "me")
-    told = 0
+    session = store.open_session(TTL, "me")
+    version = store.commit("vm", ABSENT, b"one", session, (session,)).version  # type: ignore[union-attr]
+    etcd_cluster.leader().kill()
+    assert retry(lambda: store.keep_alive(session))
+    result = retry(lambda: store.read("vm"))
+    assert result.version == version
+    reply = retry(lambda: store.commit("vm", version, b"two", session, (session,)))
+    assert isinstance(reply, Committed)
+    assert Woken("vm", version, b"one") in received(
+        store, session, Woken("vm", reply.version, b"two")
+    )
+
+
+def test_session_and_acknowledged_commits_survive_repeated_leader_changes(
+    connect: Connect, etcd_cluster: EtcdCluster
+) -> None:
+    store = connect()
+    session = store.open_session(TTL, "me")
+    last_version = 0
     for _ in range(3):
         etcd_cluster.fail_over()
-        assert tried(lambda: store.keep_alive(me))
-        reply = tried(lambda: store.commit("vm", store.read("vm").version, b"x", me, (me,)))
+        assert retry(lambda: store.keep_alive(session))
+        reply = retry(
+            lambda: store.commit("vm", store.read("vm").version, b"x", session, (session,))
+        )
         assert isinstance(reply, Committed)
-        assert reply.version > told
-        told = reply.version
-    assert store.read("vm").version == told
-    assert received(store, me, Woken("vm", told, b"x"))
+        assert reply.version > last_version
+        last_version = reply.version
+    assert store.read("vm").version == last_version
+    assert received(store, session, Woken("vm", last_version, b"x"))
 
 
-def test_without_a_majority_nothing_is_done_and_in_time(
+def test_without_quorum_operations_fail_within_a_bounded_time(
     connect: Connect, etcd_cluster: EtcdCluster
 ) -> None:
     store = connect()
-    me = store.open_session(TTL, "me")
-    for node in others(etcd_cluster, etcd_cluster.leader()):
+    session = store.open_session(TTL, "me")
+    for node in other_nodes(etcd_cluster, etcd_cluster.leader()):
         node.kill()
-    for verb in (
+    for operation in (
         lambda: store.read("vm"),
-        lambda: store.commit("vm", ABSENT, b"x", me, ()),
-        lambda: store.keep_alive(me),
-        lambda: store.remaining([me]),
+        lambda: store.commit("vm", ABSENT, b"x", session, ()),
+        lambda: store.keep_alive(session),
+        lambda: store.remaining([session]),
         lambda: store.open_session(TTL, "me"),
     ):
-        begun = clock.monotonic()
-        failed(verb)
-        assert clock.monotonic() - begun < 2 * TIMEOUT + 0.5
+        start = clock.monotonic()
+        failed(operation)
+        assert clock.monotonic() - start < 2 * TIMEOUT + 0.5
     assert backend.examine is not None
-    found = [finding.what for finding in backend.examine(store) if finding.level != "ok"]
-    assert any("does not answer" in what for what in found)
+    result = [finding.what for finding in backend.examine(store) if finding.level != "ok"]
+    assert any("does not answer" in message for message in result)
 
 
-def test_a_leader_that_slept_renews_nothing(connect: Connect, etcd_cluster: EtcdCluster) -> None:
-    """Its clock stood still: it takes the lease for living, but the others have ended it."""
-    sleeper = etcd_cluster.leader()
-    store = connect([sleeper], timeout=20.0)
-    awake = connect(others(etcd_cluster, sleeper))
-    me = store.open_session(2.0, "me")
+def test_resumed_old_leader_does_not_renew_an_expired_session(
+    connect: Connect, etcd_cluster: EtcdCluster
+) -> None:
+    """The paused leader still considers the lease alive, but the other members have expired it."""
+    old_leader = etcd_cluster.leader()
+    store = connect([old_leader], timeout=20.0)
+    majority_store = connect(other_nodes(etcd_cluster, old_leader))
+    session = store.open_session(2.0, "me")
     with ThreadPoolExecutor(1) as pool:
-        sleeper.pause()
-        renewing = pool.submit(store.keep_alive, me)
-        wait_for(lambda: tried(lambda: awake.remaining([me])) == {me: 0.0}, "the session to end")
-        sleeper.resume()
+        old_leader.pause()
+        renewing = pool.submit(store.keep_alive, session)
+        wait_for(
+            lambda: retry(lambda: majority_store.remaining([session])) == {session: 0.0},
+            "the session to end",
+        )
+        old_leader.resume()
         try:
             renewed = renewing.result(30.0)
         except BackendUnavailable:
@@ -217,65 +235,69 @@ def test_a_leader_that_slept_renews_nothing(connect: Connect, etcd_cluster: Etcd
     assert not renewed
 
 
-def test_a_leader_that_slept_renews_no_living_session(
+def test_renewal_through_a_resumed_old_leader_reaches_the_new_leader(
     connect: Connect, etcd_cluster: EtcdCluster
 ) -> None:
-    """A renewal that only an old leader knows of does not count: the new one is asked, too."""
-    sleeper = etcd_cluster.leader()
-    store = connect([sleeper], timeout=20.0)
-    awake = connect(others(etcd_cluster, sleeper))
-    me = store.open_session(60.0, "me")
+    """A renewal that only the old leader has seen must not count as successful."""
+    old_leader = etcd_cluster.leader()
+    store = connect([old_leader], timeout=20.0)
+    majority_store = connect(other_nodes(etcd_cluster, old_leader))
+    session = store.open_session(60.0, "me")
 
-    def left(node: EtcdNode) -> int:
-        lease = json.loads(node.cli("lease", "timetolive", f"{lease_of(me):x}", "-w", "json"))
+    def remaining_ttl(node: EtcdNode) -> int:
+        lease = json.loads(node.cli("lease", "timetolive", f"{lease_of(session):x}", "-w", "json"))
         return int(lease["ttl"])
 
     with ThreadPoolExecutor(1) as pool:
-        sleeper.pause()
-        renewing = pool.submit(store.keep_alive, me)
-        tried(lambda: awake.read("vm"))
-        new = etcd_cluster.leader()  # who begins the TTL anew
-        wait_for(lambda: left(new) <= 57, "some of it to pass")
-        before = left(new)
-        sleeper.resume()
+        old_leader.pause()
+        renewing = pool.submit(store.keep_alive, session)
+        retry(lambda: majority_store.read("vm"))
+        new_leader = etcd_cluster.leader()  # a new leader restarts the TTL of every lease
+        wait_for(lambda: remaining_ttl(new_leader) <= 57, "part of the TTL to elapse")
+        before = remaining_ttl(new_leader)
+        old_leader.resume()
         assert renewing.result(30.0)
-    assert left(new) > before, "keep_alive said yes, and the leader does not know"
+    assert remaining_ttl(new_leader) > before, (
+        "keep_alive succeeded, but the new leader did not renew the lease"
+    )
 
 
-def test_a_leader_change_in_the_midst_of_a_renewal(
+def test_renewal_is_repeated_if_the_leader_changes_meanwhile(
     connect: Connect, etcd_cluster: EtcdCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The lease may have been renewed by one who led no more: it is renewed again."""
+    """The first renewal may have been handled by a member that was no longer the leader."""
     store = connect(timeout=10.0)
-    me = store.open_session(TTL, "me")
-    ask, renewals = source_of(store).cluster.request, []
+    session = store.open_session(TTL, "me")
+    original_request, renewals = source_of(store).cluster.request, []
 
-    async def changing(method: str, request: object, **how: object) -> object:
-        answer = await ask(method, request, **how)  # type: ignore[arg-type]
+    async def request_then_fail_over(method: str, request: object, **kwargs: object) -> object:
+        response = await original_request(method, request, **kwargs)  # type: ignore[arg-type]
         if method == KEEP_ALIVE:
             renewals.append(method)
             if len(renewals) <= changes:
                 etcd_cluster.fail_over()
-        return answer
+        return response
 
-    monkeypatch.setattr(source_of(store).cluster, "request", changing)
+    monkeypatch.setattr(source_of(store).cluster, "request", request_then_fail_over)
     changes = 1
-    assert store.keep_alive(me)
+    assert store.keep_alive(session)
     assert len(renewals) == 2
     changes, renewals[:] = 99, []
-    assert failed(lambda: store.keep_alive(me)).unanswered
+    assert failed(lambda: store.keep_alive(session)).unanswered
     changes = 0
-    assert store.keep_alive(me)
+    assert store.keep_alive(session)
 
 
-def test_a_member_that_was_cut_off_is_left(connect: Connect, etcd_cluster: EtcdCluster) -> None:
+def test_store_switches_from_a_partitioned_member(
+    connect: Connect, etcd_cluster: EtcdCluster
+) -> None:
     leader = etcd_cluster.leader()
-    first = others(etcd_cluster, leader)[0]
-    store, direct = connect([first, *others(etcd_cluster, first)]), connect([leader])
-    me = store.open_session(TTL, "me")
-    assert list(store.receive(me, 0.0)) == []
+    first = other_nodes(etcd_cluster, leader)[0]
+    store, direct = connect([first, *other_nodes(etcd_cluster, first)]), connect([leader])
+    session = store.open_session(TTL, "me")
+    assert list(store.receive(session, 0.0)) == []
     first.cut_off()
-    assert tried(lambda: store.keep_alive(me))
-    reply = direct.commit("vm", ABSENT, b"x", me, (me,))
+    assert retry(lambda: store.keep_alive(session))
+    reply = direct.commit("vm", ABSENT, b"x", session, (session,))
     assert isinstance(reply, Committed)
-    assert received(store, me, Woken("vm", reply.version, b"x"))
+    assert received(store, session, Woken("vm", reply.version, b"x"))

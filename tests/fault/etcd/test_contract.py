@@ -1,4 +1,4 @@
-"""The fault contract on etcd."""
+"""Runs the fault contract suite against etcd."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CERTIFICATES = ("server.crt", "server.key", "ca.crt")
 
 
 class EtcdHarness(Harness):
-    cannot = {"small": "what finds it full is made and refused: tests/fault/etcd/test_full.py"}  # noqa: RUF012
+    cannot = {"small": "a full etcd may apply a rejected commit: see tests/fault/etcd/test_full.py"}  # noqa: RUF012
     ends_of_a_forked_child = (7, -signal.SIGSEGV)  # gRPC's asyncio may crash in os.fork
 
     def __init__(self, node: EtcdNode, secure: Callable[[], EtcdNode], files: Path) -> None:
@@ -37,14 +37,14 @@ class EtcdHarness(Harness):
     def secured(self) -> Secured:
         node = self._secure()
         ca = {"ca_file": str(self._files / "ca.crt"), "endpoints": [f"https://{node.address}"]}
-        own = {
+        client_cert = {
             "cert_file": str(self._files / "client.crt"),
             "key_file": str(self._files / "client.key"),
         }
         return Secured(
             address=node.address,
-            right={**ca, **own},
-            wrong=[ca, {**own, "endpoints": ca["endpoints"]}, {}],
+            right={**ca, **client_cert},
+            wrong=[ca, {**client_cert, "endpoints": ca["endpoints"]}, {}],
         )
 
 

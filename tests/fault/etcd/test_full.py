@@ -1,7 +1,8 @@
-"""etcd that has used up its space: of what was refused it is found out if it was made; jobs end.
+"""An etcd that has exceeded its storage quota: rejected commits are resolved, and jobs can end.
 
-The change that finds etcd full is applied, and refused all the same; as are those beside it, until
-the alarm is raised. Afterwards nothing is applied but deletions, and is refused in the same words.
+etcd applies the write that exceeds the quota, but still rejects it. The same happens to concurrent
+writes until the NOSPACE alarm is raised. After that, etcd applies only deletions, and rejects other
+writes with the same error message.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ from support.servers import EtcdNode
 from support.wait import until
 
 TTL = 10.0
-BEGINNERS = 12
+WORKERS = 12
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 
 
 @pytest.fixture
-def small(spawn_etcd: Callable[..., EtcdNode]) -> EtcdNode:
+def small_server(spawn_etcd: Callable[..., EtcdNode]) -> EtcdNode:
     return spawn_etcd("--quota-backend-bytes=2000000")
 
 
@@ -50,66 +51,71 @@ def connected(node: EtcdNode) -> Blocking:
     return opened(settings_for(node), "default", TTL)
 
 
-def fill(store: Store, author: str, made: set[str]) -> None:
-    """Until it raises: etcd looks at its size only now and then, and some puts slip through."""
+def fill(store: Store, author: str, written: set[str]) -> None:
+    """Commit large values until one fails, and add the names of the written VMs to ``written``.
+
+    The number of commits varies, because etcd checks its size only periodically.
+    """
     for number in range(3000):
         vm = f"big-{number}"
         assert isinstance(store.commit(vm, ABSENT, b"x" * 100_000, author, ()), Committed)
-        made.add(vm)
+        written.add(vm)
 
 
 def refuses_even_deletions(node: EtcdNode) -> bool:
-    """These releases refuse every transaction when they are full."""
+    """Return whether this etcd release rejects every transaction when it is full."""
     version = parse_version(node.version)
     return version < (3, 4, 20) or (3, 5, 0) <= version < (3, 5, 7)
 
 
-def make_room(node: EtcdNode) -> None:
-    """As an operator does: delete, compact, defragment, take the alarm back."""
+def free_space(node: EtcdNode) -> None:
+    """Free space as an operator would: delete, compact, defragment, and disarm the alarm."""
     node.cli("del", "--prefix", "distjob/default/vm/big-")
     node.cli("compact", str(node.status()["header"]["revision"]))
     node.cli("defrag")
     node.cli("alarm", "disarm")
 
 
-def test_a_full_server_still_lets_jobs_end(small: EtcdNode) -> None:
-    with contextlib.closing(connected(small)) as store:
-        me = store.open_session(TTL, "me")
-        held = store.commit("vm", ABSENT, b"x", me, (me,))
+def test_full_server_rejects_writes_but_lets_jobs_end(small_server: EtcdNode) -> None:
+    with contextlib.closing(connected(small_server)) as store:
+        session = store.open_session(TTL, "me")
+        held = store.commit("vm", ABSENT, b"x", session, (session,))
         assert isinstance(held, Committed)
-        error = failed(lambda: fill(store, me, set()))
+        error = failed(lambda: fill(store, session, set()))
         assert not error.unanswered
         assert "NOSPACE" in str(error)
-        assert store.commit("vm", ABSENT, b"y", me, ()) == Stale(held.version, b"x")
-        assert not failed(lambda: store.commit("vm", held.version, b"y", me, ())).unanswered
+        assert store.commit("vm", ABSENT, b"y", session, ()) == Stale(held.version, b"x")
+        assert not failed(lambda: store.commit("vm", held.version, b"y", session, ())).unanswered
         assert store.read("vm") == Versioned(held.version, b"x")
         assert failed(lambda: store.open_session(TTL, "you")).unanswered
-        assert store.keep_alive(me)
+        assert store.keep_alive(session)
         assert store.read("vm").version == held.version
-        if refuses_even_deletions(small):
-            failed(lambda: store.remaining([me]))
-            failed(lambda: store.commit("vm", held.version, None, me, ()))
+        if refuses_even_deletions(small_server):
+            failed(lambda: store.remaining([session]))
+            failed(lambda: store.commit("vm", held.version, None, session, ()))
         else:
-            assert store.remaining([me])[me] > 0
-            assert isinstance(store.commit("vm", held.version, None, me, ()), Committed)
-        found = [finding for finding in backend.examine(store) if finding.level == "danger"]
-        assert any("NOSPACE" in finding.what for finding in found)
+            assert store.remaining([session])[session] > 0
+            assert isinstance(store.commit("vm", held.version, None, session, ()), Committed)
+        findings = [finding for finding in backend.examine(store) if finding.level == "danger"]
+        assert any("NOSPACE" in finding.what for finding in findings)
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
-def client(request: pytest.FixtureRequest, small: EtcdNode) -> Iterator[Any]:
-    """A client of either kind; the one on asyncio is used from threads, its begins are tasks."""
-    settings, named = settings_for(small), {"controller": "one", "ttl": TTL}
+def client(request: pytest.FixtureRequest, small_server: EtcdNode) -> Iterator[Any]:
+    """Yield a blocking client, or an asyncio client that threads can call through a proxy."""
+    settings, options = settings_for(small_server), {"controller": "one", "ttl": TTL}
     if request.param == "asyncio":
-        client: Any = ProxyClient(partial(opened_async, settings, "default", TTL), **named)
+        client: Any = ProxyClient(partial(opened_async, settings, "default", TTL), **options)
     else:
-        client = Client(opened(settings, "default", TTL), **named)
+        client = Client(opened(settings, "default", TTL), **options)
     with client:
         yield client
 
 
-def test_no_begin_that_was_refused_holds_its_job(small: EtcdNode, client: Any) -> None:
-    """Begins from many threads while it gets full: each is granted, or surely was not."""
+def test_begin_rejected_by_a_full_server_does_not_hold_the_job(
+    small_server: EtcdNode, client: Any
+) -> None:
+    """Threads begin jobs while etcd fills up. Only the granted jobs may be stored."""
     held: dict[str, Lease] = {}
     refusals: list[str] = []
     filled: set[str] = set()
@@ -123,62 +129,62 @@ def test_no_begin_that_was_refused_holds_its_job(small: EtcdNode, client: Any) -
                 refusals.append(str(error))
                 return
 
-    with contextlib.closing(connected(small)) as store:
-        with ThreadPoolExecutor(BEGINNERS + 1) as pool:
-            begins = [pool.submit(begin_until_refused, worker) for worker in range(BEGINNERS)]
+    with contextlib.closing(connected(small_server)) as store:
+        with ThreadPoolExecutor(WORKERS + 1) as pool:
+            begins = [pool.submit(begin_until_refused, worker) for worker in range(WORKERS)]
             filling = pool.submit(fill, store, store.open_session(60.0, "me"), filled)
             assert isinstance(filling.exception(), BackendUnavailable)
-            for begun in begins:
-                begun.result()
-        assert len(refusals) == BEGINNERS
+            for future in begins:
+                future.result()
+        assert len(refusals) == WORKERS
         assert all("NOSPACE" in refusal for refusal in refusals)
         assert {vm for vm, _ in store.scan()} == held.keys() | filled
         assert all(store.read(vm).version == lease.token for vm, lease in held.items())
-        if refuses_even_deletions(small):
-            make_room(small)
+        if refuses_even_deletions(small_server):
+            free_space(small_server)
         for lease in held.values():
             lease.end()
         assert not {vm for vm, _ in store.scan() if vm.startswith("vm-")}
 
 
-def test_what_was_not_answered_is_settled_once_there_is_space(small: EtcdNode) -> None:
-    """Settling writes, so until then it is refused, and the commit stays in doubt."""
-    with Proxy((small.host, small.port)) as proxy, contextlib.ExitStack() as closing:
-        store = connected(small)
+def test_unanswered_commit_is_settled_once_space_is_freed(small_server: EtcdNode) -> None:
+    """`settle` writes, so a full server rejects it and the commit's outcome stays unknown."""
+    with Proxy((small_server.host, small_server.port)) as proxy, contextlib.ExitStack() as closing:
+        store = connected(small_server)
         closing.callback(store.close)
         section = EtcdSettings(endpoints=(proxy.address,), timeout=0.5)
-        through = opened(section, "default", TTL)
-        closing.callback(through.close)
-        me = store.open_session(60.0, "me")
+        proxied = opened(section, "default", TTL)
+        closing.callback(proxied.close)
+        session = store.open_session(60.0, "me")
         proxy.hold_next_request(holding=b"/vm/vm")
-        assert failed(lambda: through.commit("vm", ABSENT, b"late", me, ())).unanswered
-        failed(lambda: fill(store, me, set()))
-        assert "NOSPACE" in str(failed(lambda: store.settle(me)))
-        make_room(small)
-        store.settle(me)
-        before = int(small.status()["raftAppliedIndex"])
+        assert failed(lambda: proxied.commit("vm", ABSENT, b"late", session, ())).unanswered
+        failed(lambda: fill(store, session, set()))
+        assert "NOSPACE" in str(failed(lambda: store.settle(session)))
+        free_space(small_server)
+        store.settle(session)
+        before = int(small_server.status()["raftAppliedIndex"])
         proxy.release()
-        until(lambda: int(small.status()["raftAppliedIndex"]) > before)
+        until(lambda: int(small_server.status()["raftAppliedIndex"]) > before)
         assert store.read("vm").value is None
 
 
-# -- what the history tells of a refused commit, here that of a server with space -----------------
+# -- resolving a rejected commit from the key's history (the rejection is simulated) --------------
 
-MINE, OTHERS, REMOVED = b"mine", b"others", None
+OWN_VALUE, OTHER_VALUE, REMOVED = b"mine", b"others", None
 
 
-def told(store: Store, expected: int) -> Reply:
-    """The reply of a commit of `MINE` that was refused."""
+def resolve(store: Store, expected: int) -> Reply:
+    """Resolve a commit of `OWN_VALUE` as if etcd had rejected it with NOSPACE; return its reply."""
     source = source_of(store)
     refusal = Failure(StatusCode.RESOURCE_EXHAUSTED, NO_SPACE).fault("here:1", change=True)
-    commit = Commit(source._layout, "vm", expected, MINE, "me", ())
+    commit = Commit(source._layout, "vm", expected, OWN_VALUE, "me", ())
     return now(quota.resolve_commit(source.cluster, commit, refusal, source.cluster.deadline()))
 
 
-def untold(store: Store, expected: int) -> str:
-    """Whether that was made, where there is no reply."""
+def unresolved_outcome(store: Store, expected: int) -> str:
+    """Assert that resolving raises the rejection again, and return the error's ``made``."""
     with pytest.raises(EtcdFault, match="NOSPACE") as caught:
-        told(store, expected)
+        resolve(store, expected)
     return caught.value.made
 
 
@@ -186,14 +192,14 @@ Write = Callable[..., list[int]]
 
 
 @pytest.fixture
-def write(roomy: Store) -> Write:
-    """Writes values, one after the other, or removes; the versions."""
-    me = roomy.open_session(60.0, "me")
+def write(normal_store: Store) -> Write:
+    """Return a function that commits values in order (None deletes) and returns their versions."""
+    session = normal_store.open_session(60.0, "me")
 
     def write(*values: bytes | None) -> list[int]:
         versions = []
         for value in values:
-            reply = roomy.commit("vm", roomy.read("vm").version, value, me, ())
+            reply = normal_store.commit("vm", normal_store.read("vm").version, value, session, ())
             assert isinstance(reply, Committed)
             versions.append(reply.version)
         return versions
@@ -202,45 +208,55 @@ def write(roomy: Store) -> Write:
 
 
 @pytest.fixture
-def roomy(etcd_server: EtcdNode, fresh_namespace: str) -> Iterator[Store]:
+def normal_store(etcd_server: EtcdNode, fresh_namespace: str) -> Iterator[Store]:
     with contextlib.closing(
         opened(EtcdSettings(endpoints=(etcd_server.address,)), fresh_namespace)
     ) as store:
         yield store
 
 
-def test_what_is_as_it_was_expected_was_not_changed(roomy: Store, write: Write) -> None:
-    assert untold(roomy, ABSENT) == "no"
-    (version,) = write(OTHERS)
-    assert untold(roomy, version) == "no"
-
-
-@pytest.mark.parametrize("since", [[], [OTHERS], [OTHERS, OTHERS, OTHERS]])
-def test_what_was_made_is_found(roomy: Store, write: Write, since: list[bytes]) -> None:
-    """Also where others have come after it."""
-    made, *_ = write(MINE, *since)
-    assert told(roomy, ABSENT) == Committed(made)
-    expected, made, *_ = write(OTHERS, MINE, *since)
-    assert told(roomy, expected) == Committed(made)
-
-
-def test_another_was_first(roomy: Store, write: Write) -> None:
-    first, _, last = write(OTHERS, OTHERS, OTHERS)
-    assert told(roomy, ABSENT) == Stale(last, OTHERS)
-    assert told(roomy, first) == Stale(last, OTHERS)
-    *_, last = write(REMOVED, OTHERS)
-    assert told(roomy, ABSENT) == Stale(last, OTHERS)
-
-
-@pytest.mark.parametrize("since", [[REMOVED], [REMOVED, OTHERS], [MINE, REMOVED, OTHERS]])
-def test_what_was_removed_leaves_no_trace(
-    roomy: Store, write: Write, since: list[bytes | None]
+def test_commit_was_not_applied_if_the_version_is_unchanged(
+    normal_store: Store, write: Write
 ) -> None:
-    first, *_ = write(OTHERS, *since)
-    assert untold(roomy, first) == "unknown"
+    assert unresolved_outcome(normal_store, ABSENT) == "no"
+    (version,) = write(OTHER_VALUE)
+    assert unresolved_outcome(normal_store, version) == "no"
 
 
-def test_a_history_that_was_compacted(roomy: Store, write: Write, etcd_server: EtcdNode) -> None:
-    first, *_, last = write(OTHERS, MINE, OTHERS)
-    etcd_server.cli("compact", str(last - source_of(roomy)._layout.base))
-    assert untold(roomy, first) == "unknown"
+@pytest.mark.parametrize(
+    "later_values", [[], [OTHER_VALUE], [OTHER_VALUE, OTHER_VALUE, OTHER_VALUE]]
+)
+def test_applied_commit_is_found_in_the_history(
+    normal_store: Store, write: Write, later_values: list[bytes]
+) -> None:
+    """The commit is also found if other writes have followed it."""
+    applied_version, *_ = write(OWN_VALUE, *later_values)
+    assert resolve(normal_store, ABSENT) == Committed(applied_version)
+    expected, applied_version, *_ = write(OTHER_VALUE, OWN_VALUE, *later_values)
+    assert resolve(normal_store, expected) == Committed(applied_version)
+
+
+def test_commit_is_stale_if_another_write_came_first(normal_store: Store, write: Write) -> None:
+    first, _, last = write(OTHER_VALUE, OTHER_VALUE, OTHER_VALUE)
+    assert resolve(normal_store, ABSENT) == Stale(last, OTHER_VALUE)
+    assert resolve(normal_store, first) == Stale(last, OTHER_VALUE)
+    *_, last = write(REMOVED, OTHER_VALUE)
+    assert resolve(normal_store, ABSENT) == Stale(last, OTHER_VALUE)
+
+
+@pytest.mark.parametrize(
+    "later_values", [[REMOVED], [REMOVED, OTHER_VALUE], [OWN_VALUE, REMOVED, OTHER_VALUE]]
+)
+def test_outcome_is_unknown_after_a_deletion(
+    normal_store: Store, write: Write, later_values: list[bytes | None]
+) -> None:
+    first, *_ = write(OTHER_VALUE, *later_values)
+    assert unresolved_outcome(normal_store, first) == "unknown"
+
+
+def test_outcome_is_unknown_after_compaction(
+    normal_store: Store, write: Write, etcd_server: EtcdNode
+) -> None:
+    first, *_, last = write(OTHER_VALUE, OWN_VALUE, OTHER_VALUE)
+    etcd_server.cli("compact", str(last - source_of(normal_store)._layout.base))
+    assert unresolved_outcome(normal_store, first) == "unknown"

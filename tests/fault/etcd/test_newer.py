@@ -1,7 +1,7 @@
-"""A user of the documented role, on an etcd that tells its state to root only.
+"""A user with the documented role, on etcd releases that show their status only to root.
 
-Releases 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11 do so; 3.4.42, 3.5.28 and 3.6.9 list the members to
-root only, too.
+These are releases 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11. Releases 3.4.42, 3.5.28 and 3.6.9 also
+restrict the member list to root.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ DOCS = Path(__file__).parent.parent.parent.parent / "docs"
 
 
 @pytest.fixture
-def guarded(spawn_newer_etcd: Callable[..., EtcdNode]) -> EtcdNode:
-    """With the role and the user that docs/howto/operations.md makes, and passwords asked for."""
+def auth_server(spawn_newer_etcd: Callable[..., EtcdNode]) -> EtcdNode:
+    """Return a server with auth enabled, and the role and user from docs/howto/operations.md."""
     node = spawn_newer_etcd()
     assert tuple(map(int, node.version.split("."))) >= NEWER_ETCD
     text = (DOCS / "howto" / "operations.md").read_text()
     commands = re.findall(r"etcdctl ((?:role|user) [^&\n]+)", text)
     assert len(commands) == 4
     for command in commands:
-        words = command.split()
-        if words[:2] == ["user", "add"]:
-            words[2] += f":{SECRET}"
-        node.cli(*words)
+        args = command.split()
+        if args[:2] == ["user", "add"]:
+            args[2] += f":{SECRET}"
+        node.cli(*args)
     node.cli("user", "add", f"root:{ROOT}")
     node.cli("user", "grant-role", "root", "root")
     node.cli("auth", "enable")
@@ -59,8 +59,8 @@ def settings_for(node: EtcdNode, user: str, password: str) -> dict[str, Any]:
     return {"namespace": "prod", "backend": "etcd", "etcd": etcd}
 
 
-def tells_its_state(node: EtcdNode) -> bool:
-    """Whether etcd's own client learns it as that user."""
+def user_can_read_status(node: EtcdNode) -> bool:
+    """Return whether etcdctl may read the endpoint status as the user distjob."""
     try:
         node.cli("--user", f"distjob:{SECRET}", "endpoint", "status")
     except RuntimeError as error:
@@ -72,30 +72,30 @@ def tells_its_state(node: EtcdNode) -> bool:
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
-def clients(request: pytest.FixtureRequest, guarded: EtcdNode) -> Iterator[list[Any]]:
-    """Two of the documented user."""
-    settings = load(settings_for(guarded, "distjob", SECRET))
+def clients(request: pytest.FixtureRequest, auth_server: EtcdNode) -> Iterator[list[Any]]:
+    """Yield two clients that authenticate as the documented user."""
+    settings = load(settings_for(auth_server, "distjob", SECRET))
 
     def client(name: str) -> Any:
         if request.param == "asyncio":
             return ProxyClient(partial(open_backend_async, settings), controller=name)
         return Client(open_backend(settings), controller=name)
 
-    with client("one") as one, client("two") as two:
-        yield [one, two]
+    with client("one") as client_a, client("two") as client_b:
+        yield [client_a, client_b]
 
 
-def test_the_documented_role_is_enough(clients: list[Any]) -> None:
-    one, two = clients
-    first = one.begin("vm", Job.MODIFY)
+def test_documented_role_can_begin_wait_for_and_end_jobs(clients: list[Any]) -> None:
+    client_a, client_b = clients
+    first = client_a.begin("vm", Job.MODIFY)
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(two.begin, "vm", Job.MODIFY, wait=60.0)
-        until(lambda: one.status("vm").waiters)
+        waiting = pool.submit(client_b.begin, "vm", Job.MODIFY, wait=60.0)
+        until(lambda: client_a.status("vm").waiters)
         first.end()
         second = waiting.result()
     assert second.token > first.token
     second.end()
-    assert list(one.list()) == []
+    assert list(client_a.list()) == []
 
 
 def doctor(node: EtcdNode, user: str, password: str, folder: Path) -> dict[str, str]:
@@ -106,56 +106,62 @@ def doctor(node: EtcdNode, user: str, password: str, folder: Path) -> dict[str, 
     return {finding["what"]: finding["level"] for finding in json.loads(result.stdout)["findings"]}
 
 
-def test_doctor_says_what_it_may_not_see(guarded: EtcdNode, tmp_path: Path) -> None:
-    hidden = f"only root may read the version, space and leader of etcd at {guarded.address}"
-    found = doctor(guarded, "distjob", SECRET, tmp_path)
-    assert (found.get(hidden) == "warning") == (not tells_its_state(guarded))
-    assert found["all 1 endpoints answer"] == "ok"
-    assert found["authentication is on"] == "ok"
-    assert any("a waiter got the job" in what for what in found)
-    assert not [what for what in found if "CVE-2026-33413" in what]
+def test_doctor_warns_if_the_user_may_not_read_the_status(
+    auth_server: EtcdNode, tmp_path: Path
+) -> None:
+    hidden = f"only root may read the version, space and leader of etcd at {auth_server.address}"
+    findings = doctor(auth_server, "distjob", SECRET, tmp_path)
+    assert (findings.get(hidden) == "warning") == (not user_can_read_status(auth_server))
+    assert findings["all 1 endpoints answer"] == "ok"
+    assert findings["authentication is on"] == "ok"
+    assert any("a waiter got the job" in message for message in findings)
+    assert not [message for message in findings if "CVE-2026-33413" in message]
 
 
-def test_doctor_of_roots_sees_it(guarded: EtcdNode, tmp_path: Path) -> None:
-    found = doctor(guarded, "root", ROOT, tmp_path)
-    assert found["all 1 endpoints answer"] == "ok"
-    assert not [what for what in found if "only root may read" in what or "does not answer" in what]
+def test_doctor_as_root_reads_the_status(auth_server: EtcdNode, tmp_path: Path) -> None:
+    findings = doctor(auth_server, "root", ROOT, tmp_path)
+    assert findings["all 1 endpoints answer"] == "ok"
+    assert not [
+        message
+        for message in findings
+        if "only root may read" in message or "does not answer" in message
+    ]
 
 
-def test_a_release_that_tells_root_only_how_many_members_there_are(
+def test_store_opens_if_only_root_may_list_the_members(
     etcd_cluster: EtcdCluster, monkeypatch: pytest.MonkeyPatch, fresh_namespace: str
 ) -> None:
-    """As 3.5.28 does, which no package has any more: the refusals are put in at the call."""
-    asked: set[str] = set()
+    """Simulates 3.5.28, which is no longer packaged, by injecting the permission errors."""
+    called_methods: set[str] = set()
     call = BlockingCalls.call
 
-    async def refusing(
+    async def denying_call(
         calls: BlockingCalls,
         member: Member,
         method: str,
         request: Any,
         seconds: float,
-        words: Metadata,
+        metadata: Metadata,
     ) -> Any:
-        asked.add(method)
+        called_methods.add(method)
         if method in (STATUS, MEMBERS, ALARM):
             return Failure(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
-        return await call(calls, member, method, request, seconds, words)
+        return await call(calls, member, method, request, seconds, metadata)
 
-    monkeypatch.setattr(BlockingCalls, "call", refusing)
+    monkeypatch.setattr(BlockingCalls, "call", denying_call)
     settings = EtcdSettings(endpoints=tuple(etcd_cluster.endpoints), timeout=5.0)
     store = opened(settings, fresh_namespace, 10.0)
     try:
         assert backend.examine is not None
-        found = [
+        findings = [
             finding.what
             for finding in backend.examine(store)
             if "only root may read" in finding.what
         ]
-        assert store.guarantees.failover == "none"  # the least that can be promised
+        assert store.guarantees.failover == "none"  # the weakest guarantee
     finally:
         store.close()
-    assert asked >= {STATUS, MEMBERS, ALARM}
-    assert len(found) == len(etcd_cluster.nodes) + 2
-    for words in ("version, space and leader", "the member list", "alarms"):
-        assert any(words in what for what in found)
+    assert called_methods >= {STATUS, MEMBERS, ALARM}
+    assert len(findings) == len(etcd_cluster.nodes) + 2
+    for subject in ("version, space and leader", "the member list", "alarms"):
+        assert any(subject in message for message in findings)

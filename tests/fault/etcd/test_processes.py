@@ -1,4 +1,4 @@
-"""Forked children, other processes, and the end of the interpreter."""
+"""The etcd store in forked children, next to other stores, and at interpreter shutdown."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ from support.servers import EtcdNode
 from support.wait import until
 
 
-def test_nothing_of_the_watch_is_left_to_the_end_of_the_interpreter(
+def test_close_frees_the_watch_call_without_garbage_collection(
     etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    """There, with its threads gone, gRPC may wait for ever for a lock of the call's."""
-    before = {id(call) for call in calls_of_grpc()}
+    """At shutdown, gRPC's threads are gone, so finalizing a call may deadlock on its lock."""
+    before = {id(call) for call in live_grpc_calls()}
     gc.disable()
     try:
         section = EtcdSettings(endpoints=(etcd_server.address,))
         with contextlib.closing(opened(section, fresh_namespace)) as store:
-            me = store.open_session(TTL, "me")
-            commit_waking(store, me)
-            assert store.receive(me, 5.0)
-        until(lambda: {id(call) for call in calls_of_grpc()} <= before)
+            session = store.open_session(TTL, "me")
+            commit_waking(store, session)
+            assert store.receive(session, 5.0)
+        until(lambda: {id(call) for call in live_grpc_calls()} <= before)
     finally:
         gc.enable()
 
 
-def calls_of_grpc() -> list[Any]:
+def live_grpc_calls() -> list[Any]:
     kinds = {grpc.Call, grpc.RpcError}
-    return [one for one in gc.get_objects() if kinds <= set(type(one).__mro__)]
+    return [obj for obj in gc.get_objects() if kinds <= set(type(obj).__mro__)]
 
 
-_FORK_AIO = """
+_FORK_SCRIPT = """
 import asyncio, os, signal, sys
 from distjob.config import load, open_backend_async
 from distjob.errors import BackendUnavailable
@@ -96,7 +96,7 @@ forked(lambda: fails("forked", connect()), *CRASHES)
 """
 
 
-_ABANDONED = """
+_UNCLOSED_STORE_SCRIPT = """
 import asyncio, sys
 from distjob.config import load, open_backend_async
 settings = load({"backend": "etcd", "namespace": sys.argv[2], "etcd": {"endpoints": [sys.argv[1]]}})
@@ -111,32 +111,37 @@ for _ in range(3):
 """
 
 
-def test_a_loop_that_ends_before_its_store(etcd_server: EtcdNode, fresh_namespace: str) -> None:
-    command = [sys.executable, "-c", _ABANDONED, etcd_server.address, fresh_namespace]
-    ended = subprocess.run(command, timeout=60, check=True, capture_output=True, text=True)
-    assert "Traceback" not in ended.stderr
+def test_loop_that_ends_with_an_open_store_prints_no_traceback(
+    etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
+    command = [sys.executable, "-c", _UNCLOSED_STORE_SCRIPT, etcd_server.address, fresh_namespace]
+    result = subprocess.run(command, timeout=60, check=True, capture_output=True, text=True)
+    assert "Traceback" not in result.stderr
 
 
-def test_a_forked_child_is_told_on_asyncio(etcd_server: EtcdNode, fresh_namespace: str) -> None:
-    """One that was forked before its parent had a store may have its own.
+def test_forked_child_gets_an_error_from_the_asyncio_store(
+    etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
+    """A child that was forked before its parent opened a store may open its own.
 
-    Later ones gRPC may crash in `os.fork`, before they can be told; they neither hang nor disturb.
+    gRPC may crash later children in `os.fork`, before they get the error. They must neither hang
+    nor affect the parent.
     """
-    command = [sys.executable, "-c", _FORK_AIO, etcd_server.address, fresh_namespace]
+    command = [sys.executable, "-c", _FORK_SCRIPT, etcd_server.address, fresh_namespace]
     subprocess.run(command, timeout=60, check=True, capture_output=True)
 
 
-def test_a_blocking_store_beside_one_on_asyncio(
+def test_blocking_and_asyncio_stores_work_in_one_process(
     etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    """Both kinds side by side in one process, and under a running loop."""
+    """The blocking store is used while the event loop is running."""
     section = EtcdSettings(endpoints=(etcd_server.address,))
 
     async def steps() -> None:
         store = await opened_async(section, fresh_namespace)
-        me = await store.open_session(TTL, "me")
+        session = await store.open_session(TTL, "me")
         with contextlib.closing(opened(section, fresh_namespace)) as blocking:
-            await store.commit("vm", ABSENT, b"x", me, ())
+            await store.commit("vm", ABSENT, b"x", session, ())
             assert [vm for vm, _ in blocking.scan()] == ["vm"]
             assert backend.examine is not None
             assert list(backend.examine(blocking))

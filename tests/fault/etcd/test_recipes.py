@@ -1,4 +1,4 @@
-"""Channels that a program makes itself, or has already: `EtcdRecipe`."""
+"""`EtcdRecipe`: gRPC channels that the application creates or supplies."""
 
 from __future__ import annotations
 
@@ -30,40 +30,40 @@ from support.servers import EtcdNode
 Open = Callable[[EtcdSettings, str, float], Store]
 
 
-class Recipe:
-    """Makes channels, and remembers which."""
+class RecordingFactory:
+    """A channel factory for `EtcdRecipe.make` that records the channels that it creates."""
 
     def __init__(self) -> None:
-        self.made: list[tuple[str, str]] = []
+        self.created: list[tuple[str, str]] = []
 
     def __call__(self, channels: Any, name: str) -> Any:
-        self.made.append((channels.__name__, name))
+        self.created.append((channels.__name__, name))
         return channels.insecure_channel(name, [("grpc.enable_retries", 0)])
 
 
-def test_channels_are_made_by_the_recipe(
+def test_store_creates_one_channel_with_the_recipe(
     open_store: Open, etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    """One for calls and the watch."""
-    recipe = Recipe()
+    """Requests and the watch share this channel."""
+    recipe = RecordingFactory()
     section = EtcdRecipe(endpoints=(etcd_server.address,), make=recipe)
     with contextlib.closing(open_store(section, fresh_namespace, TTL)) as store:
-        me = store.open_session(TTL, "me")
-        reply = store.commit("vm", ABSENT, b"x", me, (me,))
+        session = store.open_session(TTL, "me")
+        reply = store.commit("vm", ABSENT, b"x", session, (session,))
         assert isinstance(reply, Committed)
-        assert received(store, me, Woken("vm", reply.version, b"x"))
-        kinds = [kind for kind, name in recipe.made if name == etcd_server.address]
+        assert received(store, session, Woken("vm", reply.version, b"x"))
+        kinds = [kind for kind, name in recipe.created if name == etcd_server.address]
         assert kinds in (["grpc"], ["grpc.aio"])
 
 
-def test_a_recipe_that_makes_something_else(open_store: Open) -> None:
+def test_recipe_that_returns_no_channel_raises_config_error(open_store: Open) -> None:
     section = EtcdRecipe(make=lambda _channels, name: name)
     with pytest.raises(ConfigError, match=r"EtcdRecipe\.make.*a str, expected a grpc"):
         open_store(section, "ns", TTL)
 
 
-class Signing(grpc.UnaryUnaryClientInterceptor, grpc.StreamStreamClientInterceptor):
-    """Adds a word to each request, as a cloud's credentials do."""
+class RecordingInterceptor(grpc.UnaryUnaryClientInterceptor, grpc.StreamStreamClientInterceptor):
+    """Records the called methods. Stands in for an interceptor that adds credentials."""
 
     def __init__(self) -> None:
         self.seen: set[str] = set()
@@ -77,22 +77,24 @@ class Signing(grpc.UnaryUnaryClientInterceptor, grpc.StreamStreamClientIntercept
         return continuation(details, requests)
 
 
-def test_jobs_by_a_recipe_with_interceptors(etcd_server: EtcdNode, fresh_namespace: str) -> None:
-    """As docs/reference/backends.md has it: by the one `connect` that there is."""
-    signing = Signing()
+def test_requests_and_watch_pass_through_the_recipe_interceptors(
+    etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
+    """Uses the ordinary `distjob.connect`, as docs/reference/backends.md describes."""
+    interceptor = RecordingInterceptor()
 
     def make(channels: Any, name: str) -> Any:
-        return grpc.intercept_channel(channels.insecure_channel(name), signing)
+        return grpc.intercept_channel(channels.insecure_channel(name), interceptor)
 
     section = EtcdRecipe(endpoints=(etcd_server.address,), make=make)
     settings = Settings(backend="etcd", namespace=fresh_namespace, section=section)
     with distjob.connect(settings) as jobs, jobs.begin("vm", Job.MODIFY) as lease:
         lease.check()
-    assert signing.seen >= {"/etcdserverpb.KV/Txn", "/etcdserverpb.Watch/Watch"}
+    assert interceptor.seen >= {"/etcdserverpb.KV/Txn", "/etcdserverpb.Watch/Watch"}
 
 
-class SigningOnAsyncio(grpc.aio.StreamStreamClientInterceptor):
-    """Sees the streams."""
+class AsyncRecordingInterceptor(grpc.aio.StreamStreamClientInterceptor):
+    """Records the methods of streaming calls on an asyncio channel."""
 
     def __init__(self) -> None:
         self.seen: list[bytes] = []
@@ -103,26 +105,26 @@ class SigningOnAsyncio(grpc.aio.StreamStreamClientInterceptor):
 
 
 @pytest.mark.parametrize("open_store", ["asyncio"], indirect=True)
-def test_a_watch_behind_an_interceptor_is_cut_and_goes_on(
+def test_watch_through_an_interceptor_resumes_after_a_disconnect(
     open_store: Open, proxy: Proxy, fresh_namespace: str
 ) -> None:
-    signing = SigningOnAsyncio()
+    interceptor = AsyncRecordingInterceptor()
 
     def make(channels: Any, name: str) -> Any:
-        return channels.insecure_channel(name, interceptors=[signing])
+        return channels.insecure_channel(name, interceptors=[interceptor])
 
     section = EtcdRecipe(endpoints=(proxy.address,), make=make)
     with contextlib.closing(open_store(section, fresh_namespace, TTL)) as store:
-        me = store.open_session(TTL, "me")
-        assert received(store, me, Woken("vm", commit_waking(store, me), b"woken"))
+        session = store.open_session(TTL, "me")
+        assert received(store, session, Woken("vm", commit_waking(store, session), b"woken"))
         proxy.cut()
-        version = try_until(lambda: commit_waking(store, me))
-        assert received(store, me, Woken("vm", version, b"woken"))
-    assert signing.seen[:2] == [b"/etcdserverpb.Watch/Watch"] * 2
+        version = try_until(lambda: commit_waking(store, session))
+        assert received(store, session, Woken("vm", version, b"woken"))
+    assert interceptor.seen[:2] == [b"/etcdserverpb.Watch/Watch"] * 2
 
 
-class Dawdling(grpc.UnaryUnaryClientInterceptor):
-    """Lets a lease end before the request to end it is sent, as a busy host does."""
+class DoubleRevokeInterceptor(grpc.UnaryUnaryClientInterceptor):
+    """Sends each lease revocation twice, as if the lease had already expired on a slow host."""
 
     def intercept_unary_unary(self, continuation: Any, details: Any, request: Any) -> Any:
         if details.method == REVOKE:
@@ -130,59 +132,59 @@ class Dawdling(grpc.UnaryUnaryClientInterceptor):
         return continuation(details, request)
 
 
-def test_a_connect_outlasts_the_lease_by_which_it_learns_the_shortest_ttl(
+def test_connect_succeeds_if_the_minimum_ttl_probe_lease_has_expired(
     etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
     def make(channels: Any, name: str) -> Any:
-        return grpc.intercept_channel(channels.insecure_channel(name), Dawdling())
+        return grpc.intercept_channel(channels.insecure_channel(name), DoubleRevokeInterceptor())
 
     section = EtcdRecipe(endpoints=(etcd_server.address,), make=make)
     with contextlib.closing(opened(section, fresh_namespace)) as store:
         assert store.guarantees.shortest_ttl >= 1
 
 
-# -- channels that are there already ------------------------------------------------------------
+# -- channels that the application supplies -----------------------------------------------------
 
 
 @pytest.fixture
-def opened_by(fresh_namespace: str) -> Iterator[Callable[[Any], Store]]:
+def open_with_client(fresh_namespace: str) -> Iterator[Callable[[Any], Store]]:
     with contextlib.ExitStack() as closing:
 
-        def opened_by(client: Any) -> Store:
+        def open_with_client(client: Any) -> Store:
             store = opened(EtcdRecipe(client=client, timeout=5.0), fresh_namespace)
             closing.callback(store.close)
             return store
 
-        yield opened_by
+        yield open_with_client
 
 
-def test_the_users_channel_is_shared_and_not_closed(
-    etcd_server: EtcdNode, opened_by: Callable[[Any], Store]
+def test_supplied_channel_is_shared_and_not_closed(
+    etcd_server: EtcdNode, open_with_client: Callable[[Any], Store]
 ) -> None:
     with grpc.insecure_channel(etcd_server.address) as channel:
         for _ in range(2):
-            store = opened_by(channel)
-            me = store.open_session(TTL, "me")
-            assert store.keep_alive(me)
+            store = open_with_client(channel)
+            session = store.open_session(TTL, "me")
+            assert store.keep_alive(session)
             store.close()
-        store = opened_by(channel)
+        store = open_with_client(channel)
         channel.close()
-        error = failed(lambda: store.commit("vm", ABSENT, b"x", me, ()))
+        error = failed(lambda: store.commit("vm", ABSENT, b"x", session, ()))
         assert not error.unanswered
         assert "the channel was closed" in str(error)
 
 
-def test_a_channel_that_retries_sends_no_commit_twice(
-    proxy: Proxy, opened_by: Callable[[Any], Store]
+def test_channel_with_retries_does_not_send_a_commit_twice(
+    proxy: Proxy, open_with_client: Callable[[Any], Store]
 ) -> None:
     with grpc.insecure_channel(proxy.address) as channel:
-        store = opened_by(channel)
-        me = store.open_session(TTL, "me")
-        first = store.commit("vm", ABSENT, b"one", me, ())
+        store = open_with_client(channel)
+        session = store.open_session(TTL, "me")
+        first = store.commit("vm", ABSENT, b"one", session, ())
         assert isinstance(first, Committed)
         for _ in range(5):
             proxy.drop_next_reply(to=b"/vm/vm")
-            assert failed(lambda: store.commit("vm", first.version, b"two", me, ())).unanswered
+            assert failed(lambda: store.commit("vm", first.version, b"two", session, ())).unanswered
             if (second := store.read("vm")).version != first.version:
                 break
         assert second.value == b"two"
@@ -190,48 +192,51 @@ def test_a_channel_that_retries_sends_no_commit_twice(
         store.close()
 
 
-def test_many_large_wake_ups_come_in_pieces(
-    proxy: Proxy, etcd_server: EtcdNode, opened_by: Callable[[Any], Store], fresh_namespace: str
+def test_large_wakeup_backlog_arrives_in_fragments(
+    proxy: Proxy,
+    etcd_server: EtcdNode,
+    open_with_client: Callable[[Any], Store],
+    fresh_namespace: str,
 ) -> None:
-    """More, after a cut, than a channel of the user's takes at once."""
+    """After the disconnect, the backlog exceeds the message size limit of the supplied channel."""
     section = EtcdSettings(endpoints=(etcd_server.address,))
     with (
         contextlib.closing(opened(section, fresh_namespace)) as direct,
         grpc.insecure_channel(proxy.address) as channel,
     ):
-        store = opened_by(channel)
-        me, other = store.open_session(60.0, "me"), direct.open_session(60.0, "other")
+        store = open_with_client(channel)
+        session, other = store.open_session(60.0, "me"), direct.open_session(60.0, "other")
         proxy.refuse()
         version, value = ABSENT, b"x" * 60_000
         for _ in range(100):
-            reply = direct.commit("vm", version, value, other, (me,))
+            reply = direct.commit("vm", version, value, other, (session,))
             assert isinstance(reply, Committed)
             version = reply.version
         proxy.accept()
-        events = received(store, me, Woken("vm", version, value))
+        events = received(store, session, Woken("vm", version, value))
         assert len([event for event in events if isinstance(event, Woken)]) == 100
         store.close()
 
 
-def test_a_channel_that_takes_little_scans_in_small_steps(
-    etcd_server: EtcdNode, opened_by: Callable[[Any], Store]
+def test_scan_uses_smaller_pages_on_a_channel_with_a_small_message_limit(
+    etcd_server: EtcdNode, open_with_client: Callable[[Any], Store]
 ) -> None:
-    little = [("grpc.max_receive_message_length", 100_000)]
-    with grpc.insecure_channel(etcd_server.address, little) as channel:
-        store = opened_by(channel)
-        me = store.open_session(TTL, "me")
+    options = [("grpc.max_receive_message_length", 100_000)]
+    with grpc.insecure_channel(etcd_server.address, options) as channel:
+        store = open_with_client(channel)
+        session = store.open_session(TTL, "me")
         for number in range(20):
-            store.commit(f"vm-{number}", ABSENT, b"x" * 30_000, me, ())
+            store.commit(f"vm-{number}", ABSENT, b"x" * 30_000, session, ())
         assert len(list(store.scan())) == 20
         store.close()
 
 
-def test_what_is_no_client(open_store: Open) -> None:
+def test_client_of_the_wrong_type_raises_config_error(open_store: Open) -> None:
     with pytest.raises(ConfigError, match=r"EtcdRecipe\.client.*grpc\.Channel"):
         open_store(EtcdRecipe(client=object()), "ns", TTL)
 
 
-def test_a_blocking_channel_is_refused_on_asyncio(etcd_server: EtcdNode) -> None:
+def test_blocking_channel_is_rejected_on_asyncio(etcd_server: EtcdNode) -> None:
     async def steps() -> None:
         with grpc.insecure_channel(etcd_server.address) as channel:
             settings = Settings(backend="etcd", section=EtcdRecipe(client=channel))
@@ -241,7 +246,7 @@ def test_a_blocking_channel_is_refused_on_asyncio(etcd_server: EtcdNode) -> None
     asyncio.run(steps())
 
 
-_BESIDE = """
+_OTHER_LIBRARY_SCRIPT = """
 import sys
 import {first}, {second}
 import {library} as library
@@ -263,17 +268,17 @@ client.delete("distjob-test")
 
 @pytest.mark.second_tier
 @pytest.mark.parametrize("library", ["pyetcd", "etcd3"])
-@pytest.mark.parametrize("ours_first", [True, False])
-def test_beside_another_client_in_one_process(
-    etcd_server: EtcdNode, fresh_namespace: str, library: str, ours_first: bool
+@pytest.mark.parametrize("distjob_first", [True, False])
+def test_store_shares_the_client_of_another_etcd_library(
+    etcd_server: EtcdNode, fresh_namespace: str, library: str, distjob_first: bool
 ) -> None:
-    """Both have registered an rpc.proto with protobuf; the other's client is used, and left."""
+    """Both libraries register an rpc.proto with protobuf. The supplied client must stay open."""
     if subprocess.run(
         [sys.executable, "-c", f"import {library}"], capture_output=True, check=False
     ).returncode:
         pytest.skip(f"{library} can't be imported here")
-    first, second = ("distjob_etcd.source", library)[:: 1 if ours_first else -1]
-    script = _BESIDE.format(first=first, second=second, library=library)
+    first, second = ("distjob_etcd.source", library)[:: 1 if distjob_first else -1]
+    script = _OTHER_LIBRARY_SCRIPT.format(first=first, second=second, library=library)
     subprocess.run(
         [sys.executable, "-c", script, etcd_server.address, fresh_namespace],
         timeout=30,

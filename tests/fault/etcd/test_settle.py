@@ -1,7 +1,7 @@
-"""No commit arrives late: what was sent before its session was settled is applied, or never is.
+"""Settling a session: a commit sent before `settle` has either been applied by then or never is.
 
-A commit whose reply never came is held back on its way, and delivered much later, when its VM is
-idle again, so that "absent" is expected and found.
+The tests delay a commit in transit until its caller has timed out, and deliver it much later. The
+VM has no record at that time, so the commit's expected version (`ABSENT`) still matches.
 """
 
 from __future__ import annotations
@@ -28,124 +28,128 @@ from support.settling import commit_among_settlings
 
 Connect = Callable[..., Store]
 TIMEOUT = 0.5
-HELD_BACK = 1.0
-"""Seconds; what they are does not matter, as long as the commit has been given up."""
+COMMIT_DELAY = 1.0
+"""Seconds to delay a commit. Any value works if the caller has timed out by then."""
 
 
-def number(node: EtcdNode, namespace: str, session: str) -> int:
-    """What etcd itself says of it."""
-    said = node.cli("get", f"distjob/{namespace}/owner/{session}", "-w", "fields")
-    (found,) = [line for line in said.splitlines() if line.startswith('"Version"')]
-    return int(found.rpartition(":")[2])
+def settle_number(node: EtcdNode, namespace: str, session: str) -> int:
+    """Read the session's settle number directly from etcd."""
+    output = node.cli("get", f"distjob/{namespace}/owner/{session}", "-w", "fields")
+    (version_line,) = [line for line in output.splitlines() if line.startswith('"Version"')]
+    return int(version_line.rpartition(":")[2])
 
 
 @pytest.fixture
-def two_ways(connect: Connect, proxy: Proxy, etcd_server: EtcdNode) -> Store:
-    """Two ways to the one server; the next commit goes by the proxy."""
+def dual_route_store(connect: Connect, proxy: Proxy, etcd_server: EtcdNode) -> Store:
+    """Return a store with two routes to one server. Its next request goes through the proxy."""
     store = connect(proxy.address, etcd_server.address, timeout=TIMEOUT)
-    by_proxy(store, proxy)
+    route_through_proxy(store, proxy)
     return store
 
 
-def by_proxy(store: Store, proxy: Proxy) -> None:
-    """The proxy's is the member that answered last."""
+def route_through_proxy(store: Store, proxy: Proxy) -> None:
+    """Make the proxy the store's current member, so that the next request goes through it."""
     cluster = source_of(store).cluster
     names = [member.name for member in cluster.members]
     cluster._index = names.index(proxy.address)
     cluster.members[cluster._index].responsive = True
 
 
-def hold_back(store: Store, proxy: Proxy, me: str) -> None:
-    """Send a commit that is given up, and is on its way."""
+def send_delayed_commit(store: Store, proxy: Proxy, session: str) -> None:
+    """Send a commit that times out while the proxy holds it."""
     proxy.hold_next_request(holding=b"/vm/vm")
-    assert failed(lambda: store.commit("vm", ABSENT, b"late", me, ())).unanswered
+    assert failed(lambda: store.commit("vm", ABSENT, b"late", session, ())).unanswered
     assert proxy.holding.is_set()
 
 
-def let_arrive(proxy: Proxy, node: EtcdNode) -> None:
-    """Deliver it; return when etcd has answered it."""
-    threading.Event().wait(HELD_BACK)
-    before = applied(node)
+def deliver_delayed_commit(proxy: Proxy, node: EtcdNode) -> None:
+    """Deliver the held commit, and wait until etcd has processed it."""
+    threading.Event().wait(COMMIT_DELAY)
+    before = applied_index(node)
     proxy.release()
-    wait_for(lambda: applied(node) > before, "the late commit to be answered")
+    wait_for(lambda: applied_index(node) > before, "the late commit to be answered")
 
 
-def applied(node: EtcdNode) -> int:
-    """How many transactions etcd has carried out, also such that compared in vain."""
+def applied_index(node: EtcdNode) -> int:
+    """Return etcd's applied Raft index, which also counts transactions whose comparison failed."""
     return int(node.status()["raftAppliedIndex"])
 
 
-def test_without_a_settling_a_commit_arrives_late(
-    two_ways: Store, proxy: Proxy, etcd_server: EtcdNode
+def test_late_commit_is_applied_without_settle(
+    dual_route_store: Store, proxy: Proxy, etcd_server: EtcdNode
 ) -> None:
-    """Else nothing below would show anything."""
-    me = two_ways.open_session(60.0, "me")
-    by_proxy(two_ways, proxy)
-    hold_back(two_ways, proxy, me)
-    assert two_ways.read("vm").value is None
-    let_arrive(proxy, etcd_server)
-    assert two_ways.read("vm").value == b"late"
+    """This is the control case: without it, the following tests would prove nothing."""
+    session = dual_route_store.open_session(60.0, "me")
+    route_through_proxy(dual_route_store, proxy)
+    send_delayed_commit(dual_route_store, proxy, session)
+    assert dual_route_store.read("vm").value is None
+    deliver_delayed_commit(proxy, etcd_server)
+    assert dual_route_store.read("vm").value == b"late"
 
 
-def test_what_is_settled_never_arrives(
-    two_ways: Store, proxy: Proxy, etcd_server: EtcdNode
+def test_late_commit_is_not_applied_after_settle(
+    dual_route_store: Store, proxy: Proxy, etcd_server: EtcdNode
 ) -> None:
-    me = two_ways.open_session(60.0, "me")
-    by_proxy(two_ways, proxy)
-    hold_back(two_ways, proxy, me)
-    two_ways.settle(me)
-    assert two_ways.read("vm") == Versioned(version=ABSENT, value=None)
-    let_arrive(proxy, etcd_server)
-    assert two_ways.read("vm") == Versioned(version=ABSENT, value=None)
-    assert isinstance(two_ways.commit("vm", ABSENT, b"next", me, ()), Committed)
+    session = dual_route_store.open_session(60.0, "me")
+    route_through_proxy(dual_route_store, proxy)
+    send_delayed_commit(dual_route_store, proxy, session)
+    dual_route_store.settle(session)
+    assert dual_route_store.read("vm") == Versioned(version=ABSENT, value=None)
+    deliver_delayed_commit(proxy, etcd_server)
+    assert dual_route_store.read("vm") == Versioned(version=ABSENT, value=None)
+    assert isinstance(dual_route_store.commit("vm", ABSENT, b"next", session, ()), Committed)
 
 
-def test_a_settling_whose_reply_was_lost_is_sent_again(
-    two_ways: Store, proxy: Proxy, etcd_server: EtcdNode, fresh_namespace: str
+def test_settle_is_retried_after_a_lost_reply(
+    dual_route_store: Store, proxy: Proxy, etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    """Twice is the same as once."""
-    me = two_ways.open_session(60.0, "me")
-    for turn in range(1, 6):
-        by_proxy(two_ways, proxy)
+    """The retry must not increment the settle number a second time."""
+    session = dual_route_store.open_session(60.0, "me")
+    for iteration in range(1, 6):
+        route_through_proxy(dual_route_store, proxy)
         proxy.drop_next_reply(to=b"/owner/")
-        two_ways.settle(me)
+        dual_route_store.settle(session)
         assert proxy.dropped.is_set()
-        assert number(etcd_server, fresh_namespace, me) == turn + 1
-        assert isinstance(two_ways.commit(f"vm-{turn}", ABSENT, b"x", me, ()), Committed)
+        assert settle_number(etcd_server, fresh_namespace, session) == iteration + 1
+        assert isinstance(
+            dual_route_store.commit(f"vm-{iteration}", ABSENT, b"x", session, ()), Committed
+        )
 
 
-def test_a_session_that_was_settled_is_renewed_and_ends(
+def test_settled_session_can_be_renewed_and_closed(
     connect: Connect, etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    """The key that settling writes stays on the session's lease, and keeps what people read."""
+    """The owner key, which `settle` writes, keeps its lease and its value."""
     store = connect()
-    me = store.open_session(TTL, "ctl-a")
+    session = store.open_session(TTL, "ctl-a")
     for _ in range(3):
-        store.settle(me)
-    assert store.keep_alive(me)
-    key = f"distjob/{fresh_namespace}/owner/{me}"
+        store.settle(session)
+    assert store.keep_alive(session)
+    key = f"distjob/{fresh_namespace}/owner/{session}"
     assert etcd_server.cli("get", "--print-value-only", key).strip() == "ctl-a"
-    assert number(etcd_server, fresh_namespace, me) == 4
-    store.close_session(me)
+    assert settle_number(etcd_server, fresh_namespace, session) == 4
+    store.close_session(session)
     assert etcd_server.cli("get", "--prefix", f"distjob/{fresh_namespace}/owner/").strip() == ""
 
 
-def test_who_does_not_know_of_a_settling_learns_it_from_the_answer(connect: Connect) -> None:
-    """Another store that commits for the session; an ended author is told before that."""
+def test_other_store_learns_the_settle_number_from_the_reply(connect: Connect) -> None:
+    """A second store commits for the session. An ended author gets `Gone`, not `Settled`."""
     store, other = connect(), connect()
-    me = store.open_session(TTL, "me")
-    store.settle(me)
-    assert other.commit("vm", ABSENT, b"x", me, ("no such session",)) == Settled()
-    assert other.commit("vm", ABSENT, b"x", me, ("no such session",)) == Gone(
+    session = store.open_session(TTL, "me")
+    store.settle(session)
+    assert other.commit("vm", ABSENT, b"x", session, ("no such session",)) == Settled()
+    assert other.commit("vm", ABSENT, b"x", session, ("no such session",)) == Gone(
         frozenset({"no such session"})
     )
-    assert isinstance(other.commit("vm", ABSENT, b"x", me, ()), Committed)
-    other.settle(me)  # which raises it once more
-    store.close_session(me)
-    assert store.commit("vm", ABSENT, b"x", me, ()) == Gone(frozenset({me}))
+    assert isinstance(other.commit("vm", ABSENT, b"x", session, ()), Committed)
+    other.settle(session)  # increments the settle number again
+    store.close_session(session)
+    assert store.commit("vm", ABSENT, b"x", session, ()) == Gone(frozenset({session}))
 
 
-def test_settlings_among_commits_on_asyncio(etcd_server: EtcdNode, fresh_namespace: str) -> None:
+def test_settle_runs_concurrently_with_commits_on_asyncio(
+    etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
     async def steps() -> None:
         section = EtcdSettings(endpoints=(etcd_server.address,))
         store: Any = await opened_async(section, fresh_namespace)
@@ -154,41 +158,44 @@ def test_settlings_among_commits_on_asyncio(etcd_server: EtcdNode, fresh_namespa
     asyncio.run(steps())
 
 
-# -- three members, and the one that has the commit stops -----------------------------------------
+# -- three members: the member that has received the commit is paused -----------------------------
 
 
 @pytest.fixture
-def three(etcd_cluster: EtcdCluster, fresh_namespace: str) -> Iterator[Store]:
+def cluster_store(etcd_cluster: EtcdCluster, fresh_namespace: str) -> Iterator[Store]:
     section = EtcdSettings(endpoints=tuple(etcd_cluster.endpoints), timeout=1.0)
     store = opened(section, fresh_namespace, TTL)
     yield store
     store.close()
 
 
-@pytest.mark.parametrize("whose", ["leader", "follower"])
-def test_a_member_that_sleeps_with_a_commit_in_it(
-    three: Store, etcd_cluster: EtcdCluster, whose: str
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_commit_held_by_a_paused_member_is_not_applied_after_settle(
+    cluster_store: Store, etcd_cluster: EtcdCluster, role: str
 ) -> None:
-    """When it wakes up it goes on with what it had received."""
+    """A resumed member goes on to process the requests that it had received."""
     leader = etcd_cluster.leader()
-    sleeper = leader
-    if whose == "follower":
-        sleeper = next(node for node in etcd_cluster.nodes if node is not leader)
-    cluster = source_of(three).cluster
-    me = three.open_session(60.0, "me")
-    for turn in range(3):
-        vm = f"vm-{turn}"
-        cluster._index = [member.name for member in cluster.members].index(sleeper.address)
-        three.read(vm)  # by the sleeper, to which there is a connection then
-        assert cluster.name == sleeper.address
-        sleeper.pause()
-        assert failed(partial(three.commit, vm, ABSENT, b"late", me, ())).unanswered
-        wait_for(partial(is_settled, three, me), "the session to be settled by the other two")
-        found = three.read(vm)
-        sleeper.resume()
+    paused_node = leader
+    if role == "follower":
+        paused_node = next(node for node in etcd_cluster.nodes if node is not leader)
+    cluster = source_of(cluster_store).cluster
+    session = cluster_store.open_session(60.0, "me")
+    for iteration in range(3):
+        vm = f"vm-{iteration}"
+        cluster._index = [member.name for member in cluster.members].index(paused_node.address)
+        cluster_store.read(vm)  # opens a connection to the member that is paused next
+        assert cluster.name == paused_node.address
+        paused_node.pause()
+        assert failed(partial(cluster_store.commit, vm, ABSENT, b"late", session, ())).unanswered
+        wait_for(
+            partial(is_settled, cluster_store, session),
+            "the session to be settled by the other two",
+        )
+        record = cluster_store.read(vm)
+        paused_node.resume()
         etcd_cluster.wait_until_ready()
-        threading.Event().wait(HELD_BACK)
-        assert three.read(vm) == found
+        threading.Event().wait(COMMIT_DELAY)
+        assert cluster_store.read(vm) == record
 
 
 def is_settled(store: Store, session: str) -> bool:
@@ -199,14 +206,16 @@ def is_settled(store: Store, session: str) -> bool:
     return True
 
 
-def test_what_a_late_commit_is_answered(etcd_server: EtcdNode, fresh_namespace: str) -> None:
-    """Overtaken, before anything else but an ended author."""
+def test_commit_built_before_settle_gets_a_settled_reply(
+    etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
+    """`Settled` takes priority over every other rejection, except that the author has ended."""
     section = EtcdSettings(endpoints=(etcd_server.address,))
     store = opened(section, fresh_namespace)
     source = source_of(store)
-    me = store.open_session(TTL, "me")
-    early = Commit(source._layout, "vm", 77, b"x", me, ())
-    store.settle(me)
-    answer = now(source.cluster.request(TXN, early.request(), change=True))
-    assert early.reply(answer) == Settled()
+    session = store.open_session(TTL, "me")
+    old_commit = Commit(source._layout, "vm", 77, b"x", session, ())
+    store.settle(session)
+    response = now(source.cluster.request(TXN, old_commit.request(), change=True))
+    assert old_commit.reply(response) == Settled()
     store.close()

@@ -1,4 +1,4 @@
-"""Endpoints that are no members of one cluster."""
+"""The check that all configured endpoints belong to the same etcd cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.servers import EtcdNode
 Spawn = Callable[..., EtcdNode]
 
 
-def test_servers_that_know_nothing_of_each_other_are_refused(
+def test_endpoints_of_different_clusters_are_rejected(
     etcd_server: EtcdNode, spawn_etcd: Spawn, fresh_namespace: str
 ) -> None:
     """Two controllers could use different servers, and both would be granted the same job."""
@@ -24,7 +24,9 @@ def test_servers_that_know_nothing_of_each_other_are_refused(
             opened(section, fresh_namespace)
 
 
-def test_two_names_of_one_server_are_none(etcd_server: EtcdNode, fresh_namespace: str) -> None:
+def test_two_names_for_one_server_and_an_unreachable_endpoint_are_accepted(
+    etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
     port = etcd_server.port
     endpoints = (f"localhost:{port}", f"127.0.0.1:{port}", "127.0.0.1:1")
     opened(EtcdSettings(endpoints=endpoints), fresh_namespace).close()

@@ -7,15 +7,19 @@ from distjob.testing.contract import try_until
 
 
 def open_after_data_loss(store, ttl, owner):
-    """Check that the store is refused at first, skip the pause, and open a session."""
+    """Check that opening a session first fails with an identity error, then open one.
+
+    After a data loss, a store refuses new sessions for one TTL. This function sets that delay to
+    zero.
+    """
     opened = getattr(store, "verbs", None) or store.store
     opened._identity._ttl = 0.0
 
-    def refuse():
+    def assert_refused():
         with pytest.raises(BackendUnavailable) as caught:
             store.open_session(ttl, owner)
         if "identity" not in str(caught.value):
             raise caught.value
 
-    try_until(refuse)
+    try_until(assert_refused)
     return try_until(lambda: store.open_session(ttl, owner))

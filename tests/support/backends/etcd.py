@@ -1,4 +1,4 @@
-"""What the etcd store's own tests share: opening one by its section, and looking inside."""
+"""Helpers for the etcd backend's tests: open a store, reach its internals, and collect events."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ TTL = 10.0
 
 
 def opened(section: EtcdSettings, namespace: str, ttl: float = TTL) -> Blocking:
-    """A blocking store, by the section that a settings file would have."""
+    """Open a blocking etcd store with the settings in ``section``."""
     return cast("Blocking", backends.connect("etcd", section, namespace, ttl))
 
 
 async def opened_async(section: EtcdSettings, namespace: str, ttl: float = TTL) -> AsyncStore:
-    """The same for the event loop that runs."""
+    """Open an asyncio etcd store on the running event loop."""
     return await backends.connect_async("etcd", section, namespace, ttl)
 
 
 def source_of(store: Any) -> EtcdSource:
-    """What is behind a store, of whatever world."""
+    """Return the `EtcdSource` that a blocking or asyncio store wraps."""
     inner = getattr(store, "verbs", None) or getattr(store, "store", store)
     source = inner.source
     assert isinstance(source, EtcdSource)
@@ -36,29 +36,33 @@ def source_of(store: Any) -> EtcdSource:
 
 
 def feed_of(store: Any) -> EtcdFeed:
-    """Its one feed."""
+    """Return the store's `EtcdFeed`, which owns the watch stream."""
     return source_of(store)._feed
 
 
 def commit_waking(store: Store, author: str, *wake: str, value: bytes = b"woken") -> int:
-    """Write ``value`` to "vm", wake ``wake`` or else the author; the new version."""
+    """Commit ``value`` to "vm" and wake the sessions in ``wake``, or the author if none is given.
+
+    Returns:
+        The record's new version.
+    """
     reply = store.commit("vm", store.read("vm").version, value, author, wake or (author,))
     assert isinstance(reply, Committed)
     return reply.version
 
 
-def received(store: Store, session: str, last: Event, patience: float = 20.0) -> list[Event]:
-    """Events up to ``last``, whatever is raised meanwhile."""
-    over = clock.monotonic() + patience
+def received(store: Store, session: str, last: Event, timeout: float = 20.0) -> list[Event]:
+    """Collect the session's events until ``last`` arrives, retrying on `BackendUnavailable`."""
+    deadline = clock.monotonic() + timeout
     events: list[Event] = []
 
-    def came() -> bool:
-        assert clock.monotonic() < over, events
+    def has_arrived() -> bool:
+        assert clock.monotonic() < deadline, events
         try:
             events.extend(store.receive(session, 1.0))
         except BackendUnavailable:
             return False
         return last in events
 
-    until(came, patience)
+    until(has_arrived, timeout)
     return events

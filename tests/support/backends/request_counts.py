@@ -1,4 +1,4 @@
-"""What a server was asked for, as it counts that itself: Redis, etcd and ZooKeeper."""
+"""Reads request counts from the statistics of Redis, etcd and ZooKeeper servers."""
 
 from __future__ import annotations
 
@@ -14,56 +14,59 @@ from distjob.config import Settings
 
 _RPCS = re.compile(r'^grpc_server_started_total\{grpc_method="(\w+)".*\} (\d+)$', re.MULTILINE)
 _PACKETS = re.compile(r"^zk_(packets_received)\t(\d+)$", re.MULTILINE)
-_OURS = ("info", "role", "replconf", "cluster|slots")
+_IGNORED_COMMANDS = ("info", "role", "replconf", "cluster|slots")
 
 
 def counter(settings: Settings) -> Callable[[], Mapping[str, int]]:
-    """What tells, by the kind of request, how many the servers have had; its own looks left out."""
+    """Return a function that reads the servers' total request counts, by request type.
+
+    The requests that this function itself sends are not counted.
+    """
     return {"redis": _commands, "etcd": _rpcs, "zookeeper": _packets}[settings.backend](settings)
 
 
 def _commands(settings: Settings) -> Callable[[], Mapping[str, int]]:
     client = create_client(settings.section)
 
-    def asked() -> Mapping[str, int]:
-        everywhere = {"target_nodes": "primaries"} if settings.section.cluster else {}
-        answer = client.execute_command("INFO", "commandstats", **everywhere)
-        found: dict[str, int] = {}
-        for stats in answer.values() if settings.section.cluster else [answer]:
-            for name, facts in stats.items():
-                word = name.removeprefix("cmdstat_")
-                if word not in _OURS:
-                    found[word] = found.get(word, 0) + facts["calls"]
-        return found
+    def read_counts() -> Mapping[str, int]:
+        targets = {"target_nodes": "primaries"} if settings.section.cluster else {}
+        response = client.execute_command("INFO", "commandstats", **targets)
+        counts: dict[str, int] = {}
+        for stats in response.values() if settings.section.cluster else [response]:
+            for name, command_stats in stats.items():
+                command = name.removeprefix("cmdstat_")
+                if command not in _IGNORED_COMMANDS:
+                    counts[command] = counts.get(command, 0) + command_stats["calls"]
+        return counts
 
-    return asked
+    return read_counts
 
 
 def _rpcs(settings: Settings) -> Callable[[], Mapping[str, int]]:
-    def asked() -> Mapping[str, int]:
-        found: dict[str, int] = {}
+    def read_counts() -> Mapping[str, int]:
+        counts: dict[str, int] = {}
         for name in settings.section.names:
             with urllib.request.urlopen(f"http://{name}/metrics", timeout=5) as page:
                 for method, count in _RPCS.findall(page.read().decode()):
-                    found[method] = found.get(method, 0) + int(count)
-        return found
+                    counts[method] = counts.get(method, 0) + int(count)
+        return counts
 
-    return asked
+    return read_counts
 
 
 def _packets(settings: Settings) -> Callable[[], Mapping[str, int]]:
-    places = collect_hosts(settings.section.hosts)[0]
-    looks = 0
+    addresses = collect_hosts(settings.section.hosts)[0]
+    looks = 0  # the "mntr" requests sent from here, which the servers also count
 
-    def asked() -> Mapping[str, int]:
+    def read_counts() -> Mapping[str, int]:
         nonlocal looks
-        looks += len(places)
-        found = -looks
-        for place in places:
-            with socket.create_connection(place, timeout=5) as link:
-                link.sendall(b"mntr")
-                said = b"".join(iter(lambda: link.recv(65536), b"")).decode()
-            found += sum(int(count) for _, count in _PACKETS.findall(said))
-        return {"packets_received": found}
+        looks += len(addresses)
+        counts = -looks
+        for address in addresses:
+            with socket.create_connection(address, timeout=5) as connection:
+                connection.sendall(b"mntr")
+                output = b"".join(iter(lambda: connection.recv(65536), b"")).decode()
+            counts += sum(int(count) for _, count in _PACKETS.findall(output))
+        return {"packets_received": counts}
 
-    return asked
+    return read_counts

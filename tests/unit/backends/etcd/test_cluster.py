@@ -1,4 +1,4 @@
-"""What is made of the revisions that answers tell."""
+"""How the etcd client detects that the cluster's revision has gone back."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ if TYPE_CHECKING:
     import pytest
 
 
-def test_a_revision_that_falls_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
-    """And answers that overtake each other are no fall."""
-    fell: list[int] = []
+def test_revision_drop_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+    """Responses that arrive out of order do not count as a drop."""
+    drops: list[int] = []
     with grpc.insecure_channel("127.0.0.1:1") as channel, caplog.at_level(logging.WARNING):
         member = Member("here:1", channel)
         cluster = Cluster([member], BlockingCalls(), EtcdSettings(), Threads())
-        cluster.on_revision_drop = lambda: fell.append(cluster.revision)
-        for known, told in ((0, 10), (10, 12), (10, 11), (12, 12)):
-            cluster._check_revision(known, told)
-        assert (cluster.revision, fell) == (12, [])
+        cluster.on_revision_drop = lambda: drops.append(cluster.revision)
+        for known, reported in ((0, 10), (10, 12), (10, 11), (12, 12)):
+            cluster._check_revision(known, reported)
+        assert (cluster.revision, drops) == (12, [])
         cluster._check_revision(12, 5)
-        cluster._check_revision(12, 6)  # was asked before that was known
+        cluster._check_revision(12, 6)  # a request that was sent before the drop was detected
         cluster._check_revision(5, 6)
-    assert (cluster.revision, fell) == (6, [5])
+    assert (cluster.revision, drops) == (6, [5])
     assert [record.getMessage() for record in caplog.records] == [
         (
             "the revision of etcd at here:1 went back from 12 to 5, so all leases are lost. Was it "

@@ -1,4 +1,4 @@
-"""What errors of gRPC and etcd mean: above all, whether a change may have been made."""
+"""Classification of gRPC and etcd errors, mainly by whether a write may have been applied."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from distjob_etcd.faults import EtcdFault, Failure, channel_closed, watch_refuse
 
 Code = grpc.StatusCode
 
-MADE_PERHAPS = (
+MAYBE_APPLIED = (
     (Code.DEADLINE_EXCEEDED, "Deadline Exceeded"),
     (Code.UNAVAILABLE, "Socket closed"),
     (Code.UNAVAILABLE, "recvmsg:Connection reset by peer"),
@@ -23,7 +23,7 @@ MADE_PERHAPS = (
     (Code.RESOURCE_EXHAUSTED, "CLIENT: Received message larger than max (5 vs. 4)"),
     (Code.DATA_LOSS, "etcdserver: corrupt cluster"),
 )
-NOT_MADE = (
+NOT_APPLIED = (
     (Code.UNAVAILABLE, "failed to connect to all addresses; last error: UNKNOWN: refused"),
     (Code.UNAVAILABLE, "DNS resolution failed for nowhere:2379"),
     (Code.UNAVAILABLE, "etcdserver: no leader"),
@@ -40,24 +40,24 @@ def fault(code: Code, text: str, *, change: bool = True) -> EtcdFault:
     return Failure(code, text).fault("here:1", change=change)
 
 
-@pytest.mark.parametrize(("code", "text"), MADE_PERHAPS)
-def test_what_may_have_been_made(code: Code, text: str) -> None:
-    told = fault(code, text)
-    assert told.made == "unknown"
-    assert "here:1" in str(told)
-    assert text in str(told)
+@pytest.mark.parametrize(("code", "text"), MAYBE_APPLIED)
+def test_ambiguous_errors_leave_the_outcome_of_a_write_unknown(code: Code, text: str) -> None:
+    error = fault(code, text)
+    assert error.made == "unknown"
+    assert "here:1" in str(error)
+    assert text in str(error)
     assert fault(code, text, change=False).made == "no"
 
 
-@pytest.mark.parametrize(("code", "text"), NOT_MADE)
-def test_what_was_surely_not_made(code: Code, text: str) -> None:
-    told = fault(code, text)
-    assert told.made == "no"
-    assert text in str(told)
+@pytest.mark.parametrize(("code", "text"), NOT_APPLIED)
+def test_definite_errors_mean_the_write_was_not_applied(code: Code, text: str) -> None:
+    error = fault(code, text)
+    assert error.made == "no"
+    assert text in str(error)
 
 
-def test_what_finds_the_server_full_may_have_been_made() -> None:
-    """And no other member does better: the alarm is all the members'."""
+def test_write_rejected_for_lack_of_space_may_have_been_applied() -> None:
+    """Trying another member does not help, because the alarm applies to the whole cluster."""
     full = Failure(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
     assert full.fault("here:1", change=True).made == "unknown"
     assert full.fault("here:1", change=False).made == "no"
@@ -70,7 +70,7 @@ KINDS = ("auth_off", "lease_ended", "request_too_large", "response_too_large", "
 
 
 @pytest.mark.parametrize(
-    ("code", "text", "kind", "unfit"),
+    ("code", "text", "kind", "permanent"),
     [
         (Code.PERMISSION_DENIED, "etcdserver: permission denied", "", True),
         (Code.UNAUTHENTICATED, "etcdserver: invalid auth token", "", True),
@@ -103,32 +103,34 @@ KINDS = ("auth_off", "lease_ended", "request_too_large", "response_too_large", "
         (Code.UNAVAILABLE, "etcdserver: no leader", "", False),
     ],
 )
-def test_what_a_person_must_mend(code: Code, text: str, kind: str, unfit: bool) -> None:
+def test_errors_are_classified_by_kind_and_as_permanent_or_not(
+    code: Code, text: str, kind: str, permanent: bool
+) -> None:
     failure = Failure(code, text)
     assert [name for name in KINDS if getattr(failure, name)] == [kind][: bool(kind)]
-    assert failure.fault("here:1", change=True).unfit == unfit
+    assert failure.fault("here:1", change=True).unfit == permanent
     assert failure.fault("here:1", change=True).failure is failure
 
 
-def test_where_another_member_may_do_better() -> None:
-    for code, text in MADE_PERHAPS:
+def test_next_member_is_tried_after_ambiguous_connection_and_no_leader_errors() -> None:
+    for code, text in MAYBE_APPLIED:
         assert Failure(code, text).try_next_member
-    better = [text for code, text in NOT_MADE if Failure(code, text).try_next_member]
-    assert better == [NOT_MADE[0][1], NOT_MADE[1][1], NOT_MADE[2][1]]
+    retried = [text for code, text in NOT_APPLIED if Failure(code, text).try_next_member]
+    assert retried == [NOT_APPLIED[0][1], NOT_APPLIED[1][1], NOT_APPLIED[2][1]]
 
 
-def test_what_the_role_lacks_is_named() -> None:
-    """With the prefix of the namespace, if it is known."""
+def test_permission_error_names_the_missing_grant() -> None:
+    """The message includes the namespace's key prefix, if that is known."""
     denied = Failure(Code.PERMISSION_DENIED, "etcdserver: permission denied")
     assert denied.forbidden
     assert not Failure(Code.UNAUTHENTICATED, "etcdserver: invalid auth token").forbidden
-    wanted = "readwrite --prefix=true distjob/prod/)"
-    assert wanted in str(denied.fault("here:1", change=True, prefix="distjob/prod/"))
+    advice = "readwrite --prefix=true distjob/prod/)"
+    assert advice in str(denied.fault("here:1", change=True, prefix="distjob/prod/"))
     refused = watch_refused("here:1", "etcdserver: permission denied", "distjob/prod/")
-    assert wanted in str(refused)
+    assert advice in str(refused)
     assert refused.unfit
     assert "prefix distjob/<namespace>/ " in str(denied.fault("here:1", change=True))
 
 
-def test_a_closed_channel_has_sent_nothing() -> None:
+def test_closed_channel_means_the_write_was_not_applied() -> None:
     assert channel_closed("here:1", ValueError("Cannot invoke RPC on closed channel!")).made == "no"

@@ -1,7 +1,8 @@
-"""rpc.proto, the code made from it, and etcd's own messages agree; under any protobuf that we take.
+"""Checks that rpc.proto, the code generated from it, and etcd's own messages agree.
 
-The code is made by a protoc of the 4.25 series, whose code runs with protobuf 4 to 7, and does not
-refuse those to come: newer ones' code runs with their own major and the next.
+The code is generated with protoc 4.25. Its output runs with protobuf 4 to 7 and does not reject
+future releases, whereas the output of a newer protoc runs only with its own major version and the
+next. To regenerate the code:
 
     pip install grpcio-tools==1.62.3
     cd backends && python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. distjob_etcd/rpc.proto
@@ -30,7 +31,7 @@ TYPES = {
     "string": FieldDescriptor.TYPE_STRING,
 }
 
-LATER = {
+NEWER_FIELDS = {
     "Member isLearner",
     "StatusResponse dbSizeQuota",
     "StatusResponse errors",
@@ -40,46 +41,46 @@ LATER = {
     "WatchRequest progress_request",
     "WatchResponse fragment",
 }
-"""Fields that etcd got later than the fork has its messages from."""
+"""Fields that were added to etcd after pyetcd generated its messages."""
 
 
-def written() -> dict[str, dict[str, tuple[int, str, bool]]]:
-    """The fields of each message in rpc.proto: number, type, whether repeated."""
+def proto_file_fields() -> dict[str, dict[str, tuple[int, str, bool]]]:
+    """Return the fields of each message in rpc.proto as (number, type, repeated)."""
     text = re.sub(r"//.*", "", PROTO).replace("{}", "{\n}")
-    found = {}
+    result = {}
     text = re.sub(r"(?ms)^  enum \w+ \{.*?\}", "", text)
     for name, body in re.findall(r"(?ms)^message (\w+) \{(.*?)^\}", text):
-        found[name] = {
-            field: (int(number), kind, bool(many))
-            for many, kind, field, number in re.findall(
+        result[name] = {
+            field: (int(number), kind, bool(repeated))
+            for repeated, kind, field, number in re.findall(
                 r"(?m)^\s+(repeated )?(\w+) (\w+) = (\d+);", body
             )
         }
-    return found
+    return result
 
 
-def made() -> dict[str, dict[str, tuple[int, str, bool]]]:
-    """The same of the code."""
+def generated_fields() -> dict[str, dict[str, tuple[int, str, bool]]]:
+    """Return the fields of each message in the generated code as (number, type, repeated)."""
     return {name: fields(message) for name, message in rpc.DESCRIPTOR.message_types_by_name.items()}
 
 
 def fields(message: Descriptor) -> dict[str, tuple[int, str, bool]]:
     names = {number: name for name, number in TYPES.items()}
-    found = {}
+    result = {}
     for field in message.fields:
         inner = field.message_type or field.enum_type
         kind = inner.name if inner is not None else names[field.type]
-        found[field.name] = (field.number, kind, field.is_repeated)
-    return found
+        result[field.name] = (field.number, kind, field.is_repeated)
+    return result
 
 
-def test_the_code_is_of_this_proto() -> None:
-    assert made() == written()
+def test_generated_code_matches_the_proto_file() -> None:
+    assert generated_fields() == proto_file_fields()
 
 
 @pytest.mark.second_tier
-def test_etcds_own_messages_have_the_same_fields() -> None:
-    """As the fork of python-etcd3 has them, if it is here: in a process of its own, as in use."""
+def test_fields_match_the_upstream_etcd_messages() -> None:
+    """Compares with pyetcd, a fork of python-etcd3, which is imported in a separate process."""
     script = (
         "from pyetcd.etcdrpc import rpc_pb2 as rpc, kv_pb2 as kv\n"
         "for file in (rpc, kv):\n"
@@ -87,29 +88,33 @@ def test_etcds_own_messages_have_the_same_fields() -> None:
         "        for field in message.fields:\n"
         "            print(name, field.name, field.number, field.type)\n"
     )
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=False
     )
-    if done.returncode:
+    if process.returncode:
         lacking("there is no pyetcd (etcd-sdk-python)")
-    theirs = {tuple(line.split()[:2]): tuple(line.split()[2:]) for line in done.stdout.split("\n")}
-    ours = {
+    upstream = {
+        tuple(line.split()[:2]): tuple(line.split()[2:]) for line in process.stdout.split("\n")
+    }
+    local = {
         (name, field.name): (str(field.number), str(field.type))
         for name, message in rpc.DESCRIPTOR.message_types_by_name.items()
         for field in message.fields
     }
-    missing = {" ".join(key) for key in ours.keys() - theirs.keys()}
-    assert missing <= LATER
-    assert {key: number for key, number in ours.items() if theirs.get(key, number) != number} == {}
+    missing = {" ".join(key) for key in local.keys() - upstream.keys()}
+    assert missing <= NEWER_FIELDS
+    assert {
+        key: number for key, number in local.items() if upstream.get(key, number) != number
+    } == {}
 
 
-def test_importing_the_code_warns_of_nothing() -> None:
+def test_generated_code_imports_without_warnings() -> None:
     script = "import distjob_etcd.rpc_pb2 as rpc; rpc.TxnRequest().SerializeToString()"
     command = [sys.executable, "-W", "error", "-c", script]
     subprocess.run(command, check=True, timeout=30)
 
 
-def test_a_message_goes_there_and_back() -> None:
+def test_message_round_trips() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         put = rpc.PutRequest(key=b"k\0", value=b"\xff", ignore_lease=True)

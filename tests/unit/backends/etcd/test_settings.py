@@ -1,4 +1,4 @@
-"""The settings of the etcd store: what they may be, and that no password is shown."""
+"""Validation of the etcd settings, and hiding of the password."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def read(**settings: object) -> EtcdSettings:
         "h_1:65535",
     ],
 )
-def test_endpoints(endpoint: str) -> None:
+def test_valid_endpoint_is_accepted(endpoint: str) -> None:
     assert read(endpoints=[endpoint]).endpoints == (endpoint,)
 
 
@@ -50,12 +50,12 @@ def test_endpoints(endpoint: str) -> None:
         ["h:1/x"],
     ],
 )
-def test_what_is_no_endpoint(endpoints: list[str]) -> None:
+def test_invalid_endpoints_are_rejected(endpoints: list[str]) -> None:
     with pytest.raises(msgspec.ValidationError):
         read(endpoints=endpoints)
 
 
-def test_the_password_is_not_shown() -> None:
+def test_repr_hides_the_password() -> None:
     settings = read(user="distjob", password=SECRET)
     assert SECRET not in repr(settings)
     assert "***" in repr(settings)
@@ -67,7 +67,7 @@ TLS = "requires TLS: all etcd.endpoints must begin with https://"
 
 
 @pytest.mark.parametrize(
-    ("settings", "key", "right"),
+    ("settings", "key", "message"),
     [
         ({"endpoints": ["a:1", "b"]}, "endpoints[1]", ENDPOINT),
         ({"endpoints": [f"u:{SECRET}@h:1"]}, "endpoints[0]", ENDPOINT),
@@ -87,21 +87,23 @@ TLS = "requires TLS: all etcd.endpoints must begin with https://"
         ({"user": "a\0b"}, "user", "must be text of at most 4096 characters, none of them NUL"),
     ],
 )
-def test_what_is_said_of_it(settings: dict[str, object], key: str, right: str) -> None:
+def test_invalid_setting_error_names_the_key_and_hides_secrets(
+    settings: dict[str, object], key: str, message: str
+) -> None:
     with pytest.raises(ConfigError) as caught:
         load({"etcd": settings})
-    assert str(caught.value).startswith(f"settings: etcd.{key}: {right}")
+    assert str(caught.value).startswith(f"settings: etcd.{key}: {message}")
     assert SECRET not in str(caught.value)
 
 
-def test_a_file_that_is_not_there() -> None:
+def test_missing_ca_file_raises_config_error() -> None:
     settings = read(endpoints=["https://a:1"], ca_file="/no/such.pem")
     with pytest.raises(ConfigError, match=r"/no/such\.pem"):
         opened(settings, "ns")
 
 
-def test_a_key_that_is_no_pem(tmp_path: Path) -> None:
-    """GRPC finds that out only when it connects, and says so to nobody but the log."""
+def test_ca_file_that_is_not_pem_raises_config_error(tmp_path: Path) -> None:
+    """Without this check, gRPC would notice only when it connects, and would only log the error."""
     file = tmp_path / "ca.pem"
     file.write_text("no certificate", encoding="utf-8")
     settings = read(endpoints=["https://127.0.0.1:1"], ca_file=str(file), timeout=0.3)
@@ -109,22 +111,21 @@ def test_a_key_that_is_no_pem(tmp_path: Path) -> None:
         opened(settings, "ns")
 
 
-def test_each_client_has_an_order_of_its_own() -> None:
-    """So that not all are with the member that is named first; none is left out, or asked twice."""
-    named = [f"h{number}:2379" for number in range(8)]
-    settings = read(endpoints=[*named, "http://h3:2379/"])
+def test_each_client_shuffles_the_members() -> None:
+    """Shuffling spreads clients over the members. Each member must appear exactly once."""
+    endpoints = [f"h{number}:2379" for number in range(8)]
+    settings = read(endpoints=[*endpoints, "http://h3:2379/"])
     orders = set()
     for _ in range(10):
         members = create_members(settings, grpc)
         orders.add(tuple(member.name for member in members))
         for member in members:
             member.channel.close()
-    assert all(sorted(order) == named for order in orders)
+    assert all(sorted(order) == endpoints for order in orders)
     assert len(orders) > 1
 
 
-def test_a_recipe_is_no_file(tmp_path: Path) -> None:
-    """Its keys are for programs, and its channels are not shown."""
+def test_recipe_keys_are_rejected_in_a_file_and_repr_hides_the_password(tmp_path: Path) -> None:
     file = tmp_path / "distjob.yaml"
     file.write_text("backend: etcd\netcd: {make: x}\n", encoding="utf-8")
     with pytest.raises(ConfigError, match=r"etcd\.make: unknown key"):
@@ -134,14 +135,14 @@ def test_a_recipe_is_no_file(tmp_path: Path) -> None:
     assert "make=" in shown
 
 
-def test_settings_and_promises_without_grpcio() -> None:
+def test_settings_and_promises_load_without_grpcio() -> None:
     script = (
         "import sys\n"
         "sys.modules['grpc'] = sys.modules['google.protobuf'] = None\n"
         "from distjob_etcd import backend\n"
         "backend.settings(); print(sorted(backend.promises))\n"
     )
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     )
-    assert done.stdout.strip() == "['cluster', 'single']"
+    assert process.stdout.strip() == "['cluster', 'single']"

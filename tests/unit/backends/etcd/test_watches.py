@@ -1,4 +1,4 @@
-"""What answers on a watch stream mean, and what is requested next; without a server."""
+"""How `Watches` decodes watch responses and builds the next requests, tested without a server."""
 
 from __future__ import annotations
 
@@ -13,102 +13,104 @@ from distjob_etcd.layout import Layout
 from distjob_etcd.watches import Watches, WatchRejected
 
 LAYOUT = Layout("ns")
-ENDS, MINE, ME = "", "me.", "me.1"
+# The key prefixes of the two watches, and a session of the client "me".
+DELETIONS, WAKEUPS, SESSION = "", "me.", "me.1"
 
 
 class Stream:
-    """The watches of the client "me" on a stream, and etcd's side of it."""
+    """The `Watches` of the client "me", together with a fake of etcd's side of the stream."""
 
     def __init__(self, revision: int = 100) -> None:
         self.watches = Watches(LAYOUT, "me", revision)
         self.starts: dict[int, int] = {}
-        self.numbers: dict[str, int] = {}
+        self.watch_ids: dict[str, int] = {}
 
-    def note(self, requests: Sequence[rpc.WatchRequest]) -> None:
+    def record_requests(self, requests: Sequence[rpc.WatchRequest]) -> None:
         for request in requests:
             create = request.create_request
             watched = create.key[len(LAYOUT.sessions) :].decode()
-            self.numbers[watched] = create.watch_id
+            self.watch_ids[watched] = create.watch_id
             self.starts[create.watch_id] = create.start_revision
 
     def open(self, latest: int) -> bool:
         lost, requests = self.watches.begin(self.watches.positions(), latest)
-        self.note(requests)
+        self.record_requests(requests)
         return lost
 
-    def hear(self, watched: str, *events: rpc.Event, **more: object) -> None:
-        answer = rpc.WatchResponse(watch_id=self.numbers[watched], events=events, **more)  # type: ignore[arg-type]
-        self.note(self.watches.handle_response(answer))
+    def respond(self, watched: str, *events: rpc.Event, **fields: object) -> None:
+        response = rpc.WatchResponse(watch_id=self.watch_ids[watched], events=events, **fields)  # type: ignore[arg-type]
+        self.record_requests(self.watches.handle_response(response))
 
     def start(self, watched: str) -> int:
-        return self.starts[self.numbers[watched]]
+        return self.starts[self.watch_ids[watched]]
 
     def take(self) -> Sequence[tuple[str, Event]]:
         return self.watches.take()
 
 
-def mine(*events: Event) -> list[tuple[str, Event]]:
-    return [(ME, event) for event in events]
+def for_session(*events: Event) -> list[tuple[str, Event]]:
+    return [(SESSION, event) for event in events]
 
 
 def for_all(*events: Event) -> list[tuple[str, Event]]:
     return [(EVERYBODY, event) for event in events]
 
 
-def mail(session: str, revision: int, text: bytes = b"2:vm:x") -> rpc.Event:
+def wakeup(session: str, revision: int, text: bytes = b"2:vm:x") -> rpc.Event:
     kv = rpc.KeyValue(key=LAYOUT.session_key(session), value=text, mod_revision=revision)
     return rpc.Event(kv=kv)
 
 
-def end(session: str, revision: int) -> rpc.Event:
+def deletion(session: str, revision: int) -> rpc.Event:
     kv = rpc.KeyValue(key=LAYOUT.session_key(session), mod_revision=revision)
     return rpc.Event(type=rpc.Event.DELETE, kv=kv)
 
 
-def opened(latest: int = 100) -> Stream:
+def opened_stream(latest: int = 100) -> Stream:
     stream = Stream()
     assert not stream.open(latest)
     return stream
 
 
-def test_each_goes_on_after_the_last_one_seen() -> None:
-    stream = opened()
-    assert stream.start(MINE) == 100
-    stream.hear(MINE, mail(ME, 105), mail(ME, 107))
-    stream.hear(ENDS, end("x", 106))
-    assert stream.take() == mine(Woken("vm", 105, b"x"), Woken("vm", 107, b"x"))
+def test_each_watch_resumes_at_its_last_seen_revision() -> None:
+    stream = opened_stream()
+    assert stream.start(WAKEUPS) == 100
+    stream.respond(WAKEUPS, wakeup(SESSION, 105), wakeup(SESSION, 107))
+    stream.respond(DELETIONS, deletion("x", 106))
+    assert stream.take() == for_session(Woken("vm", 105, b"x"), Woken("vm", 107, b"x"))
     assert stream.take() == []
     assert not stream.open(200)
-    assert stream.start(MINE) == 107  # the last one seen: some releases are silent for a later one
-    assert stream.start(ENDS) == 106
-    stream.hear(MINE, mail(ME, 107), mail(ME, 108))
-    assert stream.take() == mine(Woken("vm", 108, b"x"))
+    # Not 108: some etcd releases stay silent if a watch starts at a later revision.
+    assert stream.start(WAKEUPS) == 107
+    assert stream.start(DELETIONS) == 106
+    stream.respond(WAKEUPS, wakeup(SESSION, 107), wakeup(SESSION, 108))
+    assert stream.take() == for_session(Woken("vm", 108, b"x"))
 
 
-def test_what_has_come_stays_over_a_cut() -> None:
-    stream = opened()
-    stream.hear(MINE, mail(ME, 105))
+def test_buffered_events_survive_a_reconnect() -> None:
+    stream = opened_stream()
+    stream.respond(WAKEUPS, wakeup(SESSION, 105))
     assert not stream.open(200)
-    assert stream.take() == mine(Woken("vm", 105, b"x"))
+    assert stream.take() == for_session(Woken("vm", 105, b"x"))
 
 
-def test_a_stream_is_confirmed_when_each_watch_was_answered() -> None:
-    stream = opened()
+def test_stream_is_confirmed_once_every_watch_has_a_response() -> None:
+    stream = opened_stream()
     assert not stream.open(100)
     assert not stream.watches.confirmed
-    stream.hear(MINE)
-    stream.hear(MINE, canceled=True, compact_revision=110)
+    stream.respond(WAKEUPS)
+    stream.respond(WAKEUPS, canceled=True, compact_revision=110)
     assert not stream.watches.confirmed
-    stream.hear(ENDS)
+    stream.respond(DELETIONS)
     assert stream.watches.confirmed
     assert not stream.open(120)
     assert not stream.watches.confirmed
 
 
-def test_the_rest_of_a_revision_that_came_in_pieces() -> None:
-    stream = opened()
-    stream.hear(MINE, mail(ME, 105), fragment=True)
-    stream.hear(MINE, mail(ME, 105), mail(ME, 106))
+def test_all_fragments_of_a_revision_are_delivered() -> None:
+    stream = opened_stream()
+    stream.respond(WAKEUPS, wakeup(SESSION, 105), fragment=True)
+    stream.respond(WAKEUPS, wakeup(SESSION, 105), wakeup(SESSION, 106))
     assert [event.version for _, event in stream.take() if isinstance(event, Woken)] == [
         105,
         105,
@@ -116,83 +118,88 @@ def test_the_rest_of_a_revision_that_came_in_pieces() -> None:
     ]
 
 
-def test_only_ends_that_were_asked_for_are_told_and_once() -> None:
-    stream = opened()
+def test_only_watched_sessions_are_reported_as_ended_and_only_once() -> None:
+    stream = opened_stream()
     stream.watches.watch(["a", "b", "c"])
     stream.watches.unwatch(["c"])
-    stream.hear(ENDS, end("a", 101), end("c", 101), end("z", 101))
-    stream.hear(ENDS, end("a", 102))
+    stream.respond(DELETIONS, deletion("a", 101), deletion("c", 101), deletion("z", 101))
+    stream.respond(DELETIONS, deletion("a", 102))
     assert stream.take() == for_all(Ended("a"))
 
 
-def test_a_session_of_ours_that_ends_is_told() -> None:
-    stream = opened()
-    stream.hear(MINE, mail(ME, 101), mail("me.2", 101, b"1:x"))
-    stream.hear(ENDS, end(ME, 102), end("you.1", 103))
-    told = [(ME, Woken("vm", 101, b"x")), ("me.2", Woken("x", 101, None)), (ME, Ended(ME))]
-    assert stream.take() == told
-    stream.watches.add_events([(ME, Ended(ME))])
-    assert stream.take() == mine(Ended(ME))
+def test_end_of_an_own_session_is_reported() -> None:
+    stream = opened_stream()
+    stream.respond(WAKEUPS, wakeup(SESSION, 101), wakeup("me.2", 101, b"1:x"))
+    stream.respond(DELETIONS, deletion(SESSION, 102), deletion("you.1", 103))
+    expected = [
+        (SESSION, Woken("vm", 101, b"x")),
+        ("me.2", Woken("x", 101, None)),
+        (SESSION, Ended(SESSION)),
+    ]
+    assert stream.take() == expected
+    stream.watches.add_events([(SESSION, Ended(SESSION))])
+    assert stream.take() == for_session(Ended(SESSION))
 
 
-def test_compacted_history_is_skipped_and_missed() -> None:
-    stream = opened()
+def test_compacted_history_is_skipped_and_reported_as_missed() -> None:
+    stream = opened_stream()
     stream.watches.watch(["a"])
-    stream.hear(MINE, mail(ME, 101))
-    stream.hear(MINE, canceled=True, compact_revision=150)
-    assert stream.start(MINE) == 150
-    assert stream.take() == [*mine(Woken("vm", 101, b"x")), *for_all(Missed())]
-    stream.hear(ENDS, canceled=True, compact_revision=150)
-    assert stream.start(ENDS) == 150
-    assert stream.take() == for_all(Missed(), Ended("a"))  # perhaps: who asks again will learn it
+    stream.respond(WAKEUPS, wakeup(SESSION, 101))
+    stream.respond(WAKEUPS, canceled=True, compact_revision=150)
+    assert stream.start(WAKEUPS) == 150
+    assert stream.take() == [*for_session(Woken("vm", 101, b"x")), *for_all(Missed())]
+    stream.respond(DELETIONS, canceled=True, compact_revision=150)
+    assert stream.start(DELETIONS) == 150
+    # "a" may have ended in the gap; the receiver finds out by querying it again.
+    assert stream.take() == for_all(Missed(), Ended("a"))
 
 
-def test_a_server_that_counts_from_the_start_again() -> None:
-    stream = opened()
+def test_watches_restart_when_the_server_revision_goes_back() -> None:
+    stream = opened_stream()
     stream.watches.watch(["a"])
-    stream.hear(MINE, mail(ME, 105))
-    assert stream.open(7), "something was lost"
-    assert stream.start(MINE) == stream.start(ENDS) == 7
-    assert stream.take() == [*mine(Woken("vm", 105, b"x")), *for_all(Ended("a"))]
-    stream.hear(MINE, mail(ME, 8))
-    assert stream.take() == mine(Woken("vm", 8, b"x"))
+    stream.respond(WAKEUPS, wakeup(SESSION, 105))
+    assert stream.open(7), "the loss of history must be reported"
+    assert stream.start(WAKEUPS) == stream.start(DELETIONS) == 7
+    assert stream.take() == [*for_session(Woken("vm", 105, b"x")), *for_all(Ended("a"))]
+    stream.respond(WAKEUPS, wakeup(SESSION, 8))
+    assert stream.take() == for_session(Woken("vm", 8, b"x"))
 
 
-def test_what_was_seen_while_etcd_was_asked_is_no_falling_back() -> None:
-    stream = opened()
+def test_event_received_during_the_revision_query_is_not_a_revision_drop() -> None:
+    stream = opened_stream()
     seen = stream.watches.positions()
-    stream.hear(MINE, mail(ME, 105))
+    stream.respond(WAKEUPS, wakeup(SESSION, 105))
     lost, requests = stream.watches.begin(seen, 100)
-    stream.note(requests)
-    assert stream.start(MINE) == 105
+    stream.record_requests(requests)
+    assert stream.start(WAKEUPS) == 105
     assert not lost
 
 
-def test_a_wake_up_that_cannot_be_read() -> None:
-    stream = opened()
-    stream.hear(MINE, mail(ME, 101, b"by hand"), mail(ME, 102, b""))
-    assert stream.take() == mine(Missed())
+def test_unreadable_wakeup_is_reported_as_missed() -> None:
+    stream = opened_stream()
+    stream.respond(WAKEUPS, wakeup(SESSION, 101, b"by hand"), wakeup(SESSION, 102, b""))
+    assert stream.take() == for_session(Missed())
 
 
-@pytest.mark.parametrize("number", ["known", "none"])
-def test_a_watch_that_is_refused(number: str) -> None:
-    stream = opened()
-    watch_id = stream.numbers[MINE] if number == "known" else -1
+@pytest.mark.parametrize("id_kind", ["known", "none"])
+def test_rejected_watch_raises_watch_rejected(id_kind: str) -> None:
+    stream = opened_stream()
+    watch_id = stream.watch_ids[WAKEUPS] if id_kind == "known" else -1
     refusal = rpc.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason="permission denied")
     with pytest.raises(WatchRejected, match="permission denied"):
         stream.watches.handle_response(refusal)
 
 
-def test_answers_for_watches_that_are_gone() -> None:
-    """They were made anew behind a gap, by another number: etcd takes none twice."""
-    stream = opened()
-    number = stream.numbers[MINE]
-    stream.hear(MINE, canceled=True, compact_revision=150)
-    assert stream.numbers[MINE] != number
+def test_responses_for_replaced_watches_are_ignored() -> None:
+    """After a gap, a watch is recreated with a new id, because etcd accepts each id only once."""
+    stream = opened_stream()
+    old_id = stream.watch_ids[WAKEUPS]
+    stream.respond(WAKEUPS, canceled=True, compact_revision=150)
+    assert stream.watch_ids[WAKEUPS] != old_id
     assert stream.take() == for_all(Missed())
-    for answer in (
-        rpc.WatchResponse(watch_id=number, events=[mail(ME, 151)]),
-        rpc.WatchResponse(watch_id=number, canceled=True),
+    for response in (
+        rpc.WatchResponse(watch_id=old_id, events=[wakeup(SESSION, 151)]),
+        rpc.WatchResponse(watch_id=old_id, canceled=True),
     ):
-        assert stream.watches.handle_response(answer) == []
+        assert stream.watches.handle_response(response) == []
     assert stream.take() == []
