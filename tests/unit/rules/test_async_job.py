@@ -1,4 +1,4 @@
-"""The rules of an async job's life: owners, those who adopt, orphans, force, and who is woken."""
+"""The rules for async jobs: ownership, detach, adoption, orphans, abort, eviction and wake-ups."""
 
 import itertools
 
@@ -37,88 +37,92 @@ ORPHAN = OnOwnerLoss.ORPHAN
 count = itertools.count(1)
 
 
-def ticket(job=Job.ASYNC, session="s1", **facts):
+def ticket(job=Job.ASYNC, session="s1", **fields):
     number = next(count)
     if job in (Job.ASYNC, Job.ASYNC_NESTED):
-        facts.setdefault("kind", AsyncJob.BACKUP)
+        fields.setdefault("kind", AsyncJob.BACKUP)
     return Ticket(
-        id=f"t{number}", session=session, owner=OWNER, api="api", asked=number, job=job, **facts
+        id=f"t{number}", session=session, owner=OWNER, api="api", asked=number, job=job, **fields
     )
 
 
-def step_of(long, session="s1"):
-    return ticket(Job.ASYNC_NESTED, session, parent=long.id)
+def step_of(async_job, session="s1"):
+    return ticket(Job.ASYNC_NESTED, session, parent=async_job.id)
 
 
-def asking(record, *wanted):
-    for one in wanted:
-        record = record.request(one, wall=1.0)[1]
+def with_requests(record, *tickets):
+    for item in tickets:
+        record = record.request(item, wall=1.0)[1]
     return record
 
 
-def running(policy=OnOwnerLoss.RELEASE, session="s1"):
-    long = ticket(session=session, on_owner_loss=policy)
-    return long, asking(JobRecord(), long).at(7)
+def running_job(policy=OnOwnerLoss.RELEASE, session="s1"):
+    """Return the ticket of a running async job, and its record at version 7."""
+    async_job = ticket(session=session, on_owner_loss=policy)
+    return async_job, with_requests(JobRecord(), async_job).at(7)
 
 
-def left(how=Left.DETACHED):
-    long, record = running(ORPHAN)
-    record = confirm(record, long.id)
-    record = amend(record, long.id, wall=1.0, phase="copy", mask=mask_of([Job.MODIFY, Job.ABORT]))
-    if how is Left.DETACHED:
-        return long, detach(record, long.id, wall=1.0)
-    return long, record.evict({"s1"}, wall=1.0)
+def ownerless_job(owner_gone=Left.DETACHED):
+    """Return the ticket of a detached or orphaned async job, and its record."""
+    async_job, record = running_job(ORPHAN)
+    record = confirm(record, async_job.id)
+    record = amend(
+        record, async_job.id, wall=1.0, phase="copy", mask=mask_of([Job.MODIFY, Job.ABORT])
+    )
+    if owner_gone is Left.DETACHED:
+        return async_job, detach(record, async_job.id, wall=1.0)
+    return async_job, record.evict({"s1"}, wall=1.0)
 
 
-def to_abort(record):
-    verdict, asked = request_abort(record, ABORT)
+def with_abort_request(record):
+    verdict, aborting = request_abort(record, ABORT)
     assert verdict is Verdict.GRANTED
-    return asked
+    return aborting
 
 
-def test_the_owner_sets_mask_phase_and_progress():
-    long, record = running()
+def test_amend_changes_the_given_fields_only_for_the_owner():
+    async_job, record = running_job()
     progress = Progress(1.0, 4.0, "GiB")
-    new = amend(record, long.id, wall=1.0, phase="copy", progress=progress)
+    new = amend(record, async_job.id, wall=1.0, phase="copy", progress=progress)
     assert (new.async_.phase, new.async_.progress, new.async_.mask) == (
         "copy",
         progress,
         DEFAULT_MASK,
     )
     assert new.async_.token == 7
-    assert amend(new, long.id, wall=2.0, phase="copy") is new
-    assert amend(new, long.id, wall=2.0) is new
+    assert amend(new, async_job.id, wall=2.0, phase="copy") is new
+    assert amend(new, async_job.id, wall=2.0) is new
     assert amend(new, "t0", wall=2.0, phase="done") is None
 
 
-def test_a_step_that_ends_with_its_job_lets_nobody_in_before_the_oldest():
-    long, record = running()
-    record = amend(record, long.id, wall=1.0, mask=mask_of([Job.MODIFY]))
-    step, oldest, younger = step_of(long), ticket(session="s2"), ticket(Job.MODIFY, "s3")
-    record = asking(record, step, oldest, younger, waits := ticket(Job.MODIFY))
+def test_atomic_release_of_step_and_job_grants_the_oldest_waiter_first():
+    async_job, record = running_job()
+    record = amend(record, async_job.id, wall=1.0, mask=mask_of([Job.MODIFY]))
+    step, oldest, younger = step_of(async_job), ticket(session="s2"), ticket(Job.MODIFY, "s3")
+    record = with_requests(record, step, oldest, younger, waiter := ticket(Job.MODIFY))
 
-    def free(held):
-        return held.end(step.id, wall=2.0).end(long.id, wall=2.0)
+    def end_step_and_job(held):
+        return held.end(step.id, wall=2.0).end(async_job.id, wall=2.0)
 
-    assert free(record).sync.ticket is younger, "one by one"
-    new = release_atomically(record, free, [waits.id], wall=2.0)
+    assert end_step_and_job(record).sync.ticket is younger, "two separate ends skip the oldest"
+    new = release_atomically(record, end_step_and_job, [waiter.id], wall=2.0)
     assert (new.async_.ticket, new.sync, new.queue) == (oldest, None, (younger,))
     assert release_atomically(record, lambda held: held, ["t0"], wall=2.0) is record
 
 
-@pytest.mark.parametrize("how", Left)
-def test_who_has_left_a_job_changes_nothing_of_it(how):
-    long, record = left(how)
-    assert amend(record, long.id, wall=1.0, phase="done") is None
-    assert record.end(long.id, wall=1.0) is record
-    assert record.drop(long.id, wall=1.0) is record
-    assert record.holder_of(long.id) is None
+@pytest.mark.parametrize("owner_gone", Left)
+def test_former_owner_cannot_change_an_ownerless_job(owner_gone):
+    async_job, record = ownerless_job(owner_gone)
+    assert amend(record, async_job.id, wall=1.0, phase="done") is None
+    assert record.end(async_job.id, wall=1.0) is record
+    assert record.drop(async_job.id, wall=1.0) is record
+    assert record.holder_of(async_job.id) is None
 
 
-@pytest.mark.parametrize("how", Left)
-def test_a_job_that_was_left_keeps_slot_and_mask_and_is_nobodys(how):
-    _, record = left(how)
-    assert record.async_.owner_gone is how
+@pytest.mark.parametrize("owner_gone", Left)
+def test_ownerless_job_keeps_its_slot_and_mask_but_has_no_session(owner_gone):
+    _, record = ownerless_job(owner_gone)
+    assert record.async_.owner_gone is owner_gone
     assert record.async_.phase == "copy"
     assert list(record.owners()) == []
     assert record.sessions() == set()
@@ -131,113 +135,117 @@ def test_a_job_that_was_left_keeps_slot_and_mask_and_is_nobodys(how):
     assert record.evict({"s1"}, wall=1.0) is record
 
 
-def test_detaching_twice_is_detaching_once_and_nothing_after_the_session_s_end():
-    long, record = left()
-    assert detach(record, long.id, wall=2.0) is record
+def test_detach_is_idempotent_and_fails_for_an_unknown_or_orphaned_job():
+    async_job, record = ownerless_job()
+    assert detach(record, async_job.id, wall=2.0) is record
     assert detach(record, "t0", wall=2.0) is None
-    assert detach(JobRecord(), long.id, wall=2.0) is None
-    orphaned, record = left(Left.ORPHANED)
+    assert detach(JobRecord(), async_job.id, wall=2.0) is None
+    orphaned, record = ownerless_job(Left.ORPHANED)
     assert detach(record, orphaned.id, wall=2.0) is None
 
 
-def test_steps_that_wait_go_when_the_job_is_left_and_one_under_way_stays():
-    long, record = running(ORPHAN)
-    under_way, waits, other = step_of(long), step_of(long), ticket(Job.DESTROY, "s2")
-    record = detach(asking(record, under_way, waits, other).at(4), long.id, wall=2.0)
-    assert record.sync.ticket == under_way
+def test_detach_removes_waiting_steps_and_keeps_the_running_step():
+    async_job, record = running_job(ORPHAN)
+    running_step, waiter, other = step_of(async_job), step_of(async_job), ticket(Job.DESTROY, "s2")
+    record = detach(
+        with_requests(record, running_step, waiter, other).at(4), async_job.id, wall=2.0
+    )
+    assert record.sync.ticket == running_step
     assert record.queue == (other,)
-    assert record.end(under_way.id, wall=3.0).sync.ticket == other
+    assert record.end(running_step.id, wall=3.0).sync.ticket == other
     assert record.evict({"s1"}, wall=3.0).sync.ticket == other  # the step's session has ended
 
 
-def test_the_policy_says_what_the_end_of_the_session_means():
-    long, record = running(OnOwnerLoss.RELEASE)
+def test_owner_loss_policy_decides_between_release_and_orphan():
+    async_job, record = running_job(OnOwnerLoss.RELEASE)
     assert record.evict({"s1"}, wall=2.0).idle
-    long, record = running(ORPHAN)
-    record = confirm(record, long.id)
-    waits = ticket(session="s2")
-    record = asking(record, step_of(long), step_of(long), waits).evict({"s1"}, wall=2.0)
+    async_job, record = running_job(ORPHAN)
+    record = confirm(record, async_job.id)
+    waiter = ticket(session="s2")
+    record = with_requests(record, step_of(async_job), step_of(async_job), waiter).evict(
+        {"s1"}, wall=2.0
+    )
     assert record.async_.owner_gone is Left.ORPHANED
-    assert record.async_.ticket == long
+    assert record.async_.ticket == async_job
     assert record.sync is None
-    assert record.queue == (waits,)
+    assert record.queue == (waiter,)
 
 
-@pytest.mark.parametrize("how", Left)
-def test_who_adopts_finds_all_as_it_was_and_has_a_new_token(how):
-    _, record = left(how)
-    record = to_abort(record).at(9)
-    heir = ticket(session="s2")
-    verdict, new = adopt(record, heir)
+@pytest.mark.parametrize("owner_gone", Left)
+def test_adoption_keeps_the_job_state_and_issues_a_new_token(owner_gone):
+    _, record = ownerless_job(owner_gone)
+    record = with_abort_request(record).at(9)
+    adopter = ticket(session="s2")
+    verdict, new = adopt(record, adopter)
     new = new.at(12)
     assert verdict is Verdict.GRANTED
-    assert new.async_.ticket.id == heir.id
+    assert new.async_.ticket.id == adopter.id
     assert new.async_.ticket.on_owner_loss is ORPHAN
-    was, now = record.async_, new.async_
-    assert (now.token, was.token, now.owner_gone) == (12, 7, None)
-    assert (now.since, now.mask, now.phase, now.abort) == (
-        was.since,
-        was.mask,
-        was.phase,
-        was.abort,
+    old_holder, new_holder = record.async_, new.async_
+    assert (new_holder.token, old_holder.token, new_holder.owner_gone) == (12, 7, None)
+    assert (new_holder.since, new_holder.mask, new_holder.phase, new_holder.abort) == (
+        old_holder.since,
+        old_holder.mask,
+        old_holder.phase,
+        old_holder.abort,
     )
-    assert adopt(new, heir) == (Verdict.GRANTED, new)
-    assert new.request(step_of(heir, "s2"), wall=1.0)[0] is Verdict.GRANTED
+    assert adopt(new, adopter) == (Verdict.GRANTED, new)
+    assert new.request(step_of(adopter, "s2"), wall=1.0)[0] is Verdict.GRANTED
 
 
-def test_a_job_that_is_to_outlive_its_owner_does_once_that_has_confirmed_it():
-    long, record = running(ORPHAN)
+def test_job_can_become_an_orphan_only_after_confirmation_or_adoption():
+    async_job, record = running_job(ORPHAN)
     assert record.evict({"s1"}, wall=1.0).idle
-    sure = confirm(record, long.id)
-    assert sure.evict({"s1"}, wall=1.0).async_.owner_gone is Left.ORPHANED
-    assert sure.async_.token == record.async_.token
-    assert confirm(sure, long.id) is sure
+    confirmed = confirm(record, async_job.id)
+    assert confirmed.evict({"s1"}, wall=1.0).async_.owner_gone is Left.ORPHANED
+    assert confirmed.async_.token == record.async_.token
+    assert confirm(confirmed, async_job.id) is confirmed
     assert confirm(record, "t0") is record
-    assert confirm(record.end(long.id, wall=1.0), long.id).idle
-    long, record = running()
-    assert confirm(record, long.id) is record
-    heir = ticket(session="s2")
-    again = adopt(left(Left.ORPHANED)[1], heir)[1]
+    assert confirm(record.end(async_job.id, wall=1.0), async_job.id).idle
+    async_job, record = running_job()
+    assert confirm(record, async_job.id) is record
+    adopter = ticket(session="s2")
+    again = adopt(ownerless_job(Left.ORPHANED)[1], adopter)[1]
     assert again.evict({"s2"}, wall=1.0).async_.owner_gone is Left.ORPHANED
 
 
-def test_whoever_has_left_an_orphan_clears_it_and_nobody_elses():
-    long, record = left(Left.ORPHANED)
-    assert clear(record, long.id, wall=1.0).idle
+def test_clear_removes_only_the_job_of_the_given_ticket():
+    async_job, record = ownerless_job(Left.ORPHANED)
+    assert clear(record, async_job.id, wall=1.0).idle
     assert clear(record, "t0", wall=1.0) is record
     taken = adopt(record, ticket(session="s2"))[1]
-    assert clear(taken, long.id, wall=1.0) is taken
-    long, record = running()
-    step = step_of(long)
-    both = asking(record, step).at(9)
-    alone = clear(both, long.id, wall=1.0)
+    assert clear(taken, async_job.id, wall=1.0) is taken
+    async_job, record = running_job()
+    step = step_of(async_job)
+    both = with_requests(record, step).at(9)
+    alone = clear(both, async_job.id, wall=1.0)
     assert (alone.async_, alone.sync.ticket.id) == (None, step.id)
-    assert clear(alone, long.id, wall=1.0) is alone  # its step goes on to its own end
+    assert clear(alone, async_job.id, wall=1.0) is alone  # the step runs until it is ended itself
 
 
-def test_only_one_adopts_and_only_what_was_left():
-    long, record = left()
-    assert new_owner(record).request(step_of(long), wall=1.0)[0] is Verdict.NOT_OWNER
-    assert adopt(new_owner(record), ticket(session="s3"))[0] is Verdict.NOT_OWNER
+def test_adopt_requires_an_ownerless_job_of_the_same_type():
+    async_job, record = ownerless_job()
+    assert adopted_by_s2(record).request(step_of(async_job), wall=1.0)[0] is Verdict.NOT_OWNER
+    assert adopt(adopted_by_s2(record), ticket(session="s3"))[0] is Verdict.NOT_OWNER
     other = ticket(session="s2", kind=AsyncJob.SAVE)
     assert adopt(record, other) == (Verdict.WRONG_JOB, record)
     assert adopt(JobRecord(), other) == (Verdict.WRONG_JOB, JobRecord())
 
 
-def new_owner(record):
+def adopted_by_s2(record):
     return adopt(record, ticket(session="s2"))[1]
 
 
-def test_a_ticket_names_one_owner_s_job_and_not_the_next():
-    long, record = left()
-    heir = ticket(session="s2")
-    assert adopt(record, heir, "t0") == (Verdict.WRONG_JOB, record)
-    verdict, adopted = adopt(record, heir, long.id)
+def test_ticket_id_no_longer_identifies_the_job_after_adoption():
+    async_job, record = ownerless_job()
+    adopter = ticket(session="s2")
+    assert adopt(record, adopter, "t0") == (Verdict.WRONG_JOB, record)
+    verdict, adopted = adopt(record, adopter, async_job.id)
     assert verdict is Verdict.GRANTED
-    assert adopt(adopted, heir, long.id) == (Verdict.GRANTED, adopted)  # asked again
-    assert find_async_job(record, long.id) is find_async_job(record, "") is record.async_
-    assert find_async_job(adopted, long.id) is None
-    assert find_async_job(adopted, heir.id) is adopted.async_
+    assert adopt(adopted, adopter, async_job.id) == (Verdict.GRANTED, adopted)  # a retry
+    assert find_async_job(record, async_job.id) is find_async_job(record, "") is record.async_
+    assert find_async_job(adopted, async_job.id) is None
+    assert find_async_job(adopted, adopter.id) is adopted.async_
     assert find_async_job(JobRecord(), "") is None
     assert same_job(adopted.async_, record.async_)
     later = JobRecord().request(ticket(), wall=9.0)[1]
@@ -245,101 +253,101 @@ def test_a_ticket_names_one_owner_s_job_and_not_the_next():
     assert not same_job(None, record.async_)
 
 
-def test_the_first_request_to_abort_stands():
-    _, record = running()
-    asked = to_abort(record)
-    assert asked.async_.abort == ABORT
-    again = request_abort(asked, AbortRequest(OWNER, 6.0, "again"))
-    assert again == (Verdict.GRANTED, asked)
-    assert again[1] is asked
+def test_first_abort_request_is_kept():
+    _, record = running_job()
+    aborting = with_abort_request(record)
+    assert aborting.async_.abort == ABORT
+    again = request_abort(aborting, AbortRequest(OWNER, 6.0, "again"))
+    assert again == (Verdict.GRANTED, aborting)
+    assert again[1] is aborting
     assert request_abort(JobRecord(), ABORT) == (Verdict.WRONG_JOB, JobRecord())
-    assert to_abort(left()[1]).async_.abort == ABORT
+    assert with_abort_request(ownerless_job()[1]).async_.abort == ABORT
 
 
-def test_a_request_to_abort_needs_a_place_in_the_mask_and_no_slot():
-    long, record = running()
-    in_a_step = asking(record, step_of(long), ticket(Job.QUERY, "s2")).at(9)
-    asked = to_abort(in_a_step)
-    assert (asked.sync, asked.queue) == (in_a_step.sync, in_a_step.queue)
-    closed = amend(in_a_step, long.id, wall=1.0, mask=mask_of([]))
+def test_abort_request_needs_permission_from_the_mask_but_no_slot():
+    async_job, record = running_job()
+    in_a_step = with_requests(record, step_of(async_job), ticket(Job.QUERY, "s2")).at(9)
+    aborting = with_abort_request(in_a_step)
+    assert (aborting.sync, aborting.queue) == (in_a_step.sync, in_a_step.queue)
+    closed = amend(in_a_step, async_job.id, wall=1.0, mask=mask_of([]))
     assert request_abort(closed, ABORT) == (Verdict.BUSY, closed)
-    stands = amend(asked, long.id, wall=1.0, mask=mask_of([]))
-    assert request_abort(stands, ABORT) == (Verdict.GRANTED, stands)
+    closed_after_abort = amend(aborting, async_job.id, wall=1.0, mask=mask_of([]))
+    assert request_abort(closed_after_abort, ABORT) == (Verdict.GRANTED, closed_after_abort)
 
 
-@pytest.mark.parametrize("how", [None, *Left])
-def test_force_takes_a_job_and_all_its_steps(how):
-    long, record = running(ORPHAN)
-    if how:
-        long, record = left(how)
-    heir = long
-    if how:
-        heir = ticket(session="s2")
-        record = adopt(record, heir)[1]
-    under_way, waits = step_of(heir, heir.session), step_of(heir, heir.session)
+@pytest.mark.parametrize("owner_gone", [None, *Left])
+def test_forced_removal_of_an_async_job_removes_its_steps(owner_gone):
+    async_job, record = running_job(ORPHAN)
+    if owner_gone:
+        async_job, record = ownerless_job(owner_gone)
+    adopter = async_job
+    if owner_gone:
+        adopter = ticket(session="s2")
+        record = adopt(record, adopter)[1]
+    running_step, waiter = step_of(adopter, adopter.session), step_of(adopter, adopter.session)
     other = ticket(Job.SUSPEND, "s3")
-    record = asking(record, under_way, waits, other)
-    new = record.remove([heir.id], wall=2.0)
+    record = with_requests(record, running_step, waiter, other)
+    new = record.remove([adopter.id], wall=2.0)
     assert new.async_ is None
     assert new.sync.ticket == other
     assert not new.queue
     assert record.remove(["t0"], wall=2.0) is record
 
 
-def test_force_takes_what_was_left_and_who_waits():
-    long, record = left()
-    one, two = ticket(session="s2"), ticket(session="s3")
-    record = asking(record, one, two)
-    assert record.remove([long.id], wall=2.0).async_.ticket == one
-    assert record.remove([one.id], wall=2.0).queue == (two,)
+def test_forced_removal_works_on_ownerless_jobs_and_waiters():
+    async_job, record = ownerless_job()
+    first, second = ticket(session="s2"), ticket(session="s3")
+    record = with_requests(record, first, second)
+    assert record.remove([async_job.id], wall=2.0).async_.ticket == first
+    assert record.remove([first.id], wall=2.0).queue == (second,)
 
 
-def test_the_owner_is_woken_for_a_request_to_abort_and_nobody_else():
-    long, record = running()
-    asked = to_abort(record)
-    assert woken(record, asked, "s9") == {"s1"}
-    assert woken(asked, amend(asked, long.id, wall=1.0, phase="x"), "s9") == set()
-    _, orphan = left()
-    assert woken(orphan, to_abort(orphan), "s9") == set()
+def test_abort_request_wakes_only_the_owner():
+    async_job, record = running_job()
+    aborting = with_abort_request(record)
+    assert woken(record, aborting, "s9") == {"s1"}
+    assert woken(aborting, amend(aborting, async_job.id, wall=1.0, phase="x"), "s9") == set()
+    _, orphan = ownerless_job()
+    assert woken(orphan, with_abort_request(orphan), "s9") == set()
 
 
-def test_whoever_loses_something_by_force_is_woken_but_not_the_author():
-    long, record = running()
-    step, waits = step_of(long), ticket(Job.SUSPEND, "s2")
-    record = asking(record, step, waits)
-    assert woken(record, record.remove([long.id], wall=1.0), "s9") == {"s1", "s2"}
-    assert displaced_sessions(record, record.remove([waits.id], wall=1.0), "s9") == {"s2"}
-    assert displaced_sessions(record, record.remove([long.id], wall=1.0), "s1") == set()
-    _, orphan = left()
+def test_forced_removal_wakes_the_displaced_sessions_except_the_author():
+    async_job, record = running_job()
+    step, waiter = step_of(async_job), ticket(Job.SUSPEND, "s2")
+    record = with_requests(record, step, waiter)
+    assert woken(record, record.remove([async_job.id], wall=1.0), "s9") == {"s1", "s2"}
+    assert displaced_sessions(record, record.remove([waiter.id], wall=1.0), "s9") == {"s2"}
+    assert displaced_sessions(record, record.remove([async_job.id], wall=1.0), "s1") == set()
+    _, orphan = ownerless_job()
     assert woken(orphan, orphan.remove([orphan.async_.ticket.id], wall=1.0), "s9") == set()
 
 
-def test_nobody_is_bereft_by_what_lets_one_in():
-    long, record = running()
-    waits = ticket(Job.SUSPEND, "s2")
-    record = asking(record, waits)
-    assert displaced_sessions(record, record.end(long.id, wall=1.0), "s1") == set()
-    assert woken(record, record.end(long.id, wall=1.0), "s1") == {"s2"}
+def test_granted_waiter_is_woken_but_not_displaced():
+    async_job, record = running_job()
+    waiter = ticket(Job.SUSPEND, "s2")
+    record = with_requests(record, waiter)
+    assert displaced_sessions(record, record.end(async_job.id, wall=1.0), "s1") == set()
+    assert woken(record, record.end(async_job.id, wall=1.0), "s1") == {"s2"}
 
 
 @pytest.mark.parametrize("taken", [True, False])
-def test_what_overtakes_the_reply_to_begin_is_looked_for(taken):
-    """A wake-up comes by another connection: it may be there before the job is."""
+def test_wakeup_that_arrives_before_the_reply_to_begin_triggers_a_read(taken):
+    """Wake-ups use another connection, so one can arrive before the client tracks the job."""
     state = client_state(owner=OWNER)
     state.start_session("s1", clock.monotonic())
     op = begin(state, "vm", JobSpec("api", job=Job.ASYNC, kind=AsyncJob.BACKUP), 1.0)
-    next(op)  # how long it waits
+    next(op)  # skip the effect that sets the deadline
     granted = decode("vm", 5, next(op).value)
-    asked = to_abort(granted)
-    dispatch(state, Woken(vm="vm", version=6, value=None if taken else encode(asked)))
+    aborting = with_abort_request(granted)
+    dispatch(state, Woken(vm="vm", version=6, value=None if taken else encode(aborting)))
     with pytest.raises(StopIteration) as done:
         op.send(Committed(version=5))
     held = done.value.value
     assert held.abort is None
-    hands = housekeeping_loop(state)
-    assert next(hands) == Read("vm")
-    found = Versioned(0, None) if taken else Versioned(6, encode(asked))
-    hands.send(found)
+    housekeeping = housekeeping_loop(state)
+    assert next(housekeeping) == Read("vm")
+    reply = Versioned(0, None) if taken else Versioned(6, encode(aborting))
+    housekeeping.send(reply)
     assert (held.evicted, held.abort) == (taken, None if taken else ABORT)
 
 
@@ -368,70 +376,80 @@ STEPS = st.lists(
 )
 
 
-def apply(record, kind, session, policy, pick):
+def apply(record, kind, session, policy, index):
+    """Apply one randomly drawn action to ``record``; ``index`` selects a ticket."""
     tickets = [*{h.ticket.id: h.ticket for _, h in record.holders()}.values(), *record.queue]
-    one = tickets[pick % len(tickets)].id if tickets else "t0"
-    long = record.async_.ticket if record.async_ else None
+    ticket_id = tickets[index % len(tickets)].id if tickets else "t0"
+    async_job = record.async_.ticket if record.async_ else None
     match kind:
         case "begin":
-            return asking(record, ticket(session=session, on_owner_loss=policy))
+            return with_requests(record, ticket(session=session, on_owner_loss=policy))
         case "sync":
-            return asking(record, ticket(Job.QUERY if pick % 2 else Job.SUSPEND, session))
+            return with_requests(record, ticket(Job.QUERY if index % 2 else Job.SUSPEND, session))
         case "confirm":
-            return confirm(record, one)
+            return confirm(record, ticket_id)
         case "step":
-            return asking(record, step_of(long, long.session)) if long else record
+            return (
+                with_requests(record, step_of(async_job, async_job.session))
+                if async_job
+                else record
+            )
         case "end":
-            return record.drop(one, wall=1.0)
+            return record.drop(ticket_id, wall=1.0)
         case "evict":
             return record.evict({session}, wall=1.0)
         case "detach":
-            return detach(record, one, wall=1.0) or record
+            return detach(record, ticket_id, wall=1.0) or record
         case "adopt":
             return adopt(record, ticket(session=session))[1]
         case "abort":
             return request_abort(record, ABORT)[1]
         case "phase":
-            return amend(record, one, wall=1.0, phase=f"p{pick}") or record
+            return amend(record, ticket_id, wall=1.0, phase=f"p{index}") or record
         case _:
-            return record.remove([one], wall=1.0)
+            return record.remove([ticket_id], wall=1.0)
 
 
 @given(STEPS)
 @settings(max_examples=300, deadline=None)
-def test_whatever_happens_a_job_has_one_owner_or_none(steps):
-    record, version, last = JobRecord(), 0, 0
-    for kind, session, policy, pick in steps:
+def test_async_job_invariants_hold_after_any_sequence_of_actions(steps):
+    record, version, last_token = JobRecord(), 0, 0
+    for kind, session, policy, index in steps:
         before, version = record, version + 1
-        record = apply(record, kind, session, policy, pick).at(version)
-        was, now = before.async_, record.async_
-        assert not any(record.admits(one) for one in record.queue)
-        if now is None:
-            assert not any(one.nested for one in record.queue)
-            assert not (
-                was and was.owner_gone and kind != "force"
-            )  # only force frees what was left
+        record = apply(record, kind, session, policy, index).at(version)
+        old_holder, new_holder = before.async_, record.async_
+        assert not any(record.admits(item) for item in record.queue)
+        if new_holder is None:
+            assert not any(item.nested for item in record.queue)
+            # Only a forced removal frees an ownerless job.
+            assert not (old_holder and old_holder.owner_gone and kind != "force")
             continue
-        assert now.token >= last
-        last = now.token
+        assert new_holder.token >= last_token
+        last_token = new_holder.token
         assert all(
-            one.parent == now.ticket.id and not now.owner_gone for one in record.queue if one.parent
+            item.parent == new_holder.ticket.id and not new_holder.owner_gone
+            for item in record.queue
+            if item.parent
         )
-        if was and was.ticket.id == now.ticket.id:
-            same = {"owner_gone", "abort", "phase", "outlives"}
-            facts = [msgspec.structs.asdict(holder) for holder in (was, now)]
-            assert [(k, v) for k, v in facts[0].items() if k not in same] == [
-                (k, v) for k, v in facts[1].items() if k not in same
+        if old_holder and old_holder.ticket.id == new_holder.ticket.id:
+            mutable_fields = {"owner_gone", "abort", "phase", "outlives"}
+            fields = [msgspec.structs.asdict(holder) for holder in (old_holder, new_holder)]
+            assert [(k, v) for k, v in fields[0].items() if k not in mutable_fields] == [
+                (k, v) for k, v in fields[1].items() if k not in mutable_fields
             ]
-            assert now.phase == was.phase or kind == "phase"
-            assert now.outlives == was.outlives or kind == "confirm"
-            assert (was.owner_gone, now.owner_gone) in {
+            assert new_holder.phase == old_holder.phase or kind == "phase"
+            assert new_holder.outlives == old_holder.outlives or kind == "confirm"
+            assert (old_holder.owner_gone, new_holder.owner_gone) in {
                 (None, None),
                 (None, Left.DETACHED),
                 (None, Left.ORPHANED),
-                (was.owner_gone, was.owner_gone),
+                (old_holder.owner_gone, old_holder.owner_gone),
             }
-        elif was and kind == "adopt":
-            assert was.owner_gone
-            assert (now.phase, now.mask, now.abort) == (was.phase, was.mask, was.abort)
-            assert now.token == version
+        elif old_holder and kind == "adopt":
+            assert old_holder.owner_gone
+            assert (new_holder.phase, new_holder.mask, new_holder.abort) == (
+                old_holder.phase,
+                old_holder.mask,
+                old_holder.abort,
+            )
+            assert new_holder.token == version

@@ -1,4 +1,7 @@
-"""What a grant makes void: case by case, as one word, and over random histories of the rules."""
+"""Fences: which older jobs a grant invalidates, the string form, and random histories.
+
+A fence has one floor per slot: the smallest token of that slot that was valid at the grant.
+"""
 
 from __future__ import annotations
 
@@ -17,29 +20,29 @@ from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket, Verdict
 
 SYNC, AGENT, ASYNC = Slot
-OUT = AsyncJob.MIGRATION_OUT
+MIGRATION_OUT = AsyncJob.MIGRATION_OUT
 
 
-def ticket(name: str, session: str = "s", **what: object) -> Ticket:
+def ticket(name: str, session: str = "s", **fields: object) -> Ticket:
     owner = Owner("ctl", "host", 1)
-    return Ticket(id=name, session=session, owner=owner, api=name, asked=0.0, **what)  # type: ignore[arg-type]
+    return Ticket(id=name, session=session, owner=owner, api=name, asked=0.0, **fields)  # type: ignore[arg-type]
 
 
 MODIFY = ticket("modify", job=Job.MODIFY)
 QUERY = ticket("query", job=Job.QUERY)
-BOTH = ticket("both", job=Job.QUERY, agent=AgentJob.MODIFY)
-GUEST = ticket("guest", agent=AgentJob.MODIFY)
-LONG = ticket("long", job=Job.ASYNC, kind=OUT)
-KEPT = ticket("kept", job=Job.ASYNC, kind=OUT, on_owner_loss=OnOwnerLoss.ORPHAN)
-HEIR = ticket("heir", "heirs", job=Job.ASYNC, kind=OUT)
+SYNC_AND_AGENT = ticket("both", job=Job.QUERY, agent=AgentJob.MODIFY)
+AGENT_ONLY = ticket("guest", agent=AgentJob.MODIFY)
+MIGRATION = ticket("long", job=Job.ASYNC, kind=MIGRATION_OUT)
+ORPHANABLE = ticket("kept", job=Job.ASYNC, kind=MIGRATION_OUT, on_owner_loss=OnOwnerLoss.ORPHAN)
+ADOPTER = ticket("heir", "heirs", job=Job.ASYNC, kind=MIGRATION_OUT)
 
 
 def step_of(parent: Ticket) -> Ticket:
-    return ticket("step", job=Job.ASYNC_NESTED, kind=OUT, parent=parent.id)
+    return ticket("step", job=Job.ASYNC_NESTED, kind=MIGRATION_OUT, parent=parent.id)
 
 
 class History:
-    """A VM's record, commit by commit."""
+    """A VM's record. Each commit raises its version by 10."""
 
     def __init__(self) -> None:
         self.version = 0
@@ -71,90 +74,99 @@ def vm() -> History:
     return History()
 
 
-# -- case by case ---------------------------------------------------------------------------------
+# -- single cases ---------------------------------------------------------------------------------
 
 
-def test_a_job_alone_voids_all_before_it(vm: History) -> None:
+def test_fence_of_the_only_job_has_its_token_as_every_floor(vm: History) -> None:
     vm.commit(vm.record)
-    for one, own in ((MODIFY, (SYNC,)), (GUEST, (AGENT,)), (LONG, (ASYNC,)), (BOTH, (SYNC, AGENT))):
+    for item, own in (
+        (MODIFY, (SYNC,)),
+        (AGENT_ONLY, (AGENT,)),
+        (MIGRATION, (ASYNC,)),
+        (SYNC_AND_AGENT, (SYNC, AGENT)),
+    ):
         token = vm.version + 10
-        assert vm.begin(one) == Fence(own, token, token, token)
-        vm.end(one)
+        assert vm.begin(item) == Fence(own, token, token, token)
+        vm.end(item)
 
 
-def test_beside_an_async_job_its_own_token_is_the_floor(vm: History) -> None:
-    vm.begin(LONG)
+def test_async_floor_is_the_token_of_the_running_async_job(vm: History) -> None:
+    vm.begin(MIGRATION)
     assert vm.begin(QUERY) == Fence((SYNC,), 20, 20, 10)
     vm.end(QUERY)
-    assert vm.begin(BOTH) == Fence((SYNC, AGENT), 40, 40, 10)
-    vm.end(BOTH)
-    assert vm.begin(step_of(LONG)) == Fence((SYNC,), 60, 60, 10)
-    assert vm.begin(GUEST) == Fence((AGENT,), 60, 70, 10)
+    assert vm.begin(SYNC_AND_AGENT) == Fence((SYNC, AGENT), 40, 40, 10)
+    vm.end(SYNC_AND_AGENT)
+    assert vm.begin(step_of(MIGRATION)) == Fence((SYNC,), 60, 60, 10)
+    assert vm.begin(AGENT_ONLY) == Fence((AGENT,), 60, 70, 10)
 
 
-def test_two_grants_of_one_commit_leave_each_other_good(vm: History) -> None:
-    """libvirt's trace 2113."""
+def test_two_grants_of_one_commit_do_not_invalidate_each_other(vm: History) -> None:
+    """This is the case of the recorded libvirt trace with seed 2113."""
     vm.begin(ticket("first", job=Job.DESTROY))
-    for one in (ticket("abort", job=Job.ABORT), LONG):
-        vm.commit(vm.record.request(one, wall=0.0)[1])
+    for item in (ticket("abort", job=Job.ABORT), MIGRATION):
+        vm.commit(vm.record.request(item, wall=0.0)[1])
     vm.end(ticket("first"))
-    sync, long = (fence_of(vm.record, name) for name in ("abort", "long"))
-    assert (sync, long) == (Fence((SYNC,), 40, 40, 40), Fence((ASYNC,), 40, 40, 40))
-    assert sync.passed(long.floors) is None is long.passed(sync.floors)
+    sync, async_fence = (fence_of(vm.record, name) for name in ("abort", "long"))
+    assert (sync, async_fence) == (Fence((SYNC,), 40, 40, 40), Fence((ASYNC,), 40, 40, 40))
+    assert sync.passed(async_fence.floors) is None is async_fence.passed(sync.floors)
 
 
-def test_an_adoption_voids_the_owner_and_its_steps(vm: History) -> None:
-    owner, step = vm.begin(KEPT), vm.begin(step_of(KEPT))
+def test_adoption_invalidates_the_expired_owner_and_its_step(vm: History) -> None:
+    owner, step = vm.begin(ORPHANABLE), vm.begin(step_of(ORPHANABLE))
     vm.commit(vm.record.evict(["s"], wall=0.0))
-    heir = vm.adopt(HEIR)
-    assert heir == Fence((ASYNC,), 40, 40, 40)
-    assert (owner.passed(heir.floors), step.passed(heir.floors)) == (ASYNC, SYNC)
+    adopter = vm.adopt(ADOPTER)
+    assert adopter == Fence((ASYNC,), 40, 40, 40)
+    assert (owner.passed(adopter.floors), step.passed(adopter.floors)) == (ASYNC, SYNC)
 
 
-def test_an_adoption_leaves_a_step_that_is_under_way(vm: History) -> None:
-    owner, step = vm.begin(LONG), vm.begin(step_of(LONG))
-    vm.commit(detach(vm.record, LONG.id, wall=0.0) or vm.record)
-    heir = vm.adopt(HEIR)
-    assert heir == Fence((ASYNC,), 20, 40, 40)
-    assert (owner.passed(heir.floors), step.passed(heir.floors)) == (ASYNC, None)
+def test_adoption_does_not_invalidate_a_running_step(vm: History) -> None:
+    owner, step = vm.begin(MIGRATION), vm.begin(step_of(MIGRATION))
+    vm.commit(detach(vm.record, MIGRATION.id, wall=0.0) or vm.record)
+    adopter = vm.adopt(ADOPTER)
+    assert adopter == Fence((ASYNC,), 20, 40, 40)
+    assert (owner.passed(adopter.floors), step.passed(adopter.floors)) == (ASYNC, None)
 
 
-def test_an_async_job_that_was_left_is_nobodys(vm: History) -> None:
-    vm.begin(KEPT)
+def test_ownerless_async_job_does_not_lower_the_async_floor(vm: History) -> None:
+    vm.begin(ORPHANABLE)
     vm.commit(vm.record.evict(["s"], wall=0.0))
     assert vm.begin(ticket("q", "other", job=Job.QUERY)) == Fence((SYNC,), 30, 30, 30)
 
 
-def test_a_later_record_is_as_good(vm: History) -> None:
-    vm.begin(LONG)
+def test_fence_computed_from_a_later_record_keeps_its_token_and_raises_other_floors(
+    vm: History,
+) -> None:
+    vm.begin(MIGRATION)
     vm.begin(QUERY)
-    vm.end(LONG)
+    vm.end(MIGRATION)
     assert fence_of(vm.record, QUERY.id) == Fence((SYNC,), 20, 20, 20)
-    vm.begin(GUEST)
+    vm.begin(AGENT_ONLY)
     assert fence_of(vm.record, QUERY.id) == Fence((SYNC,), 20, 40, 20)
 
 
-# -- as one word ----------------------------------------------------------------------------------
+# -- string form and validation -------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("fence", "word"),
+    ("fence", "text"),
     [
         (Fence((SYNC,), 12, 12, 10), "sync:sync=12,agent=12,async=10"),
         (Fence((SYNC, AGENT), 7, 7, MAX_TOKEN), f"sync+agent:sync=7,agent=7,async={MAX_TOKEN}"),
         (Fence((AGENT, ASYNC), 1, 3, 3), "agent+async:sync=1,agent=3,async=3"),
     ],
 )
-def test_it_is_a_word(fence: Fence, word: str) -> None:
-    assert str(fence) == word
-    assert Fence.parse(word) == fence
+def test_fence_round_trips_as_a_shell_safe_string_and_through_pickle(
+    fence: Fence, text: str
+) -> None:
+    assert str(fence) == text
+    assert Fence.parse(text) == fence
     assert pickle.loads(pickle.dumps(fence)) == copy.deepcopy(fence) == fence
-    assert word.isprintable()
-    assert not set(word) & set(" \t\"'\\$`&|;<>()*?[]{}~!#"), "a shell would see more in it"
+    assert text.isprintable()
+    assert not set(text) & set(" \t\"'\\$`&|;<>()*?[]{}~!#"), "contains a shell metacharacter"
 
 
 @pytest.mark.parametrize(
-    "word",
+    "text",
     [
         *("", "12", "sync", "sync:12", "sync:sync=1,agent=1", "sync:sync=1,agent=1,async=x"),
         *("sync:sync=1,agent=1,async=1 ", "sync:sync=1,agent=1,async=1\n", "x" * 10**6),
@@ -169,17 +181,17 @@ def test_it_is_a_word(fence: Fence, word: str) -> None:
         *("sync+sync:sync=1,agent=1,async=1", "agent+sync:sync=1,agent=1,async=1"),
         *("sync+agent:sync=1,agent=2,async=1", "SYNC:sync=1,agent=1,async=1"),
     ],
-    ids=lambda word: word[:40],
+    ids=lambda text: text[:40],
 )
-def test_what_is_no_fence(word: str) -> None:
+def test_parse_rejects_an_invalid_string_with_a_short_message(text: str) -> None:
     with pytest.raises(BadRequest) as caught:
-        Fence.parse(word)
+        Fence.parse(text)
     assert len(str(caught.value)) < 400
     assert "fence" in str(caught.value) or "token" in str(caught.value)
 
 
 @pytest.mark.parametrize("own", [(), ("sync",), (AGENT, SYNC), (SYNC, SYNC), (None,)])
-def test_what_is_of_no_slot(own: object) -> None:
+def test_fence_rejects_invalid_slots(own: object) -> None:
     with pytest.raises(BadRequest, match="one or more Slot members"):
         Fence(own, 1, 1, 1)  # type: ignore[arg-type]
 
@@ -187,16 +199,16 @@ def test_what_is_of_no_slot(own: object) -> None:
 @pytest.mark.parametrize(
     "token", [0, -1, MAX_TOKEN + 1, pytest.param(10**5000, id="huge"), True, 1.0, "1", None]
 )
-def test_what_is_no_token(token: object) -> None:
+def test_fence_rejects_an_invalid_token(token: object) -> None:
     with pytest.raises(BadRequest, match="2\\*\\*63-1"):
         Fence((SYNC,), 1, 1, token)  # type: ignore[arg-type]
 
 
-# -- over random histories ------------------------------------------------------------------------
+# -- random histories -----------------------------------------------------------------------------
 
 SESSIONS = ("a", "b", "c")
 JOBS = st.sampled_from([Job.QUERY, Job.MODIFY, Job.ABORT, Job.ASYNC, None])
-MOVES = st.one_of(
+ACTIONS = st.one_of(
     st.tuples(st.just("begin"), st.sampled_from(SESSIONS), JOBS, st.booleans()),
     st.tuples(st.just("step"), st.integers(0, 3)),
     st.tuples(st.just("end"), st.integers(0, 3)),
@@ -206,17 +218,17 @@ MOVES = st.one_of(
 )
 
 
-class Random(History):
-    """Holders, living and past, that write to one resource in any order."""
+class RandomHistory(History):
+    """A history in which current and former holders write to one resource in any order."""
 
     def __init__(self) -> None:
         super().__init__()
         self.count = 0
         self.fences: dict[str, Fence] = {}
-        self.beside: dict[str, set[str]] = {}
-        """Per grant, whose jobs went on when it was made."""
+        self.held_at_grant: dict[str, set[str]] = {}
+        """For each granted ticket, the tickets that held a job at the time of its grant."""
         self.marks: dict[Slot, int] = {}
-        self.wrote: list[str] = []
+        self.writers: list[str] = []
 
     def commit(self, record: JobRecord) -> None:
         if record == self.record:
@@ -226,70 +238,79 @@ class Random(History):
             name = holder.ticket.id
             if holder.token == self.version:
                 self.fences[name] = fence_of(self.record, name)
-                self.beside[name] = self.owners()
-            else:  # made of a later record, it says no less
+                self.held_at_grant[name] = self.owners()
+            else:  # a fence computed from a later record never has lower floors
                 later, first = fence_of(self.record, name).floors, self.fences[name].floors
                 assert all(later[slot] >= first[slot] for slot in Slot)
 
     def owners(self) -> set[str]:
         return {holder.ticket.id for holder in self.record.owners()}
 
-    def named(self, session: str, **what: object) -> Ticket:
+    def new_ticket(self, session: str, **fields: object) -> Ticket:
         self.count += 1
-        return ticket(f"t{self.count}", session, **what)
+        return ticket(f"t{self.count}", session, **fields)
 
-    def play(self, what: str, *how: object) -> None:
+    def apply(self, action: str, *args: object) -> None:
         running = self.record.async_
-        match what, *how:
+        match action, *args:
             case "begin", str(session), job, bool(agent):
                 kind = (
-                    {"kind": OUT, "on_owner_loss": OnOwnerLoss.ORPHAN} if job is Job.ASYNC else {}
+                    {"kind": MIGRATION_OUT, "on_owner_loss": OnOwnerLoss.ORPHAN}
+                    if job is Job.ASYNC
+                    else {}
                 )
-                agent = agent and job is not Job.ASYNC  # begin_async asks for no agent
-                guest = AgentJob.MODIFY if agent or job is None else None
-                one = self.named(session, job=job, agent=guest, **kind)
-                self.commit(self.record.request(one, wall=0.0)[1])
-                self.record = confirm(self.record, one.id)
+                agent = agent and job is not Job.ASYNC  # begin_async never requests an agent job
+                agent_job = AgentJob.MODIFY if agent or job is None else None
+                item = self.new_ticket(session, job=job, agent=agent_job, **kind)
+                self.commit(self.record.request(item, wall=0.0)[1])
+                self.record = confirm(self.record, item.id)
             case "step", int() if running and not running.owner_gone:
                 parent = running.ticket
-                step = {"job": Job.ASYNC_NESTED, "kind": OUT, "parent": parent.id}
-                one = self.named(parent.session, **step)
-                self.commit(self.record.request(one, wall=0.0)[1])
-            case "end", int(which) if owners := sorted(self.owners()):
-                self.commit(self.record.end(owners[which % len(owners)], wall=0.0))
+                step = {"job": Job.ASYNC_NESTED, "kind": MIGRATION_OUT, "parent": parent.id}
+                item = self.new_ticket(parent.session, **step)
+                self.commit(self.record.request(item, wall=0.0)[1])
+            case "end", int(index) if owners := sorted(self.owners()):
+                self.commit(self.record.end(owners[index % len(owners)], wall=0.0))
             case "die", str(session):
                 self.commit(self.record.evict([session], wall=0.0))
             case ("detach",) if running and not running.owner_gone:
                 self.commit(detach(self.record, running.ticket.id, wall=0.0) or self.record)
             case ("adopt",) if running and running.owner_gone:
-                heir = self.named("c", job=Job.ASYNC, kind=OUT)
-                self.commit(adopt(self.record, heir)[1])
+                adopter = self.new_ticket("c", job=Job.ASYNC, kind=MIGRATION_OUT)
+                self.commit(adopt(self.record, adopter)[1])
             case ("discard",) if running:
                 self.commit(self.record.remove([running.ticket.id], wall=0.0))
-            case "write", int(which) if self.fences:
-                self.write(sorted(self.fences)[which % len(self.fences)])
+            case "write", int(index) if self.fences:
+                self.write(sorted(self.fences)[index % len(self.fences)])
 
     def write(self, name: str) -> None:
+        """Write with the fence of ticket ``name``, and check the resource's decision."""
         fence = self.fences[name]
-        void = [one for one in self.wrote if self.newer(one, name) and name not in self.beside[one]]
+        superseded_by = [
+            item
+            for item in self.writers
+            if self.is_newer(item, name) and name not in self.held_at_grant[item]
+        ]
         refused = fence.passed(self.marks) is not None
         if name in self.owners():
             assert not refused, f"{name} holds its job, and {fence} was refused"
-        if void:
-            assert refused, f"{name} was void to {void}, and {fence} was let in"
+        if superseded_by:
+            assert refused, f"{name} was superseded by {superseded_by}, but {fence} was admitted"
         if not refused:
             self.marks = {s: max(t, self.marks.get(s, 0)) for s, t in fence.floors.items()}
-            self.wrote.append(name)
+            self.writers.append(name)
 
-    def newer(self, one: str, other: str) -> bool:
-        return self.fences[one].token > self.fences[other].token
+    def is_newer(self, name: str, other: str) -> bool:
+        return self.fences[name].token > self.fences[other].token
 
 
 @settings(max_examples=1000)
-@given(st.lists(MOVES, max_size=40))
-def test_the_void_are_refused_and_the_holders_never(moves: list[tuple[object, ...]]) -> None:
-    vm = Random()
-    for move in moves:
-        vm.play(*move)  # type: ignore[arg-type]
+@given(st.lists(ACTIONS, max_size=40))
+def test_superseded_fences_are_refused_and_current_holders_never_are(
+    actions: list[tuple[object, ...]],
+) -> None:
+    vm = RandomHistory()
+    for action in actions:
+        vm.apply(*action)  # type: ignore[arg-type]
     for name in (*vm.owners(), *vm.fences):
         vm.write(name)

@@ -1,4 +1,8 @@
-"""The marks on a value, and the campaign's check for overlapping leases."""
+"""Marks on committed values, and the fault campaign's check for overlapping leases.
+
+A store that can lose writes pauses grants after a failover. The marks tell it whether a value
+grants a job (exclusive) and whether the value must reach the replicas (replicated).
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from distjob.testing.campaign.overlap import overlaps
 from distjob.testing.memory import MemoryServer, MemoryStore
 
 
-class Recording(MemoryStore):
+class RecordingStore(MemoryStore):
     def __init__(self, *, pauses):
         super().__init__(MemoryServer())
         self.guarantees = msgspec.structs.replace(self.guarantees, pauses=pauses)
@@ -22,12 +26,15 @@ class Recording(MemoryStore):
         return super().commit(vm, expected, value, author, wake)
 
     def marks(self):
+        """Return (exclusive, replicated) for each marked value committed since the last call."""
         values, self.values = self.values, []
-        return [(one.exclusive, one.replicated) for one in values if isinstance(one, Marked)]
+        return [
+            (value.exclusive, value.replicated) for value in values if isinstance(value, Marked)
+        ]
 
 
 def test_a_store_that_does_not_pause_gets_plain_bytes():
-    store = Recording(pauses=False)
+    store = RecordingStore(pauses=False)
     with Client(store) as jobs:
         jobs.begin_async("vm", AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN).detach()
     assert {type(value) for value in store.values} == {bytes}
@@ -35,7 +42,7 @@ def test_a_store_that_does_not_pause_gets_plain_bytes():
 
 def test_only_grants_are_exclusive_and_only_lasting_changes_are_replicated():
     plain, exclusive, replicated = (False, False), (True, False), (False, True)
-    store = Recording(pauses=True)
+    store = RecordingStore(pauses=True)
     with Client(store) as jobs:
         backup = jobs.begin_async("vm", AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
         assert store.marks() == [exclusive, replicated]
@@ -51,11 +58,12 @@ def test_only_grants_are_exclusive_and_only_lasting_changes_are_replicated():
         assert store.marks() == [exclusive]
 
 
-def lease(who, token, granted, checked):
-    about = {"vm": "vm", "who": who, "slots": ["sync"]}
+def lease(controller, token, granted, checked):
+    """Return the campaign's log entries for a grant and a later successful check of the lease."""
+    common = {"vm": "vm", "who": controller, "slots": ["sync"]}
     return [
-        {**about, "what": "begin", "at": granted - 1, "result": {"at": granted, "token": token}},
-        {**about, "what": "holds", "at": checked, "of": token, "result": {"at": checked + 1}},
+        {**common, "what": "begin", "at": granted - 1, "result": {"at": granted, "token": token}},
+        {**common, "what": "holds", "at": checked, "of": token, "result": {"at": checked + 1}},
     ]
 
 

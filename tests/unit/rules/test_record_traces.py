@@ -1,4 +1,4 @@
-"""The pure rules against what libvirt 9.0.0 did: every recorded trace, step by step."""
+"""Replay every recorded trace of libvirt 9.0.0 against the job rules and compare each step."""
 
 import json
 from pathlib import Path
@@ -16,8 +16,8 @@ TRACES = json.loads((VECTORS / "libvirt-9.0.0-traces.json").read_text())
 OWNER = Owner("libvirt", "host", 1)
 
 
-class Machine:
-    """One VM on the pure record; actors are sessions."""
+class TraceRunner:
+    """Applies the steps of a trace to one VM's record. Each actor is a session."""
 
     def __init__(self, max_queued):
         self.record = JobRecord()
@@ -31,7 +31,7 @@ class Machine:
 
     def ticket(self, actor, op, args):
         self.count += 1
-        facts = {
+        fields = {
             "begin": lambda: {"job": Job(args[0])},
             "begin_nowait": lambda: {"job": Job(args[0])},
             "begin_agent": lambda: {"agent": AgentJob(args[0])},
@@ -48,11 +48,11 @@ class Machine:
             owner=OWNER,
             api=f"api-{actor}",
             asked=self.count,
-            **facts,
+            **fields,
         )
 
     def step(self, actor, op, args):
-        """What happened, and libvirt's message if it refused."""
+        """Apply one step. Return its result, and libvirt's message if the queue was full."""
         if op.startswith("begin"):
             ticket = self.ticket(actor, op, args)
             verdict, self.record = self.record.request(
@@ -77,13 +77,13 @@ class Machine:
 
 
 @pytest.mark.parametrize("trace", TRACES, ids=lambda trace: f"seed{trace['seed']}")
-def test_libvirt_did_the_same(trace):
-    machine = Machine(trace["max_queued"])
+def test_rules_match_the_libvirt_trace(trace):
+    runner = TraceRunner(trace["max_queued"])
     for number, step in enumerate(trace["steps"]):
-        expect, before = step["expect"], machine.record.queue
-        result, message = machine.step(step["actor"], step["op"], step["args"])
-        machine.record = machine.record.at(number + 1)
-        granted = [ticket for ticket in before if machine.record.holder_of(ticket.id)]
+        expect, before = step["expect"], runner.record.queue
+        result, message = runner.step(step["actor"], step["op"], step["args"])
+        runner.record = runner.record.at(number + 1)
+        granted = [ticket for ticket in before if runner.record.holder_of(ticket.id)]
         assert result == expect["result"], number
         assert message == expect.get("message"), number
         if one_of := expect.get("granted_one_of"):
@@ -92,5 +92,5 @@ def test_libvirt_did_the_same(trace):
         else:
             assert sorted(ticket.session for ticket in granted) == expect["granted"], number
         if "mask" in expect:
-            assert list(machine.record.async_.mask) == expect["mask"]
-        assert not any(machine.record.admits(ticket) for ticket in machine.record.queue)
+            assert list(runner.record.async_.mask) == expect["mask"]
+        assert not any(runner.record.admits(ticket) for ticket in runner.record.queue)
