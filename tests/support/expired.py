@@ -1,4 +1,4 @@
-"""Records that controllers have left which have died."""
+"""Create records that contain only tickets of sessions that have ended."""
 
 from __future__ import annotations
 
@@ -12,19 +12,28 @@ from distjob.store import ABSENT, Committed, Store
 
 
 def left_by_the_dead(
-    store: Store, vm: str, sessions: int, *, job: Job | None = Job.MODIFY, **wish: Any
+    store: Store, vm: str, sessions: int, *, job: Job | None = Job.MODIFY, **fields: Any
 ) -> None:
-    """The holder of ``vm`` has died, and with it all who wait. Closes the store."""
-    record, dead = JobRecord(), []
+    """Store a record for ``vm`` whose holder and waiters have all lost their sessions.
+
+    Each of the ``sessions`` sessions requests ``job`` once; ``fields`` are further fields of its
+    `Ticket`. The function then closes these sessions and ``store``.
+    """
+    record, session_ids = JobRecord(), []
     for _ in range(sessions):
-        dead.append(store.open_session(30.0, "dead"))
+        session_ids.append(store.open_session(30.0, "dead"))
         ticket = Ticket(
-            id=f"{dead[-1]}.1", session=dead[-1], owner=Owner("dead", "host", 1), api="x",
-            asked=0.0, job=job, **wish,
-        )  # fmt: skip
+            id=f"{session_ids[-1]}.1",
+            session=session_ids[-1],
+            owner=Owner("dead", "host", 1),
+            api="x",
+            asked=0.0,
+            job=job,
+            **fields,
+        )
         record = record.request(ticket, wall=0.0)[1]
-    reply = store.commit(vm, ABSENT, encode(record), dead[0], ())
+    reply = store.commit(vm, ABSENT, encode(record), session_ids[0], ())
     assert isinstance(reply, Committed)
-    for session in dead:
+    for session in session_ids:
         store.close_session(session)
     store.close()

@@ -1,4 +1,4 @@
-"""Leases that a test keeps for as long as it runs: one that is garbage ends its job."""
+"""Keep references to leases, because a garbage-collected lease ends its job."""
 
 from __future__ import annotations
 
@@ -10,6 +10,6 @@ _kept: list[object] = []
 
 
 def keep(lease: T) -> T:
-    """Have ``lease`` held to the end of the tests."""
+    """Protect ``lease`` from garbage collection until the process exits, and return it."""
     _kept.append(lease)
     return lease

@@ -1,4 +1,4 @@
-"""The state of a client without a client: for operations that a test drives step by step."""
+"""Build a `ClientState` without a client, for tests that run protocol operations step by step."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ from distjob.rules.ticket import Owner
 
 
 def client_state(**changes: Any) -> ClientState:
-    """The state of a client ``ctl`` with the real clock and a TTL of 10 s, or with ``changes``."""
-    usual = {
+    """Return the state of a controller ``ctl`` with the real clock and a TTL of 10 seconds.
+
+    ``changes`` overrides arguments of `ClientState`.
+    """
+    defaults = {
         "owner": Owner("ctl", "host", 1),
         "ttl": 10.0,
         "wait": 30.0,
@@ -21,4 +24,4 @@ def client_state(**changes: Any) -> ClientState:
         "clock": clock,
         "signal": threading.Event,
     }
-    return ClientState(**{**usual, **changes})
+    return ClientState(**{**defaults, **changes})

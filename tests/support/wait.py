@@ -1,4 +1,4 @@
-"""Waiting for what others do, which has no event here: the store is asked again."""
+"""Poll for a condition that has no event to wait on."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from distjob.testing.replay import PATIENCE
 
 
 def until(condition: Callable[[], object], seconds: float = PATIENCE) -> None:
-    """Ask again until ``condition`` holds."""
+    """Call ``condition`` every 5 ms until it returns a true value; fail after ``seconds``."""
     deadline = clock.monotonic() + seconds
     pause = threading.Event()
     while not condition():
-        assert clock.monotonic() < deadline, "it did not come about"
+        assert clock.monotonic() < deadline, "timed out waiting for the condition"
         pause.wait(0.005)

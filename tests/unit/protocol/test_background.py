@@ -1,7 +1,8 @@
-"""Nothing but the store's silence costs a client its leases: a heart that renews, hands, callbacks.
+"""A client keeps its leases as long as the store answers its keep-alives.
 
-Each of the three is held up or broken here, and the heart goes on. On asyncio the user's callbacks
-are called in the loop itself, so that one which blocks it can't be borne.
+The keep-alive loop, housekeeping and the user's callbacks run independently. These tests block or
+break the last two and check that the session is still renewed. On asyncio, callbacks run in the
+event loop, so a blocking callback is not supported there.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from distjob.store import AsyncStore, Committed, Reply, Store
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.leases import keep
 
-PATIENCE = 20.0
+TIMEOUT = 20.0
 TTL = 0.5
 Connect = Callable[[], Store]
 ConnectAsync = Callable[[], Awaitable[AsyncStore]]
@@ -49,205 +50,210 @@ def connect_async(request: pytest.FixtureRequest, tmp_path: Path) -> ConnectAsyn
     return partial(open_backend_async, settings)
 
 
-class Beats:
-    """Counts how often sessions were renewed, since the tests ask for so many beats to pass."""
+class RenewalCounter:
+    """Wraps a store's ``keep_alive`` so that a test can wait for a number of renewals."""
 
     def __init__(self, store: Any) -> None:
         self.count = 0
-        self._beat = threading.Condition()
-        self._honest = store.keep_alive
+        self._renewed = threading.Condition()
+        self._original = store.keep_alive
         store.keep_alive = self._keep_alive
 
     def _keep_alive(self, session: str) -> bool:
-        alive: bool = self._honest(session)
-        with self._beat:
+        alive: bool = self._original(session)
+        with self._renewed:
             self.count += 1
-            self._beat.notify_all()
+            self._renewed.notify_all()
         return alive
 
-    def wait(self, more: int) -> None:
-        with self._beat:
-            goal = self.count + more
-            assert self._beat.wait_for(lambda: self.count >= goal, PATIENCE)
+    def wait(self, additional: int) -> None:
+        with self._renewed:
+            target = self.count + additional
+            assert self._renewed.wait_for(lambda: self.count >= target, TIMEOUT)
 
 
-def test_a_callback_of_two_ttls_loses_no_lease(connect: Connect) -> None:
+def test_callback_that_blocks_for_two_ttls_loses_no_lease(connect: Connect) -> None:
     store = connect()
-    beats, started, free = Beats(store), threading.Event(), threading.Event()
+    renewals, started, unblock = RenewalCounter(store), threading.Event(), threading.Event()
 
-    def slow(_: object) -> None:
+    def slow_callback(_: object) -> None:
         started.set()
-        assert free.wait(PATIENCE)
+        assert unblock.wait(TIMEOUT)
 
     with Client(store, ttl=TTL) as jobs, Client(connect(), ttl=TTL) as other:
-        long = jobs.begin_async("vm", "backup")
+        async_lease = jobs.begin_async("vm", "backup")
         lease = jobs.begin("other", Job.MODIFY)
-        long.on_abort(slow)
+        async_lease.on_abort(slow_callback)
         other.abort("vm")
-        assert started.wait(PATIENCE)
+        assert started.wait(TIMEOUT)
         before = clock.monotonic()
-        beats.wait(7)  # three are due in each TTL
+        renewals.wait(7)  # there are three renewals per TTL
         assert clock.monotonic() - before > 1.5 * TTL
         lease.check()
-        long.check()
-        assert long.abort_requested is not None
+        async_lease.check()
+        assert async_lease.abort_requested is not None
         jobs.begin("third", Job.MODIFY).end()
-        free.set()
+        unblock.set()
 
 
-def test_a_chore_that_hangs_does_not_stop_renewal(connect: Connect) -> None:
-    """The hands are in a commit that the store never answers."""
+def test_blocked_housekeeping_does_not_stop_renewal(connect: Connect) -> None:
+    """The housekeeping thread is blocked in a commit that the store does not answer."""
     store: Any = connect()
-    beats, hangs, free = Beats(store), threading.Event(), threading.Event()
-    honest = store.commit
+    renewals, hangs, unblock = RenewalCounter(store), threading.Event(), threading.Event()
+    original = store.commit
 
-    def commit(*given: Any) -> Reply:
+    def commit(*args: Any) -> Reply:
         if threading.current_thread().name == "distjob-housekeeping":
             hangs.set()
-            assert free.wait(PATIENCE)
-        reply: Reply = honest(*given)
+            assert unblock.wait(TIMEOUT)
+        reply: Reply = original(*args)
         return reply
 
     with Client(store, ttl=TTL) as jobs:
-        lease, left = jobs.begin("vm", Job.MODIFY), jobs.begin("left", Job.MODIFY)
+        lease, abandoned = jobs.begin("vm", Job.MODIFY), jobs.begin("left", Job.MODIFY)
         store.commit = commit
-        jobs._state.schedule_cleanup("left", left._held.ticket.id)
-        assert hangs.wait(PATIENCE)
-        beats.wait(7)
+        jobs._state.schedule_cleanup("left", abandoned._held.ticket.id)
+        assert hangs.wait(TIMEOUT)
+        renewals.wait(7)
         lease.check()
         jobs.begin("third", Job.MODIFY).end()
-        free.set()
+        unblock.set()
 
 
-def deep_value() -> bytes:
-    """Its checksum is right, and it is deeper than any decoder goes."""
+def deeply_nested_value() -> bytes:
+    """Return a value with a valid checksum whose JSON is nested too deeply to decode."""
     progress = b'{"x":' + b"[" * 100_000 + b"]" * 100_000 + b"}"
     deep = b'{"async":{"progress":' + progress + b"}}"
     return b"distjob/2 %08x " % zlib.crc32(deep) + deep
 
 
-def test_a_value_that_is_too_deep_does_not_end_the_background(connect: Connect) -> None:
-    store, hand = connect(), connect()
-    beats, heard = Beats(store), threading.Event()
+def test_too_deeply_nested_value_does_not_stop_the_background_threads(connect: Connect) -> None:
+    store, raw_store = connect(), connect()
+    renewals, abort_received = RenewalCounter(store), threading.Event()
     with Client(store, ttl=TTL) as jobs, Client(connect(), ttl=TTL) as other:
-        long, session = jobs.begin_async("vm", "backup"), jobs._state.session
+        async_lease, session = jobs.begin_async("vm", "backup"), jobs._state.session
         assert session is not None
         keep(jobs.begin("poisoned", Job.MODIFY))
-        long.on_abort(lambda _: heard.set())
-        version = hand.read("poisoned").version
-        mine = hand.open_session(60.0, "hand")
-        reply = hand.commit("poisoned", version, deep_value(), mine, {session.id})
+        async_lease.on_abort(lambda _: abort_received.set())
+        version = raw_store.read("poisoned").version
+        raw_session = raw_store.open_session(60.0, "hand")
+        reply = raw_store.commit(
+            "poisoned", version, deeply_nested_value(), raw_session, {session.id}
+        )
         assert isinstance(reply, Committed)
-        beats.wait(4)
+        renewals.wait(4)
         other.abort("vm")
-        assert heard.wait(PATIENCE)
-        long.check()
-        hand.commit("poisoned", reply.version, None, mine, ())
-    hand.close_session(mine)
-    hand.close()
+        assert abort_received.wait(TIMEOUT)
+        async_lease.check()
+        raw_store.commit("poisoned", reply.version, None, raw_session, ())
+    raw_store.close_session(raw_session)
+    raw_store.close()
 
 
-def test_the_hands_outlive_any_error(
+def test_housekeeping_logs_an_unexpected_error_and_continues(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    honest, broken = Holdings.apply_record, threading.Event()
+    original, broken = Holdings.apply_record, threading.Event()
 
-    def judge(self: Holdings, *given: Any) -> None:
+    def apply_record_failing_once(self: Holdings, *args: Any) -> None:
         if threading.current_thread().name == "distjob-housekeeping" and not broken.is_set():
             broken.set()
             raise ZeroDivisionError("a bug of ours")
-        honest(self, *given)
+        original(self, *args)
 
-    heard = threading.Event()
+    abort_received = threading.Event()
     with Client(connect(), ttl=TTL) as jobs, Client(connect(), ttl=TTL) as other:
         keep(jobs.begin("vm", Job.MODIFY))
-        long = jobs.begin_async("long", "backup")
-        long.on_abort(lambda _: heard.set())
-        monkeypatch.setattr(Holdings, "apply_record", judge)
+        async_lease = jobs.begin_async("long", "backup")
+        async_lease.on_abort(lambda _: abort_received.set())
+        monkeypatch.setattr(Holdings, "apply_record", apply_record_failing_once)
         with caplog.at_level(logging.ERROR, "distjob"):
             with jobs._router.first.runner.lock:
                 jobs._state.holdings.request_read("vm")
             other.abort("long")
-            assert broken.wait(PATIENCE)
-            assert heard.wait(PATIENCE)
+            assert broken.wait(TIMEOUT)
+            assert abort_received.wait(TIMEOUT)
         assert "ZeroDivisionError: a bug of ours" in caplog.text
-        long.check()
+        async_lease.check()
 
 
-class _Hanging:
-    """Commits of ``store`` hang while they are told to; renewals do not."""
+class _HangingCommits:
+    """Wraps a store so that commits block while ``hangs`` is true. Counts renewals."""
 
     hangs = False
-    beats = 0
+    renewals = 0
 
     def __init__(self, store: Any) -> None:
         self._keep_alive, self._commit = store.keep_alive, store.commit
         store.keep_alive, store.commit = self.keep_alive, self.commit
 
     async def keep_alive(self, session: str) -> bool:
-        self.beats += 1
+        self.renewals += 1
         alive: bool = await self._keep_alive(session)
         return alive
 
-    async def commit(self, *given: Any) -> Reply:
+    async def commit(self, *args: Any) -> Reply:
         while self.hangs:
             await asyncio.sleep(0.005)
-        reply: Reply = await self._commit(*given)
+        reply: Reply = await self._commit(*args)
         return reply
 
 
-def test_on_asyncio_a_chore_that_hangs_does_not_stop_renewal(connect_async: ConnectAsync) -> None:
-    async def steps() -> None:
+def test_blocked_housekeeping_does_not_stop_renewal_on_asyncio(connect_async: ConnectAsync) -> None:
+    async def main() -> None:
         opened = await connect_async()
-        store = _Hanging(opened)
+        store = _HangingCommits(opened)
         async with AsyncClient(opened, ttl=TTL) as jobs:
-            lease, left = await jobs.begin("vm", Job.MODIFY), await jobs.begin("left", Job.MODIFY)
-            store.hangs, goal = True, store.beats + 7
-            jobs._state.schedule_cleanup("left", left._held.ticket.id)
-            async with asyncio.timeout(PATIENCE):
-                while store.beats < goal:
+            lease, abandoned = (
+                await jobs.begin("vm", Job.MODIFY),
+                await jobs.begin("left", Job.MODIFY),
+            )
+            store.hangs, target = True, store.renewals + 7
+            jobs._state.schedule_cleanup("left", abandoned._held.ticket.id)
+            async with asyncio.timeout(TIMEOUT):
+                while store.renewals < target:
                     await asyncio.sleep(0.01)
             lease.check()
             store.hangs = False
 
-    asyncio.run(steps())
+    asyncio.run(main())
 
 
-def test_on_asyncio_a_long_list_lets_others_have_their_turn(
+def test_list_yields_to_the_asyncio_loop_after_each_page(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Tens of thousands of records would keep the loop from renewing for longer than the TTL."""
+    """Otherwise tens of thousands of records would delay renewals for longer than the TTL."""
 
-    turns, at_once = 0, Counter[tuple[str, int]]()
+    iteration, calls_per_iteration = 0, Counter[tuple[str, int]]()
 
-    def counted(name: str) -> None:
-        before = getattr(status, name)
+    def count_calls(name: str) -> None:
+        original = getattr(status, name)
 
         def call(*args: Any) -> Any:
-            at_once[name, turns] += 1
-            return before(*args)
+            calls_per_iteration[name, iteration] += 1
+            return original(*args)
 
         monkeypatch.setattr(status, name, call)
 
-    async def others() -> None:
-        nonlocal turns
+    async def count_iterations() -> None:
+        nonlocal iteration
         while True:
             await asyncio.sleep(0)
-            turns += 1
+            iteration += 1
 
-    async def lists() -> None:
+    async def list_vms() -> None:
         async with AsyncClient(AsyncMemoryStore(MemoryServer())) as jobs:
             leases = [await jobs.begin(f"vm-{number}", Job.MODIFY) for number in range(200)]
-            beside = asyncio.create_task(others())
-            at_once.clear()
+            counter_task = asyncio.create_task(count_iterations())
+            calls_per_iteration.clear()
             assert len(await jobs.list()) == 200
-            beside.cancel()
+            counter_task.cancel()
             for lease in leases:
                 await lease.end()
 
     monkeypatch.setattr(status, "PAGE", 10)
-    for name in ("decode", "_status"):  # as it is read, and as it is told
-        counted(name)
-    asyncio.run(lists())
-    assert sum(at_once.values()) == 400
-    assert max(at_once.values()) <= 10
+    for name in ("decode", "_status"):  # decoding a record, and building its status
+        count_calls(name)
+    asyncio.run(list_vms())
+    assert sum(calls_per_iteration.values()) == 400
+    assert max(calls_per_iteration.values()) <= 10

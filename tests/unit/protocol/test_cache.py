@@ -1,4 +1,4 @@
-"""What a client was told a moment ago it does not ask for."""
+"""The record and liveness caches save requests for data that the client has just received."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from distjob.rules.record import JobRecord
 from distjob.store import ABSENT, Ended, Event, Missed
 from support.state import client_state
 
-WISH = JobSpec("x", job=Job.MODIFY)
+MODIFY = JobSpec("x", job=Job.MODIFY)
 
 
 class Clock:
@@ -35,24 +35,26 @@ def clock() -> Clock:
     return Clock()
 
 
-def client(clock: Clock, *, told: bool = True) -> tuple[ClientState, Session, Snapshot]:
-    """A client, its session, and a VM that another holds."""
-    state = client_state(clock=clock, reports_ends=told)
+def client_with_busy_vm(
+    clock: Clock, *, reports_ends: bool = True
+) -> tuple[ClientState, Session, Snapshot]:
+    """Return a client's state, its session, and a snapshot of a VM that another session holds."""
+    state = client_state(clock=clock, reports_ends=reports_ends)
     other = state.start_session("other", clock.now)
-    held = JobRecord().request(new_ticket(state, other, WISH), wall=0.0)[1]
+    held = JobRecord().request(new_ticket(state, other, MODIFY), wall=0.0)[1]
     return state, state.start_session("mine", clock.now), Snapshot(7, held.at(7))
 
 
 @pytest.mark.parametrize(
-    ("after", "expected"), [(MAX_RECORD_AGE / 2, 7), (2 * MAX_RECORD_AGE, ABSENT)]
+    ("elapsed", "expected"), [(MAX_RECORD_AGE / 2, 7), (2 * MAX_RECORD_AGE, ABSENT)]
 )
-def test_who_goes_on_at_once_begins_from_the_record_that_it_has_left(
-    clock: Clock, after: float, expected: int
+def test_update_starts_from_the_cached_record_only_while_it_is_recent(
+    clock: Clock, elapsed: float, expected: int
 ) -> None:
-    state, session, busy = client(clock)
+    state, session, busy = client_with_busy_vm(clock)
     state.observe("vm", busy)
-    clock.now += after
-    ticket = new_ticket(state, session, WISH)
+    clock.now += elapsed
+    ticket = new_ticket(state, session, MODIFY)
     first: Any = next(
         update_record(
             state,
@@ -66,89 +68,97 @@ def test_who_goes_on_at_once_begins_from_the_record_that_it_has_left(
     assert first.expected == expected
 
 
-def test_a_vm_that_was_left_idle_is_begun_as_one_that_was_never_seen(clock: Clock) -> None:
-    state, _, busy = client(clock)
+def test_vm_that_became_idle_is_cached_as_idle(clock: Clock) -> None:
+    state, _, busy = client_with_busy_vm(clock)
     state.observe("vm", busy)
     state.observe("vm", IDLE, 8)
     assert state.cache.pop_recent("vm") is IDLE
 
 
-def asks(state: ClientState, session: Session, busy: Snapshot) -> bool:
-    """Whether who gets in line asks for the session before it; the store says that it lives."""
-    ticket = new_ticket(state, session, WISH)
+def probes_holder(state: ClientState, session: Session, busy: Snapshot) -> bool:
+    """Join the queue and return whether the waiter probes the holder's session.
+
+    A probe is answered with five seconds remaining.
+    """
+    ticket = new_ticket(state, session, MODIFY)
     record = busy.record.request(ticket, wall=0.0)[1]
-    version = max((busy.version, *(view.version for view in state.cache.snapshots.values()))) + 1
-    view = Snapshot(version, record.at(version))
-    state.observe("vm", view)
-    waiting = wait_in_queue(
-        state, session, "vm", ticket.id, view, deadline=state.clock.monotonic() + 30
+    version = (
+        max((busy.version, *(snapshot.version for snapshot in state.cache.snapshots.values()))) + 1
     )
-    asked: Any = next(waiting)
-    found = isinstance(asked, Remaining)
-    if found:
-        assert asked.sessions == {"other"}
-        asked = waiting.send({"other": 5.0})
-    assert isinstance(asked, Receive)
+    snapshot = Snapshot(version, record.at(version))
+    state.observe("vm", snapshot)
+    waiting = wait_in_queue(
+        state, session, "vm", ticket.id, snapshot, deadline=state.clock.monotonic() + 30
+    )
+    effect: Any = next(waiting)
+    probed = isinstance(effect, Remaining)
+    if probed:
+        assert effect.sessions == {"other"}
+        effect = waiting.send({"other": 5.0})
+    assert isinstance(effect, Receive)
     waiting.close()
     state.finish_begin("vm", ticket.id)
-    return found
+    return probed
 
 
-@pytest.mark.parametrize(("told", "again"), [(True, False), (False, True)])
-def test_who_waits_behind_the_same_session_again_need_not_ask_for_it(
-    clock: Clock, told: bool, again: bool
+@pytest.mark.parametrize(("reports_ends", "probes_again"), [(True, False), (False, True)])
+def test_liveness_is_cached_until_expiry_only_if_the_store_reports_session_ends(
+    clock: Clock, reports_ends: bool, probes_again: bool
 ) -> None:
-    """Only if the store tells of its end; else it may have ended before its time."""
-    state, session, busy = client(clock, told=told)
-    assert asks(state, session, busy)
-    assert asks(state, session, busy) is again
+    """Without such reports, the session could end early and the client would not notice."""
+    state, session, busy = client_with_busy_vm(clock, reports_ends=reports_ends)
+    assert probes_holder(state, session, busy)
+    assert probes_holder(state, session, busy) is probes_again
     clock.now += 5.1
     session.mark_renewed(clock.now)
-    assert asks(state, session, busy)
+    assert probes_holder(state, session, busy)
 
 
 @pytest.mark.parametrize("event", [Ended("other"), Missed()])
-def test_it_asks_once_the_session_may_have_ended(clock: Clock, event: Event) -> None:
-    state, session, busy = client(clock)
-    assert asks(state, session, busy)
+def test_ended_or_missed_event_invalidates_cached_liveness(clock: Clock, event: Event) -> None:
+    state, session, busy = client_with_busy_vm(clock)
+    assert probes_holder(state, session, busy)
     dispatch(state, event)
-    assert asks(state, session, busy)
+    assert probes_holder(state, session, busy)
 
 
 @pytest.mark.parametrize(
-    ("ahead", "ago", "at_once"),
+    ("waiters_ahead", "joined_ago", "probes_at_once"),
     [(LONG_QUEUE, 0.1, False), (LONG_QUEUE - 1, 0.1, True), (LONG_QUEUE, 1.0, True)],
 )
-def test_far_back_in_a_line_one_who_has_just_come_is_asked_for_later(
-    clock: Clock, ahead: int, ago: float, at_once: bool
+def test_waiter_in_a_long_queue_delays_probing_a_predecessor_that_just_joined(
+    clock: Clock, waiters_ahead: int, joined_ago: float, probes_at_once: bool
 ) -> None:
-    state, session, busy = client(clock)
-    record, mine = busy.record, new_ticket(state, session, WISH)
-    others = Session("before", state.ttl, clock.now)
-    for ticket in (*(WISH.ticket(others, state.owner, -ago) for _ in range(ahead)), mine):
+    state, session, busy = client_with_busy_vm(clock)
+    record, own_ticket = busy.record, new_ticket(state, session, MODIFY)
+    other_session = Session("before", state.ttl, clock.now)
+    for ticket in (
+        *(MODIFY.ticket(other_session, state.owner, -joined_ago) for _ in range(waiters_ahead)),
+        own_ticket,
+    ):
         record = record.request(ticket, wall=0.0)[1]
-    state.observe("vm", view := Snapshot(8, record))
-    waiting = wait_in_queue(state, session, "vm", mine.id, view, deadline=clock.now + 30)
-    asked = next(waiting)
-    if not at_once:
-        assert asked == Receive("mine", TRUST_PERIOD)
+    state.observe("vm", snapshot := Snapshot(8, record))
+    waiting = wait_in_queue(state, session, "vm", own_ticket.id, snapshot, deadline=clock.now + 30)
+    effect = next(waiting)
+    if not probes_at_once:
+        assert effect == Receive("mine", TRUST_PERIOD)
         clock.now += TRUST_PERIOD
-        asked = waiting.send([])
-    assert asked == Remaining(frozenset({"before"}))
+        effect = waiting.send([])
+    assert effect == Remaining(frozenset({"before"}))
 
 
-def test_an_end_that_is_told_before_the_answer_is_not_forgotten(clock: Clock) -> None:
+def test_late_probe_reply_does_not_override_a_reported_session_end(clock: Clock) -> None:
     liveness = LivenessCache(clock, reports_ends=True)
     liveness.start_probe({"other"})
     liveness.discard("other")
-    liveness.mark_alive({"other"}, 5.0)  # as was answered before
+    liveness.mark_alive({"other"}, 5.0)  # the store sent this reply before the session ended
     assert liveness.alive_for({"other"}) <= 0
 
 
-def test_it_does_not_grow_for_ever(clock: Clock) -> None:
+def test_cache_sizes_are_bounded(clock: Clock) -> None:
     liveness = LivenessCache(clock, reports_ends=True)
     records = RecordCache(clock)
-    _, _, busy = client(clock)
+    _, _, busy = client_with_busy_vm(clock)
     for number in range(2 * MAX_ENTRIES + 1):
         records.put_recent(f"vm{number}", busy, ABSENT)
         liveness.start_probe({f"session{number}"})

@@ -68,6 +68,7 @@ def result(op, reply):
 
 
 def up_to_commit(op):
+    """Advance an operation to its first commit and return the operation."""
     assert isinstance(next(op), Within)
     assert isinstance(next(op), Commit)
     return op
@@ -167,8 +168,8 @@ def test_a_record_older_than_the_grant_does_not_evict_the_holder(state, held):
 
 
 def test_only_a_confirmed_job_outlives_its_expired_owner(state, session):
-    wish = JobSpec("x", job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
-    ticket = new_ticket(state, session, wish)
+    spec = JobSpec("x", job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
+    ticket = new_ticket(state, session, spec)
     granted = JobRecord().request(ticket, wall=0.0)[1].at(1)
     assert granted.evict({"mine"}, wall=0.0).idle
     assert confirm(granted, ticket.id).evict({"mine"}, wall=0.0).async_.owner_gone
@@ -188,11 +189,11 @@ def test_end_of_an_evicted_job_raises_even_if_its_commit_grants_another_job(stat
     other = Session("other", TTL, clock.now)
     agent = new_ticket(state, other, JobSpec("x", agent=AgentJob.QUERY))
     record = JobRecord().request(agent, wall=0.0)[1]
-    joins = log_entry_for(
+    join_entry = log_entry_for(
         JobRecord(), JobRecord(queue=(new_ticket(state, other, MODIFY),)), "other"
     )
     ending = up_to_commit(holding.end(state, held))
-    assert isinstance(ending.send(Stale(8, appended(encode(record), 7, joins))), Commit)
+    assert isinstance(ending.send(Stale(8, appended(encode(record), 7, join_entry))), Commit)
     assert ending.send(Committed(9)) == KeepAlive("mine")
     with pytest.raises(LeaseLost):
         ending.send(ALIVE)

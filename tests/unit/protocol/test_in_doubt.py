@@ -1,4 +1,8 @@
-"""What a change does about a commit of which nobody knows: it settles, reads, and knows."""
+"""After a commit with an unknown outcome, an update settles the session and reads the record.
+
+Settling makes the store reject the session's commits that are still in transit, so the read shows
+whether the commit was applied.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ from support.state import client_state
 
 UNANSWERED = BackendUnavailable("no answer", unanswered=True)
 REFUSED = BackendUnavailable("connection refused")
-WISH = JobSpec("x", job=Job.MODIFY)
+MODIFY = JobSpec("x", job=Job.MODIFY)
 
 
 class Cancelled(BaseException):
@@ -58,154 +62,169 @@ def session(state: ClientState) -> Session:
     return state.start_session("mine", clock.monotonic())
 
 
-class Asking:
-    """An operation, and a store that answers by hand."""
+class Stepper:
+    """Runs an operation one effect at a time; the test supplies the store's replies."""
 
     def __init__(self, op: Op[Any]) -> None:
         self.op = op
         self.result: Any = None
-        self.asked: Effect[Any] = next(op)
-        if isinstance(self.asked, Within):
-            self.asked = next(op)
+        self.effect: Effect[Any] = next(op)
+        if isinstance(self.effect, Within):
+            self.effect = next(op)
 
     def answer(self, reply: Any) -> Effect[Any] | None:
-        """What it asks next; None: it has returned."""
+        """Send a reply or throw an exception. Return the next effect, or None at the end."""
         try:
             if isinstance(reply, BaseException):
-                self.asked = self.op.throw(reply)
+                self.effect = self.op.throw(reply)
             else:
-                self.asked = self.op.send(reply)
+                self.effect = self.op.send(reply)
         except StopIteration as stop:
             self.result = stop.value
             return None
-        return self.asked
+        return self.effect
 
 
-def asks(state: ClientState, session: Session, patience: float = 5.0) -> tuple[Asking, JobRecord]:
-    """A change that asks for a job, and the record that its commit makes."""
-    ticket = new_ticket(state, session, WISH)
+def start_request(
+    state: ClientState, session: Session, timeout: float = 5.0
+) -> tuple[Stepper, JobRecord]:
+    """Start an update that requests a job. Return it and the record that it tries to commit."""
+    ticket = new_ticket(state, session, MODIFY)
 
     def edit(record: JobRecord) -> tuple[JobRecord, Verdict]:
         verdict, new = record.request(ticket, wall=0.0)
         return new, verdict
 
-    until = clock.monotonic() + patience
-    return Asking(update_record(state, session, "vm", edit, deadline=until)), edit(JobRecord())[0]
+    deadline = clock.monotonic() + timeout
+    return Stepper(update_record(state, session, "vm", edit, deadline=deadline)), edit(JobRecord())[
+        0
+    ]
 
 
-def test_nothing_is_settled_where_all_is_answered(state: ClientState, session: Session) -> None:
-    asking = Asking(begin(state, "vm", WISH, 5.0))
-    assert isinstance(asking.asked, Commit)
-    assert asking.answer(Committed(1)) is None
-    ending = Asking(end(state, asking.result))
-    assert isinstance(ending.asked, Commit)
+def test_answered_commits_need_no_settle(state: ClientState, session: Session) -> None:
+    stepper = Stepper(begin(state, "vm", MODIFY, 5.0))
+    assert isinstance(stepper.effect, Commit)
+    assert stepper.answer(Committed(1)) is None
+    ending = Stepper(end(state, stepper.result))
+    assert isinstance(ending.effect, Commit)
     assert ending.answer(Committed(2)) is None
     assert not session.in_doubt
 
 
-def test_a_lost_reply_is_settled_then_read_and_what_was_made_is_found(
+def test_lost_reply_leads_to_a_settle_and_a_read_that_finds_the_applied_commit(
     state: ClientState, session: Session
 ) -> None:
-    asking, made = asks(state, session)
-    assert asking.answer(UNANSWERED) == Settle("mine")
+    stepper, granted_record = start_request(state, session)
+    assert stepper.answer(UNANSWERED) == Settle("mine")
     assert session.in_doubt
-    assert asking.answer(None) == Read("vm")
+    assert stepper.answer(None) == Read("vm")
     assert not session.in_doubt
-    assert asking.answer(Versioned(7, encode(made))) is None
-    changed: UpdateResult[Verdict] = asking.result
-    assert (changed.result, changed.committed) == (Verdict.GRANTED, False)
-    assert changed.maybe_applied == (Verdict.GRANTED,)
+    assert stepper.answer(Versioned(7, encode(granted_record))) is None
+    update: UpdateResult[Verdict] = stepper.result
+    assert (update.result, update.committed) == (Verdict.GRANTED, False)
+    assert update.maybe_applied == (Verdict.GRANTED,)
 
 
-def test_what_was_not_made_is_sent_again(state: ClientState, session: Session) -> None:
-    asking, _ = asks(state, session)
-    asking.answer(UNANSWERED)
-    asking.answer(None)
-    assert isinstance(asking.answer(Versioned(0, None)), Commit)
-    assert asking.answer(Committed(9)) is None
-    assert asking.result.committed
-    assert asking.result.maybe_applied == ()
-
-
-def test_settling_is_tried_again_and_nothing_else_before(
+def test_unanswered_commit_that_was_not_applied_is_resent(
     state: ClientState, session: Session
 ) -> None:
-    asking, _ = asks(state, session)
-    assert asking.answer(UNANSWERED) == Settle("mine")
+    stepper, _ = start_request(state, session)
+    stepper.answer(UNANSWERED)
+    stepper.answer(None)
+    assert isinstance(stepper.answer(Versioned(0, None)), Commit)
+    assert stepper.answer(Committed(9)) is None
+    assert stepper.result.committed
+    assert stepper.result.maybe_applied == ()
+
+
+def test_failed_settle_is_retried_before_any_other_request(
+    state: ClientState, session: Session
+) -> None:
+    stepper, _ = start_request(state, session)
+    assert stepper.answer(UNANSWERED) == Settle("mine")
     for failure in (UNANSWERED, REFUSED, UNANSWERED):
-        assert isinstance(asking.answer(failure), Wait)
-        assert asking.answer(None) == Settle("mine")
-    assert asking.answer(None) == Read("vm")
-    assert isinstance(asking.answer(REFUSED), Wait)
-    assert asking.answer(None) == Read("vm")  # settled it is; what it has come to is still asked
-    assert isinstance(asking.answer(Versioned(0, None)), Commit)
+        assert isinstance(stepper.answer(failure), Wait)
+        assert stepper.answer(None) == Settle("mine")
+    assert stepper.answer(None) == Read("vm")
+    assert isinstance(stepper.answer(REFUSED), Wait)
+    assert stepper.answer(None) == Read("vm")  # already settled, so only the read is retried
+    assert isinstance(stepper.answer(Versioned(0, None)), Commit)
 
 
-def test_a_doubt_that_stays_is_said(state: ClientState, session: Session) -> None:
-    asking, _ = asks(state, session, patience=0.0)
-    assert asking.answer(UNANSWERED) == Settle("mine")
+def test_settle_that_fails_past_the_deadline_raises_outcome_unknown(
+    state: ClientState, session: Session
+) -> None:
+    stepper, _ = start_request(state, session, timeout=0.0)
+    assert stepper.answer(UNANSWERED) == Settle("mine")
     with pytest.raises(OutcomeUnknown):
-        asking.answer(REFUSED)
+        stepper.answer(REFUSED)
     assert session.in_doubt
 
 
-def test_after_a_settling_without_a_look_the_outcome_is_unknown(
+def test_read_that_fails_after_a_settle_raises_outcome_unknown(
     state: ClientState, session: Session
 ) -> None:
-    asking, _ = asks(state, session, patience=0.0)
-    asking.answer(UNANSWERED)
-    asking.answer(None)
+    stepper, _ = start_request(state, session, timeout=0.0)
+    stepper.answer(UNANSWERED)
+    stepper.answer(None)
     with pytest.raises(OutcomeUnknown):
-        asking.answer(REFUSED)
+        stepper.answer(REFUSED)
 
 
-def test_what_a_settling_overtook_is_sent_again(state: ClientState, session: Session) -> None:
-    asking, _ = asks(state, session)
-    first = asking.asked
-    assert asking.answer(Settled()) == first
-    assert asking.answer(Committed(1)) is None
-
-
-@pytest.mark.parametrize("cut", [Cancelled(), GeneratorExit()], ids=["cancelled", "dropped"])
-def test_whoever_withdraws_a_commit_under_way_settles_first(
-    state: ClientState, session: Session, cut: BaseException
+def test_commit_rejected_by_a_concurrent_settle_is_resent(
+    state: ClientState, session: Session
 ) -> None:
-    asking, made = asks(state, session)
-    with pytest.raises(type(cut)):
-        asking.answer(cut)
-    ticket = made.sync.ticket.id if made.sync else ""
-    drop = Asking(
+    stepper, _ = start_request(state, session)
+    first = stepper.effect
+    assert stepper.answer(Settled()) == first
+    assert stepper.answer(Committed(1)) is None
+
+
+@pytest.mark.parametrize(
+    "interruption", [Cancelled(), GeneratorExit()], ids=["cancelled", "dropped"]
+)
+def test_update_after_an_interrupted_commit_settles_first(
+    state: ClientState, session: Session, interruption: BaseException
+) -> None:
+    stepper, granted_record = start_request(state, session)
+    with pytest.raises(type(interruption)):
+        stepper.answer(interruption)
+    ticket = granted_record.sync.ticket.id if granted_record.sync else ""
+    drop = Stepper(
         update_record(
-            state, session, "vm", lambda r: (r.drop(ticket, wall=0.0), None),
+            state,
+            session,
+            "vm",
+            lambda r: (r.drop(ticket, wall=0.0), None),
             deadline=clock.monotonic() + 5,
         )
-    )  # fmt: skip
-    assert drop.asked == Settle("mine")
+    )
+    assert drop.effect == Settle("mine")
     assert drop.answer(None) == Read("vm")
-    taken = drop.answer(Versioned(7, encode(made)))
-    assert isinstance(taken, Commit)
-    assert taken.value is None
+    commit = drop.answer(Versioned(7, encode(granted_record)))
+    assert isinstance(commit, Commit)
+    assert commit.value is None
 
 
-def test_a_begin_that_is_cancelled_while_it_waits_for_its_turn_settles_nothing(
+def test_begin_cancelled_while_waiting_for_the_local_lock_leaves_nothing_in_doubt(
     state: ClientState, session: Session
 ) -> None:
-    """Nothing was sent: there is no doubt."""
-    before, _ = asks(state, session)
-    asking = Asking(begin(state, "vm", WISH, 5.0))
-    assert isinstance(asking.asked, Wait)
-    asking.answer(Cancelled())
+    """The begin has not sent a commit yet."""
+    lock_owner, _ = start_request(state, session)
+    stepper = Stepper(begin(state, "vm", MODIFY, 5.0))
+    assert isinstance(stepper.effect, Wait)
+    stepper.answer(Cancelled())
     assert not session.in_doubt
-    assert isinstance(before.asked, Commit)
+    assert isinstance(lock_owner.effect, Commit)
 
 
-def test_a_look_of_before_a_commit_was_given_up_says_nothing_of_it(
+def test_read_is_repeated_if_a_commit_became_in_doubt_meanwhile(
     state: ClientState, session: Session
 ) -> None:
-    """Else a ticket would be taken for gone that comes with that commit."""
+    """Otherwise a ticket would count as removed although that commit may still add it."""
     state.schedule_cleanup("vm", "nobody's")
-    leaving = Asking(withdraw_tickets(state, session, "vm", clock.monotonic() + 5.0, 5.0))
-    assert leaving.asked == Read("vm")
+    leaving = Stepper(withdraw_tickets(state, session, "vm", clock.monotonic() + 5.0, 5.0))
+    assert leaving.effect == Read("vm")
     session.mark_in_doubt("vm")
     assert leaving.answer(Versioned(0, None)) == Settle("mine")
     assert leaving.answer(None) == Read("vm")
@@ -213,155 +232,161 @@ def test_a_look_of_before_a_commit_was_given_up_says_nothing_of_it(
     assert not state.cleanup.pending
 
 
-def test_a_settling_ends_only_the_doubts_that_were_there(
+def test_settle_resolves_only_commits_that_were_in_doubt_before_it(
     state: ClientState, session: Session
 ) -> None:
-    asking, _ = asks(state, session)
-    asking.answer(UNANSWERED)
-    session.mark_in_doubt("other")  # while the settling is under way
-    asking.answer(None)
+    stepper, _ = start_request(state, session)
+    stepper.answer(UNANSWERED)
+    session.mark_in_doubt("other")  # while the settle request is in flight
+    stepper.answer(None)
     assert list(session.in_doubt) == ["other"]
 
 
-def test_a_session_that_ended_says_what_may_have_been_made(
+def test_session_ended_error_lists_the_results_that_may_have_been_applied(
     state: ClientState, session: Session
 ) -> None:
-    asking, _ = asks(state, session)
-    asking.answer(UNANSWERED)
-    asking.answer(None)
-    asking.answer(Versioned(8, None))
+    stepper, _ = start_request(state, session)
+    stepper.answer(UNANSWERED)
+    stepper.answer(None)
+    stepper.answer(Versioned(8, None))
     with pytest.raises(SessionEnded) as caught:
-        asking.answer(Gone(frozenset({"mine"})))
+        stepper.answer(Gone(frozenset({"mine"})))
     assert caught.value.maybe_applied == (Verdict.GRANTED,)
 
 
-def test_close_settles_what_is_in_doubt(state: ClientState, session: Session) -> None:
+def test_close_settles_in_doubt_commits(state: ClientState, session: Session) -> None:
     session.mark_in_doubt("vm")
-    closing = Asking(close(state))
-    assert closing.asked == Settle("mine")
+    closing = Stepper(close(state))
+    assert closing.effect == Settle("mine")
     assert closing.answer(None) == Read("vm")
     assert closing.answer(Versioned(0, None)) == CloseSession("mine")
 
 
-def test_whoever_has_many_frees_them_all_at_once(state: ClientState, session: Session) -> None:
-    """Before it takes itself out of their records."""
+def test_close_with_many_records_closes_the_session_first(
+    state: ClientState, session: Session
+) -> None:
+    """This frees all jobs at once, before the tickets are removed record by record."""
     for number in range(MAX_SERIAL_RECORDS + 1):
-        record = JobRecord().request(new_ticket(state, session, WISH), wall=0.0)[1]
+        record = JobRecord().request(new_ticket(state, session, MODIFY), wall=0.0)[1]
         state.cache.snapshots[f"vm-{number}"] = Snapshot(1, record.at(1))
-    assert Asking(close(state)).asked == CloseSession("mine")
+    assert Stepper(close(state)).effect == CloseSession("mine")
 
 
-def held_one(state: ClientState) -> HeldJob:
-    asking = Asking(begin(state, "vm", WISH, 5.0))
-    asking.answer(Committed(1))
-    held: HeldJob = asking.result
+def begin_job(state: ClientState) -> HeldJob:
+    stepper = Stepper(begin(state, "vm", MODIFY, 5.0))
+    stepper.answer(Committed(1))
+    held: HeldJob = stepper.result
     return held
 
 
-def test_an_end_whose_reply_was_lost_has_ended_it(state: ClientState, session: Session) -> None:
-    ending = Asking(end(state, held_one(state)))
-    ending.answer(UNANSWERED)
-    ending.answer(None)
-    assert ending.answer(Versioned(5, None)) is None  # whatever became of the session since
-
-
-def test_one_that_may_outlive_its_session_may_have_been_left(
+def test_end_with_a_lost_reply_succeeds_if_the_job_is_gone(
     state: ClientState, session: Session
 ) -> None:
-    long = replace(WISH, job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
-    asking = Asking(begin(state, "vm", long, 5.0))
-    asking.answer(Committed(1))
-    asking.answer(Committed(2))
-    ending = Asking(end(state, asking.result))
+    ending = Stepper(end(state, begin_job(state)))
+    ending.answer(UNANSWERED)
+    ending.answer(None)
+    assert ending.answer(Versioned(5, None)) is None  # no check that the session is still alive
+
+
+def test_end_of_an_orphanable_job_with_a_lost_reply_checks_the_session(
+    state: ClientState, session: Session
+) -> None:
+    spec = replace(MODIFY, job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
+    stepper = Stepper(begin(state, "vm", spec, 5.0))
+    stepper.answer(Committed(1))
+    stepper.answer(Committed(2))
+    ending = Stepper(end(state, stepper.result))
     ending.answer(UNANSWERED)
     ending.answer(None)
     assert ending.answer(Versioned(5, None)) == KeepAlive(session.id)
-    assert ending.answer(True) is None  # noqa: FBT003  it lives
+    assert ending.answer(True) is None  # noqa: FBT003  the session is alive
 
 
 @pytest.mark.parametrize(
-    ("sent", "said"),
+    ("error", "message"),
     [(REFUSED, "modify (token 1) has not ended yet"), (UNANSWERED, "it is not known whether")],
     ids=["refused", "unanswered"],
 )
-def test_an_end_says_what_is_known_of_it(
-    state: ClientState, session: Session, sent: BackendUnavailable, said: str
+def test_error_of_a_failed_end_says_whether_the_job_may_have_ended(
+    state: ClientState, session: Session, error: BackendUnavailable, message: str
 ) -> None:
-    ending = Asking(end(state, held_one(state)))
-    ending.answer(sent)
-    state.clock = Later()
-    with pytest.raises(OutcomeUnknown, match=re.escape(said)):
-        ending.answer(sent)
+    ending = Stepper(end(state, begin_job(state)))
+    ending.answer(error)
+    state.clock = FutureClock()
+    with pytest.raises(OutcomeUnknown, match=re.escape(message)):
+        ending.answer(error)
 
 
-def test_a_store_may_be_away_for_as_long_as_one_waits(state: ClientState, session: Session) -> None:
-    """At two tries a second that is thousands of them."""
-    asking = Asking(begin(state, "vm", WISH, 3600.0))
-    for _ in range(5000):
-        asking.answer(None if isinstance(asking.asked, Wait) else REFUSED)
-    if isinstance(asking.asked, Wait):
-        asking.answer(None)
-    assert asking.answer(Committed(1)) is None
-
-
-def test_what_a_lost_session_may_have_done_is_not_denied(
+def test_begin_retries_an_unreachable_store_for_its_whole_wait(
     state: ClientState, session: Session
 ) -> None:
-    """No other is opened in time; but the first try may have been made."""
-    record = asks(state, session)[1]
+    """At two attempts per second, an hour of waiting takes thousands of retries."""
+    stepper = Stepper(begin(state, "vm", MODIFY, 3600.0))
+    for _ in range(5000):
+        stepper.answer(None if isinstance(stepper.effect, Wait) else REFUSED)
+    if isinstance(stepper.effect, Wait):
+        stepper.answer(None)
+    assert stepper.answer(Committed(1)) is None
+
+
+def test_unanswered_commit_of_a_lost_session_raises_outcome_unknown(
+    state: ClientState, session: Session
+) -> None:
+    """No new session opens in time, but the first attempt may have been applied."""
+    record = start_request(state, session)[1]
     state.sessions.current = session
-    evicts = Asking(evict(state, "other", [record.sync.ticket.id]))  # type: ignore[union-attr]
-    assert evicts.answer(Versioned(4, encode(record))) is not None
-    evicts.answer(UNANSWERED)
-    evicts.answer(None)
-    evicts.answer(Versioned(5, encode(record)))  # another has changed it
-    assert isinstance(evicts.answer(Gone(frozenset({"mine"}))), Interrupt)
-    assert isinstance(evicts.answer(None), Wait)
-    state.clock = Later()
+    evicting = Stepper(evict(state, "other", [record.sync.ticket.id]))  # type: ignore[union-attr]
+    assert evicting.answer(Versioned(4, encode(record))) is not None
+    evicting.answer(UNANSWERED)
+    evicting.answer(None)
+    evicting.answer(Versioned(5, encode(record)))  # another client has changed the record
+    assert isinstance(evicting.answer(Gone(frozenset({"mine"}))), Interrupt)
+    assert isinstance(evicting.answer(None), Wait)
+    state.clock = FutureClock()
     with pytest.raises(OutcomeUnknown, match="has not opened another yet"):
-        evicts.answer(None)
+        evicting.answer(None)
 
 
-class Later:
-    """A clock by which all time has run out."""
+class FutureClock:
+    """A clock that is one hour ahead, so that all deadlines have passed."""
 
     monotonic = staticmethod(lambda: clock.monotonic() + 3600)
     wall = staticmethod(clock.wall)
 
 
-def test_a_stale_end_has_nothing_to_settle(state: ClientState, session: Session) -> None:
-    held = held_one(state)
+def test_conflict_during_end_needs_no_settle(state: ClientState, session: Session) -> None:
+    held = begin_job(state)
     value = encode(state.cache.snapshots["vm"].record)
-    ending = Asking(end(state, held))
+    ending = Stepper(end(state, held))
     assert isinstance(ending.answer(Stale(4, value)), Commit)
     assert ending.answer(Committed(5)) is None
     assert not session.in_doubt
 
 
-def test_a_question_is_asked_anew_while_there_is_no_leader(state: ClientState) -> None:
-    asking = Asking(status(state, "vm"))
+def test_status_is_retried_while_the_store_is_unavailable(state: ClientState) -> None:
+    stepper = Stepper(status(state, "vm"))
     for _ in range(3):
-        assert asking.asked == Read("vm")
-        assert isinstance(asking.answer(REFUSED), Wait)
-        asking.answer(None)
-    assert asking.answer(Versioned(7, None)) is None
-    assert asking.result.idle
+        assert stepper.effect == Read("vm")
+        assert isinstance(stepper.answer(REFUSED), Wait)
+        stepper.answer(None)
+    assert stepper.answer(Versioned(7, None)) is None
+    assert stepper.result.idle
 
 
-def test_a_question_is_not_asked_for_ever(
+def test_status_raises_after_the_retry_period(
     state: ClientState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asking = Asking(status(state, "vm"))
+    stepper = Stepper(status(state, "vm"))
     later = clock.monotonic() + RETRY_PERIOD
     monkeypatch.setattr(clock, "monotonic", lambda: later)
     with pytest.raises(BackendUnavailable, match="refused"):
-        asking.answer(REFUSED)
+        stepper.answer(REFUSED)
 
 
-def test_a_client_begins_though_its_first_session_was_refused_once(state: ClientState) -> None:
-    asking = Asking(open_first_session(state))
-    assert isinstance(asking.asked, OpenSession)
-    assert isinstance(asking.answer(UNANSWERED), Wait)
-    assert isinstance(asking.answer(None), OpenSession)
-    assert asking.answer("mine") is None
-    assert state.session is asking.result
+def test_opening_the_first_session_is_retried(state: ClientState) -> None:
+    stepper = Stepper(open_first_session(state))
+    assert isinstance(stepper.effect, OpenSession)
+    assert isinstance(stepper.answer(UNANSWERED), Wait)
+    assert isinstance(stepper.answer(None), OpenSession)
+    assert stepper.answer("mine") is None
+    assert state.session is stepper.result

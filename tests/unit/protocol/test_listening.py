@@ -1,4 +1,7 @@
-"""Who listens, listens always: one who can't reach a VM makes nobody else of his client deaf."""
+"""Waiting in the queue, and requests that the waiters of one client share.
+
+A waiter whose VM is unreachable must not keep the rest of its client from receiving wake-ups.
+"""
 
 from __future__ import annotations
 
@@ -24,43 +27,43 @@ from distjob.testing.memory import MemoryServer, MemoryStore
 from support.state import client_state
 from support.wait import until
 
-PATIENCE = 20.0
+TIMEOUT = 20.0
 
 
-def test_an_abort_is_heard_while_another_waits_for_a_vm_that_can_not_be_reached() -> None:
+def test_abort_request_arrives_while_a_waiter_cannot_read_another_vm() -> None:
     server = MemoryServer()
     store: Any = MemoryStore(server)
-    honest, tried, heard = store.read, threading.Event(), threading.Event()
+    original_read, read_attempted, abort_received = store.read, threading.Event(), threading.Event()
 
     def read(vm: str) -> Versioned:
         if vm == "far":
-            tried.set()
+            read_attempted.set()
             raise BackendUnavailable("no answer")
-        found: Versioned = honest(vm)
-        return found
+        reply: Versioned = original_read(vm)
+        return reply
 
     with (
         Client(MemoryStore(server), ttl=2.0) as other,
         Client(store, ttl=2.0) as jobs,
         ThreadPoolExecutor(1) as pool,
     ):
-        far = other.begin("far", Job.MODIFY)
-        long = jobs.begin_async("vm", "backup")
-        long.on_abort(lambda _: heard.set())
-        waiting = pool.submit(jobs.begin, "far", Job.MODIFY, wait=2 * PATIENCE)
+        far_lease = other.begin("far", Job.MODIFY)
+        async_lease = jobs.begin_async("vm", "backup")
+        async_lease.on_abort(lambda _: abort_received.set())
+        waiting = pool.submit(jobs.begin, "far", Job.MODIFY, wait=2 * TIMEOUT)
         until(lambda: other.status("far").waiters)
         store.read = read
         with jobs._router.first.runner.lock:
             jobs._state.waiting.request_read("far")
-        assert tried.wait(PATIENCE)
+        assert read_attempted.wait(TIMEOUT)
         other.abort("vm")
-        assert heard.wait(PATIENCE)
-        store.read = honest
-        far.end()
-        waiting.result(PATIENCE).end()
+        assert abort_received.wait(TIMEOUT)
+        store.read = original_read
+        far_lease.end()
+        waiting.result(TIMEOUT).end()
 
 
-# -- one who waits, and a store that answers by hand ----------------------------------------------
+# -- one waiter, with scripted replies from the store ---------------------------------------------
 
 
 @pytest.fixture
@@ -75,25 +78,27 @@ def ticket_of(session: str) -> Ticket:
     )
 
 
-def test_a_doubt_stays_until_it_is_answered(state: ClientState) -> None:
-    """That the holder has ended is said once: what was not answered then is asked again."""
+def test_failed_probe_after_an_ended_event_is_retried(state: ClientState) -> None:
+    """The store reports a session's end only once, so the waiter must remember to probe."""
     session = state.start_session("mine", clock.monotonic())
     holder = ticket_of("theirs")
-    mine = new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
-    record = JobRecord().request(holder, wall=0.0)[1].request(mine, wall=0.0)[1].at(1)
-    view = Snapshot(1, record)
-    state.observe("vm", view)
-    state.waiting.register("vm", mine.id)
-    line = wait_in_queue(state, session, "vm", mine.id, view, deadline=clock.monotonic() + 60.0)
-    assert next(line) == Remaining(frozenset({"theirs"}))
-    assert isinstance(line.send({"theirs": 9.0}), Receive)
-    assert line.send([Ended("theirs")]) == Remaining(frozenset({"theirs"}))
-    assert isinstance(line.throw(BackendUnavailable("no answer")), Wait)
-    assert line.send(None) == Remaining(frozenset({"theirs"}))
+    own_ticket = new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
+    record = JobRecord().request(holder, wall=0.0)[1].request(own_ticket, wall=0.0)[1].at(1)
+    snapshot = Snapshot(1, record)
+    state.observe("vm", snapshot)
+    state.waiting.register("vm", own_ticket.id)
+    waiting = wait_in_queue(
+        state, session, "vm", own_ticket.id, snapshot, deadline=clock.monotonic() + 60.0
+    )
+    assert next(waiting) == Remaining(frozenset({"theirs"}))
+    assert isinstance(waiting.send({"theirs": 9.0}), Receive)
+    assert waiting.send([Ended("theirs")]) == Remaining(frozenset({"theirs"}))
+    assert isinstance(waiting.throw(BackendUnavailable("no answer")), Wait)
+    assert waiting.send(None) == Remaining(frozenset({"theirs"}))
 
 
-class ByHand:
-    """A clock that is moved by hand."""
+class ManualClock:
+    """A clock that advances only when the test sets ``now``."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -105,27 +110,29 @@ class ByHand:
         return self.now
 
 
-def test_after_half_a_ttl_of_silence_one_asks_for_all() -> None:
-    """The holder has died, and the one who watches it lives, but is stuck."""
-    hand = ByHand()
-    state = client_state(clock=hand)
-    session = state.start_session("mine", hand.now)
+def test_waiter_probes_the_holder_after_half_a_ttl_without_a_wakeup() -> None:
+    """The holder has expired, and the first waiter, which watches it, is alive but stuck."""
+    manual_clock = ManualClock()
+    state = client_state(clock=manual_clock)
+    session = state.start_session("mine", manual_clock.now)
     dead, stuck = ticket_of("dead"), ticket_of("stuck")
-    mine = new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
+    own_ticket = new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
     record = JobRecord()
-    for ticket in (dead, stuck, mine):
+    for ticket in (dead, stuck, own_ticket):
         record = record.request(ticket, wall=0.0)[1]
-    view = Snapshot(1, record.at(1))
-    state.observe("vm", view)
-    line = wait_in_queue(state, session, "vm", mine.id, view, deadline=hand.now + 60.0)
-    assert next(line) == Remaining(frozenset({"stuck"}))
-    assert line.send({"stuck": 9.0}) == Receive("mine", 5.0)
-    hand.now += 5.0
-    session.mark_renewed(hand.now)
-    assert line.send([]) == Read("vm")
-    assert line.send(Versioned(1, encode(view.record))) == Remaining(frozenset({"dead"}))
-    assert line.send({"dead": 0.0}) == Remaining(frozenset({"dead", "stuck", "mine"}))
-    commit = line.send({"dead": 0.0, "stuck": 9.0, "mine": 9.0})
+    snapshot = Snapshot(1, record.at(1))
+    state.observe("vm", snapshot)
+    waiting = wait_in_queue(
+        state, session, "vm", own_ticket.id, snapshot, deadline=manual_clock.now + 60.0
+    )
+    assert next(waiting) == Remaining(frozenset({"stuck"}))
+    assert waiting.send({"stuck": 9.0}) == Receive("mine", 5.0)
+    manual_clock.now += 5.0
+    session.mark_renewed(manual_clock.now)
+    assert waiting.send([]) == Read("vm")
+    assert waiting.send(Versioned(1, encode(snapshot.record))) == Remaining(frozenset({"dead"}))
+    assert waiting.send({"dead": 0.0}) == Remaining(frozenset({"dead", "stuck", "mine"}))
+    commit = waiting.send({"dead": 0.0, "stuck": 9.0, "mine": 9.0})
     assert isinstance(commit, Commit)
     assert commit.value is not None
     holder = decode("vm", 2, commit.value).sync
@@ -133,84 +140,90 @@ def test_after_half_a_ttl_of_silence_one_asks_for_all() -> None:
     assert holder.ticket == stuck
 
 
-# -- what one does for all ------------------------------------------------------------------------
+# -- coalesced requests ---------------------------------------------------------------------------
 
 
-def reads(found: list[int]) -> Op[int]:
+def read_version(versions: list[int]) -> Op[int]:
+    """Read the record, append its version to ``versions``, and return the version."""
     version = (yield from perform(Read("vm"))).version
-    found.append(version)
+    versions.append(version)
     return version
 
 
-def test_those_who_come_meanwhile_share_the_next_one(state: ClientState) -> None:
-    found: list[int] = []
+def test_callers_that_arrive_during_a_run_share_the_next_run(state: ClientState) -> None:
+    versions: list[int] = []
 
     def begin() -> Op[int]:
-        return coalesce(state, "key", lambda: reads(found), clock.monotonic() + 60.0)
+        return coalesce(state, "key", lambda: read_version(versions), clock.monotonic() + 60.0)
 
     first, second, third = begin(), begin(), begin()
     assert next(first) == Read("vm")
-    for waits in (second, third):
-        assert isinstance(next(waits), Wait)
+    for follower in (second, third):
+        assert isinstance(next(follower), Wait)
     with pytest.raises(StopIteration) as done:
         first.send(Versioned(1, None))
     assert done.value.value == 1
-    assert second.send(None) == Read("vm"), "what the first has read may be older than the question"
+    assert second.send(None) == Read("vm"), "the first read may be older than the second call"
     assert isinstance(third.send(None), Wait)
     with pytest.raises(StopIteration):
         second.send(Versioned(2, None))
     with pytest.raises(StopIteration) as done:
         third.send(None)
     assert done.value.value == 2
-    assert found == [1, 2]
+    assert versions == [1, 2]
     assert not state.coalesced.by_key
 
 
-def test_a_failure_is_that_of_all_but_one_that_is_cancelled_is_followed(state: ClientState) -> None:
-    begins = [coalesce(state, "key", lambda: reads([]), clock.monotonic() + 60.0) for _ in range(5)]
-    for one in begins:
-        next(one)
-    begins[0].close()
-    assert begins[1].send(None) == Read("vm")
-    for one in begins[2:]:
-        assert isinstance(one.send(None), Wait)
+def test_cancelled_leader_is_replaced_and_an_error_reaches_all_callers(state: ClientState) -> None:
+    ops = [
+        coalesce(state, "key", lambda: read_version([]), clock.monotonic() + 60.0) for _ in range(5)
+    ]
+    for op in ops:
+        next(op)
+    ops[0].close()
+    assert ops[1].send(None) == Read("vm")
+    for op in ops[2:]:
+        assert isinstance(op.send(None), Wait)
     with pytest.raises(RecordError):
-        begins[1].throw(RecordError("broken"))
-    for one in begins[2:]:
+        ops[1].throw(RecordError("broken"))
+    for op in ops[2:]:
         with pytest.raises(RecordError, match="broken"):
-            one.send(None)
+            op.send(None)
 
 
-def test_a_timeout_is_told_though_the_store_is_silent() -> None:
-    """Another of this client takes out all who leave, and has no answer: the hands do the rest."""
-    hand = ByHand()
-    state = client_state(clock=hand)
-    state.start_session("mine", hand.now)
+def test_begin_raises_job_timeout_even_if_its_withdrawal_gets_no_reply() -> None:
+    """Another caller's coalesced withdrawal is unanswered, so housekeeping gets the ticket."""
+    manual_clock = ManualClock()
+    state = client_state(clock=manual_clock)
+    state.start_session("mine", manual_clock.now)
     held = encode(JobRecord().request(ticket_of("theirs"), wall=0.0)[1])
-    other = coalesce(state, ("withdraw", "vm", "mine"), lambda: reads([]), hand.now)
+    other = coalesce(state, ("withdraw", "vm", "mine"), lambda: read_version([]), manual_clock.now)
     assert next(other) == Read("vm")
-    one = begin(state, "vm", JobSpec("x", job=Job.MODIFY), 5.0)
-    assert isinstance(next(one), Within)
-    assert isinstance(one.send(None), Commit)
-    assert isinstance(one.send(Stale(1, held)), Commit)
-    assert one.send(Committed(2)) == Remaining(frozenset({"theirs"}))
-    assert isinstance(one.send({"theirs": 9.0}), Receive)
-    hand.now += 5.0
-    assert isinstance(one.send([]), Within)
-    assert isinstance(one.send(None), Wait)
-    hand.now += GRACE
-    with pytest.raises(JobTimeout) as told:
-        one.send(None)
-    assert [holder.ticket.session for holder in told.value.blockers] == ["theirs"]
+    op = begin(state, "vm", JobSpec("x", job=Job.MODIFY), 5.0)
+    assert isinstance(next(op), Within)
+    assert isinstance(op.send(None), Commit)
+    assert isinstance(op.send(Stale(1, held)), Commit)
+    assert op.send(Committed(2)) == Remaining(frozenset({"theirs"}))
+    assert isinstance(op.send({"theirs": 9.0}), Receive)
+    manual_clock.now += 5.0
+    assert isinstance(op.send([]), Within)
+    assert isinstance(op.send(None), Wait)
+    manual_clock.now += GRACE
+    with pytest.raises(JobTimeout) as caught:
+        op.send(None)
+    assert [holder.ticket.session for holder in caught.value.blockers] == ["theirs"]
     assert [vm for vm, _ in state.cleanup.pending] == ["vm"]
 
 
-def test_nobody_waits_for_others_for_longer_than_he_wants(state: ClientState) -> None:
-    first = coalesce(state, "key", lambda: reads([]), clock.monotonic() + 60.0)
-    second = coalesce(state, "key", lambda: reads([]), clock.monotonic() - 1.0)
+def test_coalesced_caller_times_out_at_its_own_deadline_unless_the_leader_is_gone(
+    state: ClientState,
+) -> None:
+    first = coalesce(state, "key", lambda: read_version([]), clock.monotonic() + 60.0)
+    second = coalesce(state, "key", lambda: read_version([]), clock.monotonic() - 1.0)
     next(first)
     with pytest.raises(CoalesceTimeout):
         next(second)
-    state.coalesced.by_key["key"].leader = lambda: None  # broken off, without a chance to say so
-    third = coalesce(state, "key", lambda: reads([]), clock.monotonic() - 1.0)
+    # simulate a leader that was interrupted before it could clean up
+    state.coalesced.by_key["key"].leader = lambda: None
+    third = coalesce(state, "key", lambda: read_version([]), clock.monotonic() - 1.0)
     assert next(third) == Read("vm")

@@ -1,4 +1,4 @@
-"""What a client remembers of records, when replies overtake each other."""
+"""How a client's state handles events and replies that are missed, late or out of order."""
 
 import pytest
 
@@ -14,8 +14,8 @@ from distjob.store import Ended, Missed
 from support.state import client_state
 
 
-def test_who_may_have_missed_something_asks_whether_those_it_watches_live():
-    """That one of them has ended may be what was missed; nobody says it a second time."""
+def test_missed_event_makes_waiters_probe_and_read():
+    """The missed event may have been the end of a session, which is reported only once."""
     state = client_state()
     waiter = state.waiting.register("vm", "ticket")
     dispatch(state, Missed())
@@ -24,7 +24,7 @@ def test_who_may_have_missed_something_asks_whether_those_it_watches_live():
     assert waiter.signal.is_set()
 
 
-def test_a_reply_that_was_overtaken_does_not_bring_an_old_view_back():
+def test_late_reply_does_not_restore_an_old_snapshot():
     state = client_state()
     session = state.start_session("s1", clock.monotonic())
     ticket = new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
@@ -33,7 +33,7 @@ def test_a_reply_that_was_overtaken_does_not_bring_an_old_view_back():
     state.observe("vm", Snapshot(5, record.at(5)))
     assert state.cache.snapshots["vm"].version == 5
     state.observe("vm", IDLE, 7)
-    state.observe("vm", Snapshot(6, record.at(5)))  # the reply to the commit before
+    state.observe("vm", Snapshot(6, record.at(5)))  # the late reply to the previous commit
     assert not state.cache.snapshots
     state.observe("vm", Snapshot(8, record.at(8)))
     assert state.cache.snapshots["vm"].version == 8
@@ -44,8 +44,8 @@ def test_a_reply_that_was_overtaken_does_not_bring_an_old_view_back():
     assert len(state.cache.stale_up_to) == MAX_STALE_MARKS
 
 
-def test_a_session_that_is_said_to_have_ended_is_renewed_at_once():
-    """The word is a hint: one's own, which comes while a renewal is under way, is looked after."""
+def test_ended_event_for_the_own_session_triggers_an_immediate_renewal():
+    """The event is only a hint. A renewal that was already in flight does not disprove it."""
     state = client_state()
     session = state.start_session("s1", clock.monotonic())
     state.sessions.keepalive_wakeup.clear()
@@ -55,13 +55,13 @@ def test_a_session_that_is_said_to_have_ended_is_renewed_at_once():
     dispatch(state, Ended("s1"))
     assert state.sessions.keepalive_wakeup.is_set()
     assert session.next_renewal <= clock.monotonic()
-    session.mark_renewed(sent)  # it was sent before, and may have been answered before
+    session.mark_renewed(sent)  # this renewal was sent, and perhaps answered, before the event
     assert session.next_renewal <= clock.monotonic()
     session.mark_renewed(clock.monotonic())
     assert session.next_renewal > clock.monotonic()
 
 
-def test_whoever_may_have_missed_it_is_renewed_but_not_each_time():
+def test_missed_event_triggers_a_renewal_unless_the_last_one_is_recent():
     state = client_state()
     session = state.start_session("s1", clock.monotonic())
     dispatch(state, Missed())
@@ -71,13 +71,13 @@ def test_whoever_may_have_missed_it_is_renewed_but_not_each_time():
     assert session.next_renewal <= clock.monotonic()
 
 
-@pytest.mark.parametrize(("frozen", "how"), [(0, "force"), (60, "session")])
-def test_a_job_that_is_gone_after_the_deadline_is_not_reported_as_evicted(frozen, how):
+@pytest.mark.parametrize(("frozen_seconds", "cause"), [(0, "force"), (60, "session")])
+def test_a_job_that_is_gone_after_the_deadline_is_not_reported_as_evicted(frozen_seconds, cause):
     state = client_state()
-    session = state.start_session("s1", clock.monotonic() - frozen)
+    session = state.start_session("s1", clock.monotonic() - frozen_seconds)
     holder = Holder(new_ticket(state, session, JobSpec("x", job=Job.MODIFY)), 0.0)
     held = HeldJob("vm", holder, None, session, clock.monotonic())
     state.holdings.add(held)
     state.observe("vm", IDLE, 7)
-    assert held.loss_cause == how
+    assert held.loss_cause == cause
     assert not held.is_valid(clock.monotonic())

@@ -1,4 +1,8 @@
-"""What a change does when others are first: it tries again at once, and then does not compare."""
+"""How `update_record` handles conflicts and records that are too large.
+
+After a conflict it retries at once. Under contention it appends a log entry, which needs no version
+check, instead of committing.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +27,13 @@ from support.state import client_state
 
 class Clock:
     now = 100.0
-    shown = 0.0
+    wall_time = 0.0
 
     def monotonic(self) -> float:
         return self.now
 
     def wall(self) -> float:
-        return self.shown
+        return self.wall_time
 
 
 @pytest.fixture
@@ -42,12 +46,12 @@ def state(clock: Clock) -> ClientState:
     return client_state(clock=clock)
 
 
-class Store:
-    """Answers by hand, for a begin: one of another session is always first."""
+class ContendedStore:
+    """Starts an update that requests a job, and lets another session win every conflict."""
 
     def __init__(self, state: ClientState, clock: Clock) -> None:
         self.clock = clock
-        self.others = state.start_session("others", clock.now)
+        self.other_session = state.start_session("others", clock.now)
         self.state = state
         self.session = state.start_session("mine", clock.now)
         self.ticket = new_ticket(state, self.session, JobSpec("x", job=Job.MODIFY))
@@ -55,101 +59,108 @@ class Store:
         self.version = 0
         self.join()
         self.op: Op[UpdateResult[Verdict]] = update_record(
-            state, self.session, "vm", self.ask, deadline=clock.now + 30
+            state, self.session, "vm", self.request_job, deadline=clock.now + 30
         )
-        self.asked: Any = next(self.op)
+        self.effect: Any = next(self.op)
 
-    def ask(self, record: JobRecord) -> tuple[JobRecord, Verdict]:
+    def request_job(self, record: JobRecord) -> tuple[JobRecord, Verdict]:
         return record.request(self.ticket, wall=0.0, max_queued=self.state.max_queued)[::-1]
 
     def join(self) -> None:
-        ticket = new_ticket(self.state, self.others, JobSpec("x", job=Job.MODIFY))
+        """Add a request of the other session to the stored record."""
+        ticket = new_ticket(self.state, self.other_session, JobSpec("x", job=Job.MODIFY))
         record = decode("vm", self.version, self.value).request(ticket, wall=0.0)[1]
         self.version, self.value = self.version + 1, encode(record)
 
-    def refuse(self) -> None:
-        """Another came first."""
-        assert isinstance(self.asked, Commit)
+    def conflict(self) -> None:
+        """Answer the pending commit with a conflict, because another request came first."""
+        assert isinstance(self.effect, Commit)
         self.join()
-        self.asked = self.op.send(Stale(self.version, self.value))
+        self.effect = self.op.send(Stale(self.version, self.value))
 
     def append(self) -> UpdateResult[Verdict]:
-        """Carry out what is asked; what the begin returns."""
-        assert isinstance(self.asked, Append)
+        """Apply the pending append and return the update's result."""
+        assert isinstance(self.effect, Append)
         assert self.value is not None
         self.value, self.version = (
-            appended(self.value, self.version, self.asked.line),
+            appended(self.value, self.version, self.effect.line),
             self.version + 1,
         )
         with pytest.raises(StopIteration) as returned:
             self.op.send(Versioned(self.version, self.value))
-        found: UpdateResult[Verdict] = returned.value.value
-        return found
+        update: UpdateResult[Verdict] = returned.value.value
+        return update
 
 
-def test_who_was_refused_twice_is_put_behind_the_line(state: ClientState, clock: Clock) -> None:
-    store = Store(state, clock)
+def test_request_is_appended_after_two_conflicts(state: ClientState, clock: Clock) -> None:
+    store = ContendedStore(state, clock)
     for _ in range(2):
-        store.refuse()
-    changed = store.append()
-    assert changed.result is Verdict.WAITING
-    assert changed.snapshot.record.queue[-1] == store.ticket
-    assert state.cache.snapshots["vm"] is changed.snapshot
+        store.conflict()
+    update = store.append()
+    assert update.result is Verdict.WAITING
+    assert update.snapshot.record.queue[-1] == store.ticket
+    assert state.cache.snapshots["vm"] is update.snapshot
 
 
-@pytest.mark.parametrize(("before", "then"), [(0.001, Append), (1.0, Commit), (-1.0, Commit)])
-def test_who_came_at_the_same_moment_as_another_is_refused_once(
-    state: ClientState, clock: Clock, before: float, then: type
+@pytest.mark.parametrize(
+    ("seconds_earlier", "expected_effect"), [(0.001, Append), (1.0, Commit), (-1.0, Commit)]
+)
+def test_request_is_appended_after_one_conflict_with_a_simultaneous_request(
+    state: ClientState, clock: Clock, seconds_earlier: float, expected_effect: type
 ) -> None:
-    """Who comes alone compares, as that tells the holder of it; so does who has another time."""
-    clock.shown = 50.0
-    store = Store(state, clock)
-    clock.shown -= before
+    """Otherwise, or if the clocks differ, it is committed, which also notifies the holder."""
+    clock.wall_time = 50.0
+    store = ContendedStore(state, clock)
+    clock.wall_time -= seconds_earlier
     store.join()
-    clock.shown = 50.002
-    assert isinstance(store.op.send(Stale(store.version, store.value)), then)
+    clock.wall_time = 50.002
+    assert isinstance(store.op.send(Stale(store.version, store.value)), expected_effect)
 
 
-@pytest.mark.parametrize(("held", "then"), [(0.01, Append), (5.0, Commit)])
-def test_a_long_line_that_stands_still_is_joined_by_a_commit(
-    state: ClientState, clock: Clock, held: float, then: type
+@pytest.mark.parametrize(("held_for", "expected_effect"), [(0.01, Append), (5.0, Commit)])
+def test_long_queue_is_joined_by_append_only_while_it_moves(
+    state: ClientState, clock: Clock, held_for: float, expected_effect: type
 ) -> None:
-    """A commit packs the queue: a line behind the record takes three times the bytes."""
-    clock.shown = held
-    store = Store(state, clock)
+    """A commit compacts the queue: a log entry takes three times as many bytes."""
+    clock.wall_time = held_for
+    store = ContendedStore(state, clock)
     for _ in range(10):
         store.join()
-    store.refuse()
-    assert isinstance(store.asked, then)
+    store.conflict()
+    assert isinstance(store.effect, expected_effect)
 
 
-@pytest.mark.parametrize(("held", "then"), [(0.0001, Append), (0.002, Commit)])
-def test_who_comes_alone_a_round_trip_after_a_grant_tells_the_holder(
-    state: ClientState, clock: Clock, held: float, then: type
+@pytest.mark.parametrize(("held_for", "expected_effect"), [(0.0001, Append), (0.002, Commit)])
+def test_only_waiter_commits_if_the_grant_is_a_round_trip_old(
+    state: ClientState, clock: Clock, held_for: float, expected_effect: type
 ) -> None:
-    """Else the end is refused, and the hand-over takes nearly twice its time."""
-    clock.shown = held
-    store = Store(state, clock)
-    clock.shown += 0.002
-    assert isinstance(store.op.send(Stale(store.version, store.value)), then)
+    """The commit notifies the holder, whose end would otherwise conflict.
+
+    That conflict would nearly double the time of the handover.
+    """
+    clock.wall_time = held_for
+    store = ContendedStore(state, clock)
+    clock.wall_time += 0.002
+    assert isinstance(store.op.send(Stale(store.version, store.value)), expected_effect)
 
 
-def test_where_few_may_wait_it_is_compared(state: ClientState, clock: Clock) -> None:
-    """Else more could come at one moment than may wait."""
+def test_request_is_never_appended_if_max_queued_is_set(state: ClientState, clock: Clock) -> None:
+    """Simultaneous appends could exceed the limit."""
     state.max_queued = 100
-    store = Store(state, clock)
+    store = ContendedStore(state, clock)
     for _ in range(50):
-        store.refuse()
-        assert store.asked.expected == store.version
+        store.conflict()
+        assert store.effect.expected == store.version
 
 
 def leave_by_append(state: ClientState, clock: Clock, *, last: bool) -> tuple[Op[Any], Versioned]:
     """Start to leave a queue, up to the append; return the operation and the store's reply."""
-    holder, behind, mine = (
+    holder, behind, own_session = (
         state.start_session(name, clock.now) for name in ("holder", "behind", "mine")
     )
     tickets = [
-        new_ticket(state, one, JobSpec("x", job=Job.MODIFY)) for one in (holder, mine, behind)
+        new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
+        for session in (holder, own_session, behind)
     ]
     record = JobRecord()
     for ticket in tickets[: 2 if last else 3]:
@@ -159,12 +170,12 @@ def leave_by_append(state: ClientState, clock: Clock, *, last: bool) -> tuple[Op
     def withdraw(record: JobRecord) -> tuple[JobRecord, None]:
         return record.withdraw(tickets[1].id, wall=0.0), None
 
-    op = update_record(state, mine, "vm", withdraw, deadline=clock.now + 30)
-    asked, version = next(op), 1
-    while isinstance(asked, Commit):
+    op = update_record(state, own_session, "vm", withdraw, deadline=clock.now + 30)
+    effect, version = next(op), 1
+    while isinstance(effect, Commit):
         version += 1
-        asked = op.send(Stale(version, encode(record)))
-    return op, Versioned(version + 1, appended(encode(record), version, asked.line))
+        effect = op.send(Stale(version, encode(record)))
+    return op, Versioned(version + 1, appended(encode(record), version, effect.line))
 
 
 @pytest.mark.parametrize("stale", [False, True])
@@ -195,10 +206,12 @@ def test_the_last_waiter_leaves_by_append_without_a_commit(
         op.send(stored)
 
 
-def test_who_came_too_late_to_be_put_behind_a_line_begins(state: ClientState, clock: Clock) -> None:
-    store = Store(state, clock)
+def test_append_that_finds_the_vm_idle_is_followed_by_a_granting_commit(
+    state: ClientState, clock: Clock
+) -> None:
+    store = ContendedStore(state, clock)
     for _ in range(2):
-        store.refuse()
+        store.conflict()
     commit: Any = store.op.send(Versioned(ABSENT, None))
     assert commit.expected == ABSENT
     with pytest.raises(StopIteration) as returned:
@@ -206,15 +219,17 @@ def test_who_came_too_late_to_be_put_behind_a_line_begins(state: ClientState, cl
     assert returned.value.value.result is Verdict.GRANTED
 
 
-def test_who_could_start_where_it_was_put_lets_itself_in(state: ClientState, clock: Clock) -> None:
-    """All others have ended, but for one who has the agent: nobody else will see to it."""
-    store = Store(state, clock)
+def test_appended_request_that_can_start_commits_its_own_grant(
+    state: ClientState, clock: Clock
+) -> None:
+    """Only an agent job is left, so no other client would commit the grant."""
+    store = ContendedStore(state, clock)
     for _ in range(2):
-        store.refuse()
-    agent = new_ticket(state, store.others, JobSpec("x", agent=AgentJob.QUERY))
+        store.conflict()
+    agent = new_ticket(state, store.other_session, JobSpec("x", agent=AgentJob.QUERY))
     value = encode(JobRecord().request(agent, wall=0.0)[1])
     assert value is not None
-    commit: Any = store.op.send(Versioned(50, appended(value, 49, store.asked.line)))
+    commit: Any = store.op.send(Versioned(50, appended(value, 49, store.effect.line)))
     assert commit.expected == 50
     with pytest.raises(StopIteration) as returned:
         store.op.send(Committed(51))
@@ -223,20 +238,20 @@ def test_who_could_start_where_it_was_put_lets_itself_in(state: ClientState, clo
 
 
 @pytest.mark.parametrize(
-    ("failure", "told"),
+    ("failure", "expected_error"),
     [
         (BackendUnavailable("it is out of memory"), OutcomeUnknown),
         (RecordError("it is too long"), RecordError),
     ],
 )
-def test_nobody_stays_behind_a_line_whose_begin_has_failed(
-    state: ClientState, clock: Clock, failure: Exception, told: type[Exception]
+def test_failed_begin_schedules_the_removal_of_its_appended_ticket(
+    state: ClientState, clock: Clock, failure: Exception, expected_error: type[Exception]
 ) -> None:
-    """It could start where it was put, but the store takes no commit: so it holds nothing yet."""
+    """The appended request could start, but the store refuses the commit that grants it."""
     other = Session("other", 10.0, clock.now)
     busy, free = (
-        encode(JobRecord().request(new_ticket(state, other, wish), wall=0.0)[1])
-        for wish in (JobSpec("x", job=Job.MODIFY), JobSpec("x", agent=AgentJob.QUERY))
+        encode(JobRecord().request(new_ticket(state, other, spec), wall=0.0)[1])
+        for spec in (JobSpec("x", job=Job.MODIFY), JobSpec("x", agent=AgentJob.QUERY))
     )
     assert free is not None
     state.start_session("mine", clock.now)
@@ -244,58 +259,65 @@ def test_nobody_stays_behind_a_line_whose_begin_has_failed(
     next(op)
     op.send(None)
     op.send(Stale(1, busy))
-    asked: Any = op.send(Stale(2, busy))
-    asked = op.send(Versioned(4, appended(free, 3, asked.line)))
+    effect: Any = op.send(Stale(2, busy))
+    effect = op.send(Versioned(4, appended(free, 3, effect.line)))
 
     def fail() -> None:
-        effect = asked
+        pending = effect
         while True:
-            if isinstance(effect, Wait):
-                clock.now += effect.seconds
-                effect = op.send(None)
+            if isinstance(pending, Wait):
+                clock.now += pending.seconds
+                pending = op.send(None)
             else:
-                assert isinstance(effect, Commit)
-                effect = op.throw(failure)
+                assert isinstance(pending, Commit)
+                pending = op.throw(failure)
 
-    with pytest.raises(told):
+    with pytest.raises(expected_error):
         fail()
-    assert list(state.cleanup.pending) == [("vm", "mine.1")], "the hands take it out"
+    assert list(state.cleanup.pending) == [("vm", "mine.1")], "housekeeping must remove the ticket"
 
 
-def test_a_step_is_not_let_in_by_the_commit_that_ends_its_job(
+def test_step_is_not_granted_by_the_commit_that_ends_its_async_job(
     state: ClientState, clock: Clock
 ) -> None:
-    """The store says that who held the sync slot is dead, while the owner ends its job."""
-    mine, dead = state.start_session("mine", clock.now), state.start_session("dead", clock.now)
-    long = new_ticket(state, mine, JobSpec("x", job=Job.ASYNC, kind=AsyncJob.SAVE))
-    step = JobSpec("x", job=Job.ASYNC_NESTED, kind=AsyncJob.SAVE, parent=long.id)
+    """While the owner ends its job, the store reports that the sync slot's holder has expired."""
+    own_session, dead = (
+        state.start_session("mine", clock.now),
+        state.start_session("dead", clock.now),
+    )
+    async_ticket = new_ticket(state, own_session, JobSpec("x", job=Job.ASYNC, kind=AsyncJob.SAVE))
+    step = JobSpec("x", job=Job.ASYNC_NESTED, kind=AsyncJob.SAVE, parent=async_ticket.id)
     record = JobRecord()
     for ticket in (
-        long,
+        async_ticket,
         new_ticket(state, dead, JobSpec("x", job=Job.QUERY)),
-        new_ticket(state, mine, step),
+        new_ticket(state, own_session, step),
         new_ticket(state, dead, JobSpec("x", job=Job.MODIFY)),
     ):
         record = record.request(ticket, wall=0.0)[1]
     state.observe("vm", Snapshot(5, record.at(5)))
-    until = clock.now + 30
+    deadline = clock.now + 30
     op = update_record(
-        state, mine, "vm", lambda r: (r.end(long.id, wall=0.0), None), deadline=until
+        state,
+        own_session,
+        "vm",
+        lambda r: (r.end(async_ticket.id, wall=0.0), None),
+        deadline=deadline,
     )
     first: Any = next(op)
-    assert first.wake == {mine.id, dead.id}
+    assert first.wake == {own_session.id, dead.id}
     second: Any = op.send(Gone(frozenset((dead.id,))))
-    assert (second.expected, second.value) == (5, None), "nobody holds or waits any more"
-    assert second.wake == {mine.id}, "whose step is told"
+    assert (second.expected, second.value) == (5, None), "no holder or waiter remains"
+    assert second.wake == {own_session.id}, "the waiting step must be woken"
 
 
 class SmallStore:
     """Runs operations on one record, and refuses commits as a backend with a size limit does."""
 
     def __init__(
-        self, state: ClientState, clock: Clock, waiters: int, *, flag: bool = True
+        self, state: ClientState, clock: Clock, waiters: int, *, reports_too_large: bool = True
     ) -> None:
-        self.state, self.flag = state, flag
+        self.state, self.reports_too_large = state, reports_too_large
         self.record = JobRecord()
         for number in range(waiters + 1):
             ticket = new_ticket(
@@ -308,17 +330,17 @@ class SmallStore:
     def commit(self, edit: Any) -> Commit:
         """Run a change and return the first commit that the store accepts."""
         op = update_record(self.state, self.session, "vm", edit, deadline=math.inf)
-        asked: Any = next(op)
+        effect: Any = next(op)
         while True:
-            if isinstance(asked, Read):
-                asked = op.send(Versioned(1, encode(self.record)))
-            elif len(asked.value) > self.limit:
-                asked = op.throw(RecordError("too large", too_large=self.flag))
-            elif asked.expected != 1:
-                asked = op.send(Stale(1, encode(self.record)))
+            if isinstance(effect, Read):
+                effect = op.send(Versioned(1, encode(self.record)))
+            elif len(effect.value) > self.limit:
+                effect = op.throw(RecordError("too large", too_large=self.reports_too_large))
+            elif effect.expected != 1:
+                effect = op.send(Stale(1, encode(self.record)))
             else:
                 op.close()
-                return asked
+                return effect
 
     def end(self, record: JobRecord) -> tuple[JobRecord, None]:
         return record.end("s0.1", wall=0.0), None
@@ -336,7 +358,7 @@ def test_a_commit_that_drops_many_waiters_wakes_the_next_holder_and_few_others(
 def test_the_declared_size_limit_is_enough_to_recognize_a_refusal(
     state: ClientState, clock: Clock
 ) -> None:
-    store = SmallStore(state, clock, 50, flag=False)
+    store = SmallStore(state, clock, 50, reports_too_large=False)
     with pytest.raises(RecordError):
         store.commit(store.end)
     state.max_record_size = store.limit
@@ -362,8 +384,8 @@ def test_no_waiter_is_dropped_because_of_a_cached_record(state: ClientState, clo
 def test_a_waiter_does_not_append_to_a_record_of_half_the_size_limit(
     state: ClientState, clock: Clock
 ) -> None:
-    store = Store(state, clock)
+    store = ContendedStore(state, clock)
     state.max_record_size = 2 * len(store.value)
     for _ in range(5):
-        store.refuse()
-    assert isinstance(store.asked, Commit)
+        store.conflict()
+    assert isinstance(store.effect, Commit)
