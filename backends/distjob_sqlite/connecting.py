@@ -9,7 +9,7 @@ from distjob.backend.identity import Identity
 from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob_sqlite.clocks import clock_name
-from distjob_sqlite.database import Database
+from distjob_sqlite.database import Database, close_in_lane
 from distjob_sqlite.feed import SqliteFeed
 from distjob_sqlite.identity import check_identity
 from distjob_sqlite.paths import create_default_directory, resolve_path
@@ -56,7 +56,7 @@ async def open_source(
         await world.aside(open_twice, lane=VALUES_LANE)
     # After a cancellation the thread still opens the file, so close it afterwards.
     except BaseException:
-        await world.aside(close, lane=VALUES_LANE)
+        await close_in_lane(world, close, VALUES_LANE)
         raise
     request_database, feed_database = databases
     return SqliteSource(

@@ -40,7 +40,7 @@ from distjob.store import (
 )
 from distjob_sqlite import notify
 from distjob_sqlite.clocks import ForeignSessions
-from distjob_sqlite.database import Database
+from distjob_sqlite.database import Database, close_in_lane
 from distjob_sqlite.faults import corruption_error
 from distjob_sqlite.feed import SqliteFeed, decode_vm_name
 from distjob_sqlite.guarantees import FILE
@@ -298,4 +298,4 @@ class SqliteSource:
         try:
             await self._feed.shut_down()
         finally:
-            await self._world.aside(self.database.close, lane=VALUES_LANE)
+            await close_in_lane(self._world, self.database.close, VALUES_LANE)

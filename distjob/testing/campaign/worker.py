@@ -306,6 +306,8 @@ def main() -> None:
     for workload_thread in threads:
         workload_thread.join()
     jobs.close()
+    for vm_registers in registers.values():
+        vm_registers.close()
     if loop_thread is not None and (leaked := loop_thread.close()):
         # The campaign searches worker logs for "left in the loop".
         raise SystemExit(f"tasks left in the loop: {leaked}")
