@@ -104,6 +104,7 @@ def test_command_test_at_connect_leaves_no_keys(
 
 def test_connecting_takes_few_round_trips(connect: Connect, proxy: Proxy) -> None:
     """All commands that are tested at connect share one round trip."""
+    connect()  # The first client of a server also has to load the scripts.
     connect(f"redis://{proxy.address}/0")
     assert proxy.requests <= 10
 
