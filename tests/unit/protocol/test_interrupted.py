@@ -1,8 +1,8 @@
-"""An exception out of a signal's handler, at every place of begin and end: nobody holds the job.
+"""An exception from a signal handler, at any point of a begin or an end, leaves no job held.
 
-A handler runs between two bytecodes of the main thread, and what it raises (a time limit, Ctrl-C)
-comes out of the midst of a line. So a trace function raises at each place of ours where Python
-calls handlers, in turn.
+A handler runs between two bytecodes of the main thread, so its exception (a timeout, Ctrl-C) can
+appear in the middle of a line. A trace function raises one at each point in distjob where Python
+runs handlers, one point per iteration.
 """
 
 from __future__ import annotations
@@ -35,35 +35,37 @@ from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.wait import until
 
 pytestmark = pytest.mark.long
-OURS = Path(distjob.__file__).parent
-LET_BE = tuple(str(OURS / folder) for folder in ("testing", "backend"))
-"""Of the store, which is any backend's."""
-TRIED = tuple(str(OURS / folder) for folder in ("rules", "drivers"))
-"""Where one who waits passes the places that others pass."""
+PACKAGE = Path(distjob.__file__).parent
+SKIPPED = tuple(str(PACKAGE / folder) for folder in ("testing", "backend"))
+"""Code that is not interrupted by default: the store, which stands in for any backend."""
+COVERED_ELSEWHERE = tuple(str(PACKAGE / folder) for folder in ("rules", "drivers"))
+"""Code that the test of a waiter skips, because the other tests cover it."""
 
 
-class TimeIsUp(Exception):
-    """What the handler raises."""
+class Interrupted(Exception):
+    """The exception that the simulated signal handler raises."""
 
 
 @cache
-def calls_handlers(code: CodeType) -> frozenset[int]:
-    """The offsets before which Python looks whether a signal has come: behind calls, as a function
-    begins, and as a loop begins anew. Not between taking a lock and the block.
+def signal_check_offsets(code: CodeType) -> frozenset[int]:
+    """Return the bytecode offsets before which Python runs signal handlers.
+
+    These are after a call, at the start of a function and at the start of a loop iteration, but not
+    between acquiring a lock and entering its ``with`` block.
     """
-    found, before = set[int](), ""
+    offsets, before = set[int](), ""
     for step in dis.get_instructions(code):
-        if before.startswith("CALL") or before == "RESUME":
-            found.add(step.offset)
+        if before == "RESUME" or (before.startswith("CALL") and "INTRINSIC" not in before):
+            offsets.add(step.offset)
         if step.opname == "JUMP_BACKWARD":
-            found.add(step.argval)
-        # Behind an await, or a yield from, it does not look.
+            offsets.add(step.argval)
+        # Python does not check for signals after an await or a yield from.
         before = "" if step.opname == "RESUME" and (step.arg or 0) & 3 > 1 else step.opname
-    return frozenset(found)
+    return frozenset(offsets)
 
 
 class Places:
-    """Where it was interrupted already; as many as it is long."""
+    """Tracks the interruption points. Its length is the number of points tried so far."""
 
     def __init__(self) -> None:
         self._left: dict[CodeType, set[int]] = {}
@@ -73,9 +75,9 @@ class Places:
         return self._tried
 
     def left(self, code: CodeType) -> set[int]:
-        """The offsets in this function at which it was not yet."""
+        """Return the offsets in ``code`` that have not been tried yet."""
         if code not in self._left:
-            self._left[code] = set(calls_handlers(code))
+            self._left[code] = set(signal_check_offsets(code))
         return self._left[code]
 
     def take(self, code: CodeType, offset: int) -> None:
@@ -84,36 +86,37 @@ class Places:
 
 
 class Tracer:
-    """Raises at the first place of ours, of those that are passed, at which it was not yet."""
+    """A trace function that raises at the first untried point that execution reaches."""
 
-    def __init__(self, places: Places, let_be: tuple[str, ...] = LET_BE) -> None:
+    def __init__(self, places: Places, skipped: tuple[str, ...] = SKIPPED) -> None:
         self.places = places
-        self.let_be = let_be
+        self.skipped = skipped
         self.place = ""
 
     def __call__(self, frame: FrameType, event: str, _: object) -> Any:
-        """A function begins, or goes on."""
+        """Decide whether to trace a function that starts or resumes."""
         file = frame.f_code.co_filename
-        if self.place or not file.startswith(str(OURS)) or file.startswith(self.let_be):
+        if self.place or not file.startswith(str(PACKAGE)) or file.startswith(self.skipped):
             return None
         if not self.places.left(frame.f_code):
             return None
         caller: FrameType | None = frame
         while caller and caller.f_code.co_name != "__del__":
             caller = caller.f_back
-        if caller:  # nothing is raised out of a finalizer
+        if caller:  # an exception cannot propagate out of a finalizer
             return None
+        frame.f_trace = self._step  # From Python 3.13 on, this must be set before the next line.
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         return self._step
 
     def _step(self, frame: FrameType, event: str, _: object) -> Any:
-        """One of its bytecodes is next."""
+        """Raise if the next bytecode is an untried point."""
         code, offset = frame.f_code, frame.f_lasti
         if event == "opcode" and not self.place and offset in self.places.left(code):
-            file = code.co_filename.removeprefix(str(OURS))
+            file = code.co_filename.removeprefix(str(PACKAGE))
             self.place = f"{file}:{frame.f_lineno}, bytecode {offset}"
             self.places.take(code, offset)
-            raise TimeIsUp
+            raise Interrupted
         return self._step
 
     def __enter__(self) -> Tracer:
@@ -135,8 +138,8 @@ def other(server: MemoryServer) -> Iterator[Client]:
         yield client
 
 
-def at_rest(jobs: Client | AsyncClient) -> bool:
-    """Whether nothing is left of a begin or an end in the client, and somebody listens."""
+def is_idle(jobs: Client | AsyncClient) -> bool:
+    """Return whether the client has no operation in progress and is receiving events again."""
     state = jobs._state
     left = (
         state.locks.locked_vms(),
@@ -148,10 +151,10 @@ def at_rest(jobs: Client | AsyncClient) -> bool:
     return not any(left) and state.waiting.receiver is HOUSEKEEPING
 
 
-def check_rest(jobs: Client | AsyncClient, other: Client, place: str) -> None:
-    """The VM is idle at once, or as soon as the background has seen to it."""
+def wait_until_idle(jobs: Client | AsyncClient, other: Client, place: str) -> None:
+    """Wait until the VM is idle and the client has finished its cleanup."""
     try:
-        until(lambda: not other.list() and at_rest(jobs), 5)
+        until(lambda: not other.list() and is_idle(jobs), 5)
     except AssertionError:
         pytest.fail(f"{place}: {other.list()}, {vars(jobs._state)}")
 
@@ -165,22 +168,22 @@ def begin_and_end(jobs: Client, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["orphan", "many"])
-def test_wherever_it_is_interrupted_nothing_is_held(
+def test_interrupted_begin_or_end_leaves_nothing_held(
     kind: str, server: MemoryServer, other: Client
 ) -> None:
     places = Places()
     with warnings.catch_warnings(), Client(MemoryStore(server), ttl=60.0) as jobs:
         warnings.simplefilter("ignore", ResourceWarning)
         while True:
-            with Tracer(places) as tracer, suppress(TimeIsUp):
+            with Tracer(places) as tracer, suppress(Interrupted):
                 begin_and_end(jobs, kind)
-            if not tracer.place:  # everywhere it was
+            if not tracer.place:  # every point has been tried
                 break
-            check_rest(jobs, other, tracer.place)
+            wait_until_idle(jobs, other, tracer.place)
     assert len(places) > 300
 
 
-def test_wherever_one_who_waits_is_interrupted_nobody_waits_nor_holds(
+def test_interrupted_waiter_leaves_nothing_queued_or_held(
     server: MemoryServer, other: Client
 ) -> None:
     places = Places()
@@ -188,10 +191,10 @@ def test_wherever_one_who_waits_is_interrupted_nobody_waits_nor_holds(
 
     def note(event: Event) -> None:
         if isinstance(event, Waiting):
-            in_line.set()
+            queued.set()
 
-    def let_in(lease: Lease) -> None:
-        in_line.wait()
+    def release_when_queued(lease: Lease) -> None:
+        queued.wait()
         until(lambda: over.is_set() or jobs._state.waiting.receiver not in (HOUSEKEEPING, None))
         lease.end()
 
@@ -202,47 +205,47 @@ def test_wherever_one_who_waits_is_interrupted_nobody_waits_nor_holds(
     ):
         warnings.simplefilter("ignore", ResourceWarning)
         while True:
-            in_line = threading.Event()
+            queued = threading.Event()
             over.clear()
-            ending = pool.submit(let_in, other.begin("vm", Job.MODIFY))
-            with Tracer(places, LET_BE + TRIED) as tracer, suppress(TimeIsUp):
+            ending = pool.submit(release_when_queued, other.begin("vm", Job.MODIFY))
+            with Tracer(places, SKIPPED + COVERED_ELSEWHERE) as tracer, suppress(Interrupted):
                 jobs.begin("vm", Job.MODIFY, wait=20).end()
             over.set()
-            in_line.set()
+            queued.set()
             ending.result()
             if not tracer.place:
                 break
-            check_rest(jobs, other, tracer.place)
+            wait_until_idle(jobs, other, tracer.place)
     assert len(places) > 300
 
 
-def test_an_end_that_is_interrupted_ends_the_job_though_its_lease_is_kept(
+def test_interrupted_end_ends_the_job_while_the_lease_is_referenced(
     server: MemoryServer, other: Client
 ) -> None:
-    """But for its very first bytecode: there it was not called yet."""
+    """The exception is an interruption before the first bytecode, when the call has not begun."""
     places = Places()
     with Client(MemoryStore(server), ttl=60.0) as jobs:
         while True:
             lease = jobs.begin("vm", Job.MODIFY, wait=5)
-            with Tracer(places) as tracer, suppress(TimeIsUp):
+            with Tracer(places) as tracer, suppress(Interrupted):
                 lease.end()
             if not tracer.place:
                 break
             if len(places) == 1:
                 lease.end()
-            check_rest(jobs, other, tracer.place)
+            wait_until_idle(jobs, other, tracer.place)
     assert len(places) > 100
 
 
-def test_a_detaching_that_is_interrupted_leaves_the_job_and_does_not_end_it(
+def test_interrupted_detach_detaches_the_job_and_does_not_end_it(
     server: MemoryServer, other: Client
 ) -> None:
-    """A detached job keeps its mask, so that its next owner can go on with it."""
+    """A detached job keeps its mask, so that its next owner can continue it."""
     places = Places()
     with Client(MemoryStore(server), ttl=60.0) as jobs:
         while True:
             lease = jobs.begin_async("vm", "migration out", wait=5)
-            with Tracer(places) as tracer, suppress(TimeIsUp):
+            with Tracer(places) as tracer, suppress(Interrupted):
                 lease.detach()
             if len(places) == 1:
                 lease.detach()
@@ -250,21 +253,19 @@ def test_a_detaching_that_is_interrupted_leaves_the_job_and_does_not_end_it(
             assert other.discard("vm").left == "detached"
             if not tracer.place:
                 break
-            check_rest(jobs, other, tracer.place)
+            wait_until_idle(jobs, other, tracer.place)
     assert len(places) > 100
 
 
-def test_an_adoption_that_is_interrupted_leaves_the_job_as_it_was(
-    server: MemoryServer, other: Client
-) -> None:
+def test_interrupted_adoption_leaves_the_job_adoptable(server: MemoryServer, other: Client) -> None:
     places = Places()
     with warnings.catch_warnings(), Client(MemoryStore(server), ttl=60.0) as jobs:
         warnings.simplefilter("ignore", ResourceWarning)
         while True:
             other.begin_async("vm", "migration out", wait=5).detach()
-            with Tracer(places) as tracer, suppress(TimeIsUp):
+            with Tracer(places) as tracer, suppress(Interrupted):
                 jobs.adopt("vm", "migration out").detach()
-            until(lambda: other.orphans() and at_rest(jobs), 5)
+            until(lambda: other.orphans() and is_idle(jobs), 5)
             other.discard("vm")
             if not tracer.place:
                 break
@@ -272,62 +273,66 @@ def test_an_adoption_that_is_interrupted_leaves_the_job_as_it_was(
 
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite"])
-def test_wherever_a_store_is_interrupted_others_go_on(
+def test_interrupted_store_call_does_not_block_other_threads(
     kind: str, server: MemoryServer, tmp_path: Path
 ) -> None:
-    """Whoever is broken off in a store leaves its locks: another thread begins and ends."""
+    """The interrupted thread must release the store's locks."""
     places = Places()
-    protocol = tuple(str(OURS / folder) for folder in ("testing", "rules", "protocol", "drivers"))
-    shells = tuple(
-        str(OURS / file) for file in ("client.py", "lease.py", "_base.py", "sharded.py", "clock.py")
+    folders = tuple(str(PACKAGE / folder) for folder in ("testing", "rules", "protocol", "drivers"))
+    modules = tuple(
+        str(PACKAGE / file)
+        for file in ("client.py", "lease.py", "_base.py", "sharded.py", "clock.py")
     )
     section = {"sqlite": {"path": str(tmp_path / "jobs.db")}}
     store = MemoryStore(server) if kind == "memory" else open_backend(load(section))
     with warnings.catch_warnings(), Client(store) as jobs, ThreadPoolExecutor(1) as pool:
-        warnings.simplefilter("ignore")  # of coroutines that were broken off, too
+        warnings.simplefilter("ignore")  # including those about interrupted coroutines
         while True:
             held = pool.submit(jobs.begin, "vm", Job.MODIFY).result(20)
-            with Tracer(places, protocol + shells) as tracer, suppress(TimeIsUp, JobTimeout):
-                jobs.begin("vm", Job.MODIFY, wait=0.05)  # it listens meanwhile
+            with (
+                Tracer(places, folders + modules) as tracer,
+                suppress(Interrupted, JobTimeout),
+            ):
+                jobs.begin("vm", Job.MODIFY, wait=0.05)  # it receives events meanwhile
             try:
                 pool.submit(held.end).result(5)
             except TimeoutError:
                 pytest.fail(tracer.place)
             if not tracer.place:
                 break
-        gc.collect()  # a socket that was broken off as it was made, while warnings are ignored
+        gc.collect()  # Collect half-created sockets while warnings are still ignored.
     assert len(places) > 50
 
 
-def test_what_had_come_for_others_as_one_was_interrupted_is_missed(
+def test_interrupted_receive_reports_missed_events(
     server: MemoryServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever receives does it for all of the client: that one of them was let in, too."""
+    """One caller receives the events of the whole client, including other callers' grants."""
     store = MemoryStore(server)
-    me = store.open_session(60.0, "me")
-    assert list(store.receive(me, 0.0)) == []
+    session = store.open_session(60.0, "me")
+    assert list(store.receive(session, 0.0)) == []
     feed = store.verbs.listening._subscriptions[0].feed
-    honest = feed.take
+    original_take = feed.take
 
     async def take() -> None:
-        assert await honest()
-        raise TimeIsUp
+        assert await original_take()
+        raise Interrupted
 
-    store.commit("vm", ABSENT, b"x", me, (me,))
+    store.commit("vm", ABSENT, b"x", session, (session,))
     with monkeypatch.context() as patch:
         patch.setattr(feed, "take", take)
-        with pytest.raises(TimeIsUp):
-            store.receive(me, 5.0)
-    assert list(store.receive(me, 1.0)) == [Missed()]
+        with pytest.raises(Interrupted):
+            store.receive(session, 5.0)
+    assert list(store.receive(session, 1.0)) == [Missed()]
     store.close()
 
 
-def test_what_was_raised_is_garbage_once_it_was_handled(server: MemoryServer) -> None:
-    """In a circle with a frame it would keep leases, and turns, from being so."""
+def test_handled_exception_is_freed_without_the_garbage_collector(server: MemoryServer) -> None:
+    """A reference cycle with a frame would delay the finalizers of leases and local locks."""
     store: Any = MemoryStore(server)
 
     def read(_: str) -> None:
-        raise TimeIsUp
+        raise Interrupted
 
     gc.disable()
     try:
@@ -335,7 +340,7 @@ def test_what_was_raised_is_garbage_once_it_was_handled(server: MemoryServer) ->
             store.read = read
             try:
                 jobs.status("vm")
-            except TimeIsUp as error:
+            except Interrupted as error:
                 raised = ref(error)
             assert raised() is None
     finally:
@@ -354,10 +359,11 @@ async def begin_and_end_async(jobs: AsyncClient, kind: str) -> None:
             pass
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # of coroutines
-@pytest.mark.filterwarnings("ignore::RuntimeWarning")  # broken off before they were awaited
+# of interrupted coroutines
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")  # coroutines that were never awaited
 @pytest.mark.parametrize("kind", ["orphan", "many"])
-def test_wherever_a_task_is_interrupted_nothing_is_held(
+def test_interrupted_asyncio_task_leaves_nothing_held(
     kind: str, server: MemoryServer, other: Client
 ) -> None:
     async def main() -> int:
@@ -368,7 +374,7 @@ def test_wherever_a_task_is_interrupted_nothing_is_held(
                 await asyncio.gather(traced(tracer, begin_and_end_async(jobs, kind)))
                 if not tracer.place:
                     return len(places)
-                await asyncio.to_thread(check_rest, jobs, other, tracer.place)
+                await asyncio.to_thread(wait_until_idle, jobs, other, tracer.place)
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
@@ -376,7 +382,7 @@ def test_wherever_a_task_is_interrupted_nothing_is_held(
 
 
 async def traced(tracer: Tracer, steps: Awaitable[None]) -> None:
-    """Trace this task, while it is it that runs."""
+    """Await ``steps``, tracing only while this task runs."""
     await _Traced(tracer, steps)
 
 
@@ -390,11 +396,11 @@ class _Traced:
         while True:
             try:
                 with nullcontext() if self.tracer.place else self.tracer:
-                    waits = call()
-            except (StopIteration, TimeIsUp):
+                    future = call()
+            except (StopIteration, Interrupted):
                 return
             try:
-                reply = yield waits
+                reply = yield future
                 call = partial(self.steps.send, reply)
-            except BaseException as error:  # noqa: BLE001  passed on
+            except BaseException as error:  # noqa: BLE001  it is thrown into the coroutine
                 call = partial(self.steps.throw, error)
