@@ -34,8 +34,8 @@ _COLUMNS: tuple[tuple[str, Callable[[Guarantees], str]], ...] = (
     ),
     ("wake-ups", lambda guarantees: "pushed" if guarantees.wakes == "push" else "polled"),
     (
-        "a session's end",
-        lambda guarantees: "told" if guarantees.ends == "told" else "looked for in time",
+        "session expiry",
+        lambda guarantees: "notified" if guarantees.ends == "told" else "checked when due",
     ),
     ("survives a restart", _restart),
     (
