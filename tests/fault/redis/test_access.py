@@ -106,7 +106,8 @@ def test_connecting_takes_few_round_trips(connect: Connect, proxy: Proxy) -> Non
     """All commands that are tested at connect share one round trip."""
     connect()  # The first client of a server also has to load the scripts.
     connect(f"redis://{proxy.address}/0")
-    assert proxy.requests <= 10
+    # redis-py pipelines its two CLIENT SETINFO commands, which the proxy reads in one piece or two.
+    assert len([start for start in proxy.request_starts if b"SETINFO" not in start]) <= 7
 
 
 def test_mutual_tls_works_and_verifies_the_server(

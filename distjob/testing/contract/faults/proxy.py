@@ -48,6 +48,8 @@ class Proxy:
         self._hold_pattern: bytes | None = None
         self.requests = 0
         """The number of requests that clients have sent."""
+        self.request_starts: list[bytes] = []
+        """The first bytes of each request."""
         self._held: list[tuple[socket.socket, socket.socket, bytes]] = []
         """The delayed requests, as (client socket, server socket, data)."""
         self.holding = threading.Event()
@@ -213,7 +215,9 @@ class Proxy:
             data = sock.recv(1 << 16)
         except OSError:
             data = b""
-        self.requests += bool(data) and sock in self._clients
+        if data and sock in self._clients:
+            self.requests += 1
+            self.request_starts.append(data[:64])
         drop = bool(data) and self._should_drop(sock, data)
         if not data or (drop and not (self._keep_open and sock in self._muted_servers)):
             self._cut(sock)
