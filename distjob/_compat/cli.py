@@ -15,6 +15,8 @@ def print_deprecated(old: str, advice: str) -> None:
 def insert_separator(ctx: click.Context, args: list[str]) -> list[str]:
     """Return ``args`` with ``--`` before the command to run, or unchanged if that is ambiguous.
 
+    A ``--`` before the VM is moved, if the VM is not an executable and the command is.
+
     It is ambiguous if a word of the command looks like an option, which could be distjob's, or if
     the first word could be another VM: it directly follows the VM and is not an executable.
     """
@@ -27,13 +29,20 @@ def insert_separator(ctx: click.Context, args: list[str]) -> list[str]:
         for name in param.opts
     }
     positions = []
-    words = enumerate(args)
+    separator = args.index("--") if "--" in args else len(args)
+    words = enumerate(args[:separator])
     for index, word in words:
         if word in options_with_value:
             next(words, None)
         elif not word.startswith("-"):
             positions.append(index)
-    if len(positions) <= len(arguments):
+    if rest := args[separator + 1 :]:
+        missing = len(arguments) - len(positions)
+        if not 0 < missing < len(rest) or shutil.which(rest[0]) or not shutil.which(rest[missing]):
+            return args
+        print_deprecated("-- before the VM", f"put -- before {rest[missing]!r}")
+        return [*args[:separator], *rest[:missing], "--", *rest[missing:]]
+    if separator < len(args) or len(positions) <= len(arguments):
         return args
     start = positions[len(arguments)]
     command = args[start:]

@@ -150,7 +150,7 @@ class WrapperCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Require ``--`` followed by a command, except for help and shell completion."""
-        if "--" not in args and not ctx.resilient_parsing:
+        if not ctx.resilient_parsing:
             from distjob._compat.cli import insert_separator
 
             args = insert_separator(ctx, args)
