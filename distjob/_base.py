@@ -85,15 +85,14 @@ class BaseLease:
     def __del__(self) -> None:
         """End the job of a garbage-collected lease in the background, and warn.
 
-        A job with ``on_owner_loss="orphan"`` is detached instead if it has a phase or progress and
-        `end` was not called. Without either it is ended, because Ctrl-C between the grant and the
-        start of a ``with`` block also gets here, and must not leave an orphan that blocks the VM.
+        A job with ``on_owner_loss="orphan"`` is detached instead if its owner has changed it or
+        begun a step, and has not called `end`. An unused one is ended: Ctrl-C between the grant and
+        the start of a ``with`` block also gets here, and must not leave an orphan.
         """
         held = getattr(self, "_held", None)
         if held is None or held.ended:
             return
-        has_started = held.phase or held.progress is not None
-        if held.may_orphan and has_started and held not in self._runner.state.holdings.dropped:
+        if held.may_orphan and held.used and held not in self._runner.state.holdings.dropped:
             held.detaches = True
         if self._drop():
             lease = f"{type(self).__name__} {self.job} of VM {self.vm!r}, token {self.token},"

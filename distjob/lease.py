@@ -162,6 +162,7 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         """
         self._require_held()
         spec = arguments.nested_spec(self._held, api)
+        self._held.used = True
         return Lease(self._runner, self)._begin(self.vm, spec, wait, hold, cancel)
 
     def allow(self, *jobs: JobLike) -> None:

@@ -141,6 +141,7 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         """Begin a nested job, which is one step of this async job."""
         self._require_held()
         spec = arguments.nested_spec(self._held, api)
+        self._held.used = True
         return await Lease(self._runner, self)._begin(self.vm, spec, wait, hold)
 
     @copy_doc(blocking.AsyncJobLease.allow)

@@ -40,7 +40,7 @@ def update_job(
     if timeout:  # housekeeping passes 0, and its long-running loop must not get a deadline
         yield from perform(Within(state.clock.monotonic() + timeout + GRACE))
     require_held(state, held)
-    progress = held.pending_progress
+    held.used, progress = True, held.pending_progress
 
     def edit(record: JobRecord) -> tuple[JobRecord, None]:
         wall = state.clock.wall()

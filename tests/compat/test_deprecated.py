@@ -124,6 +124,23 @@ def test_orphan_whose_lease_was_not_kept_stays_without_an_owner(clients, closed)
     jobs.discard("vm")
 
 
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda job: job.allow("query"),
+        lambda job: job.nested().end(),
+        lambda job: job.set_progress(1),
+    ],
+    ids=["allow", "nested", "set_progress"],
+)
+def test_orphan_that_was_used_in_any_way_stays_when_its_lease_is_dropped(clients, use):
+    jobs, gone = clients("jobs"), clients("gone")
+    use(gone.begin_async("vm", "save", on_owner_loss="orphan"))
+    gc.collect(0)
+    gone.close()
+    assert jobs.discard("vm").left == "detached"
+
+
 def test_garbage_collected_lease_is_logged_as_a_warning_in_both_apis(settings, caplog):
     async def program() -> None:
         async with distjob.aio.connect(settings) as jobs:
@@ -159,6 +176,14 @@ def test_run_without_separator_sets_the_slot_and_takes_a_short_wait(settings):
     words = ("run", "vm", "--job", "modify", "--wait", ".5", "printenv", "DISTJOB_SLOT")
     result = python("-m", "distjob", "--config", settings, *words)
     assert (result.returncode, result.stdout) == (0, "sync\n")
+    assert "put -- before 'printenv'" in result.stderr
+
+
+@pytest.mark.second_tier
+def test_run_accepts_the_vm_after_the_separator(settings):
+    words = ("run", "--job", "modify", "--", "vm", "printenv", "DISTJOB_VM")
+    result = python("-m", "distjob", "--config", settings, *words)
+    assert (result.returncode, result.stdout) == (0, "vm\n")
     assert "put -- before 'printenv'" in result.stderr
 
 

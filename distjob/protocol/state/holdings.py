@@ -39,6 +39,7 @@ class HeldJob:
         "session",
         "ticket",
         "token",
+        "used",
         "vm",
         "watchers",
     )
@@ -72,6 +73,8 @@ class HeldJob:
         self.abort_callbacks: tuple[Callable[[AbortRequest], None], ...] = ()
         self.watchers: tuple[Signal, ...] = ()
         """Signals to set when the job is lost, ends, or is asked to abort."""
+        self.used = False
+        """Whether the owner of an async job has changed it or begun a step."""
         self.phase = ""
         self.progress: Progress | None = None
         self.abort: AbortRequest | None = None
