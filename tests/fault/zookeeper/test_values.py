@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from kazoo.client import KazooClient
-    from proxy import Proxy
+
+    from distjob.testing.contract.faults.proxy import Proxy
 
 # -- requests per commit, and the version cache ---------------------------------------------------
 
