@@ -94,6 +94,10 @@ class Layout:
         """Return the key of the VM's record in layout 1."""
         return self.prefix + b"vm/" + vm.encode()
 
+    def old_keys_range(self) -> tuple[bytes, bytes]:
+        """Return the half-open range of ``vm/``. In every layout, each record has a key there."""
+        return self.prefix + b"vm/", self.prefix + b"vm0"  # "0" follows "/"
+
     def vm_key(self, vm: str) -> bytes:
         """Return the key of a VM's record. The keys of its log entries add a slash and an id."""
         return b"%b%b/value" % (self.vms, quote(vm, safe="").encode())
@@ -122,16 +126,24 @@ class Layout:
     # -- Requests --------------------------------------------------------------------------------
 
     def create_namespace_request(self, base: int) -> rpc.TxnRequest:
+        """Build a request that creates the format key in an empty namespace, and reads the key.
+
+        The key stays missing if there are sessions or records, because they may have another
+        layout. Otherwise pass the response to `load_format`.
+        """
+        request = self.create_format_request(format_value(base))
+        request.compare.append(range_is_empty((self.sessions, self.sessions_end)))
+        request.compare.append(range_is_empty(self.old_keys_range()))
+        return request
+
+    def create_format_request(self, value: bytes) -> rpc.TxnRequest:
         """Build a request that creates the format key if it is missing, and reads it.
 
         Pass the response to `load_format`.
         """
         return rpc.TxnRequest(
             compare=[equal(self.format_key, create_revision=0)],
-            success=[
-                put_op(key=self.format_key, value=format_value(base)),
-                range_op(key=self.format_key),
-            ],
+            success=[put_op(key=self.format_key, value=value), range_op(key=self.format_key)],
             failure=[range_op(key=self.format_key)],
         )
 
@@ -348,6 +360,13 @@ def key_exists(key: bytes) -> rpc.Compare:
     return rpc.Compare(
         result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=key, create_revision=0
     )
+
+
+def range_is_empty(keys: tuple[bytes, bytes]) -> rpc.Compare:
+    """Build a comparison that holds if a half-open range contains no key."""
+    compare = equal(keys[0], create_revision=0)
+    compare.range_end = keys[1]
+    return compare
 
 
 def range_op(**fields: Any) -> rpc.RequestOp:

@@ -10,6 +10,9 @@ its records under ``record/``, and every VM that has a record also has a placeho
 
 The key ``format`` goes from "1" through "1 migrating" to the new value. Each step is one
 transaction with a comparison, so any number of clients can run or resume the migration.
+
+0.1.0 writes ``format`` only when it connects. If etcd loses its data, running controllers write
+sessions and records without it. `infer_format` then determines the layout from those keys.
 """
 
 from __future__ import annotations
@@ -31,11 +34,16 @@ from distjob_etcd.layout import (
     equal,
     format_value,
     put_op,
+    range_is_empty,
     range_op,
 )
 from distjob_etcd.settings import EtcdSettings
 
 _PAGE_SIZE = 500
+_VALUES_PAGE_SIZE = 20
+"""Keys per request if their values are read too."""
+_RECORD_PREFIX, _OLD_RECORD_PREFIX = b"distjob/", b"distjob/1 "
+"""The start of any record, and of a record that 0.1.0 wrote."""
 
 
 async def migrate(cluster: Cluster, namespace: str) -> None:
@@ -50,9 +58,7 @@ async def migrate(cluster: Cluster, namespace: str) -> None:
         if stored.value == LAYOUT_1:
             owners = await _old_owners(cluster, layout, stored)
             check_no_old_controllers(f"etcd at {cluster.name}", owners)
-            no_sessions = equal(layout.sessions, create_revision=0)
-            no_sessions.range_end = layout.sessions_end
-            txn.compare.append(no_sessions)
+            txn.compare.append(range_is_empty((layout.sessions, layout.sessions_end)))
             txn.success.append(put_op(key=layout.format_key, value=MIGRATING))
         else:
             async for vm in _old_vms(cluster, layout):
@@ -86,6 +92,25 @@ async def move_record(cluster: Cluster, layout: Layout, vm: str) -> None:
             return
 
 
+async def infer_format(cluster: Cluster, layout: Layout) -> bytes:
+    """Return the value for a missing key ``format``, based on the other keys. Raises `Fault`.
+
+    Records are told apart by their values. The key ``vm/a/value`` can belong to the VM "a/value"
+    in layout 1, or to the VM "a" in the current layout.
+    """
+    base, has_old_keys = round(wall() * 1e6), False
+    # Read sessions first: one that ends meanwhile has written its records by then.
+    async for kv in _scan(cluster, (layout.sessions, layout.sessions_end), keys_only=True):
+        # A session id of 0.1.0 starts with its lease. A newer one starts with the client's id.
+        has_old_keys |= kv.key.startswith(b"%b%016x." % (layout.sessions, kv.lease))
+    async for kv in _scan(cluster, layout.old_keys_range(), keys_only=False):
+        if kv.value.startswith(_OLD_RECORD_PREFIX):
+            has_old_keys = True
+        elif kv.value.startswith(_RECORD_PREFIX):  # a newer record, or its placeholder
+            return format_value(base, migrated=kv.value == PLACEHOLDER)
+    return LAYOUT_1 if has_old_keys else format_value(base)
+
+
 async def pending(settings: EtcdSettings, namespace: str, world: World) -> PendingMigration | None:
     """Describe the pending migration, or return None. Changes nothing. Raises `Fault`."""
     cluster, layout = Cluster.from_settings(settings, world), Layout(namespace, migrated=True)
@@ -93,9 +118,10 @@ async def pending(settings: EtcdSettings, namespace: str, world: World) -> Pendi
     try:
         await cluster.log_in(cluster.deadline())
         stored = await _read_format(cluster, layout)
-        if stored.value not in (LAYOUT_1, MIGRATING):
+        value = stored.value or await infer_format(cluster, layout)
+        if value not in (LAYOUT_1, MIGRATING):
             return None
-        owners = await _old_owners(cluster, layout, stored) if stored.value == LAYOUT_1 else ()
+        owners = await _old_owners(cluster, layout, stored) if value == LAYOUT_1 else ()
         records = len([vm async for vm in _old_vms(cluster, layout)])
         return PendingMigration(f"etcd at {cluster.name}", records, owners)
     finally:
@@ -128,10 +154,17 @@ async def _old_owners(cluster: Cluster, layout: Layout, stored: rpc.KeyValue) ->
 
 async def _old_vms(cluster: Cluster, layout: Layout) -> AsyncIterator[str]:
     """Yield the VMs that have a key of layout 1."""
-    prefix = layout.old_key("")
-    request = rpc.RangeRequest(key=prefix, range_end=prefix[:-1] + b"0", limit=_PAGE_SIZE)
-    request.keys_only = True
+    async for kv in _scan(cluster, layout.old_keys_range(), keys_only=True):
+        yield kv.key.removeprefix(layout.old_key("")).decode(errors="replace")
+
+
+async def _scan(
+    cluster: Cluster, keys: tuple[bytes, bytes], *, keys_only: bool
+) -> AsyncIterator[rpc.KeyValue]:
+    """Yield the keys in a half-open range, which is read in pages."""
+    limit = _PAGE_SIZE if keys_only else _VALUES_PAGE_SIZE
+    request = rpc.RangeRequest(key=keys[0], range_end=keys[1], limit=limit, keys_only=keys_only)
     while kvs := (await cluster.request(RANGE, request)).kvs:
         for kv in kvs:
-            yield kv.key.removeprefix(prefix).decode(errors="replace")
+            yield kv
         request.key = kvs[-1].key + b"\0"

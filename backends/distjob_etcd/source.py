@@ -51,7 +51,7 @@ from distjob_etcd.layout import (
     seconds_left,
     session_id,
 )
-from distjob_etcd.migration import move_record
+from distjob_etcd.migration import infer_format, move_record
 
 _RENEW_ATTEMPTS = 3
 """Attempts to renew a session while the leader changes."""
@@ -351,6 +351,9 @@ async def ensure_namespace(cluster: Cluster, layout: Layout, deadline: float) ->
     """Create the namespace if it is missing, and load its version base. Raises `Fault`."""
     request = layout.create_namespace_request(new_base())
     response = await cluster.request(TXN, request, change=True, idempotent=True, deadline=deadline)
+    if not response.responses[-1].response_range.kvs:  # sessions or records, but no format key
+        request = layout.create_format_request(await infer_format(cluster, layout))
+        response = await cluster.request(TXN, request, change=True, idempotent=True)
     _load_format(cluster, layout, response)
 
 

@@ -128,6 +128,63 @@ def test_pinned_identity_is_checked_before_migrating(old_namespace):
     namespace.check()
 
 
+def delete_etcd_format(settings):
+    key = f"distjob/{settings['namespace']}/format"
+    assert etcd_request(settings["etcd"], "deleterange", key=key)["deleted"] == "1"
+
+
+@pytest.mark.parametrize("store", ["etcd"])
+def test_old_records_without_a_format_key_are_migrated(old_namespace):
+    """After etcd has lost its data, a running 0.1.0 writes records but not the format key."""
+    namespace = old_namespace()
+    delete_etcd_format(namespace.settings)
+    before = dump(namespace.settings)
+    result = invoke("migrate", "--dry-run", "--config", namespace.config)
+    assert "would migrate the records of 4 VM(s)" in result.stdout
+    assert dump(namespace.settings) == before
+    namespace.check()
+
+
+@pytest.mark.parametrize("store", ["etcd"])
+def test_old_session_without_a_format_key_prevents_connecting(
+    store, request, etcd_server, tmp_path, fresh_namespace
+):
+    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    lease = etcd_server.cli("lease", "grant", "60").split()[1]
+    key = f"distjob/{fresh_namespace}/session/{lease}.98eeeaca21a0e0bb.60000"
+    etcd_server.cli("put", f"--lease={lease}", key, "")
+    with pytest.raises(distjob.BackendUnavailable, match=r"distjob 0\.1\.0 is in use"):
+        distjob.connect(settings).close()
+    etcd_server.cli("lease", "revoke", lease)
+    distjob.connect(settings).close()
+
+
+@pytest.mark.parametrize("store", ["etcd"])
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"], ids=["migrated", "never migrated"])
+def test_current_layout_without_a_format_key_keeps_its_records(
+    store, version, request, tmp_path, fresh_namespace
+):
+    settings, guard = settings_of(store, request, tmp_path, fresh_namespace), tmp_path / "guard.db"
+    recording = load_recording(version, settings, guard)
+    with distjob.connect(settings) as running:
+        running.begin("idle", "modify").end()  # its session must not count as one of 0.1.0
+        delete_etcd_format(settings)
+        with distjob.connect(settings) as client:
+            check_jobs(client, recording, guard, tokens=False)
+
+
+@pytest.mark.parametrize("store", ["etcd"])
+def test_current_session_without_a_format_key_does_not_prevent_connecting(
+    store, request, tmp_path, fresh_namespace
+):
+    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    with distjob.connect(settings) as running:
+        running.begin("idle", "modify").end()
+        delete_etcd_format(settings)
+        with distjob.connect(settings) as client, running.begin("idle", "modify"):
+            assert client.try_begin("idle", "modify") is None
+
+
 @pytest.mark.parametrize("store", ["etcd"])
 def test_placeholder_of_a_deleted_record_does_not_block_the_vm(old_namespace):
     settings = old_namespace().settings
