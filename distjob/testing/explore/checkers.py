@@ -17,6 +17,11 @@ name on the left if it finds the problem on the right:
     no leaks              in the end, a new client cannot get a job or the store is not empty
     no unexpected error   an operation raised an error without a cause, or one of a foreign type
     termination           the run exceeded its step limit (raised by the schedule)
+
+A ticket is a request's entry in a VM's record, and a slot (sync, agent or async) holds one granted
+ticket. A token is the number of a grant. A mask lists the sync jobs that an async job admits. An
+orphan is an async job that has outlived its owner's session. A step is the scheduler's unit of
+work.
 """
 
 from __future__ import annotations
@@ -134,6 +139,7 @@ class Checker:
                         "token order", f"{vm} {slot}: token {old.tokens[slot]} changed: {new}"
                     )
                 continue
+            # The granting commit must store the token as 0, which means "this commit's version".
             if version <= last_token or new.tokens[slot]:
                 self.fail("token order", f"{vm} {slot}: token {version} follows {last_token}")
             self._tokens[ticket["id"]] = self._last_token[vm] = version

@@ -18,6 +18,8 @@ A plan lists deviations with their step numbers, as in ``--plan "9 early; 17 cra
     vanish NAME   the controller crashes, and its requests in flight are lost
     stop NAME     the controller is suspended for longer than the TTL
     emptied       the store loses all its data
+
+A step is the scheduler's unit of work: a task runs, or a request or an event is delivered.
 """
 
 from __future__ import annotations

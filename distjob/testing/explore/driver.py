@@ -2,6 +2,8 @@
 
 An operation is a generator that yields effects, such as a store request or a wait. The driver does
 not decide which pending step runs next. The subclass in `schedule` does that.
+
+A step is the unit of scheduling: a task runs, or a request or an event is delivered.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The history of an explorer run: the calls that users made and the leases that they received."""
+"""The history of an explorer run: the calls that users made and the leases that they received.
+
+A ticket is a request's entry in a VM's record. An eviction removes another controller's ticket, and
+a discard ends an async job that has no owner.
+"""
 
 from __future__ import annotations
 

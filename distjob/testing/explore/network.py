@@ -1,4 +1,8 @@
-"""The explorer's network: delivers requests, replies and events, and fails them on demand."""
+"""The explorer's network: delivers requests, replies and events, and fails them on demand.
+
+A step is the unit of scheduling: a task runs, or a request or an event is delivered. A write's
+author is the session that sent it. Once that session is settled, the store rejects the write.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 By default, the pending steps run in the order in which they were queued. When none is left, the
 clock advances to the next timer. The plan names the steps at which something else happens. The same
 script and plan always give the same run.
+
+A step is the unit of scheduling: a task runs, or a request or an event is delivered. Housekeeping
+is a client's background task, which removes leftover requests (tickets) from the store.
 """
 
 from __future__ import annotations
@@ -135,6 +138,7 @@ class Schedule(Driver):
             yield from perform(Wait(0.01))
         for vm, _ in self.server.scan():
             if vm in orphan_vms:
+                # The empty ticket id tells the checker that the call is a discard.
                 self.checker.history.force_calls.append((user.controller, ""))
                 yield from admin.discard(user.state, vm)
             # This job can start only when all three slots are free.

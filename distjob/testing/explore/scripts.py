@@ -1,4 +1,7 @@
-"""The explorer's scripts: scenarios of a few users, short enough to run all their schedules."""
+"""The explorer's scripts: scenarios of a few users, short enough to run all their schedules.
+
+A schedule is one order of the users' requests and replies, possibly with faults.
+"""
 
 from __future__ import annotations
 

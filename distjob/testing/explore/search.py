@@ -2,6 +2,8 @@
 
 A run that has not used up its deviations notes the alternatives at each of its steps. Each
 alternative becomes a new plan, which is run from the start.
+
+A deviation is a fault or a reordering at one step of a run. A plan lists a run's deviations.
 """
 
 from __future__ import annotations

@@ -166,7 +166,7 @@ class User:
 
     def discard(self, vm: str) -> Op[None]:
         """End the VM's async job if there is one and it has no owner."""
-        self._history.force_calls.append((self.controller, ""))
+        self._history.force_calls.append((self.controller, ""))  # An empty id marks a discard.
         yield from self._run("discard", admin.discard(self.state, vm), ("WrongJob", "NotOwner"))
 
     def evict(self, vm: str) -> Op[None]:

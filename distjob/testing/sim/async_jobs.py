@@ -1,7 +1,9 @@
-"""A simulated user thread that also operates on async jobs.
+"""A simulated user thread that also operates on async jobs (long jobs, such as a migration).
 
-As an owner, it sets the mask, phase and progress, runs nested jobs, waits for abort requests, and
-ends or detaches the job. It also aborts, adopts, discards and evicts the jobs of other workers.
+As the owner of such a job, it sets the phase, the progress and the mask (the types of sync jobs
+that may run meanwhile). It runs nested jobs, waits for abort requests, and ends the job or detaches
+it (gives it up without ending it). It also acts on the jobs of other workers: it aborts them (asks
+the owner to stop), adopts or discards ownerless ones, and evicts them (removes them by force).
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ class AsyncJobWorker(Worker):
 
     def _update(self, lease: Lease, op: Op[None]) -> Op[bool]:
         """Run an operation that changes the async job, and return whether it succeeded."""
-        lease.call.updating = True
+        lease.call.updating = True  # Lets the scheduled cancellations interrupt this operation.
         self.schedule_cancels(lease.call)
         try:
             yield from op
@@ -182,7 +184,10 @@ class AsyncJobWorker(Worker):
     # -- other workers' jobs -------------------------------------------------------------------
 
     def adopt(self, vm: str, kind: AsyncJob, target: str = "") -> Op[None]:
-        """Adopt and use an async job. ``target`` is its ticket id, or empty for any job."""
+        """Adopt and use an async job.
+
+        ``target`` is the ticket (request) id of the job's last owner, or empty for any job.
+        """
         spec = JobSpec("", job=Job.ASYNC, kind=kind, adopts=True, last_ticket=target)
         lease = yield from self.begin(vm, spec, None)
         if lease:
@@ -194,7 +199,7 @@ class AsyncJobWorker(Worker):
         target = ""
         if self.rng.random() < 0.4:
             vm_status = yield from self._read_status(vm)
-            if vm_status is None or vm_status.long is None:
+            if vm_status is None or vm_status.long is None:  # `long` is the VM's async job.
                 return
             target = vm_status.long.ticket
             yield from self.pause(2.0)
@@ -211,6 +216,7 @@ class AsyncJobWorker(Worker):
         """Adopt or discard an ownerless async job. Sometimes try it on a job that has an owner."""
         vm_status = yield from self._read_status(vm)
         job = vm_status.long if vm_status else None
+        # `left` says why the job has no owner. It is empty while the job has one.
         if job is None or not (job.left or self.rng.random() < 0.2):
             return
         target = job.ticket if self.rng.random() < 0.5 else ""

@@ -1,4 +1,7 @@
-"""The state of a simulation run that the network, the checkers and the workload all read."""
+"""The state of a simulation run that the network, the checkers and the workload all read.
+
+A controller is a process that uses a client. A ticket is one request for a job, as stored.
+"""
 
 from __future__ import annotations
 

@@ -80,7 +80,8 @@ class ReplicatedServer(SimServer):
 
     def replica(self) -> ReplicatedServer:
         """Return a server with a copy of this server's current data."""
-        # The settle counts stay shared, because the Redis backend restores them after a failover.
+        # The settle counts (with which the store rejects a session's delayed writes) stay shared,
+        # because the Redis backend restores them after a failover.
         replica = copy.copy(self)
         vars(replica).update(_values=dict(self._values), _sessions=copy.deepcopy(self._sessions))
         return replica
@@ -244,7 +245,7 @@ class FailoverSimulation(Simulation):
                 held = yield from acquire(machine.state, vm, spec, wait)
                 if held is None:
                     continue
-                if held.ticket.stays and not spec.adopts:
+                if held.ticket.stays and not spec.adopts:  # `stays`: it must outlive its owner.
                     self._check_replicated(held)
                 yield from self._hold(machine, held)
 
@@ -296,7 +297,7 @@ class FailoverSimulation(Simulation):
         grantable = [
             ticket
             for vm, stored in primary.scan()
-            for ticket in due(decode(vm, stored.version, stored.value))
+            for ticket in due(decode(vm, stored.version, stored.value))  # waiters that may start
             if primary.alive(ticket.session)
             # A failover can bring back a withdrawn ticket. The next commit removes it again.
             and (vm, ticket.id) in self.session_hosts[ticket.session].state.cleanup.in_flight

@@ -1,7 +1,11 @@
 """Faults of whole controllers and of the store: crashes, suspensions, partitions and restarts.
 
-The run's profile limits how many of each occur, and the seed decides when and where. All faults are
-over before the run's final checks. Faults of single requests and events are in `network`.
+The run's profile limits how many of each `schedule_faults` injects, and the seed decides when and
+where. `maybe_disrupt_owner` adds faults beyond these limits. All faults are over before the run's
+final checks. Faults of single requests and events are in `network`.
+
+Two calls relax the checks after a fault. Setting ``sim.unclean`` allows requests of expired
+sessions to remain in the store. ``sim.disturb`` allows errors and delays on the affected machines.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ Fault = Callable[[Simulation, Machine], None]
 
 
 def crash(sim: Simulation, machine: Machine) -> None:
-    """Kill the machine's process between two steps."""
+    """Kill the machine's process between two scheduler callbacks."""
     sim.unclean = True
     sim.disturb(sim.ttl, machine)
     machine.crash()

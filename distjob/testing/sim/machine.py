@@ -122,7 +122,10 @@ class Machine(BaseHost):
         """The virtual time at which the machine's last suspension or outage ends."""
         self.requests_in_flight = 0
         self.settle_counts: Counter[str] = Counter()
-        """The store's settle count for each session, as last reported to this machine."""
+        """For each session, the number of settles that the store last reported to this machine.
+
+        A settle makes the store reject the session's writes that are still in transit.
+        """
         self.background_tasks = BACKGROUND_TASKS
         """The number of background loops that are still running."""
         self.background_stopped = Signal(self._resume_soon)
@@ -150,7 +153,7 @@ class Machine(BaseHost):
             task.resume(generation, self.take_events(session))
 
     def crash(self) -> None:
-        """Kill the process between two steps. Requests already sent may still arrive."""
+        """Kill the process between two callbacks. Requests already sent may still arrive."""
         self.crashed = True
         for task in self.tasks:
             task.drop()

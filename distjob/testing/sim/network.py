@@ -118,7 +118,8 @@ class Network:
     def apply(self, machine: Machine, effect: Effect[Any], settle_count: int) -> Any:
         """Execute a request of ``machine`` in the store, and return the reply.
 
-        ``settle_count`` is the number of settles of the session that the sender knew of.
+        ``settle_count`` is the number of settles of the session that the sender knew of. A settle
+        makes the store reject the session's writes that are still in transit.
         """
         match effect:
             case Commit():

@@ -2,6 +2,8 @@
 
 `Simulation` plays the part of a driver: it performs the effects that protocol operations yield.
 A subclass supplies the scenario, which is the workload and the faults.
+
+An effect is a request to the driver, such as "commit this record" or "wait one second".
 """
 
 from __future__ import annotations

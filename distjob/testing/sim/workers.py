@@ -3,6 +3,9 @@
 A worker runs the real protocol operations and cancels some of them. It reports each call and its
 result to the checker, which decides whether the result is correct. The subclass in `async_jobs`
 adds the operations on async jobs.
+
+To detach an async job is to give it up without ending it, so that another worker can adopt it. An
+orphan is an async job that has outlived its owner's session.
 """
 
 from __future__ import annotations

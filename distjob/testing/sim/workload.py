@@ -1,4 +1,8 @@
-"""Starts and closes the controllers of a simulation run, with their workers and other tasks."""
+"""Starts and closes the controllers of a simulation run, with their workers and other tasks.
+
+A controller is a process with one client. Housekeeping is the client's background cleanup task. A
+VM has three slots, one each for a sync, an agent and an async job.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +104,7 @@ def _connect_and_keep_alive(state: ClientState) -> Op[None]:
 
 
 def _sweep_periodically(sim: Simulation, state: ClientState) -> Op[None]:
-    """Remove the tickets of expired sessions from all VMs, until well after the last fault."""
+    """Sweep all VMs (remove the requests of expired sessions) until well after the last fault."""
     while sim.now < 2 * FAULT_PERIOD and not state.closing:
         yield from perform(Wait(state.ttl / 4))
         with suppress(*SHARED_ERRORS):
@@ -111,7 +115,7 @@ def _close(sim: Simulation, machine: Machine) -> Op[None]:
     state = machine.state
     if machine.requests_in_flight:
         # Such a request may be applied after close has read the record but before the session ends.
-        sim.unclean = True
+        sim.unclean = True  # Tells the final checks that requests may remain in the store.
     state.close()
     machine.interrupted = True
     machine.wake_receiver()
@@ -134,7 +138,7 @@ def _clean_up(sim: Simulation, machine: Machine) -> Op[None]:
             call = evictions.call_started(machine, vm_status.vm, None)
             discarded = yield from admin.discard(state, vm_status.vm)
             evictions.call_returned(call, {discarded.ticket})
-        elif vm_status.long is not None:
+        elif vm_status.long is not None:  # `long` is the VM's async job.
             spec = JobSpec("", job=Job.ASYNC, kind=kind_of(vm_status.long), adopts=True)
             yield from _begin_and_end(sim, machine, vm_status.vm, spec)
     for vm in sim.vms:

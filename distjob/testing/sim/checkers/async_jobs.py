@@ -2,6 +2,9 @@
 
 An async job loses its owner in one of two ways. It is *detached* when the owner gives it up, and
 *orphaned* when the owner's session ends and the job was confirmed to outlive that session.
+
+Another client can then *adopt* the job. The mask lists the sync jobs that the job admits. A ticket
+is a request's entry in the VM's record, and a commit's author is the session that sent it.
 """
 
 from __future__ import annotations

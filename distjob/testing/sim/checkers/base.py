@@ -1,4 +1,8 @@
-"""The base class of all checkers, and the description of a commit that they share."""
+"""The base class of all checkers, and the description of a commit that they share.
+
+A ticket is a request's entry in a VM's record. An orphan is an async job that has outlived its
+owner's session. A hold limit is the longest time for which a job may be held.
+"""
 
 from __future__ import annotations
 

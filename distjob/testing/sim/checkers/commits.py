@@ -2,6 +2,10 @@
 
 The checker works out which tickets a commit added and removed, applies the same change to the
 reference model, and fails if the model's result differs from the committed record.
+
+A ticket is a request's entry in the record, and the author is the session that writes. A slot
+(sync, agent or async) holds one granted ticket. A token is the number of a grant: the version that
+the granting commit gave the record. An orphan is an async job that outlived its owner's session.
 """
 
 from __future__ import annotations
@@ -96,6 +100,7 @@ class CommitChecker(BaseChecker):
                     self.fail("token order", f"{vm} {slot}: token changed to {new.tokens[slot]}")
                 continue
             last_token = self._last_token.get((vm, slot), 0)
+            # The granting commit must store the token as 0, which means "this commit's version".
             if version <= last_token or new.tokens[slot]:
                 self.fail("token order", f"{vm} {slot}: token {version} follows {last_token}")
             self._last_token[vm, slot] = version

@@ -2,6 +2,9 @@
 
 An evicted waiter gets a notice in the VM's record. The notice must stay there until the waiter's
 client has seen it, so that the waiter fails with `JobEvicted` and does not queue again.
+
+Evict removes tickets, which are the entries of holders and waiters in the record. Discard ends an
+async job that has no owner. Both are called force calls here.
 """
 
 from __future__ import annotations

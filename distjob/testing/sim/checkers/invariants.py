@@ -24,6 +24,9 @@ raises `InvariantViolation` with the name on the left if it finds the problem on
     failure reporting    a failure was reported without a fault, or a loss was not reported once
     no unexpected error  an operation raised an error that it must not raise
     termination          the run exceeded its step limit (raised by the scheduler)
+
+A ticket is a request's entry in a VM's record. A slot (sync, agent or async) holds one granted
+ticket. A token is the number of a grant. A mask lists the sync jobs that an async job admits.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The resource accepts or rejects each write by the writer's fence, as `distjob.fencing.Guard` does.
 The check does not use fences. It uses the holders that the store had at each grant: once a job has
 written, an older job may write only if it was still a holder when the newer job was granted.
+
+A token is the number of a grant. A fence carries the lowest token that is still valid in each slot.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ class GuardedResource:
     @staticmethod
     def rejects(marks: dict[Slot, int], fence: Fence) -> bool:
         """Return whether a guard with these marks rejects ``fence`` as stale."""
-        return fence.passed(marks) is not None
+        return fence.passed(marks) is not None  # `passed` returns None unless the fence is stale.
 
     @staticmethod
     def raise_marks(marks: dict[Slot, int], fence: Fence) -> None:
