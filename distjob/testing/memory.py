@@ -4,6 +4,9 @@
 the clock that it is given, so a simulation can drive it in virtual time. `MemorySource` connects
 one client to a server in real time, and is the smallest example of a backend. Do not call a server
 directly while sources use it, unless you hold its ``changed`` lock.
+
+A commit's author is the session that writes. A wake-up is an event that notifies a session of a
+changed value. Settling a session makes its writes that have not run yet return `Settled`.
 """
 
 from __future__ import annotations
@@ -215,7 +218,7 @@ class MemorySource:
     guarantees = Guarantees(
         reach="process",
         wakes="push",
-        ends="told",
+        ends="told",  # the store sends `Ended` events
         durable=False,
         versions_survive_loss=False,
     )
@@ -247,7 +250,7 @@ class MemorySource:
 
     async def settle(self, session: str) -> None:
         self._settling.settle(session)
-        await self._run_locked(lambda: None)
+        await self._run_locked(lambda: None)  # waits for the calls that were made earlier
 
     async def read(self, vm: str) -> Versioned:
         return await self._run_locked(lambda: self._server.read(vm))
@@ -299,6 +302,7 @@ class MemorySource:
             with self._server.changed:
                 return call()
 
+        # `aside` runs a blocking function without blocking the event loop.
         return await self._world.aside(locked, lane="memory")
 
     def _forget(self, session: str) -> None:

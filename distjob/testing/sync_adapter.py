@@ -58,7 +58,9 @@ class LoopThread:
             coroutine.close()
             raise BackendUnavailable("the event loop was closed")
         if self.in_forked_child:
-            return now(coroutine)  # the store detects the fork and raises without suspending
+            # `now` runs a coroutine synchronously. The store detects the fork and raises without
+            # suspending.
+            return now(coroutine)
         future = asyncio.run_coroutine_threadsafe(self._track_call(coroutine), self.loop)
         try:
             return future.result()

@@ -4,6 +4,9 @@ A store guarantees nothing during a fail-over that may lose acknowledged writes 
 history is therefore checked in segments: up to the gap, and again after it, starting from every
 state that the VM could be in. The check restarts in the same way after a violation, so that it also
 finds later ones.
+
+A VM has three slots (sync, agent and async), each for one job. A token is the number of a job's
+grant, and 0 marks a free slot. `distjob.testing.campaign.model.Op` lists the kinds of operation.
 """
 
 from __future__ import annotations
@@ -93,7 +96,7 @@ def _segment(ops: Sequence[Op], since: float, until: float) -> tuple[list[Op], l
     by an unknown job, or held by any job that the segment mentions but does not grant. Those
     earlier jobs may end at any time.
     """
-    if since == -math.inf:
+    if since == -math.inf:  # The segment starts the history, so the VM is idle.
         return list(_clip(ops, since, until)), [State()]
     segment = list(_clip(ops, since, until))
     earlier_grants = [op for op in ops if op.what in GRANTS and op.token and op.returned <= since]

@@ -9,6 +9,9 @@ that no worker observed:
 - A job that other workers saw, but whose caller got no reply, was granted before they saw it.
 - A job that was not ended normally may expire at any time, but not before its holder's last
   successful lease check.
+
+A begin is a call that requests a job, and its ticket is its entry in the VM's queue. A token is the
+number of a grant. A token of 0 means that the caller received none.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ Workers of earlier releases write the same format, so the keys must not change. 
 - The session was lost: ``lost`` (the reason).
 - Grants are paused: ``paused`` (seconds).
 - The fencing guard refused a write: ``refused`` (the message).
+
+A token is the number of a job's grant.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def linearize(
     search = _Search(initial_states, limit)
     checked = 0
     for _, kind, number, op in events:
-        if op.what == "void":
+        if op.what == "void":  # Not a call: from now on, the job may expire with its session.
             if kind == CALLED:
                 search.model.expirable[op.slots[0], op.token] = op.more
         elif kind == CALLED:
@@ -148,7 +148,7 @@ class _Search:
     def start(self, number: int, op: Op) -> None:
         """Add ``op`` to the pending operations."""
         used = sum(self.bits.values())
-        bit = ~used & (used + 1)
+        bit = ~used & (used + 1)  # the lowest unused bit
         self.bits[number] = bit
         if op.what in READS:
             self.read_bits |= bit

@@ -1,4 +1,8 @@
-"""Check the journals and registers of a finished campaign, and collect the results."""
+"""Check the journals and registers of a finished campaign, and collect the results.
+
+A journal is a worker's log of its calls. A register is a counter that job holders increment through
+a fencing guard. A slot is a VM's place for one job, and a token is the number of a grant.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Format the outcome of a campaign as a Markdown report."""
+"""Format the outcome of a campaign as a Markdown report.
+
+A journal is a worker's log of its calls. A register is a counter that job holders increment through
+a fencing guard, which refuses writes from superseded holders.
+"""
 
 from __future__ import annotations
 

@@ -341,6 +341,7 @@ class Campaign:
     def _discard_async_job(self, jobs: distjob.Client, vm: str) -> None:
         """Discard the VM's async job, if any. Wait for its owner's session to expire if needed."""
         deadline, pause = clock.monotonic() + PATIENCE, threading.Event()
+        # `long` is the VM's async job, or None.
         while jobs.status(vm).long and clock.monotonic() < deadline:
             try:
                 jobs.discard(vm)

@@ -2,6 +2,9 @@
 
 Several threads share one blocking or asyncio client. When its standard input is closed, the worker
 ends its jobs, closes the client and exits. So it also exits if its parent process dies.
+
+While it holds a job, a thread increments registers (counters behind a fencing guard), so that lost
+updates can be detected. An async job's mask lists the sync jobs that may run alongside it.
 """
 
 from __future__ import annotations
@@ -218,6 +221,7 @@ class Workload:
         status = None
         if (roll := self.rng.random()) > 0.4:
             status = self._call("status", lambda: self.jobs.status(self.vm))
+        # `long` is the VM's async job, and a ticket id identifies its current grant.
         ticket = status.long.ticket if status is not None and status.long else None
         if roll < 0.1 or 0.5 < roll < 0.7:
             call = partial(self.jobs.adopt, self.vm, AsyncJob.BACKUP, ticket=ticket)

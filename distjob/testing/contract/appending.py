@@ -1,4 +1,7 @@
-"""Contract tests for `Store.append`, which adds a log entry (a line) to the end of a value."""
+"""Contract tests for `Store.append`, which adds a log entry (a line) to the end of a value.
+
+The author of a write is the session that sends it.
+"""
 
 from __future__ import annotations
 

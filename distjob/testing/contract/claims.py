@@ -119,7 +119,7 @@ class Claims:
 
     def test_watcher_receives_ended_when_session_is_closed(self, connect: Connect) -> None:
         store, other = connect(), connect()
-        if store.guarantees.ends != "told":
+        if store.guarantees.ends != "told":  # "told": the store sends `Ended` events
             return
         session, watched = store.open_session(TTL, "me"), other.open_session(TTL, "watched")
         assert list(store.receive(session, 0.0)) == []

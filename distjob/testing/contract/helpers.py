@@ -1,4 +1,7 @@
-"""Timeouts and helper functions for the contract tests. A backend's own tests may use them too."""
+"""Timeouts and helper functions for the contract tests. A backend's own tests may use them too.
+
+A wake-up (`Woken`) is an event that notifies a session of a changed value.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Contract tests for opening, renewing and ending sessions, and for commits that name them."""
+"""Contract tests for opening, renewing and ending sessions, and for commits that name them.
+
+A commit names its author (the session that writes) and the sessions to wake (to notify of the
+change). The reply `Gone` lists those of them that have ended.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ class Sessions:
         session = store.open_session(TTL, "me")
         for reader in (store, connect()):
             assert 0 < reader.remaining([session])[session] <= TTL
-        if store.guarantees.ends == "timed":
+        if store.guarantees.ends == "timed":  # the store reports exact expiry times
             assert store.remaining([session])[session] > TTL - 5
 
     def test_remaining_returns_exactly_the_requested_sessions(self, store: Store, me: str) -> None:
@@ -83,7 +87,8 @@ class Sessions:
     ) -> None:
         ended = [store.open_session(short, "x") for _ in range(4)]
         renewed, author, woken, closed = ended
-        # the server expires sessions itself, so polling does not trigger the expiry
+        # A "told" store expires sessions itself and reports it, so polling does not trigger the
+        # expiry.
         if store.guarantees.ends == "told":
             other = connect()
             for session in ended:

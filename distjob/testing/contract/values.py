@@ -1,4 +1,7 @@
-"""Contract tests for values and versions: `commit`, `read` and `scan`, also under concurrency."""
+"""Contract tests for values and versions: `commit`, `read` and `scan`, also under concurrency.
+
+The last two arguments of `commit` are the session that writes and the sessions to notify.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Contract tests for wake-ups: which sessions a commit wakes, and when `receive` returns."""
+"""Contract tests for wake-ups: which sessions a commit wakes, and when `receive` returns.
+
+A wake-up is an event that notifies a session of a changed value. A commit's author is the session
+that writes.
+"""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ The run's profile limits how many of each `schedule_faults` injects, and the see
 where. `maybe_disrupt_owner` adds faults beyond these limits. All faults are over before the run's
 final checks. Faults of single requests and events are in `network`.
 
-Two calls relax the checks after a fault. Setting ``sim.unclean`` allows requests of expired
+Two calls relax the checks after a fault. Setting ``sim.unclean`` allows jobs of expired
 sessions to remain in the store. ``sim.disturb`` allows errors and delays on the affected machines.
 """
 

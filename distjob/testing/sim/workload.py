@@ -104,7 +104,7 @@ def _connect_and_keep_alive(state: ClientState) -> Op[None]:
 
 
 def _sweep_periodically(sim: Simulation, state: ClientState) -> Op[None]:
-    """Sweep all VMs (remove the requests of expired sessions) until well after the last fault."""
+    """Sweep all VMs (remove the jobs of expired sessions) until well after the last fault."""
     while sim.now < 2 * FAULT_PERIOD and not state.closing:
         yield from perform(Wait(state.ttl / 4))
         with suppress(*SHARED_ERRORS):
@@ -115,7 +115,7 @@ def _close(sim: Simulation, machine: Machine) -> Op[None]:
     state = machine.state
     if machine.requests_in_flight:
         # Such a request may be applied after close has read the record but before the session ends.
-        sim.unclean = True  # Tells the final checks that requests may remain in the store.
+        sim.unclean = True  # Tells the final checks that jobs may remain in the store.
     state.close()
     machine.interrupted = True
     machine.wake_receiver()

@@ -1,4 +1,8 @@
-"""Fixtures and helpers for the tests of `FaultContract`."""
+"""Fixtures and helpers for the tests of `FaultContract`.
+
+A wake-up (`Woken`) notifies a session of a changed value. `Missed` reports that wake-ups may have
+been lost. A commit's author is the session that writes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Fault tests for asyncio stores: cancellation at any point, and use from another event loop."""
+"""Fault tests for asyncio stores: cancellation at any point, and use from another event loop.
+
+`settle` makes the store reject a session's commits that are still in transit.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Fault tests for `Store.receive` when its connection breaks, hangs or is closed."""
+"""Fault tests for `Store.receive` when its connection breaks, hangs or is closed.
+
+A wake-up (`Woken`) is an event that notifies a session of a changed value.
+"""
 
 from __future__ import annotations
 

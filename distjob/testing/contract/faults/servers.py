@@ -91,7 +91,7 @@ class Servers(FaultFixtures):
         store.read("vm")
         harness.freeze()
         start = clock.monotonic()
-        deadline.wait_until(start + 0.5)
+        deadline.wait_until(start + 0.5)  # sets the caller's deadline; it does not sleep
         try:
             assert failed(lambda: store.commit("vm", ABSENT, b"x", session, ())).unanswered
             for operation in (
@@ -103,7 +103,7 @@ class Servers(FaultFixtures):
                 assert not failed(operation).unanswered, "a request was sent after the deadline"
             assert clock.monotonic() - start < 4.0
         finally:
-            deadline.wait_until(inf)
+            deadline.wait_until(inf)  # removes the deadline
             harness.thaw()
         assert try_until(lambda: store.keep_alive(session))
 
