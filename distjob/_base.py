@@ -30,7 +30,7 @@ log = logging.getLogger("distjob")
 
 
 class RunnerLike(Protocol):
-    """The non-blocking methods that the runners of both drivers have."""
+    """The non-blocking methods of both drivers' runners, which execute protocol operations."""
 
     state: ClientState
 
@@ -85,9 +85,10 @@ class BaseLease:
     def __del__(self) -> None:
         """End the job of a garbage-collected lease in the background, and warn.
 
-        A job with ``on_owner_loss="orphan"`` is detached instead if its owner has changed it or
-        begun a step, and has not called `end`. An unused one is ended: Ctrl-C between the grant and
-        the start of a ``with`` block also gets here, and must not leave an orphan.
+        A job with ``on_owner_loss="orphan"`` is detached (left for another owner) instead if its
+        owner has changed it or begun a nested job, and has not called `end`. An unused one is
+        ended: Ctrl-C between the grant and the start of a ``with`` block also gets here, and must
+        not leave a job without an owner.
         """
         held = getattr(self, "_held", None)
         if held is None or held.ended:
@@ -316,6 +317,7 @@ class BaseLeases(Mapping[str, L], Generic[L]):
             NotOwner: All of the jobs were ended.
             ClientClosed: Called in a forked child or in another event loop.
         """
+        # If all were ended, check them anyway, so that the first one raises NotOwner.
         for lease in self._not_ended() or self._leases.values():
             lease.check()
 
@@ -372,7 +374,7 @@ class ConnectionLike(Protocol):
 
 
 class RouterLike(Protocol):
-    """The non-blocking methods that all routers have."""
+    """The non-blocking methods of all routers, which pick the connection for each VM."""
 
     @property
     def first(self) -> ConnectionLike: ...

@@ -95,6 +95,7 @@ class ShardRouter:
 
     def route(self, vm: str) -> Connection:
         """Return the connection for ``vm``. Raise BackendUnavailable if it cannot be opened."""
+        # The placement names the hash function that assigns VMs to shards.
         placement = self.first.store.guarantees.placement
         connection = self._connection(shard_of(check_vm(vm), len(self._openers), placement))
         check_placement(connection.store.guarantees, placement)
@@ -168,6 +169,7 @@ class ShardRouter:
                 raise ClientClosed(CLOSED)
             if shard not in self._connections:
                 failed_at, message = self._last_failure[shard]
+                # An attempt failed while this caller waited for the lock.
                 if failed_at > arrived_at:
                     raise BackendUnavailable(message)
                 self._connect(shard)

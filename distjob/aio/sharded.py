@@ -95,6 +95,7 @@ class AsyncShardRouter:
         """Return the connection for ``vm``. Raise BackendUnavailable if it cannot be opened."""
         if self._closed:
             raise ClientClosed(CLOSED)
+        # The placement names the hash function that assigns VMs to shards.
         placement = self.first.store.guarantees.placement
         connection = await self._connection(shard_of(check_vm(vm), len(self._openers), placement))
         check_placement(connection.store.guarantees, placement)
@@ -139,6 +140,7 @@ class AsyncShardRouter:
                 raise ClientClosed(CLOSED)
             if shard not in self._connections:
                 failed_at, message = self._last_failure[shard]
+                # An attempt failed while this caller waited for the lock.
                 if failed_at > arrived_at:
                     raise BackendUnavailable(message)
                 try:

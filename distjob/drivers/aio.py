@@ -103,6 +103,7 @@ class AsyncIO:
         return asyncio.sleep(max(0.0, seconds)) if signal is None else signal.wait(seconds)
 
     def within(self, until: float) -> None:
+        """Set the deadline for the operation's later store requests. This does not block."""
         deadline.wait_until(until)
 
     def spawn(self, op: Op[None]) -> None:
@@ -166,6 +167,7 @@ class AsyncRunner:
                 self.state.outbox.callback_wakeup.set()
             raise
         finally:
+            # Clear the deadline that the operation has set. This does not block.
             deadline.wait_until(inf)
 
     async def _run(self, op: Op[T]) -> T:
@@ -197,7 +199,10 @@ class AsyncRunner:
             error = None
 
     def run_immediate(self, op: Op[T]) -> T:
-        """Run an operation that yields no effects, and return its result."""
+        """Run an operation that yields no effects, and return its result.
+
+        Synchronous lease methods, such as ``on_lost``, use this because they cannot await.
+        """
         self.check_process()
         try:
             op.send(None)
@@ -381,7 +386,8 @@ class AsyncConnection:
             await self.runner.run(run_callbacks(state))
             state.store_closed = True
             await self.store.close()
-            await self.runner.join()  # last: a spawned sweep fails quickly once the store is closed
+            # Last, because a background scan fails quickly once the store is closed.
+            await self.runner.join()
 
 
 async def _log_close_failure(closing: Coroutine[Any, Any, None]) -> None:

@@ -3,6 +3,9 @@
 The blocking and asyncio clients share this module. Its functions raise BadRequest for an invalid
 argument, before anything is sent to the store. They return operations without running them. Most
 take ``vm`` so that the error message can name it.
+
+A *ticket* argument is the id of one request for a job. ``hold`` is the longest time for which a job
+may be held. A *mask* lists the sync jobs that an async (long-running) job allows.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ def client_state(
         signal=new_event,
         callback_signal=new_reentrant_event,
         has_hooks=has_hooks,
-        reports_ends=guarantees.ends == "told",
+        reports_ends=guarantees.ends == "told",  # the store notifies clients of ended sessions
         max_record_size=guarantees.largest_value or math.inf,
     )
 

@@ -81,9 +81,9 @@ class ReentrantEvent:
 
 
 class Cancellation:
-    """Interrupts a waiting begin when the caller sets its ``cancel`` event.
+    """Interrupts a call that waits for a job when the caller sets its ``cancel`` event.
 
-    A begin waits for the store and cannot wait for the event at the same time, so long waits are
+    The call waits for the store and cannot wait for the event at the same time, so long waits are
     split into short ones with a check in between. A job that is granted immediately pays nothing
     for this. JobCancelled is raised only once, so that the operation's cleanup is not interrupted.
     """
@@ -150,6 +150,7 @@ class BlockingIO:
             signal.wait(seconds)
 
     def within(self, until: float) -> None:
+        """Set the deadline for the operation's later store requests. This does not block."""
         deadline.wait_until(until)
 
     def spawn(self, op: Op[None]) -> None:
@@ -244,6 +245,7 @@ class Runner:
             self.flush_events()
             raise
         finally:
+            # Clear the deadline that the operation has set. This does not block.
             deadline.wait_until(inf)
         self.flush_events()
         return result
@@ -275,7 +277,11 @@ class Runner:
             error = None
 
     def run_immediate(self, op: Op[T]) -> T:
-        """Run an operation that yields no effects, and return its result."""
+        """Run an operation that yields no effects, and return its result.
+
+        Here it is the same as `run`. Lease methods that both drivers share call it, because the
+        asyncio driver's ``run`` must be awaited.
+        """
         return self.run(op)
 
     def join(self) -> None:
@@ -466,7 +472,8 @@ class Connection:
             self.runner.run(run_callbacks(self.state))
             self.state.store_closed = True
             self.store.close()
-            self.runner.join()  # last: a spawned sweep fails quickly once the store is closed
+            # Last, because a background scan fails quickly once the store is closed.
+            self.runner.join()
 
     def _close_at_exit(self) -> None:
         """End the session at interpreter exit. Waits briefly for the store, but for no thread."""

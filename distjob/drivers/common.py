@@ -37,6 +37,7 @@ def translate_error(state: ClientState, effect: Effect[Any], error: BaseExceptio
     """
     if not isinstance(error, BackendUnavailable):
         return error
+    # `unanswered`: the request got no reply, so the store may have applied it.
     if state.store_closed and not error.unanswered:
         return ClientClosed(CLOSED)
     verb = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", type(effect).__name__).lower()  # in snake_case

@@ -8,6 +8,9 @@ waiters. Each request is a *ticket* that belongs to the *session* of a client. T
 nothing about jobs: it offers compare-and-set on records, sessions that expire, and wake-up
 messages. `distjob.rules` computes the next record; this package gets it into the store.
 
+A *sync job* is short. An *async job* is long, such as a migration, and is unrelated to asyncio. It
+works in *steps* (nested sync jobs), and its *mask* lists the other sync jobs that it allows.
+
 Every operation is a generator that yields *effects*, such as "read this record", and receives their
 replies. A driver performs the effects in threads, on asyncio, or in a simulation. The code between
 two yields runs atomically, so all operations of a client share one `ClientState` without locks.

@@ -2,6 +2,9 @@
 
 Each one is a single commit in the name of the caller's session. That commit wakes the affected
 clients. If one of them later ends a job that it has lost, its end changes nothing.
+
+A ticket id identifies one request for a job. The *owner* of an async (long-running) job is the
+client that holds it, and its *mask* lists the job types that may run meanwhile.
 """
 
 from __future__ import annotations
@@ -71,7 +74,7 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
 
 
 def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
-    """End an async job that has no owner, together with its steps, and return its last status.
+    """End an async job that has no owner, and its nested jobs. Return its last status.
 
     ``ticket`` selects the job; empty means the one that is running.
 
@@ -99,6 +102,7 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
             return job_status(removed, Slot.ASYNC, wall, alive=False)
         if running is None or find_async_job(update.snapshot.record, ticket) is None:
             raise WrongJob(absent_text(vm, running, ticket, "discard", wall))
+        # The record still names an owner. Check whether its session has ended.
         ended, _ = yield from probe(state, frozenset((running.ticket.session,)))
         if not ended:
             holder = describe_holder(Slot.ASYNC, running, wall)
@@ -150,6 +154,7 @@ def evict(
         for ticket in record.queue:
             if ticket.id not in remaining:
                 status = waiter_status(ticket, wall, alive=True)
+                # A waiter has no grant: its event gets the request time and token 0.
                 removed[ticket.id] = (Holder(ticket, ticket.asked), status)
         return new, removed
 

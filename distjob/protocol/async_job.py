@@ -1,4 +1,8 @@
-"""Operations of an async job's owner: set mask, phase and progress, wait for an abort, detach."""
+"""Operations of an async job's owner: set mask, phase and progress, wait for an abort, detach.
+
+The *owner* is the client that holds the long-running job. The *mask* lists the sync jobs that may
+run meanwhile. *Housekeeping* is the client's background cleanup loop.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ def update_job(
     try:
         update = yield from update_record(state, held.session, held.vm, edit, deadline=deadline)
         if not update.snapshot.record.owned(held.ticket.id):
+            # The job is gone. Find out whether the session has ended or the job was evicted.
             if not (yield from perform(KeepAlive(held.session.id))):
                 raise SessionEnded
             if held.ended:
@@ -100,7 +105,7 @@ def flush_progress(state: ClientState) -> Op[None]:
 
 
 def detach_job(state: ClientState, held: HeldJob) -> Op[None]:
-    """Write any pending progress and leave the job for adoption. Raises as `lease.end`."""
+    """Write any pending progress and give up the job without ending it. Raises as `lease.end`."""
     progress = held.pending_progress
 
     def edit(record: JobRecord) -> tuple[JobRecord, None]:

@@ -1,6 +1,7 @@
 """Acquire one job.
 
-A begin creates a ticket and adds it to the VM's record. The record's rules return a verdict:
+A *begin* (one call that requests a job) creates a *ticket* (the request's entry) and adds it to the
+VM's record. The record's rules return a verdict:
 
     GRANTED     the job is held
     WAITING     the ticket is in the queue; wait until it is granted or the deadline passes
@@ -12,6 +13,9 @@ the caller's own. So an expired session never causes a "busy" or "queue full" er
 A ticket belongs to one session. If that session ends, the begin starts a new attempt with a new
 ticket, at the end of the queue. A begin that fails or is cancelled removes its ticket from the
 record: at once if possible, otherwise in the background.
+
+A *step* is a nested job of an async (long-running) job. An *orphan* is an async job that has
+outlived its owner's session. *Housekeeping* is the client's background cleanup loop.
 """
 
 from __future__ import annotations
@@ -88,7 +92,7 @@ class JobSpec(msgspec.Struct, frozen=True):
     hold_until: float = math.inf
     """The same limit as a time on the local clock. A step inherits it from its async job."""
     on_granted: Callable[[HeldJob], None] = lambda _: None
-    """Hands the job to its lease, in the same atomic step in which the job becomes held."""
+    """Hands the job to its lease as soon as it is held, with no yield in between."""
 
     def with_on_granted(self, on_granted: Callable[[HeldJob], None]) -> JobSpec:
         """Return a copy with this `on_granted` callback."""
@@ -211,6 +215,7 @@ class _Attempt:
         """The ticket has waited in the queue."""
         self.confirming = False
         """The job was granted, and the attempt has started to confirm or verify the grant."""
+        # The count changes if the store may have lost writes; see `verify`.
         self.recoveries = session.recoveries
         self.no_room = False
         """The store has refused the record with this ticket in its queue as too large."""
@@ -274,7 +279,7 @@ class _Attempt:
             else:  # the ticket was evicted, its async job has ended, or the store has lost it
                 snapshot = yield from self.request()
         if self.verdict is Verdict.GRANTED:
-            if self.ticket.stays:
+            if self.ticket.stays:  # the async job is to outlive its owner's session
                 snapshot = yield from self.confirm(snapshot)
             if self.recoveries != self.session.recoveries:
                 snapshot = yield from self.verify()

@@ -5,10 +5,11 @@ VMs may be in different stores, each with its own client state. So the functions
 generators that yield an operation together with the runner that must run it, and receive its
 result.
 
-The order does not cover steps. A step needs its VM's sync slot, and its caller may already hold
-async jobs on later VMs. So a plan that holds a sync slot during an async job waits for other VMs
-only until `MAX_STEP_DELAY` has passed. Then it ends that job, waits for the busy VM, and requests
-the job again, this time without waiting, because it now holds a later VM.
+The order does not cover *steps*, the nested jobs of an async (long-running) job. A step needs its
+VM's sync slot, which holds one short job at a time, and its caller may already hold async jobs on
+later VMs. So a plan that holds a sync job on a VM with an async job waits for other VMs only until
+`MAX_STEP_DELAY` has passed. Then it ends the sync job, waits for the busy VM, and requests the sync
+job again, this time without waiting, because it now holds a later VM.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ def begin_many(
         parts: One request for each VM, in the global order.
         started_at: When the call started, on the local clock.
         wait: The timeout for all jobs together, in seconds from ``started_at``.
-        hold: The hold limit, in seconds from the moment at which all jobs are held.
+        hold: The longest time to hold the jobs, in seconds from the moment at which all are held.
     """
     held: dict[int, Held[R]] = {}  # by index in parts
     deadline = started_at + wait
@@ -102,13 +103,18 @@ def begin_many(
 def _begin_next(
     part: tuple[R, Part], index: int, held: dict[int, Held[R]], deadline: float
 ) -> Plan[R, None]:
-    """Begin the job at ``index`` and add it to ``held``; first end jobs that could deadlock."""
+    """Begin the job at ``index`` and add it to ``held``.
+
+    Held jobs that could cause a deadlock are kept if the new job is granted before their time in
+    ``keep_until``. Otherwise they are ended, and the wait continues until ``deadline``.
+    """
     runner, (vm, spec) = part
 
     def begin_by(limit: float) -> Plan[R, None]:
         timeout = max(0.0, limit - runner.state.clock.monotonic())
         held[index] = runner, (yield runner, begin.begin(runner.state, vm, spec, timeout))
 
+    # A job later in the order must not be held during any wait, so its time has passed (-inf).
     keep_until = {
         other: -math.inf if other > index else job.granted_at + MAX_STEP_DELAY
         for other, (other_runner, job) in held.items()
@@ -186,7 +192,7 @@ def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
 
 
 def _roll_back(held: Sequence[Held[R]]) -> Plan[R, bool]:
-    """End the jobs. Return False if a store did not answer, so that housekeeping must finish."""
+    """End the jobs. Return False if a store did not answer; background cleanup then ends them."""
     # Schedule all cleanups first, so that they still happen if a commit below is interrupted.
     for runner, job in held:
         yield runner, _end_later(runner.state, job)
@@ -198,19 +204,20 @@ def _roll_back(held: Sequence[Held[R]]) -> Plan[R, bool]:
 
 
 def _set_hold_limit(state: ClientState, job: HeldJob, hold: float) -> Op[None]:
-    yield from ()  # a generator without effects, which the driver runs as one atomic step
+    yield from ()  # a generator without effects, which the driver runs atomically
     state.holdings.set_hold_limit(job, state.clock.monotonic() + hold)
 
 
 def _end_later(state: ClientState, job: HeldJob) -> Op[None]:
-    yield from ()  # run as one atomic step
+    yield from ()  # a generator without effects, which the driver runs atomically
     lease.end_later(state, job)
 
 
 def _clean_up_now(state: ClientState, job: HeldJob) -> Op[bool]:
-    """Run the job's scheduled cleanup now. Return whether its ticket is gone."""
+    """Run the job's scheduled cleanup now. Return whether the job is gone from its VM's record."""
     if (job.vm, job.ticket.id) not in state.cleanup.pending:
-        return True  # housekeeping has removed it, or its session has ended
+        return True  # background cleanup has removed it, or its session has ended
+    # may_orphan: the job would outlive the session, so the next session must retry the removal.
     return (
         yield from abandon_now(state, job.session, job.vm, job.ticket.id, may_orphan=job.may_orphan)
     )

@@ -37,7 +37,8 @@ def coalesce(
     started_before = state.coalesced.started
     while True:
         run = state.coalesced.by_key.get(key)
-        if run is None or run.leader() is None:  # no leader: a signal handler has interrupted it
+        # the caller that ran it was interrupted by a signal
+        if run is None or run.leader() is None:
             return (yield from _lead(state, key, operation))
         if (timeout := deadline - state.clock.monotonic()) <= 0:
             raise CoalesceTimeout

@@ -4,8 +4,8 @@ An operation is a generator. It yields an effect, the driver sends back the repl
 error, and finally the operation returns its result. **The steps between two yields are atomic**: a
 driver runs them one at a time for each client, so operations share state without locks.
 
-Effects without a docstring call the `distjob.store.Store` method of the same name. Their class
-names are metric labels and must not change.
+An effect that is named after a `distjob.store.Store` method calls that method. The class names of
+these effects are metric labels and must not change.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Signal(Protocol):
 
 
 class Clock(Protocol):
-    """``monotonic`` time for deadlines and ``wall`` time for display. Reading is not an effect."""
+    """``monotonic`` time for deadlines and ``wall`` time for display, read without an effect."""
 
     def monotonic(self) -> float: ...
 
@@ -104,6 +104,8 @@ class CloseSession(Effect[None], frozen=True):
 
 
 class Settle(Effect[None], frozen=True):
+    """Make the store reject the session's commits that are still in transit."""
+
     session: str
 
     def perform(self, io: DriverIO) -> Awaitable[None] | None:
@@ -118,6 +120,11 @@ class Read(Effect[Versioned], frozen=True):
 
 
 class Commit(Effect[Reply], frozen=True):
+    """Write ``value`` (None deletes) if the record's version is still ``expected``.
+
+    ``author`` is the session that writes, and ``wake`` are the sessions to notify.
+    """
+
     vm: str
     expected: int
     value: bytes | None
@@ -140,6 +147,8 @@ class Append(Effect[Versioned | Gone | Settled], frozen=True):
 
 
 class Remaining(Effect[Mapping[str, float]], frozen=True):
+    """Ask for the seconds until each of ``sessions`` could expire."""
+
     sessions: frozenset[str]
 
     def perform(self, io: DriverIO) -> Mapping[str, float] | Awaitable[Mapping[str, float]]:

@@ -25,7 +25,7 @@ def run_concurrently(
     def worker() -> Op[None]:
         nonlocal running
         try:
-            for operation in queue:  # safe to share, because the workers' steps are atomic
+            for operation in queue:  # safe to share: the code between two yields is atomic
                 if state.clock.monotonic() >= deadline:
                     return
                 yield from operation

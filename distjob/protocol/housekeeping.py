@@ -5,6 +5,10 @@ been evicted, starts sweeps, and receives messages while no waiter does. It surv
 task that hangs delays the other tasks, but never the keep-alive loop.
 
 User callbacks run in a loop of their own, because they may block.
+
+A *ticket* is a request's entry in a VM's record; it is *abandoned* if no caller owns it any more. A
+*sweep* removes the tickets of expired sessions from all VMs. A *hold limit* is the longest time for
+which a job may be held. The *receiver* is the one operation that reads the store's messages.
 """
 
 from __future__ import annotations
@@ -74,6 +78,7 @@ def _run_round(state: ClientState, session: Session) -> Op[None]:
     due_times += (entry.due for entry in state.cleanup.pending.values())
     due_times += (held.progress_due for held in state.holdings.with_pending_progress)
     if state.holdings.needs_read or state.session is not session:
+        # There is new work, or a new session: start the next round at once.
         return
     timeout = max(0.0, min(due_times) - now)
     if state.waiting.receiver is None and _must_receive(state):
@@ -108,10 +113,10 @@ def _receive(state: ClientState, session: Session, timeout: float) -> Op[None]:
 
 
 def _remove_abandoned(state: ClientState, session: Session) -> Op[None]:
-    """Remove the abandoned tickets that are due, then settle any commits that are still in doubt.
+    """Remove the abandoned tickets that are due, then make the store reject unanswered commits.
 
-    The tickets of an earlier session have ended with it, except for orphans. Raises
-    `BackendUnavailable` or `OutcomeUnknown` if the store fails.
+    The tickets of an earlier session have ended with it, except for async jobs that outlive their
+    session. Raises `BackendUnavailable` or `OutcomeUnknown` if the store fails.
     """
     now = state.clock.monotonic()
     for vm in state.cleanup.due_vms(now):

@@ -85,6 +85,8 @@ def _renew(state: ClientState, session: Session) -> Op[None]:
     state.cache.prune_early_wakeups(keep=state.locks)
     reply = yield from perform(KeepAlive(session.id))
     delay = max(0.0, state.clock.monotonic() - due_at)
+    # A false reply means that the session has ended. On a store that can lose writes (`pauses`), a
+    # true reply differs from the last one (`epoch`) after a possible loss.
     if reply and state.pauses and reply != session.epoch:  # the store may have lost writes
         yield from verify(state, session)
         session.epoch = reply

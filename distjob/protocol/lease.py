@@ -4,6 +4,9 @@ A job is lost when its session passes its local deadline, when it is evicted, or
 *hold limit*. The hold limit (``hold=`` of a begin) protects against code that hangs while the
 session is still being renewed. The holder is notified first, by its own clock, and the client ends
 the job in the store a tenth of the TTL later. The holder has the same margin when its session ends.
+
+To *detach* an async job is to give it up without ending it. An *orphan* is an async job that has
+outlived its owner's session. *Housekeeping* is the client's background cleanup loop.
 """
 
 from __future__ import annotations
@@ -184,6 +187,7 @@ def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[boo
     may_remain = held.may_orphan or held.detaches
     if (update.committed and update.result) or (maybe_ended and not may_remain):
         return
+    # The record cannot show why the job is gone, so check that the session is still alive.
     if not (yield from perform(KeepAlive(held.session.id))):
         raise SessionEnded
     if not maybe_ended:

@@ -1,8 +1,9 @@
 """Verify held jobs after the store may have lost writes.
 
-A session can survive a fail-over that has lost one of its grants. Renewals would then keep a lease
-valid beyond the store's pause, and the job would be granted twice. So the first renewal after a
-possible loss extends the local deadline only when every held job was found in the store.
+A session can survive a fail-over that has lost one of its grants. After a fail-over, the store
+pauses all grants until such leases should have expired. Renewals would keep the lease valid beyond
+that pause, and the job would be granted twice. So the first renewal after a possible loss extends
+the local deadline only when every held job was found in the store.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ def verify(state: ClientState, session: Session) -> Op[None]:
         BackendUnavailable: A record could not be read before the session's deadline.
     """
     session.recoveries += 1  # makes each begin in progress verify its own grant
+    # Each VM counts as failed until its record has been read.
     errors = dict.fromkeys([*state.holdings.by_vm, *state.cache.snapshots], "no reply in time")
 
     def verify_vm(vm: str) -> Op[None]:

@@ -3,6 +3,9 @@
 With few records, the client first removes its tickets from each one and then closes the session.
 With many, it closes the session first, which frees all VMs at once. It then opens a temporary
 session to remove the leftover tickets concurrently.
+
+A *ticket* is a request's entry in a VM's record. An *orphan* is an async job that has outlived its
+owner's session. To *detach* an async job is to give it up without ending it.
 """
 
 from __future__ import annotations
@@ -38,12 +41,13 @@ def close(
     session = state.session
     if session is None:
         yield from perform(Within(state.clock.monotonic() + GRACE))
-        yield from close_lost_sessions(state, inf)
+        yield from close_lost_sessions(state, inf)  # all of them, without the safety margin
         return
     expire_hold_limits(state)  # a limit may have passed since the background loops last ran
     snapshots = dict(state.cache.snapshots)
     unfinished = _unfinished_tickets(state)
     state.lose_session(session, reason, cause)
+    # Losing the session has cleared the cache, but the commits below start from these records.
     state.cache.restore(snapshots)
     deadline = state.clock.monotonic() + state.ttl / 2
     # On these VMs, closing the session alone could leave an orphan that no caller knows about.

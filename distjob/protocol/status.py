@@ -18,7 +18,7 @@ from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Left, Progre
 from distjob.store import ABSENT, Entry, Unreadable, Versioned
 
 PAGE = 200
-"""Records to process in one step. That takes a few milliseconds, so other tasks can run."""
+"""Records to process between two pauses. A page takes a few milliseconds."""
 PAGE_PAUSE = 0.001
 """Seconds to sleep between two pages.
 
@@ -120,6 +120,7 @@ def statuses(state: ClientState) -> Op[list[VMStatus]]:
 def orphans(state: ClientState) -> Op[list[VMStatus]]:
     """Return the status of every VM whose async job has no owner. Raises as `scan_statuses`."""
     results = yield from statuses(state)
+    # `long` is the async job; `left` is set if that job has no owner.
     return [result for result in results if result.long is not None and result.long.left]
 
 
@@ -187,6 +188,7 @@ def job_status(holder: Holder, slot: Slot, wall: float, *, alive: bool) -> JobSt
     status = msgspec.structs.replace(status, slot=slot, token=holder.token)
     if not isinstance(holder, AsyncHolder):
         return status
+    # Why the job has no owner. The record may not show yet that the owner's session has ended.
     left = holder.owner_gone or (Left.ORPHANED if holder.outlives and not alive else None)
     return msgspec.structs.replace(
         status,

@@ -1,9 +1,10 @@
 """Remove the tickets of expired sessions from VMs that no client is using.
 
-Any request for a VM removes such tickets. But until then the VM looks busy, and the next request
-may never come. So one client in each namespace sweeps periodically: the one that holds the job of
-the reserved VM `SWEEPER`. It keeps that job while its session lives. The other clients try to get
-the job at longer intervals.
+A *ticket* is a request's entry in a VM's record. Any request for a VM removes the expired ones. But
+until then the VM looks busy, and the next request may never come. So one client in each namespace
+*sweeps* (scans all VMs and removes them) periodically: the one that holds the job of the reserved
+VM `SWEEPER`. It keeps that job while its session lives. The other clients try to get the job at
+longer intervals.
 
 A session that has ended never comes back. So a sweep cannot remove a live ticket, however old the
 records are that it has scanned.
@@ -102,4 +103,5 @@ def _only_expired(status: VMStatus) -> VMStatus:
 
 def _is_expired(job: JobStatus) -> bool:
     """Return whether to remove the job. An async job without an owner stays for adoption."""
+    # `left` is set if an async job has no owner.
     return not job.alive and not job.left

@@ -11,12 +11,17 @@ loop first *settles* the session. After that, the commit either shows in the rec
 applied. Then the loop reads the record and runs the edit again. The end of a session also settles
 its commits.
 
+**Pauses.** A store that may have lost writes refuses grants for a time (`ClientState.pauses`). All
+other changes continue; see rules/pause.py.
+
 **Contention.** After repeated conflicts, a change that only joins or leaves the queue is appended
 to the record as a log entry, which needs no version check; see rules/tail.py.
 
 **Size limit.** A record that is too large for the store must not block its VM. So the commit is
 repeated without the newest waiters, which then request their jobs again. Only a change that adds a
 waiter, or that is too large even with an empty queue, raises `RecordError`.
+
+A *ticket* is a request's entry in a record. A *wake-up* notifies a session of a changed record.
 """
 
 from __future__ import annotations
@@ -157,6 +162,7 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
     deadline: float,
     ended: frozenset[str],
 ) -> Op[UpdateResult[R]]:
+    """Run the loop of `update_record`: edit, commit, and retry according to the store's reply."""
     snapshot = state.cache.snapshots.get(vm) or state.cache.pop_recent(vm)
     from_store = must_read = False  # from_store: the snapshot is not from the cache
     retry: RetryState[R] = RetryState(state, session, vm, deadline)
@@ -171,6 +177,7 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
             old = pause(snapshot.record) if state.paused() else snapshot.record
             record = old.evict(ended, wall=wall) if ended else old
             new, result = edit(record.promote(wall))  # appended requests may be ready to start
+            # The edit changes nothing. Trust that only for a record from the store.
             if new is old and not retry.must_rewrite(old) and not retry.must_notify(snapshot):
                 # Another operation's commit may have become in doubt since the read.
                 if from_store and vm not in session.in_doubt:
@@ -205,7 +212,7 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
             state.note_pause(reply.seconds, reply.why)
         elif isinstance(reply, Settled):
             continue  # another operation settled the session; nothing was changed
-        elif session.id in reply.sessions:
+        elif session.id in reply.sessions:  # the reply lists ended sessions
             raise SessionEnded(retry.maybe_applied)
         else:
             ended |= reply.sessions
@@ -440,6 +447,7 @@ def _emit_evictions(state: ClientState, vm: str, record: JobRecord, ended: froze
             state.outbox.emit_evicted(vm, holder.ticket, holder.since, holder.token, fate)
     for ticket in record.queue:
         if ticket.session in ended:
+            # A waiter has no grant, so it is reported with its request time and token 0.
             state.outbox.emit_evicted(vm, ticket, ticket.asked, 0, "ended")
 
 

@@ -6,6 +6,10 @@ of it (see rules/wakeups.py): it probes them when they could have expired, and r
 have. As a last resort, it reads the record after half a TTL without any message.
 
 Messages are only hints. The next commit checks their content, and a lost message only costs time.
+
+A *ticket* is a request's entry in a VM's record. To *probe* a session is to ask the store whether
+it is alive. During a *pause*, a store that may have lost writes refuses grants (rules/pause.py).
+*Housekeeping* is the client's background cleanup loop.
 """
 
 from __future__ import annotations
@@ -98,7 +102,7 @@ def wait_in_queue(
             yield from perform(Wait(min(RETRY_DELAY, deadline - now)))
             continue
         waiter.clear_wakeup()
-        if vm not in state.cache.snapshots:
+        if vm not in state.cache.snapshots:  # the latest record does not contain this session
             waiter.needs_read = True
     return snapshot
 

@@ -1,6 +1,6 @@
 """Remove this client's unwanted tickets from a VM's record, all in one commit.
 
-There are two kinds:
+A *ticket* is the entry of one request for a job. There are two kinds of unwanted tickets:
 
 - *Timed-out* waiters leave the queue, but keep a job that was granted at the last moment.
 - *Abandoned* tickets have no caller any more, because the call was cancelled or the lease was
@@ -93,9 +93,10 @@ def _withdraw(
 def abandon_later(
     state: ClientState, vm: str, ticket_id: str, *, detaches: bool, may_orphan: bool
 ) -> None:
-    """Stop tracking the ticket's job, if it is held, and have housekeeping remove the ticket.
+    """Stop tracking the ticket's job, if it is held, and remove the ticket in the background.
 
-    See `ClientState.schedule_cleanup` for the flags.
+    With ``detaches``, an async job stays in the record without an owner. With ``may_orphan``, the
+    job would outlive the session, so the removal is still attempted after the session has ended.
     """
     state.holdings.abandon(vm, ticket_id)
     state.schedule_cleanup(vm, ticket_id, detaches=detaches, may_orphan=may_orphan)

@@ -1,14 +1,16 @@
 """The rules for an async job: what its owner may change, and how it gets a new owner.
 
-These are pure functions on a `JobRecord`. Those that only the owner may call take the owner's
-ticket
-id. They return None if that ticket no longer owns the job, because the job has ended, has lost its
-owner or was removed. A function that changes nothing returns the record that it was given.
+An async job is a long-running job; its *owner* is the client that holds it. Its *mask* lists the
+sync jobs that may run meanwhile, and a *step* is a nested job that the owner begins. An *orphan* is
+an async job that has outlived its owner's session.
+
+These are pure functions on a `JobRecord`. `amend` and `detach` take the id of the owner's *ticket*
+(its request), and return None if the job has ended, was orphaned or has another owner. A function
+that changes nothing returns the record that it was given.
 
 Source: libvirt 9.0.0 ``virDomainObjSetAsyncJobMask``, ``qemuDomainObjSetJobPhase``,
 ``qemuDomainObjReleaseAsyncJob``, ``qemuDomainObjStartJobPhase``. Orphans correspond to the jobs
-that
-libvirt's daemon recovers from its status file after a restart.
+that libvirt's daemon recovers from its status file after a restart.
 """
 
 from __future__ import annotations
@@ -48,10 +50,10 @@ def confirm(record: JobRecord, ticket_id: str) -> JobRecord:
     """Make the job outlive its owner, if it was requested with ``on_owner_loss="orphan"``.
 
     The owner calls this once it knows of the grant. The client that grants a waiter cannot do it:
-    the
-    waiter may be dead, and would leave an orphan of a job that never began.
+    the waiter may be dead, and would leave an orphan of a job that never began.
     """
     running = record.owned(ticket_id)
+    # `stays`: the ticket asks for this policy. `outlives`: the policy is already in force.
     if running is None or running.outlives or not running.ticket.stays:
         return record
     return _replace_async(record, running, outlives=True)
@@ -87,8 +89,8 @@ def request_abort(record: JobRecord, abort: AbortRequest) -> tuple[Verdict, JobR
 def detach(record: JobRecord, ticket_id: str, *, wall: float) -> JobRecord | None:
     """Give up ownership of the job without ending it. Repeating the call changes nothing.
 
-    Steps that wait, or that the pending commit grants, are removed. A step that is already running
-    keeps the sync slot until it ends.
+    Steps that wait, or whose grant has not been committed yet, are removed. A step that is already
+    running keeps the sync slot until it ends.
     """
     running = record.async_
     if running is None or running.ticket.id != ticket_id or running.owner_gone is Left.ORPHANED:
@@ -106,10 +108,8 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     """Make ``ticket`` the owner of an async job that has none.
 
     The job keeps its phase, progress, mask and abort request. If ``last`` is not empty, it must be
-    the
-    ticket id of the last owner. The record is unchanged after a refusal, and if ``ticket`` already
-    owns
-    the job.
+    the ticket id of the last owner. The record is unchanged after a refusal, and if ``ticket``
+    already owns the job.
     """
     if record.owned(ticket.id):
         return Verdict.GRANTED, record
@@ -122,6 +122,7 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
         return Verdict.BUSY, record
     policy = running.ticket.on_owner_loss
     new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy)
+    # Token 0 marks a new grant: the version of the commit becomes its fencing token.
     adopted = _replace_async(record, running, ticket=new_owner, token=0, owner_gone=None)
     return Verdict.GRANTED, confirm(adopted, new_owner.id)
 
@@ -143,11 +144,13 @@ def release_atomically(
     *,
     wall: float,
 ) -> JobRecord:
-    """Apply ``free`` to the slots and remove the waiters ``leave``, as one atomic change.
+    """Free slots and remove waiters as one atomic change.
+
+    ``free`` returns the record without the jobs to end. ``leave`` has the ticket ids of the waiters
+    to remove.
 
     Waiters are granted only at the end. Otherwise, ending a step just before its async job would
-    grant
-    a waiter that the mask allows, ahead of an older one that the mask blocks.
+    grant a waiter that the mask allows, ahead of an older one that the mask blocks.
     """
     without_queue = msgspec.structs.replace(record, queue=())
     held = free(without_queue)

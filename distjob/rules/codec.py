@@ -9,6 +9,9 @@ job must never be granted on a guess.
 release refuse the record. A new field outside ``more`` therefore needs a default that is omitted,
 so that it is written only for VMs that use the new feature. The format number rises if an older
 release would misread a field that it knows.
+
+A job's fencing *token* is the record version of the commit that granted it. That commit stores 0,
+because its version is not known yet; decoding fills the token in (``minted``).
 """
 
 from __future__ import annotations
@@ -118,7 +121,7 @@ def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
 
 
 def sessions_to_notify(vm: str, value: bytes | None) -> frozenset[str]:
-    """Return the sessions that a commit must wake when it replaces the tail of ``value``.
+    """Return the sessions that a commit must wake when it replaces the log entries of ``value``.
 
     ``value`` must have passed `decode`.
     """

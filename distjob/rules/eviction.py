@@ -2,6 +2,8 @@
 
 A notice stays in the record until the waiter's client has read and removed it, or that client's
 session ends. It is therefore never lost, and stays no longer than a dead client's ticket would.
+
+A *ticket* is a request's entry in a VM's record, whether it waits or holds a job.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ def evict_tickets(
 ) -> JobRecord:
     """Remove these tickets like `JobRecord.remove`, and leave a notice for each removed waiter."""
     new = record.remove(ticket_ids, wall=wall)
-    # A job that the pending commit grants has token 0. Its client still believes that it waits.
+    # A job whose grant is not committed yet has token 0. Its client still believes that it waits.
     just_granted = {
         holder.ticket.id: holder.ticket for _, holder in record.holders() if not holder.token
     }

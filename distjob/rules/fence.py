@@ -1,13 +1,16 @@
 """Fences: the data with which a resource can reject jobs that have lost their lease.
 
+A VM has three *slots* (sync, agent, async) that each hold one job. Each grant has a *token*, a
+number that is higher for later grants.
+
 A fence has one number for each slot, the *floor*: the smallest token of that slot that was still
 valid at the time of the grant. For an occupied slot it is the holder's token. For a free slot, or
 an async job without an owner, it is the token of the grant itself, since all earlier holders of
 that slot have lost it.
 
 A resource that has accepted a fence rejects every job, in any slot, that was lost before that
-grant. It never rejects a job that is still held: an async job during its own step, a query that a
-mask allows, an agent job, or two jobs with equal tokens from one commit.
+grant. It never rejects a job that is still held: an async job during its own nested job, a query
+that an async job allows, an agent job, or two jobs with equal tokens from one commit.
 
 A fence is equally valid if it is computed from a later record in which the job is still held.
 """
@@ -34,9 +37,8 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
     """Proof of a grant, for a `distjob.fencing.Guard` to check before a resource is changed.
 
     ``sync``, ``agent`` and ``async_`` are the floors: for each slot, the smallest token that was
-    still
-    valid at the grant. Get a fence from ``lease.fence`` or ``DISTJOB_FENCE``. ``str(fence)`` is a
-    single printable word, which `parse` reads.
+    still valid at the grant. Get a fence from ``lease.fence`` or ``DISTJOB_FENCE``. ``str(fence)``
+    is a single printable word, which `parse` reads.
 
     Raises:
         BadRequest: The values cannot come from a grant.
@@ -72,7 +74,7 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
         return self.floors[self.own[0]]
 
     def passed(self, marks: Mapping[Slot, int]) -> Slot | None:
-        """Check this fence against a resource's marks.
+        """Return the slot in which a newer job has superseded this one, or None.
 
         Args:
             marks: For each slot, the highest floor that the resource has accepted.

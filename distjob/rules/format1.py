@@ -22,6 +22,7 @@ def decode_body(body: bytes, version: int) -> JobRecord:
         msgspec.DecodeError: The JSON is not a record.
     """
     record = _decoder.decode(body).at(version)
+    # `stays`: the job was requested to outlive its owner's session.
     if record.async_ and record.async_.ticket.stays:
         async_job = msgspec.structs.replace(record.async_, outlives=True)
         return msgspec.structs.replace(record, async_=async_job)
@@ -29,7 +30,7 @@ def decode_body(body: bytes, version: int) -> JobRecord:
 
 
 def strip_version_line(tail: bytes) -> bytes:
-    """Return ``tail`` without the line that a migration appended to the record, if there is one.
+    """Return ``tail`` (the lines after the JSON) without the line that a migration appended.
 
     Tokens are filled in from the record's version, which changes when a backend moves the record.
     The backend therefore appends an empty line, which starts with the original version.

@@ -1,5 +1,8 @@
 """The job types, under libvirt's names, and the masks that allow sync jobs during an async job.
 
+A sync job is short. An async job is long, such as a migration, and is unrelated to asyncio; its
+owner is the client that holds it. An agent job uses the VM's guest agent.
+
 Source: libvirt ``src/conf/virdomainjob.h`` (virDomainJob, virDomainAgentJob, virDomainAsyncJob)
 and ``VIR_JOB_DEFAULT_MASK``.
 """

@@ -2,6 +2,9 @@
 
 A timeout starts with libvirt's own sentence, so that operators recognize it. The details follow on
 the same line. These functions are pure: the caller passes the wall-clock time as ``wall``.
+
+A *ticket* is one request for a job. A *manual hold* is an async job without an owner, created by
+``distjob hold``. An async job's *mask* lists the sync jobs that it allows.
 """
 
 from __future__ import annotations
@@ -154,6 +157,7 @@ def full_text(vm: str, record: JobRecord, ticket: Ticket, limit: int, wall: floa
         f"blocked by {describe_holder(slot, holder, wall)}"
         for slot, holder in record.blockers(ticket)
     ]
+    # Limit 0 means no limit. Async jobs and destroy jobs are exempt.
     if 0 < limit <= record.count() and not ticket.exempt:
         cause = f"max_queued is {limit}"
     elif len(record.queue) >= MAX_QUEUE_LENGTH:

@@ -1,8 +1,8 @@
 """The compact stored form of the queue.
 
-A queue may have thousands of tickets that come from a few hosts and request nearly the same job.
-Controllers, sessions and requests are therefore stored once, in tables, and each ticket refers to
-them by index.
+A queue may have thousands of tickets (waiting requests) that come from a few hosts and request
+nearly the same job. Controllers, sessions and requests are therefore stored once, in tables, and
+each ticket refers to them by index.
 """
 
 from __future__ import annotations
@@ -82,6 +82,7 @@ def unpack(packed: PackedQueue) -> tuple[Ticket, ...]:
     sessions = [
         (session, Owner(*packed.controllers[row], pid)) for session, row, pid in packed.sessions
     ]
+    # One template for each request; the loop below fills in the placeholder fields.
     by_request = [
         Ticket(*astuple(request), id="", session="", owner=_PLACEHOLDER_OWNER, asked=0.0)
         for request in packed.requests

@@ -3,6 +3,8 @@
 A lost grant has a holder that the record does not show. Such a store therefore pauses grants until
 that holder's lease has expired. All other changes continue: jobs end, requests join and leave the
 queue. A record can then have waiters that are *due*: only the pause keeps them waiting.
+
+A holder with token 0 has a new grant that has not been committed yet.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ def resume(record: JobRecord) -> JobRecord:
 
 def due(record: JobRecord) -> list[Ticket]:
     """Return the waiters that the next commit outside a pause would grant their jobs."""
+    # The result is not stored, so the time of the grants does not matter.
     promoted = record.promote(0.0)
     return [] if promoted is record else [h.ticket for h in promoted.owners() if not h.token]
 
@@ -48,7 +51,8 @@ def grants(new: JobRecord) -> bool:
 def needs_replicas(old: JobRecord, new: JobRecord) -> bool:
     """Return whether the loss of this change would still matter after a pause.
 
-    This is so if an async job starts to outlive its owner, is detached, or narrows its mask.
+    This is so if an async job starts to outlive its owner's session, is given up without being
+    ended (detached), or allows fewer sync jobs than before (its mask).
     """
     before, after = old.async_, new.async_
     if before is None or after is None or before.ticket.id != after.ticket.id:

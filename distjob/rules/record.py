@@ -5,6 +5,10 @@ tickets, oldest first. Each function takes a record and returns the next one. A 
 a slot also grants the oldest waiters that can then start. A stored record therefore has no waiter
 that could run, except during a pause (pause.py) or before its log entries are committed (tail.py).
 
+A *ticket* is one request for a job. An async job is long-running: its *mask* lists the sync jobs
+that it allows, and a *step* is a nested job that its owner begins. The *pending commit* is the one
+that will store the record being computed; the jobs that it grants have token 0 until then.
+
 An async job can lose its owner: it is detached, or orphaned when the owner's session ends. It then
 keeps its slot and its mask until it is adopted or discarded. The changes that only an owner may
 make are in async_job.py.
@@ -272,13 +276,12 @@ class JobRecord(
         )
 
     def promote(self, wall: float) -> JobRecord:
-        """Grant every waiter that can start, oldest first. One pass is enough: a grant frees
-        nothing.
+        """Grant every waiter that can start, oldest first.
 
-        All grants take effect at the same moment. So a younger async request also starts if its
-        mask allows the sync job that was just granted, as if it had come first (libvirt trace
-        2113).
-        It does not start if its mask would block an older waiter.
+        One pass is enough, because a grant frees nothing. All grants take effect at the same
+        moment. So a younger async request also starts if its mask (``lets_in``) allows the sync job
+        that was just granted, as if it had come first (libvirt trace 2113). It does not start if
+        its mask would block an older waiter.
         """
         if not self.queue:
             return self
@@ -329,6 +332,7 @@ class JobRecord(
         return Verdict.WRONG_JOB if running.ticket.kind is not ticket.kind else None
 
     def _grant(self, ticket: Ticket, wall: float) -> JobRecord:
+        """Put the ticket into its slots, without checking that they are free."""
         sync, agent, async_ = self.sync, self.agent, self.async_
         if ticket.job is Job.ASYNC:
             async_ = AsyncHolder(ticket, wall, mask=ticket.lets_in)

@@ -11,8 +11,7 @@ def shard_of(vm: str, shards: int, placement: str = "rendezvous") -> int:
 
     This is rendezvous hashing: each shard has a weight for each VM, and the highest weight wins.
     Adding a shard moves VMs only to the new shard. Source: Thaler and Ravishankar, "Using
-    name-based
-    mappings to increase hit rates", 1998.
+    name-based mappings to increase hit rates", 1998.
 
     The ``placement`` "crc32" is that of distjob 0.1.0, which a migrated namespace keeps.
     """

@@ -5,10 +5,10 @@ is therefore appended as a log entry, without a compare-and-set. When many clien
 each is queued by its third request at the latest; with compare-and-set most of their attempts would
 conflict. The next commit writes the record with the entries applied.
 
-An append wakes no client, so the waiter behind a ticket that left this way still watches that
-ticket's session. The next commit wakes these waiters (`unnotified`). A client that appends and
-finds
-any of them sends that commit itself; if the commit is stale, the later writer has the same duty.
+An append wakes no client. So if a ticket (a waiter's entry) leaves this way, the waiter behind it
+still watches that ticket's session for expiry. The next commit wakes these waiters (`unnotified`).
+A client that appends and finds any of them sends that commit itself; if the commit is stale, the
+later writer has the same duty.
 """
 
 from __future__ import annotations
@@ -36,12 +36,11 @@ _decoder = msgspec.json.Decoder(_Entry)
 
 
 def log_entry_for(old: JobRecord, new: JobRecord, author: str) -> bytes | None:
-    """Encode the change from ``old`` to ``new`` as a log entry, or return None if it needs a
-    commit.
+    """Encode the change from ``old`` to ``new`` as a log entry; None if it needs a commit.
 
-    A commit is needed to change a slot or an eviction notice, to remove a ticket of a session other
-    than ``author`` (which must be woken), and to queue a step (whose async job must still be
-    running).
+    ``author`` is the session that writes. A commit is needed to change a slot or an eviction
+    notice, to remove a ticket of another session (which must be woken), and to queue a nested job
+    (whose async job must still be running).
     """
     if not (old.sync is new.sync and old.agent is new.agent and old.async_ is new.async_):
         return None

@@ -72,7 +72,7 @@ class Ticket(
 
     @property
     def nested(self) -> bool:
-        """Whether this is a step of an async job."""
+        """Whether this is a step: a nested job that the owner of an async job begins."""
         return self.job is Job.ASYNC_NESTED
 
     @property
@@ -110,7 +110,7 @@ class Holder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_u
     since: float
     """The wall-clock time of the grant, in seconds since 1970, from the client that wrote it."""
     token: int = 0
-    """The fencing token: the version of the commit that granted the job. 0 until it is made."""
+    """The fencing token: the record version of the commit that granted the job; 0 before it."""
     more: msgspec.Raw = NO_EXTENSION
     """Extension data, as in `Request.more`. It stays with the job when the job is adopted."""
 
@@ -157,8 +157,7 @@ class AsyncHolder(Holder, frozen=True, gc=False, omit_defaults=True, forbid_unkn
     """The job in the async slot.
 
     ``ticket`` and ``token`` are those of the current owner or, if ``owner_gone`` is set, of the
-    last
-    one. ``since`` is the time at which the job first began.
+    last one. ``since`` is the time at which the job first began.
     """
 
     mask: Mask = DEFAULT_MASK

@@ -1,5 +1,7 @@
 """Which sessions a waiter watches for expiry, and which sessions a commit must wake.
 
+To *wake* a session is to notify it of a changed record. A *ticket* is one request for a job.
+
 As in ZooKeeper's lock recipe, the first waiter watches the holders and every other waiter watches
 its predecessor. So each expiry is noticed by one client, and none watches more than three sessions.
 
@@ -75,7 +77,7 @@ def woken(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
         return frozenset(sessions)
     sessions.update(ticket.session for ticket in affected_waiters(old, new))
     if any(ticket.session == author and ticket.nested for ticket in _dropped(old, new)):
-        sessions.add(author)  # a waiting step was removed together with its async job
+        sessions.add(author)  # a waiting nested job was removed together with its async job
     if len(old.queue) < len(new.queue) <= SHORT_QUEUE:
         sessions.update(h.ticket.session for h in new.owners() if h.ticket.session != author)
     return frozenset(sessions)

@@ -20,6 +20,9 @@ The state needs no locks, because drivers run the code between two yields of an 
 atomically (see effects.py). A signal handler can still raise on entry to any function. For that
 reason, a few assignments in ``try`` and ``finally`` blocks set a component's field directly; do not
 turn them into method calls.
+
+A *ticket* is a request's entry in a VM's record. A *wake-up* is the store's message that a record
+has changed.
 """
 
 from distjob.protocol.state.cache import IDLE, Snapshot

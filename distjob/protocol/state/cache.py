@@ -3,6 +3,9 @@
 They save round trips. A stale record is harmless, because the store checks its version at the next
 commit. A client that uses a busy VM repeatedly can usually join the queue with a single commit, and
 usually waits behind the same session, whose liveness it then need not request again.
+
+A record's *version* rises with each change; `ABSENT` means that there is no record. A *wake-up* is
+the store's message about a change. A *probe* asks the store whether sessions are alive.
 """
 
 from __future__ import annotations

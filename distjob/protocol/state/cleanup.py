@@ -1,4 +1,9 @@
-"""Work for the housekeeping loop: tickets to remove from the store, and the next sweep."""
+"""Work for the housekeeping loop: tickets to remove from the store, and the next sweep.
+
+*Housekeeping* is the client's background cleanup. A *ticket* is a request's entry in a VM's record.
+A *sweep* removes the tickets of expired sessions from all VMs. An *orphan* is an async job that has
+outlived its owner's session; to *detach* such a job is to give it up without ending it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`ClientState`: a client's settings, its components, and the transitions that span them."""
+"""`ClientState`: a client's settings, its components, and the transitions that span them.
+
+A *ticket* is a request's entry in a VM's record. A *wake-up* is the store's message that a record
+has changed. *Housekeeping* is the client's background cleanup loop.
+"""
 
 from __future__ import annotations
 
@@ -196,6 +200,7 @@ class ClientState:
             self.reconcile(vm, snapshot.record)
         else:
             self.cache.put_recent(vm, snapshot, stale_up_to=max(version, old.version))
+        # Version 0 (ABSENT) cannot be compared with a grant.
         if vm in self.holdings.by_vm and version:
             self.holdings.apply_record(vm, snapshot.record, version)
         if waiters := self.waiting.by_vm.get(vm):
@@ -207,6 +212,7 @@ class ClientState:
         tickets = () if queued.isdisjoint(waiters) else affected_waiters(old, new)
         affected = {ticket.id for ticket in tickets}
         if self.pauses:
+            # `due`: the waiters that only a pause of grants keeps waiting.
             affected.update(ticket.id for ticket in due(new))
         for waiter in waiters.values():
             if waiter.ticket_id in affected or waiter.ticket_id not in queued:
@@ -223,6 +229,7 @@ class ClientState:
         for ticket in record.tickets_of(session.id):
             if not (self.cleanup.is_tracked(vm, ticket.id) or self.holdings.find(vm, ticket.id)):
                 detaches = ticket.id in session.detached_tickets
+                # `stays`: the ticket's async job outlives its owner's session.
                 self.schedule_cleanup(vm, ticket.id, detaches=detaches, may_orphan=ticket.stays)
                 self.cleanup.request_interrupt()
         for notice in record.evicted:

@@ -1,4 +1,8 @@
-"""The jobs that a client holds, and the notifications when one is lost or asked to abort."""
+"""The jobs that a client holds, and the notifications when one is lost or asked to abort.
+
+*Housekeeping* is the client's background cleanup loop. A *step* is a nested job of an async
+(long-running) job. To *detach* an async job is to give it up without ending it.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +96,7 @@ class HeldJob:
 
     @property
     def may_orphan(self) -> bool:
-        """Whether the job becomes an orphan when its session ends."""
+        """Whether the job stays in the record, without an owner, when its session ends."""
         return self.ticket.stays
 
     @property
@@ -225,6 +229,7 @@ class Holdings:
     def apply_record(self, vm: str, record: JobRecord, version: int) -> None:
         """Compare the jobs held on ``vm`` with a record; report evictions and abort requests."""
         for held in self.by_vm.get(vm, ()):
+            # A job's token is the version of the record that granted it.
             if held.token >= version or held.ended:
                 continue  # the record is no newer than the grant, or the end call reports
             if record.holder_of(held.ticket.id) is None:

@@ -1,7 +1,8 @@
 """Hook events and user callbacks that await delivery.
 
-User code must not run inside an atomic step of an operation, so operations only queue it here.
-Drivers deliver the events after the step, and the callback loop runs the callbacks.
+User code must not run inside an operation, whose code between two yields is atomic. So operations
+only queue it here. Drivers deliver the events at the next yield, and the callback loop runs the
+callbacks.
 """
 
 from __future__ import annotations
@@ -28,16 +29,18 @@ class Outbox:
         """Set when the callback loop has work."""
 
     def emit(self, event: Event) -> None:
-        """Queue an event. Without hooks, queue only grave events, which are logged.
+        """Queue an event. Without hooks, queue only those that are logged as warnings (``grave``).
 
-        Events about the sweeper's job are dropped, because no user has begun that job.
+        Events about `SWEEPER` are dropped. It is a reserved VM name, whose job only elects the
+        client that cleans up after expired sessions.
         """
         if (self.has_hooks or event.grave) and getattr(event, "vm", "") != SWEEPER:
             self.events.append(event)
 
     def emit_evicted(self, vm: str, ticket: Ticket, since: float, token: int, how: Fate) -> None:
-        """Queue the event that this client has removed or orphaned another client's job.
+        """Queue the event that this client has removed another client's job or request.
 
+        ``how`` is "orphaned" for an async job that stays in the record and has only lost its owner.
         ``since`` is the wall-clock time of the grant. For a waiter it is the time of the request,
         and ``token`` is 0.
         """

@@ -1,4 +1,8 @@
-"""A client's own sessions: their local deadlines, renewal schedule and in-doubt commits."""
+"""A client's own sessions: their local deadlines, renewal schedule and in-doubt commits.
+
+A commit is *in doubt* if its reply was lost. *Settling* the session makes the store reject such
+commits unless it has applied them already.
+"""
 
 from __future__ import annotations
 
@@ -62,11 +66,17 @@ class Session:
         self.in_doubt_count = 0
         """Number of commits that have been in doubt since the session was opened."""
         self.detached_tickets: deque[str] = deque(maxlen=1000)
-        """Recently detached tickets. If the store loses such a write, they are detached again."""
+        """Tickets of async jobs that were recently given up without being ended (detached).
+
+        If the store loses such a write, they are detached again.
+        """
         self.suspected_at = -inf
         """When a message from the store last suggested that the session has ended."""
         self.epoch: Renewal = True
-        """The store's reply to the renewal after which the held jobs were last verified."""
+        """The store's reply to the renewal after which the held jobs were last verified.
+
+        A different reply means that the store may have lost writes since then.
+        """
         self.recoveries = 0
         """How often a renewal has reported that the store may have lost writes."""
         self._ticket_count = 0
@@ -114,6 +124,7 @@ class Session:
 
     def recently_renewed(self, now: float) -> bool:
         """Return whether the last successful renewal was sent at most a tenth of the TTL ago."""
+        # The deadline is 0.9 TTL after that renewal.
         return now <= self.deadline - 0.8 * self.ttl
 
     def is_valid(self, now: float) -> bool:

@@ -1,7 +1,8 @@
 """The begin calls of one client that wait in a queue, and which of them receives wake-ups.
 
 Only one operation of a client receives the session's messages at a time, and it dispatches them for
-all. The receiver is normally a waiter; if there is none, it is the housekeeping loop.
+all. The receiver is normally a waiter; if there is none, it is housekeeping, the client's
+background cleanup loop. A *wake-up* is the store's message that a VM's record has changed.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ class Waiters:
         removed = waiters and waiters.pop(ticket_id, None)
         if not waiters:
             self.by_vm.pop(vm, None)
-        elif removed.needs_read if removed else retry:
+        elif removed.needs_read if removed else retry:  # an interrupted call may have lost a read
             self.request_read(vm)
         self.ensure_receiver()
 
