@@ -1,4 +1,7 @@
-"""``abort(api=, wait=)`` of 0.1.0, which waited until the async job's mask allowed an abort."""
+"""``abort(api=, wait=)`` of 0.1.0, which waited until the async job's mask allowed an abort.
+
+The mask lists the job types that may begin while the async job runs.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +31,7 @@ def abort_waiting(
     """Request an abort. If the mask forbids it, wait for an abort job and request it again."""
     if wait is not None:
         check_wait(wait)
+    # JobTimeout means here that the mask does not allow an abort now.
     with suppress(JobTimeout):
         return client.abort(vm, ticket=ticket, reason=reason)
     with client.begin(vm, "abort", api=api, wait=wait):

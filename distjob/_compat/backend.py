@@ -1,4 +1,8 @@
-"""Backends of 0.1.0, which declare ``connect`` and ``connect_async`` instead of ``source``."""
+"""Backends of 0.1.0, which declare ``connect`` and ``connect_async`` instead of ``source``.
+
+The stores of such backends may lack the newer methods ``append`` and ``settle``; the adapters in
+store.py add them. ``examine`` is the backend's function for the checks of ``distjob doctor``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``distjob.both`` of 0.1.0: a blocking store made from coroutines that never suspend."""
+"""``distjob.both`` of 0.1.0: a blocking store made from coroutines that never suspend.
+
+`now` runs such a coroutine synchronously and returns its result.
+"""
 
 from __future__ import annotations
 

@@ -28,6 +28,7 @@ def insert_separator(ctx: click.Context, args: list[str]) -> list[str]:
         if isinstance(param, click.Option) and not (param.is_flag or param.count)
         for name in param.opts
     }
+    # The indexes of the positional arguments before any ``--``.
     positions = []
     separator = args.index("--") if "--" in args else len(args)
     words = enumerate(args[:separator])
@@ -37,6 +38,7 @@ def insert_separator(ctx: click.Context, args: list[str]) -> list[str]:
         elif not word.startswith("-"):
             positions.append(index)
     if rest := args[separator + 1 :]:
+        # The number of distjob's own arguments that must be among the words after ``--``.
         missing = len(arguments) - len(positions)
         if not 0 < missing < len(rest) or shutil.which(rest[0]) or not shutil.which(rest[missing]):
             return args

@@ -1,4 +1,8 @@
-"""``Guard.admit`` and ``Guard.exclusively`` with ``(vm, slot, token)``, as in 0.1.0."""
+"""``Guard.admit`` and ``Guard.exclusively`` with ``(vm, slot, token)``, as in 0.1.0.
+
+A token is the number of a grant. A guard keeps one mark (the highest token seen) for each of a VM's
+slots: sync, agent and async. A fence has a token for each slot.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ class _SlotFence(Fence, frozen=True, gc=False):
 
     @property
     def floors(self) -> dict[Slot, int]:
+        # ``own[0]`` is the job's slot. All three tokens are equal, so ``sync`` stands for any.
         return {self.own[0]: self.sync}
 
 

@@ -28,6 +28,7 @@ class ConfiguredStore(Blocking):
 
     def __init__(self, settings: Settings) -> None:
         store: Any = open_backend(settings)
+        # ``verbs`` is the asyncio-style store that the blocking store wraps.
         super().__init__(store.verbs)
 
 

@@ -30,6 +30,7 @@ class OffLoop:
         self._values = ThreadPoolExecutor(1, "distjob-values")
         self._sessions = ThreadPoolExecutor(1, "distjob-sessions")
         self._receiver = ThreadPoolExecutor(1, "distjob-receive")
+        # The session and the future of the `receive` call whose result is not yet returned.
         self._receiving: tuple[str, asyncio.Future[Sequence[Event]]] | None = None
         self._closed = False
 

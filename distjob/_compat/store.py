@@ -7,6 +7,9 @@ proves that. Otherwise only the end of the session does. Closing the session wou
 client's other jobs while their leases are still valid, which allows two holders. So the adapter
 stops renewing the session and lets it expire. To the client this looks like a network partition:
 its leases expire before the store frees their jobs.
+
+``author`` is the session that writes. ``expected`` is the version that the VM's record must have
+for a commit to apply. `now` runs a coroutine that never suspends, and returns its result.
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ class _InDoubt:
     vm: str
     expected: int
     value: bytes | None
+    # Set when `settle` fails. The session is then not renewed until the commit is resolved.
     blocks_renewal: bool = False
 
 
@@ -87,6 +91,7 @@ class AsyncStoreAdapter:
         except RecordError:
             raise
         except BaseException as error:  # a cancelled commit may be applied, too
+            # ``unanswered`` means that the request may have reached the store.
             if not isinstance(error, BackendUnavailable) or error.unanswered:
                 self._in_doubt.add(_InDoubt(author, vm, expected, value))
             raise

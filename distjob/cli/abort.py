@@ -1,4 +1,8 @@
-"""``distjob abort``: ask the owner of an async job to stop it."""
+"""``distjob abort``: ask the owner of an async job to stop it.
+
+An async job is a long job, such as a migration. Its steps are the short jobs nested in it, and its
+mask lists the job types that it allows meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ def _describe_result(job: JobStatus) -> str:
         reason = f": {job.abort.reason}" if job.abort.reason else ""
         return f"{name} was already asked to abort by {owner_name(job.abort.by)}{reason}"
     owner = f"{job.controller} ({job.host}, pid {job.pid})"
+    # ``left`` says why the job has no owner ("detached" or "orphaned"); it is None if it has one.
     if job.left:
         return f"{name} is {job.left}, last owned by {owner}; its next owner will be asked to abort"
     return f"{name} of {owner} was asked to abort"

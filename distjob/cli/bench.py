@@ -123,6 +123,7 @@ def bench(
         json_file.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n")
     if plot_dir is not None:
         plot(report.lines, _TITLES, plot_dir)
+    # ``who`` names the measured lock; ``reason`` is set if the measurement failed.
     sys.exit(any(row.reason for row in report.lines if row.who in DISTJOB_LOCKS))
 
 

@@ -70,6 +70,7 @@ def path(context: click.Context, source: Source) -> None:
 
 def _describe_store(settings: Settings) -> tuple[str, str]:
     """Return a description of the store, and the reason why that store is used."""
+    # ``where`` is an optional function of the backend that returns (location, reason).
     where = find(settings.backend).where
     if where is not None:
         location, reason = where(settings.section)

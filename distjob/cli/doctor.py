@@ -86,6 +86,7 @@ def _run_checks(settings: Settings) -> Iterator[Finding]:
     store = open_backend(settings, identity=identity)
     try:
         yield Finding("ok", f"connected to {settings.backend}, namespace {settings.namespace!r}")
+        # Some backends store an identity: an id that tells this namespace from any other.
         if backend.identifies:
             yield _check_identity(identity.value, settings)
         yield _check_round_trip(store, settings)
@@ -192,6 +193,7 @@ def _check_handover(settings: Settings) -> Iterator[Finding]:
     if next_lease.token <= lease.token:
         yield Finding("danger", summary, "tokens must increase: do not use this store")
     elif delay > ttl / 3:
+        # A wake-up is the store's message that tells a waiter that the VM's record has changed.
         yield Finding("warning", summary, "wake-ups are lost or delayed: check the server's log")
     else:
         yield Finding("ok", summary)

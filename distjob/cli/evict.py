@@ -1,6 +1,9 @@
 """``distjob evict``: remove jobs by force.
 
 Only the jobs that the user has confirmed are evicted, plus the steps of an evicted async job.
+
+A step is a short job nested in an async (long) job. A slot is a place for one job on the VM; a
+waiter has none. A ticket is the unique id of one job or request.
 """
 
 from __future__ import annotations
@@ -106,6 +109,7 @@ def _select_jobs(status: VMStatus, slot: str | None, ticket: str | None) -> list
         tickets = {ticket}
     else:
         tickets = set(jobs)
+    # ``long`` is the VM's async job, if it has one.
     if (async_job := status.long) is not None and async_job.ticket in tickets:
         tickets |= {job.ticket for job in jobs.values() if _is_step_of(async_job, job)}
     return [job for job in reversed(jobs.values()) if job.ticket in tickets]

@@ -110,6 +110,7 @@ def filter_and_sort(
             (controller is None or any(job.controller == controller for job in jobs))
             and (older_than is None or any(job.seconds >= older_than for job in jobs))
             and (not waiting or bool(vm.waiters))
+            # ``long`` is the VM's async job, if it has one.
             and (not orphans or _is_orphan(vm.long))
             and (not held or (vm.long is not None and is_hold(vm.long)))
         )
@@ -118,10 +119,12 @@ def filter_and_sort(
 
 
 def _is_orphan(async_job: JobStatus | None) -> bool:
+    # ``left`` is set if the job has no owner. A manual hold has none on purpose.
     return async_job is not None and bool(async_job.left) and not is_hold(async_job)
 
 
 def _age(vm: VMStatus) -> float:
+    # A VM without jobs, such as one with an unreadable record, counts as the oldest.
     return max((job.seconds for job in (*vm.holders, *vm.waiters)), default=inf)
 
 

@@ -1,6 +1,9 @@
 """``distjob guard``: the command-line interface to `distjob.fencing.Guard`.
 
 Scripts run it at the resource, with the VM name and the fence that the job's holder passes on.
+
+A token is the number of a grant; later grants have higher tokens. A fence contains the tokens that
+tell the guard which older jobs are invalid.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A hold is a detached async job of type maintenance whose mask allows queries. Only ``distjob
 discard`` releases it. It never expires, so that an operator whose work takes longer than planned
 stays protected.
+
+"Detached" means that the job has no owner but has not ended. The mask lists the job types that may
+begin meanwhile. The reason for the hold is stored as the job's phase.
 """
 
 from __future__ import annotations
@@ -94,6 +97,7 @@ def hold(vm: str, reason: str, until: datetime | None, wait: float | None, sourc
         "a reason", reason if until is None else f"{reason}; until {_format_time(until)}"
     )
     with exit_on_signals(), open_client(load(source)) as client:
+        # ``long`` is the VM's async job, if it has one.
         running = client.status(vm).long
         if running is not None and is_hold(running):
             user = running.api.removeprefix(HOLD_API_PREFIX)

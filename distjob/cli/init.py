@@ -42,6 +42,7 @@ def init(source: Source, force: bool) -> None:
         try:
             _open_all(settings, identities)
         except ConfigError:
+            # ``refused`` is the identity found instead of the pinned one; "" if the store has none.
             refused = [identity.refused for identity in identities if identity.refused is not None]
             if not refused or (any(refused) and not force):
                 raise

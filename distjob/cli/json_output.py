@@ -2,6 +2,8 @@
 
 Scripts depend on this format. Keys may be added, but removing a key or changing its meaning
 requires a new major version. A value that does not apply is null.
+
+A holder is a controller that holds a job; the holder of an async job is called its owner.
 """
 
 from __future__ import annotations
@@ -48,6 +50,7 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     progress: Progress | None
     abort: AbortRequest | None
     on_owner_loss: OnOwnerLoss | None
+    # "detached": the owner gave the job up. "orphaned": the owner's session ended.
     left: Annotated[Left | None, msgspec.Meta(description="Why an async job has no owner.")]
 
 
@@ -55,6 +58,7 @@ class VMData(msgspec.Struct, frozen=True, kw_only=True):
     """The jobs of one VM."""
 
     vm: str
+    # The version of the VM's record in the store, not of the output format.
     version: int
     holders: list[JobData]
     waiters: Annotated[list[JobData], msgspec.Meta(description="Oldest first.")]
@@ -99,6 +103,7 @@ def output_schema(output: str) -> dict[str, Any]:
 
 def status_json(statuses: Sequence[VMStatus], *, indent: int | None = 2) -> str:
     """Return the statuses as JSON. Names are escaped only as JSON requires."""
+    # Unlike the text output, this does not pass names through `output.printable`.
     return _encode(StatusData(vms=[_vm_data(status) for status in statuses]), indent)
 
 
@@ -136,4 +141,5 @@ def _job_data(job: JobStatus, place: int | None) -> JobData:
 
 def _encode(data: msgspec.Struct, indent: int | None) -> str:
     encoded = msgspec.json.encode(data)
+    # A negative indent puts everything on one line, without spaces.
     return msgspec.json.format(encoded, indent=indent or -1).decode()

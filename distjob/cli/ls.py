@@ -1,6 +1,8 @@
 """``distjob ls``: list the busy VMs, once or repeatedly.
 
 With ``--watch``, a store outage is reported and polling continues.
+
+A VM is busy while it has a holder, a waiter or an async job without an owner; otherwise it is idle.
 """
 
 from __future__ import annotations

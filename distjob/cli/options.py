@@ -126,6 +126,7 @@ def stop_options(command: F) -> F:
     ) -> float:
         if value is not None and value <= 0:
             raise click.UsageError(f"--kill-after must be greater than 0, got {value:g}")
+        # 0 stands for "not given"; the watchdog then applies its default.
         return value or 0.0
 
     leave_running = click.option(
@@ -274,6 +275,7 @@ def complete_vms(ctx: click.Context, _: click.Parameter, incomplete: str) -> lis
     try:
         store = open_backend(load(ctx.params.get("source")))
         try:
+            # SWEEPER is not a VM: the holder of its job removes the jobs of dead controllers.
             names = sorted(vm for vm, _ in store.scan() if vm != SWEEPER)
         finally:
             store.close()

@@ -36,6 +36,7 @@ from distjob.validation import suggestion
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
+# Exit codes. Most names and values follow sysexits.h.
 EX_USAGE = 2
 EX_DATAERR = 65
 EX_LOST = 70

@@ -2,6 +2,9 @@
 
 Scripts parse the tab-separated lines: existing columns must not change, and new ones go at the end.
 All values are escaped here, because other processes wrote them.
+
+Two column names need a hint. ``lets_in`` is the async job's mask: the job types that it allows.
+``left`` says why an async job has no owner: it was detached, or orphaned when its session ended.
 """
 
 from __future__ import annotations
@@ -60,6 +63,7 @@ def print_jobs(
         print_table(rows)
     elif rows:
         lines = [[row[name] for name in columns] for row in rows]
+        # The slice drops the first line, the column names, if ``header`` is false.
         click.echo("\n".join("\t".join(line) for line in [columns, *lines][not header :]))
     return bool(rows)
 

@@ -1,4 +1,8 @@
-"""``distjob serve``: the command that starts the web page, JSON API and metrics server."""
+"""``distjob serve``: the command that starts the web page, JSON API and metrics server.
+
+Users with a token can also abort an async job (ask its owner to stop it), discard one (end it if it
+has no owner), and evict any job (remove it by force).
+"""
 
 from __future__ import annotations
 
@@ -110,6 +114,8 @@ def serve(
             f"anyone who can reach {host} can view all jobs, unencrypted; see docs/howto/serve.md"
         )
     own_hosts = {*LOOPBACK_HOSTS, *(name.lower() for name in (host, *names))}
+    # None disables the check of the Host header: on a public address without --allow-host, the
+    # server's names are unknown.
     allowed = own_hosts if is_loopback or names else None
     with listener:
         server.serve(settings, listener, interval=every, tokens=token_file, allowed_hosts=allowed)

@@ -1,4 +1,7 @@
-"""``distjob sweep``: remove the jobs that dead controllers have left in the store."""
+"""``distjob sweep``: remove the jobs that dead controllers have left in the store.
+
+A controller is a process that uses a distjob client. It counts as dead once its session has ended.
+"""
 
 from __future__ import annotations
 

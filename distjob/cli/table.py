@@ -3,6 +3,9 @@
 Below 110 columns, the job table omits the token, host and pid. Text that is still too wide is
 wrapped, never truncated. Values without a column are printed as notes below the job, as is the API
 name if its column does not fit.
+
+rows.py builds the rows. Their ``left`` value says why an async job has no owner ("held by a person"
+for a manual hold), and ``place`` is a waiter's position in the queue.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A libvirt call cannot be interrupted. A task that is cancelled during a call therefore keeps holding
 the job until libvirt returns, and only then raises CancelledError. Cancellation aborts a long call,
 such as a migration.
+
+An "async job" is libvirt's term for a long job, and is unrelated to asyncio. A block is the body of
+``async with dom.job(...)``. `Held` describes the jobs that are held: ``held.long`` is the lease of
+the async job, and ``held.watch`` is its `JobMonitor`.
 """
 
 from __future__ import annotations
@@ -201,6 +205,8 @@ class _CallRunner:
         requests = plan_requests(self._vm, call.label, call.needs, held)
         held.check()
         if not requests:
+            # ``kind`` is the type of async job that the call needs, if any. The enclosing block
+            # already holds that job, so only publish the name of the call as its phase.
             if call.needs.kind is not None:
                 await held.long.set_phase(call.label)
             yield held
@@ -258,6 +264,7 @@ class _CallRunner:
         monitor: JobMonitor[asyncio.Event] = held.watch
         if proxy.runs_in_background(call.needs.kind):
             invoke = monitor.mark_background(invoke)
+        # Only a call that needs an async job is monitored.
         if call.needs.kind is None:
             return await _run_uninterrupted(invoke)
         future = _run_in_thread(invoke)

@@ -2,6 +2,9 @@
 
 A short call runs in the caller's thread. A long call (one that needs an async job) runs in a worker
 thread, while the caller's thread reports progress and forwards abort requests.
+
+A block is the body of ``with dom.job(...)``. `Held` describes the jobs that are held: ``held.long``
+is the lease of the async job, and ``held.watch`` is its `JobMonitor`.
 """
 
 from __future__ import annotations
@@ -269,6 +272,8 @@ class _CallRunner:
         requests = plan_requests(self._vm, call.label, call.needs, held)
         held.check()
         if not requests:
+            # ``kind`` is the type of async job that the call needs, if any. The enclosing block
+            # already holds that job, so only publish the name of the call as its phase.
             if call.needs.kind is not None:
                 held.long.set_phase(call.label)
             yield held
@@ -321,6 +326,7 @@ class _CallRunner:
     def run(self, call: PlannedCall, held: Held) -> Any:
         """Call libvirt under the jobs in ``held``, and monitor the call if it is a long one."""
         invoke = proxy.guarded(self._settings, self._vm, held, call.invoke)
+        # Only a call that needs an async job is monitored.
         if call.needs.kind is None:
             return invoke()
         if proxy.runs_in_background(call.needs.kind):

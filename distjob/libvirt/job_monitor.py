@@ -58,6 +58,7 @@ class JobMonitor(Generic[EventT]):
         self._domain = domain
         self.wakeup = wakeup
         self._supports_stats = self._supports_abort = True
+        # Whether `stop` was called, so that each poll tries to abort libvirt's job.
         self.stopping = False
         self.in_background = False
         """Whether libvirt's job keeps running after its call has returned, as a backup does."""

@@ -3,6 +3,10 @@
 A call normally begins its own job. Inside a ``with dom.job(...)`` block, it runs under the block's
 job if that job covers it. Slots are always acquired in the order async, sync, agent, so two blocks
 cannot deadlock.
+
+A slot is a place for one job. Each VM has one for a long (async) job, one for a short (sync) job,
+and one for a guest agent job. In a `JobRequest`, ``kind`` is the async job's type, and ``mask``
+lists the sync job types that it allows.
 """
 
 from __future__ import annotations
@@ -186,6 +190,7 @@ def _plan_sync(
             f"VM {vm!r}: {label} needs a job of type {job}, which cannot begin after the block's"
             f" agent job. Begin both with dom.job({job.value!r}, agent={held.agent.value!r})"
         )
+    # Under an async job, the call runs as a step: a sync job nested in that job.
     if held.long is not None:
         return [JobRequest(Slot.SYNC, job=Job.ASYNC_NESTED, agent=None)]
     return [JobRequest(Slot.SYNC, job=job, agent=agent)]

@@ -2,6 +2,9 @@
 
 `Proxy` looks up each method call in the table of libvirt calls and turns it into a `PlannedCall`.
 Its subclasses in ``blocking.py`` and ``aio.py`` acquire the jobs and make the call.
+
+A block is the body of ``with dom.job(...)``. A guard is code at the resource that admits (accepts)
+a change only if the job's fence shows that the job is not outdated.
 """
 
 from __future__ import annotations
@@ -70,6 +73,7 @@ class DomainSettings:
         self.jobs = jobs
         self.wait = None if wait is None else check_wait(wait)
         self.guard = guard
+        # "any" stands for the VM's name in the error message; this setting applies to all VMs.
         self.unknown = None if unknown is None else parse_enum(Job, unknown, "any")
 
 
@@ -246,6 +250,7 @@ def has_error_code(error: BaseException, *names: str) -> bool:
 def admit(settings: DomainSettings, vm: str, held: Held) -> None:
     """Raise unless the jobs of ``held`` are still held and the guard, if any, admits them."""
     held.check()
+    # ``newest`` is the latest lease. It is None if no job is held, and then there is no fence.
     if settings.guard is not None and held.newest is not None:
         settings.guard.admit(vm, held.fence)
         held.check()  # the guard may have blocked for longer than the lease lasted

@@ -1,6 +1,9 @@
 """The HTTP endpoints that need a bearer token: abort, discard and evict.
 
 Every action is logged with the user's name. Abort and evict also put the name in their reason.
+
+Abort asks the owner of an async job to stop it. Discard ends an async job that has no owner. Evict
+removes any job or request by force. A ticket is the unique id of one job or request.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ class Abort(msgspec.Struct, forbid_unknown_fields=True):
     """The body of ``POST /v1/abort``."""
 
     vm: str
+    # If set, act only if the VM's async job has this ticket.
     ticket: str | None = None
     reason: str = ""
 
@@ -41,6 +45,7 @@ class Discard(msgspec.Struct, forbid_unknown_fields=True):
     """The body of ``POST /v1/discard``."""
 
     vm: str
+    # If set, act only if the VM's async job has this ticket.
     ticket: str | None = None
 
 

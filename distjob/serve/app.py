@@ -1,6 +1,9 @@
 """The ASGI application: routes, static files, read-only endpoints, and error status codes.
 
 The read-only endpoints use the poller's snapshot and never access the store themselves.
+
+The poller is the background task that reads the store. A VM is busy while it has any job or waiter,
+and idle otherwise.
 """
 
 from __future__ import annotations
@@ -138,6 +141,7 @@ class _ReadHandlers:
         snapshot = await self._poller.fresh_snapshot()
         if snapshot.error:
             raise HTTPException(503, snapshot.error)
+        # Revision 0 gives the full state.
         return Response(snapshot.changes_since(0, clock.wall()), media_type="application/json")
 
     async def vm(self, request: Request) -> Response:
@@ -149,6 +153,7 @@ class _ReadHandlers:
         if entry := snapshot.vms.get(vm):
             return Response(entry.json, media_type="application/json")
         idle = VMStatus(vm=vm, version=ABSENT, holders=(), waiters=(), mask=None)
+        # "strip" is the VM's recent history, which the page draws as a coloured strip.
         return JSONResponse(status_to_dict(idle, clock.wall()) | {"strip": []})
 
     async def events(self, _: Request) -> Response:

@@ -51,6 +51,7 @@ class _PollerCollector(Collector):
         held = [job for vm in vms for job in {job.ticket: job for job in vm.holders}.values()]
         waiting = [job for vm in vms for job in vm.waiters]
         unreadable = sum(bool(vm.unreadable) for vm in vms)
+        # ``left`` says why an async job has no owner; it is None if the job has one.
         unowned = sum(bool(job.left) for job in held)
         aborting = sum(bool(job.abort) for job in held)
         yield _gauge("vms", "Busy VMs.", len(vms))

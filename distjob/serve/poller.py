@@ -43,6 +43,7 @@ class Poller:
         """The duration of the last poll, in seconds."""
         self._settings = settings
         self._interval = interval
+        # Monotonic times. -inf means "never", so the snapshot starts out as too old.
         self._last_success = self._last_attempt = float("-inf")
         self._poll_requested = asyncio.Event()
         self._poll_finished = asyncio.Event()
@@ -97,6 +98,7 @@ class Poller:
         """
         with self._count_stream():
             await self.fresh_snapshot()
+            # Revision 0 requests the full snapshot.
             revision, sent_at = 0, float("-inf")
             while not self._closing:
                 poll_finished, now = self._poll_finished, clock.monotonic()

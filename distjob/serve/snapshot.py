@@ -2,6 +2,8 @@
 
 A browser that has fallen too far behind gets the full state, so an update is never larger than
 that. This module does no I/O and knows nothing about HTTP.
+
+A VM is busy while it has any job or waiter, and idle otherwise.
 """
 
 from __future__ import annotations
@@ -70,6 +72,7 @@ class NamespaceSnapshot:
                 previous.status = status  # Only the jobs' ages have changed, so keep the revision.
             else:
                 if vm not in self._histories and status.holders:
+                    # A new history starts at the grant of the oldest held job.
                     self._record_state(vm, "held", now - max(job.seconds for job in status.holders))
                 history = self._record_state(vm, vm_state(status), now)
                 self.vms[vm] = VMEntry(status, next_revision, _encode_vm(status, history, now))

@@ -77,6 +77,7 @@ class SqliteFile(ABC):
 
         It is called while another connection writes, and must not raise.
         """
+        # A default guess, for subclasses that cannot count their users.
         return 5
 
     @contextmanager
@@ -157,6 +158,8 @@ class SqliteFile(ABC):
                     failure = self.translate_error(error)
                     if backoff is None:
                         users = self.count_users(self._conn) if self._conn else MAX_USERS
+                        # left() shortens the timeout to the caller's remaining time, if that is
+                        # less.
                         backoff = retries(self.path, users, left(self.timeout))
                     self._release()
                     if classify_error(error) is not FileFault.BUSY or not next(backoff, False):

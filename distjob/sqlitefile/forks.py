@@ -101,6 +101,7 @@ class _ForkHandler:
     def after_in_child(self) -> None:
         for file in set(self._files).difference(self._closed_files):
             file.abandon_in_child()
+        # The child also has to release the locks that `before` took.
         self.after_in_parent()
 
 

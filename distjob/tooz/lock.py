@@ -2,6 +2,9 @@
 
 The lock has tooz's interface and guarantees, plus `Lock.fence`. distjob's errors are translated to
 tooz's errors here.
+
+A lease is distjob's object for a held job. It is lost if it becomes invalid before it is released,
+for example because the session has expired or the lock was broken.
 """
 
 from __future__ import annotations
@@ -116,6 +119,7 @@ class Lock(locking.Lock):
                 except JobTimeout:
                     return False
         with self._mutex:
+            # Remove the old entry first, so that the new one is last in the dict's order.
             self._leases.pop(threading.get_ident(), None)
             self._leases[threading.get_ident()] = lease
             self._acquired.add(self)
@@ -173,6 +177,7 @@ class Lock(locking.Lock):
         """
         with tooz_errors():
             client = self._client()
+            # A ticket is the unique id of a job; evicting it removes that job by force.
             tickets = [
                 holder.ticket
                 for holder in client.status(self._vm).holders

@@ -2,6 +2,9 @@
 
 The demo has four scenarios. Each step waits for an event of the previous step instead of sleeping,
 so only the expiry of a session takes a fixed time. Every statement in the final summary is checked.
+
+A token is the number of a grant. The guard protects the disk: it refuses a write with an outdated
+token. A migration's mask lists the job types that may begin while it runs.
 """
 
 from __future__ import annotations
@@ -112,6 +115,7 @@ class _Demo:
         for round_number in range(1, _ROUNDS + 1):
             first = len(group.events)
             for controller in controllers:
+                # Send the command "begin", and wait for the event "begun" or "waits".
                 group.call(controller, "begin", "begun", "waits", job=Job.MODIFY, wait=30)
                 self.wait_until_queued(client, controller)
             waiting = {controller.name: controller for controller in controllers}
@@ -248,6 +252,7 @@ class _Demo:
         sync = [e for e in begun if not e.data["job"].startswith("async")]
         self.check(
             "no sync job began before the previous holder had finished, died or frozen",
+            # A holder without an "ends" event was killed or frozen; the default 0 lets it pass.
             passed=all(ends.get(earlier.token, 0) <= later.at for earlier, later in pairwise(sync)),
         )
         journal = (self.folder / "journal").read_text(encoding="utf-8").splitlines()

@@ -3,6 +3,9 @@
 It reads commands from stdin and writes events to stdout, one JSON object per line, and exits at the
 end of its input. `ControllerProcess` in processes.py is the other end. The VM's "disk" is a journal
 file, which is written only through a guard.
+
+The guard refuses a write whose fence (the job's tokens) is outdated. A slot is a place for one job
+on the VM: sync for short jobs, async for long ones. A step is a short job nested in an async job.
 """
 
 from __future__ import annotations

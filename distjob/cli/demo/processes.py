@@ -29,11 +29,13 @@ class Event(NamedTuple):
 
     controller: str
     name: str
+    # The time of the event: `clock.monotonic` in the controller process, in seconds.
     at: float
     data: dict[str, Any]
 
     @property
     def token(self) -> int:
+        # The number of the job's grant, or 0 if the event is not about a granted job.
         return int(self.data.get("token", 0))
 
 

@@ -1,4 +1,8 @@
-"""The ``distjob run`` subcommand: parse the options, begin the jobs, and run the command."""
+"""The ``distjob run`` subcommand: parse the options, begin the jobs, and run the command.
+
+A sync job is short, an async job is long (such as a backup), and an agent job is for the VM's guest
+agent. The token is the number of the grant; a guard uses the fence to refuse earlier holders.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Used by ``distjob run`` and ``distjob adopt``, which decide whether the job is then ended or
 detached. supervise.py and watchdog.py ensure that no process of the command outlives the lease.
+
+A lease represents a held job. To detach a job is to give it up without ending it.
 """
 
 from __future__ import annotations
@@ -105,6 +107,7 @@ def run_under_lease(
         _report_loss(client, leases, outcome)
     code = _exit_code(outcome, command[0])
     if lease_expiring and lease.lost:
+        # A lost lease cannot be ended or detached, and its loss was reported above.
         return code
     try:
         lease.check()
@@ -162,6 +165,7 @@ def _exit_code(outcome: Outcome, program: str) -> int:
     code = os.waitstatus_to_exitcode(outcome.status or 0)
     if code == 0 and outcome.background_stopped:
         return EX_LOST
+    # A negative code -N means that signal N killed the command. Shells report 128 + N.
     return code if code >= 0 else 128 - code
 
 

@@ -3,6 +3,9 @@
 This module also forwards signals to the command, and kills the remaining processes if the watchdog
 itself is killed. It must not depend on stores, settings, or how the job was begun. watchdog.py
 describes the messages.
+
+The watchdog is a child process that runs the command and stops it before the lease's deadline: the
+time at which the job counts as lost unless the session has been renewed.
 """
 
 from __future__ import annotations
@@ -130,6 +133,7 @@ def supervise(
         with process:
             supervision.watch(_DEADLINE_INTERVAL * ttl, abortable)
         outcome = supervision.outcome
+        # A watchdog that exits without reporting any result must have been killed.
         if outcome.status is None and not outcome.exec_errno and not outcome.not_started:
             watchdog.kill_descendants()
             return outcome._replace(watchdog_killed=True)
@@ -183,6 +187,7 @@ class _Supervision:
                 self._abort_message = (
                     f"VM {lease.vm!r}: {requester} has asked {lease.job} to abort ({reason})"
                 )
+                # Every message has a number; 0 is a placeholder.
                 self.send_message("abort 0")
 
     def forward_signals(self) -> bool:

@@ -14,6 +14,8 @@ sends ``deadline``, ``signal``, ``resume`` and ``abort``. The watchdog reports w
 not start (``late``, ``failed``), why it is being stopped (``lease``, ``hold``, ``abort``, or
 ``left`` for leftover background processes), that background processes remain (``waiting``), and how
 it ended (``overdue``, ``exited``).
+
+The TTL is the time after its last renewal at which the parent's session in the store expires.
 """
 
 from __future__ import annotations
@@ -147,6 +149,7 @@ class Watchdog:
         self.grace = policy.kill_after or GRACE * ttl
         self.notice, self.margin, self.poll_interval = NOTICE * ttl, MARGIN * ttl, ttl / 20
         self.parent_group = parent_group
+        # 0 until the parent sends a deadline, so that the command cannot start without one.
         self.deadline = 0.0
         self.kill_at = _NEVER
         self.reasons: set[str] = set()
@@ -283,6 +286,7 @@ class Watchdog:
             return False
         elif now() >= self.report_at:
             self.report_at = _NEVER
+            # Signal 0 is not delivered; the call only counts the processes.
             self.report("waiting", signal_descendants(0))
         return True
 
@@ -302,6 +306,7 @@ class Watchdog:
         """Send SIGTERM once, and SIGKILL within ``grace`` seconds. A renewal does not undo this."""
         if reason in self.reasons:
             return
+        # If SIGTERM was already sent for another reason, signal 0 only counts the processes.
         count = signal_descendants(0 if self.reasons else signal.SIGTERM)
         signal_descendants(signal.SIGCONT)
         self.reasons.add(reason)
@@ -389,6 +394,7 @@ class Watchdog:
             case "resume":
                 self.resume()
             case _:
+                # An empty message: the parent's end of the socket is closed.
                 self.parent_alive = False
 
     def report(self, kind: str, number: int) -> None:
