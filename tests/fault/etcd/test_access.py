@@ -1,4 +1,8 @@
-"""Authentication of the etcd store: users, expiring auth tokens, and mutual TLS."""
+"""Authentication of the etcd store: users, expiring auth tokens, and mutual TLS.
+
+`commit_waking` commits b"woken" to "vm" and wakes the session. `received` waits for an event, and
+fails on a timeout.
+"""
 
 from __future__ import annotations
 
@@ -113,6 +117,7 @@ def assert_password_hidden(error: BaseException, settings: EtcdSettings | None =
 # -- users and tokens ---------------------------------------------------------------------------
 
 
+# Credentials that must be rejected, each with a part of the expected error message.
 REFUSED = (
     ({"user": "distjob", "password": f"{SECRET}x"}, "etcd.password"),
     ({"user": "nobody", "password": SECRET}, "etcd.password"),
@@ -159,6 +164,7 @@ def test_expired_auth_tokens_are_renewed(auth_server: EtcdNode, connected: Conne
         session = store.open_session(TTL, "me")
         before = source_of(store).cluster._token
         assert before
+        # Let the auth token expire.
         threading.Event().wait(2.5)
         version = commit_waking(store, session)
         assert source_of(store).cluster._token != before
@@ -186,6 +192,7 @@ def test_revoked_permission_fails_requests_until_it_is_granted_again(
             BackendUnavailable, match="readwrite on the prefix distjob/ns/ "
         ) as caught:
             store.read("vm")
+        # `unanswered` would mean that the outcome of the request is unknown.
         assert not caught.value.unanswered
         as_root(
             auth_server,

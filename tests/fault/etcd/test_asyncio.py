@@ -54,6 +54,7 @@ async def connected(address: str, namespace: str) -> AsyncIterator[AsyncStore]:
 
 
 async def committed(store: AsyncStore, vm: str, value: bytes, author: str, *wake: str) -> int:
+    """Commit in the session ``author``, wake the sessions in ``wake``, and return the version."""
     reply = await store.commit(vm, (await store.read(vm)).version, value, author, wake)
     assert isinstance(reply, Committed)
     return reply.version
@@ -166,6 +167,7 @@ def test_watch_recovers_when_the_application_cancels_all_tasks(
             for _ in range(5):
                 version = await committed(store, "vm", b"x", session_id, session_id)
                 await received(store, session_id, Woken("vm", version, b"x"))
+                # The list is empty, and the assertion fails, if the store has no task to cancel.
                 assert [task.cancel() for task in asyncio.all_tasks() - initial_tasks]
 
     run_checked(steps())
@@ -195,8 +197,10 @@ def test_calls_from_a_forked_process_fail_and_leave_the_store_usable(
     async def steps() -> None:
         async with connected(etcd_server.address, fresh_namespace) as store:
             with monkeypatch.context() as forked:
+                # A different process id makes the store assume that it is in a forked child.
                 forked.setattr("os.getpid", lambda: -1)
                 for call in (store.read("vm"), store.receive("x", 1.0), store.keep_alive("x")):
+                    # `failed` asserts `BackendUnavailable` and returns the error.
                     assert "before a fork" in str(await failed(call))
                 store.interrupt()
                 await store.close()

@@ -1,4 +1,8 @@
-"""Restoring etcd from a backup, or deleting a namespace, while controllers are running."""
+"""Restoring etcd from a backup, or deleting a namespace, while controllers are running.
+
+A token is the version of a commit: etcd's revision plus the version base, an offset that is stored
+in the namespace.
+"""
 
 from __future__ import annotations
 
@@ -46,9 +50,11 @@ def test_restore_from_backup_ends_existing_sessions(
     node.restore(backup)
     node.start()
     result = try_until(lambda: store.keep_alive(session))
+    # `Void`: the session was invalidated, although it may not have expired.
     assert isinstance(result, Void)
     assert "revision went back" in result.why
     assert store.commit("vm", ABSENT, b"z", second_session, ()) == Gone(frozenset({second_session}))
+    # This fails unless the event arrives.
     received(store, second_session, Ended(second_session))
     new_session = store.open_session(TTL, "again")
     remaining = store.remaining([session, second_session, third_session, new_session])
@@ -94,11 +100,13 @@ def test_versions_keep_increasing_after_the_namespace_is_deleted(
     assert not store.keep_alive(session)
     other = connect(etcd_server)
     last = committed(other, "vm", b"y", other.open_session(TTL, "you"))
+    # This also asserts that the first attempt fails, because the namespace has a new identity.
     new_session = open_after_data_loss(store, TTL, "again")
     assert store.read("vm").version == last
     assert committed(store, "vm", b"z", new_session) > last
     etcd_server.cli("del", "--prefix", f"distjob/{fresh_namespace}/")
     assert committed(store, "vm", b"z", open_after_data_loss(store, TTL, "first again")) > last
+    # An unknown format number, followed by a version base.
     etcd_server.cli("put", f"distjob/{fresh_namespace}/format", "99 1")
     with pytest.raises(BackendUnavailable, match="stored in format 99 1"):
         store.open_session(TTL, "another's")

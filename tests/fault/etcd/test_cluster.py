@@ -1,4 +1,9 @@
-"""The etcd store on three members: killed, paused and partitioned members, and leader changes."""
+"""The etcd store on three members: killed, paused and partitioned members, and leader changes.
+
+`failed` asserts `BackendUnavailable` and returns the error, which is ``unanswered`` if the request
+may have been applied. `received` collects events until the given one arrives, and fails on a
+timeout.
+"""
 
 from __future__ import annotations
 
@@ -279,6 +284,7 @@ def test_renewal_is_repeated_if_the_leader_changes_meanwhile(
         return response
 
     monkeypatch.setattr(source_of(store).cluster, "request", request_then_fail_over)
+    # The number of renewals that are followed by a leader change. 99 stands for all of them.
     changes = 1
     assert store.keep_alive(session)
     assert len(renewals) == 2

@@ -1,4 +1,8 @@
-"""Large values, many waiters, paged scans, and servers with non-default limits."""
+"""Large values, many waiters, paged scans, and servers with non-default limits.
+
+A wake-up (`Woken`) tells a session that a record has changed; its value is None if it was omitted.
+A record's log consists of the entries added by `append`.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +78,7 @@ def test_ttl_below_the_server_minimum_logs_a_warning(
     connect: Connect, spawn_etcd: Callable[..., EtcdNode], caplog: pytest.LogCaptureFixture
 ) -> None:
     slow = spawn_etcd("--election-timeout=2500", "--heartbeat-interval=250")
+    # The count is cumulative: a TTL of 4 s adds no second warning.
     for ttl, warning_count in ((3.0, 1), (4.0, 1)):
         assert connect(slow.address, ttl=ttl, timeout=2.0).guarantees.shortest_ttl == 4.0
         warned = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]

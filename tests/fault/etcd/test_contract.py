@@ -17,7 +17,9 @@ CERTIFICATES = ("server.crt", "server.key", "ca.crt")
 
 
 class EtcdHarness(Harness):
+    # The abilities that this harness lacks. Tests that need one are skipped.
     cannot = {"small": "a full etcd may apply a rejected commit: see tests/fault/etcd/test_full.py"}  # noqa: RUF012
+    # The accepted exit codes of a forked child. It normally exits with 7.
     ends_of_a_forked_child = (7, -signal.SIGSEGV)  # gRPC's asyncio may crash in os.fork
 
     def __init__(self, node: EtcdNode, secure: Callable[[], EtcdNode], files: Path) -> None:
@@ -32,9 +34,11 @@ class EtcdHarness(Harness):
         return "etcd", {"endpoints": [at.address], "timeout": at.timeout}
 
     def reformat(self, namespace: str) -> None:
+        """Mark the namespace as stored in an unknown format."""
         self._node.cli("put", f"distjob/{namespace}/format", "99")
 
     def secured(self) -> Secured:
+        """Start a server with mutual TLS, and return settings that it accepts and rejects."""
         node = self._secure()
         ca = {"ca_file": str(self._files / "ca.crt"), "endpoints": [f"https://{node.address}"]}
         client_cert = {

@@ -3,6 +3,10 @@
 etcd applies the write that exceeds the quota, but still rejects it. The same happens to concurrent
 writes until the NOSPACE alarm is raised. After that, etcd applies only deletions, and rejects other
 writes with the same error message.
+
+`failed` asserts `BackendUnavailable` and returns the error, which is ``unanswered`` if the write
+may have been applied. To settle a session is to make etcd reject its commits that are still in
+transit.
 """
 
 from __future__ import annotations
@@ -178,6 +182,7 @@ def resolve(store: Store, expected: int) -> Reply:
     source = source_of(store)
     refusal = Failure(StatusCode.RESOURCE_EXHAUSTED, NO_SPACE).fault("here:1", change=True)
     commit = Commit(source._layout, "vm", expected, OWN_VALUE, "me", ())
+    # `now` runs a coroutine synchronously.
     return now(quota.resolve_commit(source.cluster, commit, refusal, source.cluster.deadline()))
 
 
@@ -185,6 +190,7 @@ def unresolved_outcome(store: Store, expected: int) -> str:
     """Assert that resolving raises the rejection again, and return the error's ``made``."""
     with pytest.raises(EtcdFault, match="NOSPACE") as caught:
         resolve(store, expected)
+    # Whether the commit was applied: "no" or "unknown".
     return caught.value.made
 
 
@@ -258,5 +264,6 @@ def test_outcome_is_unknown_after_compaction(
     normal_store: Store, write: Write, etcd_server: EtcdNode
 ) -> None:
     first, *_, last = write(OTHER_VALUE, OWN_VALUE, OTHER_VALUE)
+    # A version is etcd's revision plus the namespace's base.
     etcd_server.cli("compact", str(last - source_of(normal_store)._layout.base))
     assert unresolved_outcome(normal_store, first) == "unknown"

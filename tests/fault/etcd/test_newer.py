@@ -99,6 +99,7 @@ def test_documented_role_can_begin_wait_for_and_end_jobs(clients: list[Any]) -> 
 
 
 def doctor(node: EtcdNode, user: str, password: str, folder: Path) -> dict[str, str]:
+    """Run ``distjob doctor`` as ``user``, and return each finding's level by its message."""
     file = folder / "distjob.yaml"
     file.write_text(json.dumps(settings_for(node, user, password)))
     result = CliRunner().invoke(cli, ["doctor", "--config", str(file), "--json"])
@@ -115,6 +116,7 @@ def test_doctor_warns_if_the_user_may_not_read_the_status(
     assert findings["all 1 endpoints answer"] == "ok"
     assert findings["authentication is on"] == "ok"
     assert any("a waiter got the job" in message for message in findings)
+    # That warning is only for older etcd releases.
     assert not [message for message in findings if "CVE-2026-33413" in message]
 
 
@@ -162,6 +164,7 @@ def test_store_opens_if_only_root_may_list_the_members(
     finally:
         store.close()
     assert called_methods >= {STATUS, MEMBERS, ALARM}
+    # One finding for each member's status, one for the member list, and one for the alarms.
     assert len(findings) == len(etcd_cluster.nodes) + 2
     for subject in ("version, space and leader", "the member list", "alarms"):
         assert any(subject in message for message in findings)

@@ -36,10 +36,12 @@ def test_close_frees_the_watch_call_without_garbage_collection(
 
 
 def live_grpc_calls() -> list[Any]:
+    """Return the gRPC call objects that have not been freed."""
     kinds = {grpc.Call, grpc.RpcError}
     return [obj for obj in gc.get_objects() if kinds <= set(type(obj).__mro__)]
 
 
+# The script makes the assertions. A child that passes exits with 7.
 _FORK_SCRIPT = """
 import asyncio, os, signal, sys
 from distjob.config import load, open_backend_async

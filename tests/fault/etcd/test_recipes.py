@@ -1,4 +1,8 @@
-"""`EtcdRecipe`: gRPC channels that the application creates or supplies."""
+"""`EtcdRecipe`: gRPC channels that the application creates or supplies.
+
+`received` waits for an event, and fails on a timeout. `failed` asserts `BackendUnavailable` and
+returns the error, which is ``unanswered`` if the request may have been applied.
+"""
 
 from __future__ import annotations
 
@@ -148,6 +152,7 @@ def test_connect_succeeds_if_the_minimum_ttl_probe_lease_has_expired(
 
 @pytest.fixture
 def open_with_client(fresh_namespace: str) -> Iterator[Callable[[Any], Store]]:
+    """Yield a function that opens a store on a channel that the test supplies."""
     with contextlib.ExitStack() as closing:
 
         def open_with_client(client: Any) -> Store:

@@ -1,4 +1,7 @@
-"""A lost reply while opening a session leaks no etcd lease, on blocking and asyncio stores."""
+"""A lost reply while opening a session leaks no etcd lease, on blocking and asyncio stores.
+
+The fixture `through` is a store that connects through the fault proxy.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,8 @@ from distjob.testing.contract.faults.proxy import Proxy
 from support.servers import EtcdNode, wait_for
 
 
+# The bytes select the request whose reply is lost: the write of the session's keys, or the lease
+# grant (the protobuf encoding of TTL=2, followed by the tag of the ID field).
 @pytest.mark.parametrize("holding", [b"/owner/", b"\x08\x02\x10"])
 def test_lost_reply_while_opening_a_session_leaks_no_lease(
     through: Store, proxy: Proxy, etcd_server: EtcdNode, holding: bytes
@@ -36,5 +41,6 @@ def test_lost_reply_while_opening_a_session_leaks_no_lease(
         assert proxy.dropped.wait(10.0)
         wait_for(lambda: granted() == granted_before + 1, "a lease")
         proxy.cut()
+        # The call raises `BackendUnavailable` with an unknown outcome.
         assert failed(opening.result).unanswered
     wait_for(lambda: leases() <= leases_before, "the lease to end")

@@ -2,6 +2,9 @@
 
 The tests delay a commit in transit until its caller has timed out, and deliver it much later. The
 VM has no record at that time, so the commit's expected version (`ABSENT`) still matches.
+
+`settle` increments the session's settle number, the etcd version of its owner key, which starts at
+1. A commit with an older number gets the reply `Settled`. The author is the session that commits.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ def route_through_proxy(store: Store, proxy: Proxy) -> None:
 def send_delayed_commit(store: Store, proxy: Proxy, session: str) -> None:
     """Send a commit that times out while the proxy holds it."""
     proxy.hold_next_request(holding=b"/vm/vm")
+    # The call raises `BackendUnavailable` with an unknown outcome.
     assert failed(lambda: store.commit("vm", ABSENT, b"late", session, ())).unanswered
     assert proxy.holding.is_set()
 
@@ -153,6 +157,8 @@ def test_settle_runs_concurrently_with_commits_on_asyncio(
     async def steps() -> None:
         section = EtcdSettings(endpoints=(etcd_server.address,))
         store: Any = await opened_async(section, fresh_namespace)
+        # Asserts that each commit succeeds, if necessary when resent after `Settled`, and that at
+        # least one got `Settled`.
         await commit_among_settlings(store)
 
     asyncio.run(steps())
@@ -199,6 +205,7 @@ def test_commit_held_by_a_paused_member_is_not_applied_after_settle(
 
 
 def is_settled(store: Store, session: str) -> bool:
+    """Try to settle the session, and return whether that succeeded."""
     try:
         store.settle(session)
     except BackendUnavailable:
@@ -214,8 +221,10 @@ def test_commit_built_before_settle_gets_a_settled_reply(
     store = opened(section, fresh_namespace)
     source = source_of(store)
     session = store.open_session(TTL, "me")
+    # 77 is an arbitrary wrong version, so the commit is also stale.
     old_commit = Commit(source._layout, "vm", 77, b"x", session, ())
     store.settle(session)
+    # `now` runs a coroutine synchronously.
     response = now(source.cluster.request(TXN, old_commit.request(), change=True))
     assert old_commit.reply(response) == Settled()
     store.close()

@@ -1,6 +1,11 @@
 """The store's watch under disconnects, compaction, data loss and reader failures.
 
 No event may be lost silently. Most tests run on both the blocking and the asyncio store.
+
+The fixture `through` is a store that connects through the fault proxy. `commit_waking` commits to
+"vm" and wakes the given sessions, by default the one that commits. `received` waits for an event,
+and fails on a timeout. `failed` asserts `BackendUnavailable`. `Missed` reports possibly lost
+wake-ups.
 """
 
 from __future__ import annotations
@@ -30,6 +35,7 @@ def test_watch_resumes_after_a_disconnect_without_losing_events(
 ) -> None:
     direct = connect()
     session, other = through.open_session(TTL, "me"), direct.open_session(TTL, "other")
+    # Querying a session also starts to watch for its end.
     assert through.remaining([other])[other] > 0
     for iteration in range(5):
         proxy.cut()
@@ -64,6 +70,7 @@ def test_disconnect_right_after_another_notification_is_noticed_immediately(
     assert list(store.receive(session, 0.0)) == []
     feed = feed_of(store)
     if notification == "progress response":
+        # `prod` sends a progress request, and `now` runs a coroutine synchronously.
         if isinstance(feed._world, Tasks):
             asyncio.run_coroutine_threadsafe(feed.prod(), feed._world._loop).result()
         else:
@@ -74,6 +81,7 @@ def test_disconnect_right_after_another_notification_is_noticed_immediately(
             feed._watches._events.append(("nobody", Ended("x")))
     proxy.cut()
     wait_for(lambda: feed._stream is not None and feed._stream.end_reason is not None, "its end")
+    # Discard the pending signal to the receiver, as if it had already been consumed.
     feed._world.bell._rung.clear()  # type: ignore[attr-defined]
     version = commit_waking(direct, other, session)
     assert list(store.receive(session, 20.0)) == [Woken("vm", version, b"woken")]
@@ -107,6 +115,7 @@ def test_compacted_history_is_reported_as_missed(
     version = commit_waking(direct, session, value=b"lost too")
     last = commit_waking(direct, session, direct.open_session(TTL, "x"), value=b"last")
     assert last > version
+    # A version is etcd's revision plus the namespace's base.
     etcd_server.cli("compact", str(last - source_of(direct)._layout.base))
     proxy.accept()
     events = received(through, session, Ended(other))

@@ -22,12 +22,14 @@ from support.servers import DEPLOY, RedisServer
 
 @pytest.fixture(params=APIS)
 def api(request: pytest.FixtureRequest) -> str:
+    """The API under test: the test runs once with each of `APIS`."""
     name: str = request.param
     return name
 
 
 @pytest.fixture
 def admin(redis_server: RedisServer) -> Iterator[redis.Redis]:
+    """A plain redis-py client, for inspecting and changing the server directly."""
     with redis.Redis.from_url(redis_server.url, protocol=2) as client:
         yield client
 
@@ -86,6 +88,7 @@ def acl_login(admin: redis.Redis) -> Iterator[str]:
     """Create the ACL user of deploy/redis/users.acl, and yield "user:password@" for a URL."""
     acl: Callable[..., object] = admin.execute_command
     words = (DEPLOY / "users.acl").read_text(encoding="utf-8").split()
+    # Skip "user <name>" and the file's password rule.
     rules = [word for word in words[2:] if not word.startswith(">")]
     acl("ACL", "SETUSER", "distjob", "reset", "on", f">{SECRET}", *rules)
     yield f"distjob:{URL_SECRET}@"

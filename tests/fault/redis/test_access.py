@@ -1,4 +1,7 @@
-"""Passwords, ACL permissions and TLS."""
+"""Passwords, ACL permissions and TLS.
+
+The fixture `acl_login` creates the documented ACL user and gives "user:password@" for a URL.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,7 @@ def test_documented_acl_user_can_run_every_operation(
     run_all_operations(connect(f"redis://{acl_login}127.0.0.1:{redis_server.port}/0"))
 
 
+# The commands whose permission the store tests at connect.
 COMMANDS = (
     "info",
     "get",
@@ -88,6 +92,7 @@ def test_acl_file_grants_only_the_commands_in_use(acl_login: str, admin: redis.R
     WAIT, APPEND and SETRANGE are optional: they only save time.
     """
     acl_user: Any = admin.execute_command("ACL", "GETUSER", "distjob")
+    # The reply is a flat list of alternating names and values.
     commands = dict(zip(*[iter(acl_user)] * 2, strict=True))[b"commands"].decode().split()
     granted = {word[1:] for word in commands if word.startswith("+")}
     assert granted == {*COMMANDS, "select", "hello", "wait", "append", "setrange"}
@@ -149,6 +154,7 @@ def run_all_operations(store: Store) -> None:
     assert [vm for vm, _ in store.scan()] == ["vm"]
     appended = store.append("vm", b"line", session)
     assert isinstance(appended, Versioned)
+    # An appended line starts with the version that it was appended to.
     assert appended.value == b"woken\n%d line" % version
     store.commit("vm", appended.version, None, session, ())
     store.close_session(session)

@@ -1,4 +1,8 @@
-"""The client on a real Redis, with lost messages, partitions, restarts and pauses."""
+"""The client on a real Redis, with lost messages, partitions, restarts and pauses.
+
+`keep` protects a lease that the test never ends from garbage collection. The proxy drops messages
+by their content; a commit is an EVALSHA command.
+"""
 
 from __future__ import annotations
 
@@ -242,6 +246,7 @@ def test_begin_waits_for_a_paused_server(make_client, redis_server):
     assert a.list() == []
 
 
+# Prints its token. After a line on stdin, prints whether its lease is lost and the guard's error.
 HOLDER_SCRIPT = """
 import sys
 from distjob import connect
@@ -311,6 +316,7 @@ def test_suspended_holder_is_stale_when_it_resumes(make_client, redis_server, ho
         assert holder.stdout.readline() == "True\n"  # detected without a request to the store
         assert holder.stdout.readline() == StaleToken.__name__ + "\n"
         with pytest.raises(StaleToken, match=f"{token}.*{lease.token}|{lease.token}.*{token}"):
+            # A fence with the suspended holder's old token.
             guard.admit("vm", Fence((Slot.SYNC,), token, token, token))
 
 

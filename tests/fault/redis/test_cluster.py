@@ -1,4 +1,8 @@
-"""The Redis store on a cluster during fail-overs and slot migrations."""
+"""The Redis store on a cluster during fail-overs and slot migrations.
+
+A slot is a Redis Cluster hash slot; each shard of a namespace uses one. `connect` opens the store
+of one shard. The event `Missed` says that wake-ups (messages about changed records) may be lost.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,8 @@ class CounterThreads:
                 except BackendUnavailable as error:
                     found, in_doubt = try_until(lambda: store.read(vm)), error.unanswered  # noqa: B023
                     applied = found.value == value
+                    # Fail if a commit that was reported as not applied was applied, or if the
+                    # version changed without it.
                     if applied > in_doubt or (not applied and found.version != versions[vm]):
                         msg = f"after {error}: read {found}, expected version {versions[vm]}"
                         raise AssertionError(msg) from error
@@ -121,6 +127,7 @@ def migrate_slot(
         ids: list[Any] = [client.execute_command("CLUSTER MYID") for client in (source, target)]
         target.execute_command("CLUSTER SETSLOT", slot, "IMPORTING", ids[0])
         source.execute_command("CLUSTER SETSLOT", slot, "MIGRATING", ids[1])
+        # Move three keys at a time, so that the slot is split between the nodes for a while.
         while keys := source.execute_command("CLUSTER GETKEYSINSLOT", slot, 3):
             source.execute_command("MIGRATE", new.host, new.port, "", 0, 5000, "KEYS", *keys)
             between()

@@ -1,4 +1,9 @@
-"""The Redis store on a cluster with several shards, which work and fail independently."""
+"""The Redis store on a cluster with several shards, which work and fail independently.
+
+A shard is a part of a namespace with its own VMs and sessions, in one Redis Cluster hash slot.
+`connect` opens the store of one shard. The namespace's own slot holds only its format and identity
+(a unique id), of which each shard has a copy.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +98,7 @@ def test_failed_shard_does_not_affect_another(
     for _ in range(3):
         with pytest.raises(BackendUnavailable) as caught:
             lost.commit("vm", ABSENT, b"y", session, ())
+        # The commit is known not to have been applied.
         assert not caught.value.unanswered
         with pytest.raises(BackendUnavailable):
             lost.keep_alive(session)
@@ -135,6 +141,7 @@ def test_killed_primary_loses_only_its_own_jobs(
 
 
 def vms_at(node: RedisServer, namespace: str) -> set[str]:
+    """Return the VMs that have a record on ``node``."""
     with raw_client(node) as client:
         keys = [key.decode() for key in client.scan_iter(f"distjob:{{{namespace}:*:vm:*")]
     return {key.rpartition(":")[2] for key in keys}
@@ -190,6 +197,8 @@ def test_commit_to_a_hung_node_times_out(connect: Connect, redis_cluster: RedisC
     assert clock.monotonic() - started < 2.0
     assert isinstance(other.commit("vm", ABSENT, b"z", other_session, ()), Committed)
     reply = try_until(lambda: store.commit("vm", version, b"z", session, ()))
+    # Any of these replies is valid: the commit that timed out may have been applied, or the session
+    # lost.
     assert isinstance(reply, Committed | Stale | Gone)
 
 
@@ -204,6 +213,7 @@ def test_different_number_of_shards_is_refused(connect: Connect) -> None:
 
 
 def owner_of(cluster, namespace, shard=None):
+    """Return the primary of a shard, or of the namespace's own slot if ``shard`` is None."""
     return cluster.owner(redis.crc.key_slot(Layout(namespace, shard).prefix))
 
 
@@ -296,6 +306,7 @@ def test_nodes_of_two_clusters_are_refused(
             open_shard(api, settings, fresh_namespace, 0).close()
 
         open_and_close(*hosts)  # accepted: the other node has no slots, and so no jobs
+        # All hash slots, which makes the node a complete cluster.
         other.ask("CLUSTER", "ADDSLOTSRANGE", "0", "16383")
         for ordered_hosts in (hosts, hosts[::-1]):
             with pytest.raises(

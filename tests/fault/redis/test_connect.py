@@ -94,6 +94,7 @@ def acl_user(nodes: Sequence[RedisServer], kind: str, *rules: str) -> Iterator[N
     """Create the ACL user "distjob" with the documented permissions, modified by ``rules``."""
     file = "cluster.users.acl" if kind == "cluster" else "users.acl"
     words = (DEPLOY / file).read_text(encoding="utf-8").split()
+    # Skip "user <name>" and the file's password rule.
     granted = [word for word in words[2:] if not word.startswith(">")]
     clients = [redis.Redis(host=node.host, port=node.port) for node in nodes]
     for client in clients:
@@ -197,6 +198,7 @@ def findings_of(settings: RedisSettings, namespace: str) -> dict[str, str]:
 
 
 def level_of(findings: dict[str, str], fragment: str) -> str:
+    """Return the level of the first finding that contains ``fragment``, or "nothing"."""
     return next((level for text, level in findings.items() if fragment in text), "nothing")
 
 
@@ -220,6 +222,7 @@ def test_doctor_reports_persistence_and_memory_problems(
                 level_of(findings_of(settings, fresh_namespace), "no append-only file") == "danger"
             )
             admin.config_set("maxmemory-policy", "noeviction")
+            # About 87 % of the limit is then in use.
             admin.config_set("maxmemory", int(1.15 * admin.info("memory")["used_memory"]))
             assert level_of(findings_of(settings, fresh_namespace), "of its maxmemory") == "warning"
         finally:

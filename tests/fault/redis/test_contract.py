@@ -30,6 +30,7 @@ class RedisHarness(Harness):
         self.port = server.port
         self.stop, self.start = server.kill, server.start
         self.freeze, self.thaw = server.pause, server.resume
+        # The abilities that this harness lacks. Tests that need one are skipped.
         self.cannot = {"ends": "Redis does not announce the end of a session; its time is known"}
         if not server.tls:
             self.cannot["secured"] = "this Redis was built without TLS"
@@ -38,15 +39,18 @@ class RedisHarness(Harness):
         return "redis", {"url": f"redis://{at.address}/0", "timeout": at.timeout}
 
     def reformat(self, namespace: str) -> None:
+        """Mark the namespace as stored in an unknown format."""
         self._admin.set(f"distjob:{{{namespace}}}:format", "99")
 
     def small(self) -> str:
+        """Limit the server's free memory to `FREE_BYTES`, and return its address."""
         used = int(self._admin.info("memory")["used_memory"])
         self._restore.callback(self._admin.flushall)
         self._configure(maxmemory=used + FREE_BYTES)
         return self.address
 
     def secured(self) -> Secured:
+        """Enable mutual TLS, and return settings that the server accepts and rejects."""
         server, folder = self._server, self._files
         self._configure(
             tls_cert_file=server.copy_in(folder / "server.crt"),

@@ -1,4 +1,8 @@
-"""Lost, damaged and foreign data, and servers that are refused at connect."""
+"""Lost, damaged and foreign data, and servers that are refused at connect.
+
+Versions come from one counter per namespace and serve as fencing tokens, so they must never
+decrease.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +31,7 @@ def test_flushall_ends_sessions_and_versions_still_increase(
     admin.flushall()
     assert not store.keep_alive(session)
     assert store.commit("vm", ABSENT, b"x", session, ()) == Gone(frozenset({session}))
+    # `open_after_data_loss` also asserts that the first attempt to open a session is refused.
     assert commit_and_wake(store, open_after_data_loss(store, TTL, "me")) > last
 
 
@@ -34,6 +39,7 @@ def test_versions_rise_even_when_the_clock_was_set_back(
     connect: Connect, admin: redis.Redis, fresh_namespace: str
 ) -> None:
     store = connect()
+    # Versions follow the server's clock in microseconds, and this value is far in the future.
     ahead = 1 << 52
     admin.set(f"distjob:{{{fresh_namespace}}}:version", ahead)
     session = store.open_session(TTL, "me")
@@ -53,6 +59,7 @@ def test_append_works_for_a_version_of_any_length(
     appended = store.append("vm", b"line", session)
     assert isinstance(appended, Versioned)
     assert appended.version > old
+    # An appended line starts with the version that it was appended to.
     assert appended.value == b"value\n%d line" % old
     assert store.read("vm") == appended
 

@@ -1,4 +1,9 @@
-"""A Redis that may have lost a grant makes no new one until the old leases have expired."""
+"""A Redis that may have lost a grant makes no new one until the old leases have expired.
+
+This period is the pause. It starts when the server's replication id changes, and lasts for the
+longest TTL in use. The epoch key stores that id and the TTLs. `keep` protects a lease that the test
+never ends from garbage collection.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +73,8 @@ def server(start):
 
 @pytest.fixture
 def client(stack, api, fresh_namespace):
+    """A function that opens a client for a URL, with the API under test."""
+
     def client(url, ttl=LONG_TTL, **settings):
         section = RedisSettings(url=url, timeout=min(2.0, ttl / 3), **settings)
         if api == "asyncio":
@@ -120,6 +127,7 @@ def change_replication_id(server):
 
 
 def exclusive():
+    """Return a value that is marked like a grant, so that its commit is refused during a pause."""
     value = Marked(b"x")
     value.exclusive = True
     return value
@@ -131,6 +139,7 @@ def test_a_lost_grant_is_not_repeated_while_its_lease_is_valid(client, server, r
     lease = keep(first.begin("vm", Job.MODIFY))
     second = client(replica.promote(), ttl=LONG_TTL / 10)
     assert second.try_begin("vm", Job.MODIFY) is None
+    # The pause follows the first client's TTL of 600 s, not the second client's.
     reason = r"grants are paused for another 5\d\d\.\d s because Redis has restarted or failed over"
     with pytest.raises(JobTimeout, match=reason):
         second.begin("vm", Job.MODIFY, wait=0.2)
@@ -184,12 +193,14 @@ def test_an_earlier_client_starts_the_pause_after_a_wipe(store, server):
 def test_a_ttl_that_is_no_longer_in_use_does_not_prolong_the_pause(store, server, fresh_namespace):
     opened = store(RedisSettings(url=server.url))
     session = opened.open_session(LONG_TTL / 10, "me")
+    # Add an entry "ttl:expires:replicated" (in microseconds) for a long TTL that expired long ago.
     server.ask("APPEND", Layout(fresh_namespace).epoch.decode(), f'" {LONG_TTL * 1e6:.0f}:1:1"')
     assert opened.keep_alive(session) is True
     change_replication_id(server)
     paused = opened.commit("vm", ABSENT, exclusive(), session, ())
     assert isinstance(paused, Paused)
     assert paused.seconds == LONG_TTL / 10
+    # `Recovered`: the session was renewed, but the store may have lost writes.
     assert isinstance(opened.keep_alive(session), Recovered)
     assert isinstance(opened.commit("vm", ABSENT, b"plain", session, ()), Committed)
 
@@ -207,6 +218,7 @@ def test_during_the_pause_jobs_continue_and_end_but_none_begins(client, server):
         assert (len(status.holders), len(status.waiters)) == (0, 1)
         backup.set_phase("copy")
         with pytest.raises(JobTimeout, match="grants are paused"):
+            # A nested job (a step of the async job) needs a grant too.
             backup.nested(wait=0.1)
         backup.detach()
         with pytest.raises(BackendUnavailable, match="not adopted: grants are paused"):
@@ -259,6 +271,7 @@ def test_a_surviving_session_loses_only_the_job_that_was_lost(client, server, fr
 def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replica, acl):
     server.ask("ACL", "SETUSER", "default", acl)
     jobs = client(server.url)
+    # An orphaning job stays in the record after its owner's session has ended.
     orphaning = partial(jobs.begin_async, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
     confirmed = keep(orphaning("confirmed"))
     plain = keep(jobs.begin_async("plain", AsyncJob.BACKUP))
@@ -269,6 +282,7 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
     with pytest.raises(OutcomeUnknown, match="not confirmed"):
         plain.allow(Job.QUERY)
     promoted = client(replica.promote())
+    # `long` is the VM's async job.
     assert promoted.status("confirmed").long.token == confirmed.token
 
 
@@ -317,6 +331,7 @@ def test_a_new_longest_ttl_needs_the_replicas(store, server, replica):
             opened.open_session(LONG_TTL, "longer")
     server.ask("CLIENT", "KILL", "TYPE", "replica")
     value = Marked(b"x")
+    # The replicas must confirm the commit of this value.
     value.replicated = True
     session = opened.open_session(LONG_TTL / 10, "me")
     with pytest.raises(BackendUnavailable, match="lost 1 of 1 replicas"):
@@ -333,6 +348,7 @@ def test_a_new_primary_is_used_only_when_most_sentinels_name_it(store, redis_sen
     state = router.state
 
     async def first_is_ahead(sentinel):
+        """Return a sentinel's state, as if only the first one had seen a new fail-over."""
         fields = await state(sentinel)
         ahead = {"config-epoch": str(int(fields["config-epoch"]) + 1)}
         return fields | ahead if sentinel is router.sentinels[0] else fields

@@ -116,12 +116,14 @@ def test_credential_provider_is_used_and_its_error_is_reported(
     assert calls >= 2  # the command connection and the subscription
     provider.error = RuntimeError("token service: 503")
     proxy.cut()
+    # `failed` asserts `BackendUnavailable` and returns the error.
     error = failed(lambda: store.read("vm"))
     assert "RuntimeError: token service: 503" in str(error)
     assert_password_hidden(error)
     failed(lambda: store.receive(session, 5.0))
     provider.error = None
     commit_and_wake(store, session)
+    # `Missed` tells the client that wake-ups may have been lost.
     assert Missed() in store.receive(session, 5.0)
     assert provider.calls > calls
 

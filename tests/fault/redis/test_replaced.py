@@ -45,6 +45,7 @@ def test_store_reconnects_when_its_server_becomes_a_replica(
     with Proxy((old.host, old.port)) as proxy:
         store = open_store(api, RedisSettings(url=f"redis://{proxy.address}"), fresh_namespace)
         store.open_session(60.0, "me")
+        # New connections now go to the new server. Existing ones stay on the old one.
         proxy._target = new.host, new.port
         old.ask("REPLICAOF", "127.0.0.1", "1")  # an unreachable primary, so its data stays stale
         other = open_store(api, RedisSettings(url=new.url), fresh_namespace)
@@ -90,6 +91,7 @@ def test_doctor_detects_an_address_that_leads_to_several_servers(
         )
         findings = [finding.what for finding in doctor.examine(store)]
         texts = [text for text in findings if "independent servers" in text]
+        # One server gives no such finding, and two servers give exactly one.
         assert [" leads to 2 independent servers" in text for text in texts] == [True] * (count - 1)
         store.close()
 

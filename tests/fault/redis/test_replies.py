@@ -37,11 +37,14 @@ def test_command_is_not_resent_by_a_client_with_retries(
     store = connect(f"redis://{proxy.address}/0", kind=RedisRecipe, make=make)
     session = store.open_session(TTL, "me")
     proxy.drop_next_reply(to=b"EVALSHA")
+    # The call raises `BackendUnavailable` with an unknown outcome.
     assert failed(lambda: store.commit("vm", ABSENT, b"one", session, ())).unanswered
     assert store.read("vm").value == b"one"
 
 
 def test_host_name_is_not_mistaken_for_an_error_reply() -> None:
+    # The host name contains "OOM" and "MISCONF", which are also Redis error codes.
     lost = redis.ConnectionError("Error while reading from ROOM-MISCONF:6379")
     fault = to_fault(lost, "here", is_write=True)
+    # `why` is the kind of fault, and `made` says whether the write was applied.
     assert (fault.why, fault.made) == (FaultKind.LOST, "unknown")

@@ -1,4 +1,8 @@
-"""The Redis store behind sentinels, with a primary that dies, is replaced or comes back."""
+"""The Redis store behind sentinels, with a primary that dies, is replaced or comes back.
+
+The event `Missed` says that wake-ups (messages about changed records) may be lost. A record is
+stored as "version:value". ``watchers`` are the sentinel processes.
+"""
 
 from __future__ import annotations
 
@@ -102,6 +106,7 @@ def test_a_late_announcement_of_the_current_primary_is_ignored(
     session = store.open_session(30.0, "me")
     primary = redis_sentinel.primary()
     router: Any = source_of(store).router
+    # A +switch-master message is "name old-host old-port new-host new-port".
     router._on_switch(f"{redis_sentinel.name} 127.0.0.1 1 {primary.host} {primary.port}".encode())
     router._on_switch(b"another 127.0.0.1 1 127.0.0.1 2")
     assert list(store.receive(session, 0.0)) == []
@@ -134,6 +139,7 @@ def test_new_primary_is_used_before_all_replicas_follow_it(
         old, new, slow = [start_process(stack, tmp_path / name) for name in "abc"]
         for replica in (new, slow):
             replica.ask("REPLICAOF", old.host, str(old.port))
+        # Priority 0 keeps this replica from being promoted.
         slow.ask("CONFIG", "SET", "replica-priority", "0")
         watcher = start_process(stack, tmp_path / "sentinel", sentinel=True)
         for words in (
@@ -150,6 +156,7 @@ def test_new_primary_is_used_before_all_replicas_follow_it(
         committed(store, "vm", b"x", session)
         wait_for(lambda: stored_value(new, fresh_namespace, "vm") is not None, "replication")
 
+        # A wrong password keeps this replica from following the new primary.
         slow.ask("CONFIG", "SET", "masterauth", "refused by the new one")
         wait_for(lambda: watcher.ask("SENTINEL", "FAILOVER", "distjob").startswith("+OK"), "begun")
         with raw_client(watcher) as client:
@@ -233,6 +240,7 @@ def test_switch_message_during_discovery_triggers_another_discovery(
     async def discover_then_fail_over() -> Any:
         found = await get_primary()
         if not new:
+            # `aside` runs a blocking function without blocking the event loop.
             await router._world.aside(fail_over_and_wait)
         return found
 
@@ -350,6 +358,7 @@ def test_documented_sentinel_acl_user_can_follow_a_fail_over(
 ) -> None:
     """Without SUBSCRIBE it gets a warning, and without SENTINEL it is refused."""
     words = (DEPLOY / "sentinel.users.acl").read_text(encoding="utf-8").split()
+    # Skip "user <name>" and the file's password rule.
     rules = [word for word in words[2:] if not word.startswith(">")]
     hosts = tuple(f"{host}:{port}" for host, port in redis_sentinel.sentinels)
     section = RedisSettings(

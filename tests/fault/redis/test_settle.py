@@ -2,6 +2,9 @@
 
 The tests delay a commit in the proxy until the client has timed out. It is delivered when the VM is
 idle again, so its expected version ("absent") matches.
+
+`settle` increments the session's settle number, which starts at 1. A commit with an older number
+gets the reply `Settled`. The author is the session that commits.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ def store(connect: Connect, proxy: Proxy) -> Store:
 def send_delayed_commit(store: Store, proxy: Proxy, session: str) -> None:
     """Send a commit that times out while the proxy holds it."""
     proxy.hold_next_request(holding=COMMIT.digest.encode())
+    # The call raises `BackendUnavailable` with an unknown outcome.
     assert failed(lambda: store.commit("vm", ABSENT, b"late", session, ())).unanswered
     assert proxy.holding.is_set()
 
@@ -137,6 +141,7 @@ def test_client_learns_the_settle_number_from_a_rejected_commit(connect: Connect
     )
     assert isinstance(other.commit("vm", ABSENT, b"x", session, ()), Committed)
     other.settle(session)  # increases the number again
+    # 77 is an arbitrary wrong version.
     assert store.commit("other", 77, b"x", session, ()) == Settled()  # takes precedence over Stale
     store.close_session(session)
     assert store.commit("vm", ABSENT, b"x", session, ()) == Gone(frozenset({session}))
@@ -151,6 +156,7 @@ def test_next_commit_restores_a_settle_lost_in_a_fail_over(
     before: Any = admin.get(key)
     store.settle(session)
     store.settle(session)
+    # Restore the old settle number, as a fail-over to a lagging replica would.
     admin.set(key, before, keepttl=True)
     assert isinstance(store.commit("vm", ABSENT, b"x", session, ()), Committed)
     assert settle_number(admin, fresh_namespace, session) == 3
@@ -166,6 +172,8 @@ def test_concurrent_settles_and_commits_on_asyncio(
 ) -> None:
     async def main() -> None:
         store: Any = await open_async_store(RedisSettings(url=redis_server.url), fresh_namespace)
+        # Asserts that each commit succeeds, if necessary when resent after `Settled`, and that at
+        # least one got `Settled`.
         await commit_among_settlings(store)
 
     asyncio.run(main())
@@ -178,9 +186,12 @@ def test_script_rejects_a_late_commit_with_the_current_number(
     store = open_blocking_store(RedisSettings(url=redis_server.url), fresh_namespace)
     source = source_of(store)
     session = store.open_session(TTL, "me")
+    # The commit also has a wrong version (77), and wakes a session that does not exist.
     early = source._layout.commit_args("vm", 77, b"x", (session, "no such session"))
     store.settle(session)
+    # `now` runs a coroutine synchronously. [-1, 2] means "settled; the number is now 2".
     assert now(source.router.run_script(COMMIT, *early)) == [-1, 2]
     store.close_session(session)
+    # [0] means that the author's session has ended.
     assert now(source.router.run_script(COMMIT, *early)) == [0]
     store.close()

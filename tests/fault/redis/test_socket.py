@@ -20,6 +20,7 @@ from distjob.testing.contract.helpers import try_until
 from support.servers import RedisSocket
 
 SECRET = "s3cret-p@ss/w?rd"
+# `SECRET`, percent-encoded for a URL.
 ENCODED = "s3cret-p%40ss%2Fw%3Frd"
 
 
@@ -131,4 +132,5 @@ def test_config_check_connects_or_names_the_missing_socket(
     settings["redis"]["url"] = f"unix://{tmp_path}/nobody.sock"
     file.write_text(json.dumps(settings))
     result = subprocess.run(command, capture_output=True, text=True, check=False)
+    # 75 is EX_TEMPFAIL, the exit code for an unavailable store.
     assert (result.returncode, "nobody.sock" in result.stderr) == (75, True), result.stderr

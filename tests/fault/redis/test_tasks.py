@@ -73,6 +73,7 @@ def test_commits_share_a_connection_and_round_trips(
                 subscribed = [client for client in store_clients if client["sub"] != "0"]
                 assert (len(store_clients), len(subscribed)) == (2, 1)
                 if reads is not None:
+                    # The server needed few socket reads, so the commits were pipelined.
                     assert after - reads < 20
             async with asyncio.timeout(5.0):  # the server notices the disconnect slightly later
                 while {client["id"] for client in await admin.client_list()} != before:
@@ -92,6 +93,7 @@ def test_store_works_with_each_protocol_and_parser(
 ) -> None:
     extra: dict[str, Any] = {}
     if parser != "hiredis":
+        # Without redis-py's private streams, the store falls back to its public API.
         monkeypatch.setattr(wire, "_private_streams", lambda _: None)
     if parser == "redis-py's parser":
         monkeypatch.setattr(wire, "hiredis", None)
@@ -130,6 +132,7 @@ def test_public_api_fallback_reports_a_lost_connection(
             proxy.drop_next_reply(to=b"EVALSHA")
             for outcome in await commit_concurrently(store, session, TASK_COUNT):
                 assert isinstance(outcome, BackendUnavailable)
+                # `unanswered`: the commit may have been applied.
                 assert outcome.unanswered
             proxy.cut()
             assert Missed() in await store.receive(session, 5.0)
@@ -169,6 +172,7 @@ def test_close_leaves_no_connection(
 
 
 def settings_of(kind: str, request: pytest.FixtureRequest) -> RedisSettings:
+    """Return the settings for the topology ``kind``, and start its servers if necessary."""
     if kind == "url":
         return RedisSettings(url=request.getfixturevalue("redis_server").url)
     if kind == "sentinel":

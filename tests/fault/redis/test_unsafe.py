@@ -1,4 +1,8 @@
-"""Unsafe servers: clock steps, eviction policies, weak persistence and unprotected connections."""
+"""Unsafe servers: clock steps, eviction policies, weak persistence and unprotected connections.
+
+A clock step is a sudden change of the server's clock. A renewal returns `Void` if it has
+invalidated the session. A finding is a result of ``distjob doctor``, and ``what`` is its message.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,7 @@ def test_clock_step_loses_the_leases_at_the_next_renewal(
         lease.on_lost(lost.set)
         redis_clock.set_offset(offset)
         assert lost.wait(ttl), "the loss was not reported within the TTL"
+        # The slice drops the decimal, because the measured step is not exact.
         with pytest.raises(LeaseLost, match=re.escape(f"jumped by {offset:+.1f}"[:-2])):
             lease.check()
         jobs.begin("vm", Job.MODIFY, wait=ttl).end()  # the old session was ended explicitly
@@ -80,6 +85,8 @@ def test_dead_session_ends_although_the_clock_was_set_back(
 
 def test_only_a_session_that_is_not_renewed_for_its_ttl_is_overdue() -> None:
     overdue = safety.OverdueSessions()
+    # Pairs of the remaining time that the server reports and the local time. The TTL is 4 s. A
+    # session that reports much more is overdue, and gets one TTL from when that was first seen.
     seen = [(60.0, 0.0), (58.0, 2.0), (3.9, 3.9), (60.0, 4.0), (59.0, 5.0), (56.0, 8.0)]
     remaining = [overdue.remaining("session", reported, 4.0, now) for reported, now in seen]
     assert remaining == [4, 2, 3.9, 4, 3, 0]
@@ -219,6 +226,7 @@ def test_unverified_certificate_logs_a_warning(
 
 @pytest.mark.parametrize("setting", ["down-after-milliseconds", "cluster-node-timeout"])
 def test_doctor_warns_of_a_fail_over_timeout_longer_than_the_ttl(setting: str) -> None:
+    # The timeout is in milliseconds, and the TTL in seconds.
     assert not list(doctor._check_failover_time("it", setting, 5000, 10.0))
     [found] = doctor._check_failover_time("it", setting, 15_000, 10.0)
     assert setting in found.what

@@ -1,4 +1,8 @@
-"""Wake-ups: polling, large values, and forged or malformed messages."""
+"""Wake-ups: polling, large values, and forged or malformed messages.
+
+A wake-up is a Pub/Sub message that tells a session about a changed record. It carries a secret that
+is stored in the session's key. The event `Missed` says that wake-ups may have been lost.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,7 @@ def test_subscription_is_polled_if_its_socket_is_unavailable(
 def test_a_large_value_is_not_pushed(connect: Connect) -> None:
     store = connect()
     session = store.open_session(TTL, "me")
+    # The value is too large for a wake-up, so the event has None instead.
     version = commit_and_wake(store, session, b"x" * 70_000)
     assert list(store.receive(session, 5.0)) == [Woken("vm", version, None)]
 
@@ -40,6 +45,7 @@ def test_a_large_value_is_not_pushed(connect: Connect) -> None:
 
 
 def channel_of(namespace: str, session: str) -> str:
+    """Return the Pub/Sub channel of a session, whose id is "<channel suffix>.<number>"."""
     return f"distjob:{{{namespace}}}:session:{session.rpartition('.')[0]}"
 
 
@@ -90,6 +96,7 @@ def test_forged_end_message_only_triggers_a_renewal(
         session = jobs._state.session
         assert session is not None
         deadline = session.deadline
+        # Wait until housekeeping, the client's background task, is the one that receives events.
         until(lambda: jobs._state.waiting.receiver is HOUSEKEEPING)
         number = session.id.rpartition(".")[2].encode()
         admin.publish(channel_of(fresh_namespace, session.id), b"ended:" + number)

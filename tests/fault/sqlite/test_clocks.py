@@ -23,6 +23,7 @@ with distjob.connect(sys.argv[1]) as jobs, jobs.begin("vm", "modify") as lease:
     lease.check()
 print("ended", flush=True)
 """
+# Command prefixes that run a process with a shifted boot clock, or with another boot id.
 OWN_CLOCK = ("unshare", "--time", "--boottime", "100000", "--fork", "--kill-child")
 OWN_BOOT_ID = (
     *("unshare", "--mount", "sh", "-c"),

@@ -2,6 +2,8 @@
 
 Plain SQLite is not fork-safe: a child inherits SQLite's record of its file locks, but not the
 locks.
+
+distjob's fork hooks (`FORKS`) wait for running calls and close the connections before a fork.
 """
 
 from __future__ import annotations
@@ -333,6 +335,7 @@ def test_child_forked_during_a_transaction_cannot_use_that_database(
     inside.wait()
     link = path.with_name("link.db")
     link.symlink_to(path)
+    # The first four children must fail. The last two use another file or only close, and succeed.
     waits = [
         fork(lambda: store.keep_alive(session)),
         fork(lambda: store.receive(session, 0.0)),  # uses the other connection, which was idle
@@ -422,6 +425,7 @@ def main(mode: str, path: Path) -> None:
         case "with":
             parent_and_child(path)
         case "without":
+            # Register no connection with the fork hooks.
             FORKS.add = lambda _: None
             parent_and_child(path)
         case "status":

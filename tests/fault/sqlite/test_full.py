@@ -38,6 +38,7 @@ def test_jobs_can_be_ended_on_a_full_disk(disk: Path) -> None:
     with connect({"sqlite": {"path": str(database)}}) as jobs:
         held = [jobs.begin(f"vm-{number}", "modify") for number in range(20)]
         with closing(sqlite3.connect(database)) as sql:  # empty the WAL
+            # The first column is 0 if the checkpoint was not blocked.
             assert sql.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0] == 0
         for _ in range(5):
             jobs.begin("vm", "modify").end()

@@ -100,6 +100,7 @@ def test_sigkill_loses_nothing_acknowledged(tmp_path: Path, seed: int) -> None:
     reply = store.commit("vm", record.version, b"x", session, ())
     store.close()
     assert record.value is not None
+    # Each process has one log, and may have been killed between a commit and logging it.
     assert counts[-1] <= int(record.value) <= len(counts) + len(logs)
     assert record.version >= acknowledged[-1][0]
     assert isinstance(reply, Committed)

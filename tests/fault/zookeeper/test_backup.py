@@ -1,4 +1,8 @@
-"""Tokens keep increasing after a restore from backup, with and without running controllers."""
+"""Tokens keep increasing after a restore from backup, with and without running controllers.
+
+A token is the version of a commit: the namespace's version base (a wall-clock time, stored in the
+format node) plus the zxid. The fixture `opened` opens a store.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +84,7 @@ def test_sessions_opened_before_a_restore_are_lost(
     other_version = committed(other, "vm", b"theirs", other_session)
     if first == "renews":
         renewal = try_until(lambda: store.keep_alive(session))
+        # `Void`: the session was invalidated, although it may not have expired.
         assert isinstance(renewal, Void)
         assert "backup" in renewal.why
     reply = try_until(lambda: store.commit("vm", last, b"mine", session, ()))
@@ -102,6 +107,7 @@ def test_tokens_increase_after_a_restore_while_all_controllers_were_stopped(
     store = opened(node.hosts, 20.0)  # the servers keep its nodes for 38 s after the restore
     if running:
         store.open_session(0.1, "in the backup")
+    # The session in the backup is overdue once ZooKeeper's own timeout for it has passed.
     overdue_at = clock.monotonic() + (full_timeout(0.1) if running else 0.0)
     node.back_up()
     session = store.open_session(LONG_TTL, "after the backup")
@@ -130,6 +136,7 @@ def test_base_is_not_raised_if_a_session_opens_meanwhile(opened, hosts, admin, l
 
     def open_another_session_first():
         admin.ensure_path(layout.session("another"))
+        # One day ahead, so that the base would otherwise be raised.
         return clock.wall() + 86_400
 
     monkeypatch.setattr(restore, "wall", open_another_session_first)
@@ -151,6 +158,7 @@ def test_session_that_only_looks_overdue_is_not_ended(opened, hosts, monkeypatch
     """The leader's clock may have been set forward."""
     holder = opened(hosts)
     session = holder.open_session(LONG_TTL, "holder")
+    # With a negative timeout, every session looks overdue.
     monkeypatch.setattr(restore, "full_timeout", lambda _: -0.001)
     with ThreadPoolExecutor(1) as pool:
         connecting = pool.submit(opened, hosts)

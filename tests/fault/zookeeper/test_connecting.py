@@ -1,4 +1,7 @@
-"""Connecting to ZooKeeper: authentication, ACLs, TLS, and misconfigured servers."""
+"""Connecting to ZooKeeper: authentication, ACLs, TLS, and misconfigured servers.
+
+The fixture `opened` opens a store, and `admin` is a plain kazoo client.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +63,7 @@ def test_digest_authentication_rejects_other_users(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     hosts_with_chroot = f"{hosts}/{fresh_namespace}/of/ours"
+    # Level 1 captures every log record, also those below DEBUG.
     with caplog.at_level(1):
         exercise(opened(hosts_with_chroot, user="distjob", password=SECRET))
         exercise(opened(hosts_with_chroot, user="distjob", password=SECRET))
@@ -73,7 +77,9 @@ def test_digest_authentication_rejects_other_users(
     folders = (layout.vms, layout.sessions, layout.heartbeats, layout.wakes)
     for path in (layout.root, layout.format, *folders):
         acls = admin.get_acls(path)[0]
+        # 31 is the bit mask of all five permissions.
         assert [(acl.id.scheme, acl.perms) for acl in acls] == [("digest", 31)]
+    # The four folders, and the format and identity nodes.
     assert nodes(admin, layout.root) == 6
 
 

@@ -1,4 +1,9 @@
-"""Lost, replaced, unresponsive and closed connections and ZooKeeper sessions."""
+"""Lost, replaced, unresponsive and closed connections and ZooKeeper sessions.
+
+The fixture `opened` opens a store, either directly (`hosts`) or through the fault proxy
+(`through`). `PATIENCE` is a timeout in seconds. An error is ``unanswered`` if the request may have
+been applied. The event `Missed` says that wake-ups (messages about changed records) may be lost.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +99,7 @@ def test_kazoo_client_that_the_servers_keep_rejecting_is_replaced(hosts: str, op
     session = store.open_session(ttl, "me")
     receiving = Receiving(store, session, PATIENCE)
     before = kazoo_of(store)
+    # Higher than any zxid of the servers.
     before.last_zxid = 2**62
     source_of(store).connection.reconnect()
     with pytest.raises(BackendUnavailable):
@@ -143,6 +149,7 @@ def test_opening_a_session_removes_the_nodes_of_the_expired_one(
     threading.Event().wait(1.1)
     new_session = store.open_session(1.0, "again")
     assert admin.get_children(layout.sessions) == [new_session]
+    # The namespace's six permanent nodes, and the three nodes of one session.
     assert nodes(admin, layout.root) == 6 + 3
 
 
@@ -156,6 +163,7 @@ def test_open_session_with_a_lost_reply_leaves_no_node(
     assert caught.value.unanswered
     new_session = try_until(lambda: store.open_session(TTL, "next"))
     assert admin.get_children(layout.sessions) == [new_session]
+    # The namespace's six permanent nodes, and the three nodes of one session.
     assert nodes(admin, layout.root) == 6 + 3
 
 

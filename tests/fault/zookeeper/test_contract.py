@@ -16,6 +16,7 @@ from support.servers import ZookeeperNode
 
 
 class ZookeeperHarness(Harness):
+    # The abilities that this harness lacks. Tests that need one are skipped.
     cannot = {"small": "ZooKeeper has no storage limit that it survives reaching"}  # noqa: RUF012
 
     def __init__(
@@ -31,6 +32,7 @@ class ZookeeperHarness(Harness):
         return "zookeeper", {"hosts": at.address, "timeout": at.timeout}
 
     def reformat(self, namespace: str) -> None:
+        """Mark the namespace as stored in an unknown format."""
         client = KazooClient(hosts=self.address)
         client.start()
         client.set(Layout(namespace).format, b"99")
@@ -38,6 +40,7 @@ class ZookeeperHarness(Harness):
         client.close()
 
     def secured(self) -> Secured:
+        """Start a server with mutual TLS, and return settings that it accepts and rejects."""
         node = self._secure()
         ca = {"tls": True, "ca_file": str(self._files / "ca.crt")}
         client_cert = {

@@ -1,4 +1,7 @@
-"""The findings of ``distjob doctor`` for real ZooKeeper servers."""
+"""The findings of ``distjob doctor`` for real ZooKeeper servers.
+
+The fixture `opened` opens a store. A finding's ``what`` is its message.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +58,7 @@ def test_password_without_tls_gets_a_warning_except_on_loopback(
     hosts_with_chroot = f"{hosts}/{fresh_namespace}"
     opened(hosts_with_chroot, user="distjob", password="s3cret")
     assert "without TLS" not in caplog.text
+    # `stays_here` is the check for a loopback address.
     monkeypatch.setattr(connection, "stays_here", lambda _: False)
     store = opened(hosts_with_chroot, user="distjob", password="s3cret")
     assert "is reached without TLS: the password can be read" in caplog.text

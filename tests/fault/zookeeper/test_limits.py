@@ -1,4 +1,9 @@
-"""Wiped servers, and servers that limit request size, node count or connections."""
+"""Wiped servers, and servers that limit request size, node count or connections.
+
+The fixture `opened` opens a store, either directly (`hosts`) or through the fault proxy
+(`through`). A token is the version of a commit: the zxid plus the version base, an offset that is
+stored in the namespace.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +58,7 @@ def test_tokens_keep_increasing_after_the_namespace_is_deleted_and_recreated(
     admin.delete(layout.root, recursive=True)
     other = opened(hosts)
     last = committed(other, "vm", b"y", other.open_session(TTL, "you"))
+    # This also asserts that the first attempt fails, because the namespace has a new identity.
     new_session = open_after_data_loss(store, TTL, "again")
     assert store.read("vm").version == last
     assert committed(store, "vm", b"z", new_session) > last
@@ -74,6 +80,8 @@ def commit_ten_records(store: Store, session: str) -> None:
 def test_disconnect_during_the_size_check_is_not_mistaken_for_a_limit(
     proxy: Proxy, through: str, opened: Open
 ) -> None:
+    # At connect, the store sends a long path of "x" to test the server's request size limit. Drop
+    # the request that contains these bytes.
     proxy.drop_next_request(holding=b"x" * 1000)
     store = opened(through)
     assert proxy.dropped.is_set()
@@ -109,6 +117,7 @@ def test_exceeded_quota_and_connection_limit_are_named_in_errors(
     node.cli("setquota", "-N", "3", source_of(store).layout.vms)
     with pytest.raises(BackendUnavailable, match=r"a quota is exceeded: run listquota") as caught:
         commit_ten_records(store, session)
+    # The commit is known not to have been applied.
     assert not caught.value.unanswered
     with pytest.raises(BackendUnavailable, match="quota"):
         opened(node.hosts)
@@ -117,6 +126,7 @@ def test_exceeded_quota_and_connection_limit_are_named_in_errors(
         opened(node.hosts, timeout=1.0)
 
     def advice() -> list[str]:
+        """Return the advice of ``distjob doctor`` about connections closed without a response."""
         assert backend.examine is not None
         return [
             finding.advice

@@ -98,6 +98,7 @@ def test_factory_is_called_again_when_the_client_is_replaced(
     store = connect(hosts, fresh_namespace, recipe, 1.0)
     store.open_session(1.0, "me")
     assert len(recipe.clients) == 1
+    # The servers reject a client that has seen a later zxid than theirs.
     recipe.clients[0].last_zxid = 2**62  # as if the servers had been restored
     source_of(store).connection.reconnect()
     new_session = try_until(lambda: store.open_session(1.0, "again"))
@@ -140,5 +141,6 @@ def test_timeout_above_the_ttl_is_rejected_before_a_client_is_created(
     recipe: RecordingFactory,
 ) -> None:
     with pytest.raises(ConfigError, match=r"zookeeper\.timeout: must be at most session\.ttl"):
+        # The TTL of 0.5 s is below the timeout of 1 s that `connect` sets.
         connect("a", "default", recipe, 0.5)
     assert recipe.clients == []

@@ -1,4 +1,7 @@
-"""Servers that die, hang or lose their quorum, and a holder that is killed."""
+"""Servers that die, hang or lose their quorum, and a holder that is killed.
+
+The fixture `opened` opens a store, and `through` is the address of the fault proxy.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +77,7 @@ def test_waiter_gets_the_job_of_a_killed_holder_within_ttl_plus_grace(
         killed_at = clock.monotonic()
         lease = waiting.result()
         elapsed = clock.monotonic() - killed_at
+        # `grace` is the extra time that the store may need to end an expired session.
         assert 0.5 * ttl < elapsed < ttl + jobs.guarantees.grace
         lease.end()
 

@@ -1,4 +1,8 @@
-"""Session expiry on ZooKeeper: other clients end an expired session, but never a renewed one."""
+"""Session expiry on ZooKeeper: other clients end an expired session, but never a renewed one.
+
+The fixture `opened` opens a store. `remaining` returns the seconds left for each session, and ends
+those that have expired. `PATIENCE` is a timeout in seconds.
+"""
 
 from __future__ import annotations
 
@@ -114,6 +118,7 @@ def test_version_check_saves_a_session_renewed_just_before_it_is_ended(
     observer = source_of(other)._expirer
     assert other.remaining([session])[session] > 0
     observation = observer._heartbeats._observations[session]
+    # Make the last heartbeat look two TTLs old.
     observation.written_by -= 2 * TTL
     end_expired = observer._end_expired
 
@@ -170,4 +175,5 @@ def test_deleting_the_session_node_ends_the_session(
         sessions=frozenset({own_session})
     )
     other.close_session(own_session)
+    # Only the nodes of the other session remain.
     assert nodes(admin, layout.wakes) == nodes(admin, layout.heartbeats) == 1

@@ -2,6 +2,10 @@
 
 The proxy holds the commit's bytes back while the client continues on a new connection: to the same
 server, to another server, or with a new ZooKeeper session. Then the proxy delivers the bytes.
+
+Settling increments the session's settle number. Each commit carries that number, and gets the reply
+`Settled` if it is outdated. The fixture `opened` opens a store, either directly (`hosts`) or
+through the proxy (`through`).
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ def delayed_commit(store: Blocking, proxy: Proxy, session: str) -> Iterator[None
     proxy.stall()
     with pytest.raises(BackendUnavailable) as caught:
         store.commit("vm", ABSENT, b"late", session, ())
+    # `unanswered`: the client cannot know whether the commit was applied.
     assert caught.value.unanswered
     yield
     proxy.flow()
@@ -135,6 +140,7 @@ def test_delayed_commit_of_a_replaced_client_is_blocked_by_a_settle_or_a_new_ses
         with delayed_commit(store, proxy, session):
             wait_for(lambda: not connection.connected, "disconnected from the stalled server")
             connection._make_client = make_client_for_other_hosts
+            # `now` runs a coroutine synchronously.
             now(connection.replace())
             assert observer.remaining([session])[session] > 0, (
                 "the servers must still have the old session"

@@ -1,4 +1,7 @@
-"""The ZooKeeper store on asyncio: concurrent tasks and cancellation."""
+"""The ZooKeeper store on asyncio: concurrent tasks and cancellation.
+
+`play` runs a coroutine with a timeout. The fixture `through` is the address of the fault proxy.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +81,7 @@ def test_unresponsive_server_does_not_block_the_event_loop(
             assert longest_pause < 4, "the event loop was blocked"
             errors = [commit.exception() for commit in commits]
             assert all(isinstance(error, BackendUnavailable) for error in errors)
+            # True if the commit may have been applied, and False if it was never sent.
             unanswered = [getattr(error, "unanswered", None) for error in errors]
             assert unanswered[0] is True
             assert unanswered[-1] is False
@@ -98,6 +102,7 @@ def test_renewal_does_not_queue_behind_commits(hosts: str, fresh_namespace: str)
             ]
             await asyncio.sleep(0)
             assert await store.keep_alive(session)
+            # The renewal has overtaken a large part of the 1000 commits.
             assert sum(commit.done() for commit in commits) < 700
             assert all(isinstance(reply, Committed) for reply in await asyncio.gather(*commits))
 
@@ -154,6 +159,7 @@ def test_missed_is_reported_even_if_the_first_receive_was_cancelled(
             while not feed._events:
                 await asyncio.sleep(0.01)
             events = [*await store.receive(session, PATIENCE), *await store.receive(session, 0.0)]
+            # `Missed` tells the client that wake-ups may have been lost.
             assert set(map(type, events)) == {Missed, Woken}
             assert Woken(vm="vm", version=version, value=b"x") in events
 

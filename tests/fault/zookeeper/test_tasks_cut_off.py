@@ -1,4 +1,8 @@
-"""The ZooKeeper store on asyncio: lost connections, server failures and shutdown."""
+"""The ZooKeeper store on asyncio: lost connections, server failures and shutdown.
+
+`play` runs a coroutine with a timeout. The fixture `through` is the address of the fault proxy. An
+error is ``unanswered`` if the request may have been applied.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +109,7 @@ def test_no_acknowledged_commit_is_lost_when_the_leader_dies_under_load(
             assert await try_until(lambda: store.keep_alive(session))
             for number, times in enumerate(acknowledged):
                 record = await try_until(lambda n=number: store.read(f"vm-{n}"))
+                # A commit that was not acknowledged may still have been applied.
                 assert times <= int(record.value or b"0") <= 20
 
     play(steps())
@@ -128,6 +133,7 @@ def test_responses_after_the_event_loop_has_closed_log_no_warning(
         clients.append(kazoo_of(store))
         session = await store.open_session(TTL, "me")
         proxy.stall()
+        # `under_way` starts 20 commits and returns their tasks once all are in flight.
         for commit in await under_way(store, session, 20):
             commit.cancel()
         receiving = asyncio.create_task(store.receive(session, PATIENCE))

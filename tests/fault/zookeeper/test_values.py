@@ -1,4 +1,10 @@
-"""Records on ZooKeeper: requests per commit, version checks, races, and cleanup of nodes."""
+"""Records on ZooKeeper: requests per commit, version checks, races, and cleanup of nodes.
+
+The fixture `opened` opens a store, either directly (`hosts`) or through the fault proxy
+(`through`). A log entry is a line that `append` adds to a record. An incarnation is the life of a
+record from its creation to its deletion. An error is ``unanswered`` if the write may have been
+applied.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +47,7 @@ def test_commit_is_one_request_wherever_its_version_came_from(hosts: str, opened
     woken = opened(hosts)
     other_session = woken.open_session(TTL, "you")
     committed(store, "vm", b"four", session, other_session)
+    # Version 0 accepts the first wake-up that arrives.
     event = receive_woken(woken, other_session, 0)[-1]
     ((_, scanned),) = woken.scan()
     read = woken.read("vm")
@@ -82,6 +89,7 @@ def test_version_cache_eviction_is_thread_safe(
     sys.setswitchinterval(1e-6)
     try:
         with ThreadPoolExecutor(4) as pool:
+            # The test passes if no thread raises.
             list(pool.map(read, range(4)))
     finally:
         sys.setswitchinterval(before)
@@ -202,6 +210,7 @@ def test_overwritten_wakeup_is_reported_as_missed(hosts: str, opened: Open) -> N
     store, other = opened(hosts), opened(hosts)
     session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     busy = threading.Event()
+    # Block kazoo's callback thread, so that the second wake-up overwrites the first unread.
     kazoo_of(store).handler.callback_queue.put(lambda: busy.wait(PATIENCE))
     committed(other, "vm-1", b"x", other_session, session)
     last = committed(other, "vm-2", b"y", other_session, session)
@@ -224,6 +233,7 @@ def test_idle_vm_leaves_no_node(
         assert isinstance(first, Committed)
         second = store.commit(f"vm-{number}", first.version, b"y", session, ())
         assert isinstance(second, Committed)
+        # The VM's node, and the child node that names its incarnation.
         assert nodes(admin, layout.root) == before + 2
         assert isinstance(
             store.commit(f"vm-{number}", second.version, None, session, ()), Committed
@@ -313,6 +323,7 @@ def test_deleting_the_namespace_ends_the_session_and_a_new_one_works(
     admin.delete(layout.root, recursive=True)
     assert not store.keep_alive(session)
     assert store.commit("vm", version, b"y", session, ()) == Gone(sessions=frozenset({session}))
+    # This also asserts that the first attempt fails, because the namespace has a new identity.
     new_session = open_after_data_loss(store, TTL, "again")
     assert store.commit("vm", version, b"y", new_session, ()) == Stale(version=ABSENT, value=None)
     assert isinstance(store.commit("vm", ABSENT, b"y", new_session, ()), Committed)
@@ -370,6 +381,7 @@ def test_wakeups_for_many_sessions_omit_a_large_value(hosts: str, opened: Open) 
         assert woken == [Woken(vm="vm", version=reply.version, value=None)]
     last = woken[-1].version
     with pytest.raises(RecordError, match="wake-ups"):
+        # The value alone is allowed, but the wake-ups take the request over its size limit.
         store.commit(
             "vm", last, b"x" * MAX_VALUE_BYTES, sessions[0], sessions * 10 + ["z" * 90_000]
         )
