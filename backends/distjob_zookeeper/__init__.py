@@ -32,7 +32,7 @@ def _parse_url(url: str) -> Mapping[str, str]:
 backend = Backend(
     settings=ZookeeperSettings,
     check=check_timeout,
-    source=later("distjob_zookeeper.source:connected"),
+    source=later("distjob_zookeeper.source:connected"),  # `later` imports on first use
     extra="zookeeper",
     promises=PROMISES,
     examine=later("distjob_zookeeper.doctor:examine"),

@@ -1,8 +1,10 @@
 """Builds the ZooKeeper transactions (multis) that write a VM's record. Does no I/O.
 
-A multi is atomic, and all nodes that it writes get its zxid, from which the new version is derived.
-Each VM has a node for its record, a child that names the record's *incarnation*, and a child for
-each appended log entry; see `distjob_zookeeper.layout`. The multis are::
+A multi is atomic. All nodes that it writes get its zxid (ZooKeeper's transaction id), from which
+the record's new version is derived. Each VM has a node for its record, a child that names the
+record's *incarnation* (one lifetime, from creation to deletion), and a child for each appended log
+entry; see `distjob_zookeeper.layout`. The *author* is the session that writes. A *wake-up* tells
+another session that the record has changed. The multis are::
 
     create record   check author; create VM, create incarnation, set VM; set wake-ups
     update record   check author; check incarnation, set VM, delete entries; set wake-ups
@@ -81,6 +83,7 @@ class Commit:
         self._value = value
         self._expected = expected if isinstance(expected, Version) else None
         """None if the VM's node is expected to be absent."""
+        # `ABSENT` is only a placeholder in these two: the zxid is unknown until the multi has run.
         self._old = self._expected or Version(ABSENT, incarnation, 0)
         self._new = Version(
             ABSENT, self._old.incarnation, self._old.data_version + 1, self._old.entry_count
@@ -128,6 +131,7 @@ class Commit:
     def parent_missing(self, failure: MultiFailure) -> bool:
         """Return whether the multi failed because the parent node of all VMs was deleted."""
         no_node = isinstance(failure.error, NoNodeError)
+        # Operation 0 is the author's check; operation 1 creates the VM's node.
         return no_node and self._expected is None and failure.op_index == 1
 
     def check_failure(self, failure: MultiFailure, current: Versioned) -> None:
@@ -157,6 +161,7 @@ class Commit:
         flight.
         """
         value_size = len(self._value or b"")
+        # 1024 and 32 are allowances in bytes for the protocol's overhead.
         size = value_size + 3 * len(self.path) + 1024
         size += sum(len(path) + len(self._wakeup) + 32 for path in self.wake)
         size += _deletion_size(self.path, self._old)
@@ -195,12 +200,12 @@ def compaction_multi(layout: Layout, vm: str, current: Versioned) -> Callable[[A
 
 
 def trim_multi(layout: Layout, vm: str, version: int) -> Callable[[Any], None] | None:
-    """Return a multi that deletes the newest log entries if they take over half a packet, else
-    None.
+    """Return a multi that deletes the newest log entries, or None if all fit in half a packet.
 
     A commit deletes all entries in one request. If they do not fit, no commit can succeed, however
-    small its value. The entries are then lost, as after a failover of a replicated store: clients
-    request their jobs again, and remove tickets that came back.
+    small its value. The deleted entries are lost, as after a failover of a replicated store:
+    clients request their jobs again, and remove the requests of ended jobs that reappear in the
+    record.
     """
     path = layout.vm(vm)
     if (

@@ -42,7 +42,8 @@ def examine(store: Any) -> Iterator[Finding]:
         yield Finding("warning" if remote else "ok", message, "set zookeeper.user and password")
         return
     folder = source.layout.vms
-    (result,) = now(source.connection.request(get_acls(folder)))
+    (result,) = now(source.connection.request(get_acls(folder)))  # `now` runs it synchronously
+    # Permission bit 1 is READ. Any other bit for "world" lets every client change something.
     if not isinstance(result, NoNodeError) and any(
         acl.id.scheme == "world" and acl.perms & ~1 for acl in result[0]
     ):

@@ -1,7 +1,8 @@
 """Ends the sessions of other clients whose heartbeat has stopped for a TTL.
 
 ZooKeeper's own session timeout is longer than distjob's TTL, so a client that waits for a session
-ends that session itself. These races are closed:
+ends that session itself. A heartbeat is a node whose data version rises with each renewal. A multi
+is a ZooKeeper transaction; a sync makes a server catch up with the leader. These races are closed:
 
 - *The session is renewed while it is being ended.* The multi that deletes its nodes also checks
   that the heartbeat still has the version that was seen a TTL ago (see `heartbeats`).
@@ -57,7 +58,7 @@ class SessionExpirer:
         await self._sessions.verify_connection()
         await self._sessions.end_own_expired(unique)
         remaining: dict[str, float] = {}
-        due: dict[str, int] = {}
+        due: dict[str, int] = {}  # expired session -> the heartbeat version to check
         for batch in chunks(unique, BATCH_SIZE // 2):
             for session, (seconds, version) in (
                 await self._read_sessions(batch, follow=len(unique) <= MAX_FOLLOWED)
@@ -146,6 +147,7 @@ class SessionExpirer:
         }
 
     def _ttl_of(self, session: str) -> float:
+        """Return the TTL encoded in the session's id, or this client's TTL if the id has none."""
         return ttl_of(session) or self._sessions.ttl
 
 

@@ -57,7 +57,8 @@ CLOSED_BY_SERVER_ADVICE = (
 def to_fault(
     error: BaseException, where: str, reason: str, timeout: float, *, change: bool
 ) -> Fault:
-    """Convert a kazoo error to a `Fault`.
+    """Convert a kazoo error to a `Fault`, whose ``made`` says whether a write may have been
+    applied.
 
     Rejected credentials and missing permissions are marked ``unfit``, which makes them a
     configuration error at connect.

@@ -1,5 +1,9 @@
 """The ZooKeeper watches that deliver wake-ups, session ends and heartbeats to one store.
 
+A wake-up tells a session that a VM's record has changed. A heartbeat is a node that is written at
+each renewal of a session. To *settle* a session is to make the servers reject its commits that are
+still in transit.
+
 Each of this client's sessions has one watch on its wake-up node and one on its session node. When
 the wake-up node changes, one request reads it and sets the watch again. If its data version rose by
 more than one, wake-ups were overwritten and `Missed` is reported.
@@ -50,6 +54,7 @@ class OwnSession(msgspec.Struct):
 
     ttl: float
     owner: str
+    """The description of the client that is stored in the session's node."""
     renewed_at: float
     """A monotonic time just before the last confirmed renewal was sent."""
     heartbeat_version: int = 0
@@ -85,7 +90,7 @@ class ZookeeperFeed(Feed):
         """Guards the event queue. It is held briefly and never across an await."""
         self._events: list[tuple[str, Event]] = []
         self._generation = -1
-        """The connection generation on which all watches are set; -1 if they are not."""
+        """The `Connection.generation` on which all watches are set; -1 if they are not."""
         self._last_read_at = 0.0
         """The time of the connection's last read, as of the previous `take`."""
         self._pinged_at = 0.0

@@ -45,6 +45,7 @@ def longest_renewal_gap(ttl: float, granted: float) -> float:
     The leader may only know of the earlier renewal, and ends the ZooKeeper session ``granted``
     seconds after that. The lease from the later renewal, 0.9 TTL, must be over by then.
     """
+    # At the full timeout, the gap needs no extra limit. 0.999 allows for rounding to milliseconds.
     return math.inf if granted >= full_timeout(ttl) * 0.999 else granted - 0.9 * ttl - LAG
 
 
@@ -53,9 +54,10 @@ def for_topology(*, ensemble: bool) -> Guarantees:
     return Guarantees(
         reach="network",
         wakes="push",
-        ends="told",
+        ends="told",  # the store reports the end of a session as an event
         durable=True,
-        # Each election raises the zxid by 2**32, which puts versions 72 minutes ahead of the clock.
+        # Record versions follow the zxid and start at the wall clock in microseconds. Each election
+        # raises the zxid by 2**32, which puts them 72 minutes ahead of the clock.
         versions_survive_loss=not ensemble,
         failover="quorum" if ensemble else "none",
         grace=1.0,

@@ -1,17 +1,17 @@
 """Tracks the heartbeats of other clients' sessions, to decide when a session may be ended.
 
-An owner renews its session by incrementing the data version of the session's heartbeat node. An
-observer remembers that version, and a time on its own clock by which it had been written. If the
-version is unchanged one TTL after that time, the observer ends the session, in a multi that checks
-the version. So a renewed session is never ended, however stale the observer's read was: a stale
-read only makes it wait longer, and the check is decided by a quorum.
+A session's owner (the client that opened it) renews it by incrementing the data version of its
+heartbeat node. An observer remembers that version, and a time on its own clock by which it had been
+written. If the version is unchanged one TTL after that time, the observer ends the session, in a
+transaction that checks the version. So a renewed session is never ended, however stale the
+observer's read was: a stale read only makes it wait longer, and the check is decided by a quorum.
 
 A heartbeat had certainly been written by the earlier of these times:
 
 - The time at which the observer read it.
-- The time at which one of the observer's own writes with a larger zxid was confirmed, because
-  ZooKeeper applies writes in zxid order. So an observer need not wait a full TTL for a session that
-  died long before it first looked.
+- The time at which one of the observer's own writes with a larger zxid (transaction id) was
+  confirmed, because ZooKeeper applies writes in zxid order. So an observer need not wait a full TTL
+  for a session that died long before it first looked.
 
 The owner counts from *before* it sent a renewal, and gives up its session after 0.9 TTL. Every
 confirmed renewal was sent before the observer's time. So the owner gives up before the observer
@@ -54,7 +54,10 @@ class HeartbeatTracker:
         self._own_writes: deque[tuple[int, float]] = deque(maxlen=MAX_OWN_WRITES)
         """This client's writes as (zxid, time of confirmation). Both values increase."""
         self.zxid_epoch = 0
-        """Incremented when earlier zxids may no longer be comparable, as after a restore."""
+        """A local counter, unrelated to ZooKeeper's leader epoch.
+
+        It is incremented when earlier zxids may no longer be comparable, as after a restore.
+        """
         self._prune_threshold = 1000
 
     def record_own_write(self, zxid_epoch: int, zxid: int, now: float) -> None:

@@ -1,9 +1,9 @@
-"""Keeps versions increasing after a backup was restored while no controller was running.
+"""Keeps record versions increasing after a backup was restored while no controller was running.
 
-Such a restore leaves no trace: the zxids simply continue from the backup. A record's version is the
-namespace's version base plus a zxid, so a client that opens the only session first raises the base
-until versions equal its wall clock in microseconds. They are then above all lost versions, unless
-those were ahead of that clock.
+A record's version is a zxid (ZooKeeper's transaction id) plus the *base*, an offset that is stored
+in the namespace's format node. Such a restore leaves no trace: the zxids simply continue from the
+backup. So a client that opens the only session first raises the base until versions equal its wall
+clock in microseconds. They are then above all lost versions, unless those were ahead of that clock.
 
 Each session computes versions with the base that it read when it opened. The base may therefore
 change only while there is no session, and the sessions inside a backup have to end first.
@@ -53,9 +53,8 @@ async def catch_up(connection: Connection, layout: Layout) -> None:
         check_format(connection, layout, format_node)
         first_read = first_read or format_node
         base = round(wall() * 1e6) - connection.client.last_zxid
-        if (
-            base <= layout.base or format_node[0] != first_read[0]
-        ):  # or another client has just raised it
+        # Stop if the base is high enough, or if another client has just raised it.
+        if base <= layout.base or format_node[0] != first_read[0]:
             return
         request = multi(
             partial(_raise_base, layout, base, format_node[1].version, sessions_stat.cversion)
@@ -96,9 +95,8 @@ async def end_restored_sessions(
         connection.where,
         longest,
     )
-    deadline = (
-        world.monotonic() + 2 * longest + _POLL_INTERVAL
-    )  # a clock that was set back hides renewals
+    # The wait is bounded, because a server clock that was set back hides renewals.
+    deadline = world.monotonic() + 2 * longest + _POLL_INTERVAL
     while sessions and world.monotonic() < deadline:
         remaining = await expirer.remaining(sessions)
         await world.bell.wait(min(_POLL_INTERVAL, max(remaining.values())))

@@ -1,18 +1,21 @@
 """Opens, renews, settles and ends this client's sessions.
 
 A distjob session is three ephemeral nodes inside a longer ZooKeeper session; see
-`distjob_zookeeper.layout`. These races are closed:
+`distjob_zookeeper.layout`. To *settle* a session is to make the servers reject its commits that are
+still in transit. A VM record's *version* is a zxid (ZooKeeper's transaction id) plus the *version
+base*, an offset that is stored in the namespace. These races are closed:
 
 - *A renewal revives an ended session.* A renewal checks the session's node, whose name is never
   reused.
-- *A commit arrives late.* It checks the data version of its author's node, which settling
+- *A commit arrives late.* It checks the data version of the writing session's node, which settling
   increments. ZooKeeper's ordering of requests is not enough. ZooKeeper rejects a request that comes
   through another server than the session's latest (SessionMoved), but not one that the same server
   reads late from the session's previous connection. And it cannot order requests across the
   ZooKeeper sessions of two kazoo clients.
 - *A renewed session disappears*, because the leader has not heard of its client. The ZooKeeper
   session timeout is long enough (see `guarantees.full_timeout`), given that the connection is at
-  most half a TTL old when a session is opened.
+  most half a TTL old when a session is opened. The age matters because connecting may be the last
+  contact that the leader knows of, and the timeout counts from that contact.
 
 **Zxids and heartbeat versions never decrease**, unless the servers are restored from a backup or
 wiped while controllers are running. After such a *rollback*, the servers have forgotten later
@@ -21,9 +24,9 @@ replacement reveal the rollback. An ensemble may accept the old client, because 
 zxid; the session's heartbeat version then reveals it.
 
 A client that detects a rollback treats its sessions as lost, even if their nodes are in the backup.
-Before it opens a new one, it ends all other sessions too and raises versions above all that it has
-seen. One case is not detected: a backup that is made after the last renewal and restored before the
-session expires.
+Before it opens a new one, it ends all other sessions too and raises record versions above all that
+it has seen. One case is not detected: a backup that is made after the last renewal and restored
+before the session expires.
 """
 
 from __future__ import annotations
@@ -84,11 +87,11 @@ class Sessions:
         self._serials = itertools.count(1)
         self._open_lock = self.world.lock()
         self._known_version = 0
-        """The latest version that earlier kazoo clients have seen."""
+        """The latest record version that earlier kazoo clients have seen."""
         self._rolled_back = False
         """Whether a rollback was detected. The base must be raised before a session is opened."""
         self._verified_generation = -1
-        """The last connection generation that `verify_connection` has checked."""
+        """The last `Connection.generation` that `verify_connection` has checked; -1 for none."""
 
     async def open(self, ttl: float, owner: str) -> str:
         """Open a session and return its id. Raises `Fault`.
@@ -99,15 +102,14 @@ class Sessions:
         async with self._open_lock:
             await self._refresh_connection(ttl)
             if self.all_expired():
-                self._verified_generation = (
-                    -1
-                )  # the namespace may have been deleted without a new connection
+                # Force a check: the namespace may have been deleted without a new connection.
+                self._verified_generation = -1
             await self.verify_connection()
             if self._rolled_back:
                 await self.prepare()
                 await rebase(self.connection, self.layout, self._known_version)
                 self._rolled_back = False
-            if self.all_expired():
+            if self.all_expired():  # raise the version base, in case of an undetected restore
                 await catch_up(self.connection, self.layout)
             name = session_id(self._name, next(self._serials), ttl)
             if not await self._create_nodes(name, ttl, owner):
@@ -126,9 +128,10 @@ class Sessions:
         return await prepare(self.connection, self.layout, self._identity, self._name)
 
     async def read(self, *requests: Request) -> list[Any]:
-        """Send reads whose zxids become versions, and return their results. Raises `Fault`.
+        """Send reads whose zxids become record versions, and return their results. Raises `Fault`.
 
-        Without a session, the version base is read as well: another client may have raised it.
+        The version base can change only while there is no session. So if this client has none, the
+        base is read as well: another client may have raised it.
         """
         await self.verify_connection()
         if not self.all_expired():
@@ -136,6 +139,7 @@ class Sessions:
         *results, format_node = await self.connection.request(
             *requests, get_data(self.layout.format)
         )
+        # If the lock is taken, skip the update: a session may be opening, which sets the base.
         if not isinstance(format_node, NoNodeError) and await self._open_lock.take(0.0):
             try:
                 self.layout.advance_base(format_node[0] or b"")
@@ -167,7 +171,8 @@ class Sessions:
             if any(map(_is_older, results, confirmed.values())):
                 self._on_rollback()
         else:
-            self.heartbeats.new_zxid_epoch()  # without a session, a rollback cannot be detected
+            # Without a session, a rollback cannot be detected, so stop trusting earlier zxids.
+            self.heartbeats.new_zxid_epoch()
         self._verified_generation = max(self._verified_generation, generation)
 
     async def reconnect_if_idle(self) -> None:
@@ -204,7 +209,8 @@ class Sessions:
     async def _create_nodes(self, name: str, ttl: float, owner: str) -> bool:
         """Create and watch the session's nodes. Return False if the namespace is missing."""
         own, zxid_epoch = OwnSession(ttl, owner, self.world.monotonic()), self.heartbeats.zxid_epoch
-        # Until the result is known. If it stays unknown, the next `open` ends the session.
+        # The session counts as lost until its creation is confirmed. If the result stays unknown,
+        # the next `open` therefore deletes its nodes.
         own.lost = True
         self.own[name] = own
         session_node, *others = self.layout.session_nodes(name)
@@ -234,9 +240,8 @@ class Sessions:
         check_identity(self.connection, self._identity, identity_node)
         check_format(self.connection, self.layout, format_node)
         own.lost = False  # from here on, `on_zookeeper_session_lost` reports a loss
-        if (
-            zxid_epoch != self.heartbeats.zxid_epoch
-        ):  # the ZooKeeper session ended during the request
+        # This counter changes if the ZooKeeper session ended during the request.
+        if zxid_epoch != self.heartbeats.zxid_epoch:
             own.lost = True
         for result in results:
             self.feed.handle_watch_result(name, result)
@@ -252,7 +257,7 @@ class Sessions:
             after a rollback.
         """
         own = self.own.get(session)
-        # otherwise the result is known locally
+        # A foreign or expired session is not renewed, so the connection needs no check for it.
         if own is not None and not own.expired(self.world.monotonic()):
             await self.verify_connection(urgent=True)
         sent_at, zxid_epoch = self.world.monotonic(), self.heartbeats.zxid_epoch

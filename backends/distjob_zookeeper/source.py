@@ -1,8 +1,11 @@
 """The store operations on ZooKeeper; implements `distjob.backend.source.Source`.
 
 This module reads and writes records. `sessions` manages this client's sessions, `expiry` ends those
-of other clients, `commit` builds the transactions (multis), and `layout` describes the nodes and
-defines the terms *incarnation* and *settle number*.
+of other clients, `commit` builds the transactions (multis), and `layout` describes the nodes.
+
+The *author* is the session that writes. Its *settle number* is a counter that each of its writes
+checks, so that incrementing it cancels those in transit. An *incarnation* is one lifetime of a VM's
+record, from creation to deletion. A *wake-up* tells a session that a record has changed.
 """
 
 from __future__ import annotations
@@ -98,7 +101,8 @@ class ZookeeperSource:
         self.connection = connection
         self.guarantees = guarantees.for_topology(ensemble=len(self.connection.client.hosts) > 1)
         self.layout = layout
-        self._name = secrets.token_hex(12)  # kept short: it is in every ticket of a record
+        # kept short: every job and request in a record contains it
+        self._name = secrets.token_hex(12)
         self._incarnation_serials = itertools.count(1)
         self._last_versions = OrderedDict[str, Version]()
         """The last version read of each VM. `append` takes the record's incarnation from it.
@@ -163,7 +167,7 @@ class ZookeeperSource:
             results = await self._send_commit(commit, author)
         if not isinstance(results, MultiFailure):
             return commit.reply(results)
-        if results.op_index == 0:
+        if results.op_index == 0:  # the first operation is the author's check
             return await self._author_failure(author)
         if results.op_index >= commit.first_wakeup_index:
             return await self._wakeup_failure(commit, results)
@@ -213,13 +217,13 @@ class ZookeeperSource:
             if not isinstance(results, MultiFailure):
                 try:
                     value = await self._load_with_entries(vm, *reads)
-                    if results[1].version % COMPACT_EVERY:
+                    if results[1].version % COMPACT_EVERY:  # this data version counts the appends
                         return value
                     return await self._compact(vm, value)
                 except Fault as fault:  # a later request failed, but the entry was written
                     fault.made = "unknown"
                     raise
-            if results.op_index == 0:
+            if results.op_index == 0:  # the author's check
                 return await self._author_failure(author)
             self._last_versions.pop(vm, None)  # that incarnation was deleted
         return NO_RECORD  # the VM had no record at some moment during this call
@@ -291,7 +295,7 @@ class ZookeeperSource:
         if isinstance(data_result, NoNodeError):
             return NO_RECORD
         value, stat = data_result
-        if stat.numChildren <= 1:
+        if stat.numChildren <= 1:  # one child is the incarnation; any others are log entries
             return self._decode(vm, value, stat)
         path = self.layout.vm(vm)
         return await self._load_with_entries(

@@ -2,8 +2,8 @@
 
 kazoo reconnects automatically to any of the servers, which increments `Connection.generation`. When
 no distjob session is left, the kazoo client may be replaced by a new one. That is necessary after a
-restore from backup: kazoo remembers the last zxid that it saw, and servers with an older zxid
-reject it forever.
+restore from backup: kazoo remembers the last zxid (transaction id) that it saw, and servers with an
+older zxid reject it forever.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ class Connection(Requester):
             remaining = deadline - self.world.monotonic()
             if remaining <= 0:
                 raise self.connect_fault(seconds)
-            await self.world.answered(self._add_waiter, remaining)
+            await self.world.answered(self._add_waiter, remaining)  # waits for the callback
 
     def connect_fault(self, seconds: float = 0.0) -> Fault:
         """Return a fault that explains why there is no connection after ``seconds``."""
@@ -181,6 +181,7 @@ class Connection(Requester):
         client.start_async()
 
     def _stop_client(self, client: KazooClient, *, end_session: bool) -> None:
+        """Stop a kazoo client. This blocks, so callers run it through `World.aside`."""
         if not end_session or not client.connected:
             client.handler.abort()
         # kazoo waits for the server to confirm the close. Abort the socket if the server is silent.
@@ -215,7 +216,7 @@ class Connection(Requester):
             waiters, self._waiters = self._waiters, []
         for wake in waiters:
             wake()
-        self.world.bell.ring()
+        self.world.bell.ring()  # wake the receiver of the store's events
 
     def _add_waiter(self, wake: Callable[[], object]) -> None:
         """Call ``wake`` at the next state change, and also now if already connected."""

@@ -32,7 +32,7 @@ def client_factory(
         ConfigError: The settings cannot be used. The message never contains the password.
     """
     make = (isinstance(settings, ZookeeperRecipe) and settings.make) or KazooClient
-    refuse("ZooKeeper", "eventlet")
+    refuse("ZooKeeper", "eventlet")  # raises if eventlet has patched this process
     hosts, chroot = parse_hosts(settings.hosts)
     tls = tls_context(settings, "zookeeper") if settings.tls else None
     options = _credentials(settings)

@@ -156,7 +156,7 @@ class Requester:
             Fault: There is no connection, the batch timed out, or a request failed otherwise.
                 ``made`` says whether a write may have been applied.
         """
-        seconds = left(self.timeout)
+        seconds = left(self.timeout)  # the timeout, shortened to the caller's deadline
         deadline = self.world.monotonic() + seconds
         self._check_connected()
         limiter = self.limiter
@@ -263,7 +263,9 @@ class InflightLimiter:
         """Guards the counters and the callback. It is held briefly and never across an await."""
 
     async def acquire(self, size: int, seconds: float) -> bool:
-        """Reserve slots for ``size`` requests. Return False if that takes more than ``seconds``."""
+        """Reserve slots for ``size`` requests, one each. Return False after ``seconds`` without
+        room.
+        """
         deadline = self._world.monotonic() + seconds
         if self._try_acquire(size, first=False):
             return True
@@ -273,9 +275,8 @@ class InflightLimiter:
             try:
                 remaining = deadline - self._world.monotonic()
                 await self._world.answered(partial(self._register_head, size), remaining)
-                return self._try_acquire(
-                    size, first=True
-                )  # a caller cancelled before this holds no slots
+                # A caller that is cancelled before this line holds no slots.
+                return self._try_acquire(size, first=True)
             finally:
                 self._head_lock.leave()
         finally:
@@ -308,6 +309,7 @@ class InflightLimiter:
         return not self._in_flight or self._in_flight + size <= self._limit
 
     def _register_head(self, size: int, callback: Callable[[], object]) -> None:
+        """Call ``callback`` when ``size`` slots are free for the first waiting caller."""
         with self._lock:
             self._head_size, self._wake_head = size, callback
         self.release(0)  # slots may have been freed in the meantime

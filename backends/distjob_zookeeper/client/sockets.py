@@ -49,7 +49,7 @@ class Transport:
         self.aborted = False
         """Whether `abort` was called. kazoo notices that a moment later."""
         self._sock = sock
-        # used in every request; `__getattr__` is slow
+        # Bind these two directly: every request uses them, and `__getattr__` is slow.
         self.fileno, self.send = sock.fileno, sock.send
         self._handler = handler
         self._handshake = b""
@@ -132,7 +132,8 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
     def select(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None = None) -> Any:
         """Wait like `select.select`, and count a socket with buffered data as readable."""
         transports = [sock for sock in rlist if isinstance(sock, Transport)]
-        # kazoo would wait a whole session timeout for the handshake
+        # No read yet means that the handshake is pending. kazoo would wait a whole session timeout
+        # for it.
         if any(not transport.last_read_at for transport in transports):
             timeout = (
                 self._connect_timeout if timeout is None else min(timeout, self._connect_timeout)
@@ -204,6 +205,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
 
     def session_timeout_error(self) -> str:
         """Return an error message if the granted session timeout is too short, otherwise ""."""
+        # 0.0 means that no handshake has completed. 0.999 allows for rounding to milliseconds.
         if not self.granted_timeout or self.granted_timeout >= self.required_timeout * 0.999:
             return ""
         return (
