@@ -36,7 +36,7 @@ def _parse_url(url: str) -> Mapping[str, Any]:
 backend = Backend(
     settings=EtcdSettings,
     check=check_timeout,
-    source=later("distjob_etcd.connecting:connected"),
+    source=later("distjob_etcd.connecting:connected"),  # `later` imports on first use
     extra="etcd",
     promises={"single": SINGLE, "cluster": CLUSTER},
     examine=later("distjob_etcd.doctor:examine"),

@@ -1,5 +1,8 @@
 """The etcd transactions for commit, append and settle, and the decoding of their responses.
 
+The *author* is the session that writes. A *wake-up* tells another session that the record has
+changed. A record's *version* is an etcd revision plus a fixed offset, ``layout.base``.
+
 Each session has a *settle number* (see `distjob.backend.settling`): the etcd version of its owner
 key, which counts the writes to that key. Every commit compares this number. Settling a session
 increments it, so a commit that is still in flight can no longer be applied. A matching number also
@@ -37,7 +40,7 @@ _MOD, _VERSION, _LESS = rpc.Compare.MOD, rpc.Compare.VERSION, rpc.Compare.LESS
 
 
 class OldKeyExists(Exception):
-    """A commit could not create a record, because the VM's key of layout 1 exists."""
+    """A commit could not create a record, because the VM has a key in distjob 0.1.0's layout."""
 
 
 class Commit(NamedTuple):
@@ -85,7 +88,7 @@ class Commit(NamedTuple):
         wake_keys = [self.layout.session_key(session) for session in self.sessions_to_wake]
         vm_keys, log_keys = self.layout.vm_range(key), log_range(key)
         committed = revision = self.revision
-        if isinstance(self.expected, AppendedVersion):
+        if isinstance(self.expected, AppendedVersion):  # the last write was an append
             committed = self.expected.committed - self.layout.base
         # Build the parts in place. Protobuf copies a separately built part, which takes twice as
         # long.
@@ -122,7 +125,10 @@ class Commit(NamedTuple):
         return txn
 
     def _update_placeholder(self, txn: rpc.TxnRequest) -> None:
-        """Create or delete the placeholder with the record; see `distjob_etcd.migration`."""
+        """Create or delete the placeholder with the record; see `distjob_etcd.migration`.
+
+        The placeholder occupies the key that distjob 0.1.0 uses for the VM.
+        """
         old_key = self.layout.old_key(self.vm)
         if self.expected == ABSENT and self.value is not None:
             txn.compare.append(equal(old_key, create_revision=0))

@@ -1,6 +1,7 @@
 """The checks of ``distjob doctor`` for etcd; see `distjob.store.Backend.examine`.
 
-They query every configured member and change nothing. They need a blocking store.
+They query every configured member and change nothing. They need a blocking store, whose coroutines
+`now` runs synchronously.
 """
 
 from __future__ import annotations

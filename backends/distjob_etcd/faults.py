@@ -180,7 +180,11 @@ class Failure(NamedTuple):
 
 
 class EtcdFault(Fault):
-    """A `Fault` that keeps the `Failure` that caused it."""
+    """A `Fault` that keeps the `Failure` that caused it.
+
+    ``made`` says whether a write may have been applied. ``permanent`` marks a problem that a retry
+    cannot fix, such as a wrong password.
+    """
 
     def __init__(
         self, failure: Failure, text: str, advice: str, *, made: Applied, permanent: bool

@@ -1,8 +1,9 @@
 """The watch stream that delivers wake-ups and session ends to one store.
 
-The stream's reader queues events and sets the wake-up event (``world.bell``), and the receiving
-caller collects them with `EtcdFeed.take`. `distjob_etcd.watches` decides what is watched and
-decodes the responses. `distjob.backend.listening` decides when to open, ping and close the feed.
+A wake-up tells a session that a VM's record has changed. The stream's reader queues events and
+signals ``world.bell``, on which the receiving caller waits. That caller collects them with
+`EtcdFeed.take`. `distjob_etcd.watches` decides what is watched and decodes the responses.
+`distjob.backend.listening` decides when to open, ping and close the feed.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class EtcdFeed(Feed):
             if (remaining := deadline - self._world.monotonic()) <= 0:
                 self._cluster.fail_over(member)
                 raise Fault(f"etcd at {member.name}: timed out waiting for the watch to start")
-            # This may consume a wake-up meant for other callers. They check for events before they
+            # This may consume a signal meant for other callers. They check for events before they
             # wait.
             await self._world.bell.wait(remaining)
         if stream.end_reason is not None:

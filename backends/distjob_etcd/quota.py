@@ -6,7 +6,7 @@ flight, so the history of the VM's key shows the outcome. This follows from etcd
 
 - quotaKVServer (api/v3rpc/quota.go) rejects before anything is proposed to the other members.
 - quotaApplierV3 (etcdserver/apply.go, later apply/quota.go) applies the whole transaction,
-  including its wake-ups, and then rejects it.
+  including its notifications of waiters, and then rejects it.
 - applierV3Capped, which is active while the alarm is raised, rejects without applying.
 
 The last two respond from the proposal's single position in the Raft log (applyEntryNormal).
@@ -36,7 +36,7 @@ async def resolve_commit(
     that it wrote before the deletion has been undone.
 
     An identical value written by another client counts as this commit. That is safe, because a
-    value that grants a job contains a ticket of its author.
+    value that grants a job contains the unique id of the request that it grants.
 
     Raises:
         EtcdFault: ``rejection``. Its ``made`` is set to "no" if the commit was certainly not
@@ -53,10 +53,11 @@ async def resolve_commit(
             response = await cluster.request(RANGE, request, deadline=deadline)
     except EtcdFault as error:  # for example, the history has been compacted
         raise rejection from error
+    # The revision at which the walk stopped; 0 if the key did not exist there.
     reached = response.kvs[0].mod_revision if response.kvs else 0
     if reached > commit.revision:
         return Committed(version=commit.layout.base + reached)
-    if commit.revision and not reached:
+    if commit.revision and not reached:  # a deletion hides the outcome
         raise rejection
     current = commit.layout.decode_record(latest.kvs)
     if current.version == commit.expected:

@@ -2,6 +2,9 @@
 
 This module does not import grpcio, so settings can be validated and their schema printed without
 it.
+
+In a field's ``extra``, "right" describes a valid value for error messages, and "also" lists wrong
+key names for which this key is suggested.
 """
 
 from __future__ import annotations

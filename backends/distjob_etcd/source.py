@@ -4,6 +4,11 @@ Most operations are one request. Opening a session takes two (grant a lease, cre
 so does renewing it (keep-alive, confirm with a quorum). `distjob_etcd.layout` and
 `distjob_etcd.commit` build the requests and decode the responses.
 
+The *author* is the session that writes. Each write checks the author's *settle number*, so that
+incrementing it cancels the writes in transit. A record's version is an etcd revision plus the
+*version base*, an offset that is stored in the namespace. The namespace's *identity* is a random id
+that tells it from a namespace of the same name in another store.
+
 **etcd's revision never decreases**, unless the cluster is restored from a backup or wiped while
 controllers are running. etcd has then forgotten all grants since the backup. So all sessions of
 this client are treated as lost, even if their keys are in the backup.
@@ -109,9 +114,8 @@ class EtcdSource:
             raise
         _load_format(self.cluster, self._layout, created)
         self._own_sessions.add(session)
-        if (
-            self._outdated_base
-        ):  # Detected during this call. The next attempt sets a new version base.
+        # The revision went back during this call. The next attempt sets a new version base.
+        if self._outdated_base:
             await self.end(session)
             raise Fault(f"etcd at {self.cluster.name}: the revision went back; try again")
         return session
@@ -123,7 +127,7 @@ class EtcdSource:
         leader does not learn of those renewals. So a renewal counts only if a later quorum read of
         the session's key has the same Raft term, which proves that no other leader was elected.
         """
-        if not (lease := lease_of(session)):
+        if not (lease := lease_of(session)):  # the id contains no lease
             return False
         deadline = self.cluster.deadline()
         for _ in range(_RENEW_ATTEMPTS):
@@ -190,9 +194,8 @@ class EtcdSource:
             size = 0 if value is None else len(value)
             msg = f"VM {vm!r}, record of {size} bytes, {len(wake)} to wake: {fault}"
             raise RecordError(msg, too_large=True) from fault
-        if (
-            author in self._lost_sessions
-        ):  # lost during the request, so the outcome no longer matters
+        # If the session was lost during the request, the outcome no longer matters.
+        if author in self._lost_sessions:
             return Gone(frozenset({author}))
         try:
             reply = commit.reply(response)
@@ -238,9 +241,8 @@ class EtcdSource:
             except EtcdFault as fault:
                 if not fault.failure.response_too_large or self._page_size == 1:
                     raise
-                self._page_size = max(
-                    1, self._page_size // 4
-                )  # the user's channel limits the response size
+                # The user's channel limits the response size, so use smaller pages.
+                self._page_size = max(1, self._page_size // 4)
                 continue
             kvs, more = list(response.kvs), response.more
             # The last VM's keys may continue on the next page, which is read at another revision.
@@ -252,9 +254,8 @@ class EtcdSource:
                     request = rpc.RangeRequest(key=first, range_end=end)
                     start, kvs = end, list((await self._read(request))[0].kvs)
             for vm, vm_keys in self._layout.group_by_vm(kvs):
-                if vm_keys[0].key == self._layout.vm_key(
-                    vm
-                ):  # skip keys that distjob did not write
+                # Skip keys that distjob did not write.
+                if vm_keys[0].key == self._layout.vm_key(vm):
                     yield vm, self._layout.decode_record(vm_keys)
 
     async def feeds(self) -> Collection[Feed]:
@@ -308,7 +309,7 @@ class EtcdSource:
 
     def _forget(self, session: str) -> None:
         """Drop the local state of a session that has ended."""
-        self._settle_numbers.learn(session, 0)
+        self._settle_numbers.learn(session, 0)  # 0 removes the entry
         self._own_sessions.discard(session)
         self._lost_sessions.discard(session)
 

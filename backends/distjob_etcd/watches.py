@@ -1,11 +1,13 @@
 """The state of a store's etcd watches: decodes watch responses and builds watch requests.
 
-One stream carries two watches. The first reports wake-ups for this client's sessions, whose keys
-share a prefix. The second reports the deletion of any session key in the namespace. So the number
-of watches does not grow when sessions are opened or queried.
+One stream carries two watches. The first reports wake-ups (notices that a VM's record has changed)
+for this client's sessions, whose keys share a prefix. The second reports the deletion of any
+session key in the namespace. So the number of watches does not grow when sessions are opened or
+queried.
 
 On a new stream, each watch resumes after the last revision that it saw, and no event is lost. If
-etcd has compacted or lost that part of its history, `Missed` is reported.
+etcd has compacted that part of its history, this module queues a `Missed` event. If etcd has lost
+it, `Watches.begin` tells its caller.
 
 This module does no I/O and is not thread-safe. `distjob_etcd.feed` locks it and sends its requests.
 """
@@ -62,7 +64,10 @@ class Watches:
     # -- Events ---------------------------------------------------------------------------------
 
     def watch(self, sessions: Collection[str]) -> None:
-        """Report when one of ``sessions`` ends. Call this before checking their liveness."""
+        """Queue `Ended` when one of ``sessions`` ends. Call this before checking their liveness.
+
+        After a gap in etcd's history, `Ended` is also queued for those that are still alive.
+        """
         self._watched.update(sessions)
 
     def unwatch(self, sessions: Collection[str]) -> None:
@@ -126,6 +131,7 @@ class Watches:
         watch = next((watch for watch in self._watches if watch.create.watch_id == watch_id), None)
         if response.canceled and response.compact_revision and watch is not None:
             return [self._skip_compacted(watch, response.compact_revision)]
+        # etcd uses the id -1 when it refuses to create a watch.
         if response.canceled and (watch is not None or watch_id < 0):
             raise WatchRejected(response.cancel_reason or "a watch was refused")
         if watch is None:
@@ -136,6 +142,7 @@ class Watches:
                 self._queue_event(watch, event)
         if response.events:
             last = response.events[-1].kv.mod_revision
+            # After a fragment, more events of the same revision may follow.
             watch.next = max(watch.next, last if response.fragment else last + 1)
         return []
 
@@ -162,7 +169,7 @@ class Watches:
     def _report_all_ended(self) -> None:
         """Report all watched sessions as ended, because deletions may have been missed.
 
-        The receiver then checks again which of them are alive.
+        Some may still be alive. `Ended` is only a hint: the receiver checks each session again.
         """
         self._events += [(EVERYBODY, Ended(session)) for session in sorted(self._watched)]
         self._watched.clear()

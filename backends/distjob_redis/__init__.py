@@ -8,9 +8,9 @@ independently.
 
 Jobs are exclusive as long as Redis keeps the writes that it has acknowledged. A server that crashes
 before its writes are on disk, or a promoted replica, may have lost grants. New grants then pause
-for the longest TTL in use. Versions, and so fencing tokens, keep increasing, so a guard at the
-resource still works. Across a fail-over this requires that the new primary's clock is not behind
-the old primary's by more than the duration of the fail-over.
+for the longest TTL in use. Record versions, and so fencing tokens, keep increasing, so a guard (a
+check of those tokens at the resource) still works. Across a fail-over this requires that the new
+primary's clock is not behind the old primary's by more than the duration of the fail-over.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = ["ClusterSettings", "RedisRecipe", "RedisSettings", "SentinelSettings"
 backend = Backend(
     settings=RedisSettings,
     check=check_timeout,
-    source=later("distjob_redis.connecting:open_source"),
+    source=later("distjob_redis.connecting:open_source"),  # `later` imports on first use
     shards=lambda settings: settings.cluster.shards if settings.cluster else 1,
     extra="redis",
     promises=GUARANTEES,

@@ -1,7 +1,8 @@
 """The Redis checks of ``distjob doctor``; see `distjob.store.Backend.examine`.
 
 The checks query every server and sentinel as the store's own user, and change nothing. They need a
-blocking store. Problems that already prevent connecting are not checked again.
+blocking store, whose coroutines `now` runs synchronously. Problems that already prevent connecting
+are not checked again.
 """
 
 from __future__ import annotations

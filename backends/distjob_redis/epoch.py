@@ -1,8 +1,9 @@
 """Protection against the writes that Redis loses at a fail-over or a restart.
 
-The scripts detect a possible loss and pause exclusive commits for the longest TTL in use; see
-epoch.lua. This module registers the client's TTL for that, and waits for the replicas where a pause
-is not enough.
+An *epoch* is a period in which Redis has lost no writes; its start time is its id. When the scripts
+detect a possible loss, they start a new epoch and pause the commits that grant jobs for the longest
+session TTL in use, so that forgotten leases run out first; see epoch.lua. This module registers the
+client's TTL for that, and waits for the replicas where a pause is not enough.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class Epoch:
             if not first:
                 if self._world.monotonic() >= deadline:
                     raise Fault(f"{behind} of {len(required)} replicas of {server.name} lag behind")
-                await self._world.answered(lambda _: None, POLL_INTERVAL)
+                await self._world.answered(lambda _: None, POLL_INTERVAL)  # a plain sleep
             first = False
             # WAIT covers only the writes of its own connection, hence the empty APPEND.
             wait = ("APPEND", self._key, b""), ("WAIT", len(required), WAIT_MS)

@@ -1,7 +1,8 @@
 """Conversion of redis-py's errors to `Fault`.
 
-A fault says whether a write may have been executed, whether a retry can help, and what the operator
-should do. Its ``why`` tells the backend how to react, for example to rediscover the primary.
+A fault says whether a write may have been executed (``made``), whether the setup is wrong so that a
+retry cannot help (``unfit``), and what the operator should do. Its ``why`` tells the backend how to
+react, for example to rediscover the primary.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Pub/sub subscriptions, through which a client receives its wake-ups.
+"""Pub/sub subscriptions, which deliver wake-ups: notices that a VM's record has changed.
 
 A feed is one subscription on one connection. `distjob.backend.listening` decides when to open,
 ping and close it. Redis does not replay messages that were published while a feed was closed.
@@ -67,6 +67,7 @@ class Channel(Feed):
         """The server's ``reset_count`` when this subscription was opened."""
 
     async def open(self) -> bool:
+        """Subscribe and wait for the confirmation. Return True: messages may have been missed."""
         self._reset_count = self._server.reset_count
         try:
             await self._connect()
@@ -77,7 +78,7 @@ class Channel(Feed):
                 if (remaining := deadline - self._world.monotonic()) <= 0:
                     msg = f"Redis at {self._server.name} did not confirm a subscription in time"
                     raise Fault(msg)
-                # This may consume a wake-up meant for another feed. That is safe, because feeds are
+                # This may consume a signal meant for another feed. That is safe, because feeds are
                 # polled before each wait.
                 file = self.when_readable()
                 files = () if file is None else (file,)
@@ -89,6 +90,7 @@ class Channel(Feed):
         return True
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
+        """Return the new events, or None if nothing has arrived. Raises `Fault` if disconnected."""
         self.subscriber.check()
         if self._reset_count != self._server.reset_count:
             raise Fault(

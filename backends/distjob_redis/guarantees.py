@@ -16,7 +16,7 @@ from distjob.store import Guarantees
 _COMMON: dict[str, Any] = {
     "reach": "network",
     "wakes": "push",
-    "ends": "timed",
+    "ends": "timed",  # the end of a session is not announced; clients ask when it is due
     "durable": True,
     "durable_with": "appendfsync always",  # otherwise a crash can lose seconds
     "versions_survive_loss": True,

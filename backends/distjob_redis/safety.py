@@ -48,10 +48,11 @@ class ClockMonitor:
 
 
 class OverdueSessions:
-    """Tracks sessions that have more time left than their TTL because the clock was set back.
+    """Tracks *overdue* sessions, which have more time left than their TTL.
 
-    A live controller would end such a session at its next renewal. So if the session is still
-    overdue after one TTL of local time, its controller is dead.
+    That happens when the server's clock is set back. A live controller would end such a session at
+    its next renewal. So if the session is still overdue after one TTL of local time, its controller
+    is dead.
     """
 
     def __init__(self) -> None:

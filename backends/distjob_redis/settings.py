@@ -1,6 +1,9 @@
 """The keys of the ``redis`` section, with their types, bounds and defaults.
 
 This module does not import redis-py, so settings can be validated and documented without it.
+
+In a field's ``extra``, "right" describes a valid value for error messages, and "also" lists wrong
+key names for which this key is suggested.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Each operation takes one round trip, with two exceptions. Before a session is opened or renewed,
 the sentinels or other cluster nodes confirm the primary. A replicated value waits for the replicas.
 `distjob_redis.layout` defines the keys and parses the replies.
+
+The *author* is the session that writes. Each write checks the author's *settle number*, so that
+increasing it cancels the writes in transit. An *epoch* is a period in which Redis has lost no
+writes; a new one starts with a pause of grants (see `distjob_redis.epoch`).
 """
 
 from __future__ import annotations
@@ -63,7 +67,7 @@ from distjob_redis.safety import (
 )
 
 log = logging.getLogger("distjob.redis")
-_NO_KEY, _NO_TTL = -2, -1
+_NO_KEY, _NO_TTL = -2, -1  # the special replies of PTTL
 _SCAN_COUNT = 1000
 """The COUNT of one SCAN."""
 _MAX_NOTIFIED = 1000
@@ -88,7 +92,7 @@ class RedisSource:
         self.guarantees = guarantees
         self.name = secrets.token_hex(16)
         """The client's name: the prefix of its session ids, and the name of its channel."""
-        self._secret = secrets.token_hex(16)
+        self._secret = secrets.token_hex(16)  # authenticates messages on this client's channel
         self._layout = layout
         self._world = world
         self._session_counter = itertools.count(1)
@@ -232,7 +236,11 @@ class RedisSource:
         return found
 
     async def _remaining_seconds(self, session: str, pttl: int, ttl: float) -> float:
-        """Return a session's remaining seconds, given its PTTL. End it if it is overdue."""
+        """Return a session's remaining seconds, given its PTTL.
+
+        End the session if only a backward step of the server's clock has kept it alive; see
+        `OverdueSessions`.
+        """
         now = self._world.monotonic()
         seconds = self._overdue.remaining(session, _seconds_left(pttl), ttl, now)
         if seconds or pttl == _NO_KEY:
@@ -300,9 +308,8 @@ class RedisSource:
         """
         router = server or self.router
         del_reply, *replies = await router.exchange([("DEL", self._layout.vm("")), *commands])
-        if primary_lost(
-            [del_reply]
-        ):  # other errors (too few replicas, a failed disk) come from a primary
+        # Other errors (too few replicas, a failed disk) come from a server that is still primary.
+        if primary_lost([del_reply]):
             raise del_reply
         return replies
 
@@ -325,7 +332,7 @@ class RedisSource:
         """Drop the local state of a session that has ended."""
         self._ttls.pop(session, None)
         self._opened_in.pop(session, None)
-        self._settle_numbers.learn(session, 0)
+        self._settle_numbers.learn(session, 0)  # 0 removes the entry
 
 
 def milliseconds(seconds: float) -> int:

@@ -61,9 +61,8 @@ def parse_url(url: str) -> Url:
     login, at, host_port = authority.rpartition("@")
     # An unencoded "/", "?" or "#" in the password ends the authority early.
     ends_early = "@" in path or (not at and "@" in (query or ""))
-    if fragment or (
-        ends_early and (scheme != "unix" or host_port)
-    ):  # a socket's path may contain "@"
+    # A socket's path may contain "@".
+    if fragment or (ends_early and (scheme != "unix" or host_port)):
         raise _invalid_url(
             f"special characters in user and password must be percent-encoded ({_TCP_EXAMPLE})"
         )

@@ -1,7 +1,7 @@
 """The SQLite backend: one file for the controllers of one host, with no server to install or run.
 
 Start with ``source.py``, which implements the store's operations. ``database.py`` has the tables,
-and ``feed.py`` and ``notify.py`` deliver wake-ups.
+and ``feed.py`` and ``notify.py`` deliver wake-ups (notices that a VM's record has changed).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def _section_from_url(url: str) -> Mapping[str, str]:
 
 backend = Backend(
     settings=SqliteSettings,
-    source=later("distjob_sqlite.connecting:open_source"),
+    source=later("distjob_sqlite.connecting:open_source"),  # `later` imports on first use
     promises={"file": FILE},
     where=_describe_location,
     examine=later("distjob_sqlite.doctor:examine"),

@@ -33,7 +33,9 @@ Increment it for any change to the tables after which old and new releases canno
 """
 
 # WITHOUT ROWID: each row is written to only one b-tree. VM names are BLOBs, because they may
-# contain NUL. The table "mail" holds the wake-ups that wait for each session.
+# contain NUL. The table "mail" holds each session's pending wake-ups (notices that a record has
+# changed). meta.version is the last record version that was issued. session.boot names the
+# monotonic clock of the deadline.
 _LAYOUT = (
     """CREATE TABLE meta (
         only_row INTEGER PRIMARY KEY CHECK (only_row = 1),
@@ -106,6 +108,7 @@ class Database(SqliteFile):
         return self.open_count, version  # data_version is only comparable within one connection
 
     def count_users(self, conn: sqlite3.Connection) -> int:
+        """Return the number of sessions, or 0 if it cannot be read."""
         try:
             return int(conn.execute("SELECT count(*) FROM session").fetchall()[0][0])
         except (sqlite3.Error, UnicodeDecodeError):
@@ -157,7 +160,7 @@ def _check_no_alias(path: Path) -> None:
 
 
 async def close_in_lane(world: World, close: Callable[[], None], lane: str) -> None:
-    """Run ``close`` in the thread of ``lane``. It also runs if the caller is cancelled."""
+    """Run ``close`` in the worker queue ``lane``. It also runs if the caller is cancelled."""
     try:
         await world.aside(close, lane=lane)
     except BaseException:

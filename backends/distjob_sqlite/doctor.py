@@ -20,7 +20,7 @@ def examine(store: Any) -> Iterator[Finding]:
     yield ok(f"SQLite {sqlite3.sqlite_version}, file {path}")
     for target in (path, path.parent):
         mode = target.stat().st_mode
-        if mode & stat.S_IWOTH and not mode & stat.S_ISVTX:
+        if mode & stat.S_IWOTH and not mode & stat.S_ISVTX:  # world-writable and not sticky
             yield danger(
                 f"{target} is writable by every user of this host",
                 f"run 'chmod o-w {target}', and give the controllers their own group",

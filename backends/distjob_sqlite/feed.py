@@ -1,7 +1,8 @@
 """Receive wake-ups from the table ``mail``. SQLite has no notifications, so the feed polls.
 
-A sender writes a row, and then signals the receiver's FIFO (see `distjob_sqlite.notify`). The
-receiver sleeps on the FIFO, and polls every two seconds as a fallback.
+A wake-up tells a session that a VM's record has changed. A sender writes a row, and then signals
+the receiver's FIFO (see `distjob_sqlite.notify`). The receiver sleeps on the FIFO, and polls every
+two seconds as a fallback.
 
 If the FIFO could not be created, or wake-ups keep arriving without a signal, the feed polls with
 ``PRAGMA data_version``, which takes microseconds. The interval is 1/20 of the time since the last
@@ -29,7 +30,7 @@ _FALLBACK_POLL_INTERVAL = 2.0
 """The poll interval, in seconds, with a working FIFO."""
 _MAX_UNSIGNALED = 3
 """After this many wake-ups without a signal, assume that some sender cannot use the FIFO."""
-_LANE = "mail"
+_LANE = "mail"  # the worker queue in which `World.aside` runs this feed's blocking calls
 
 _SELECT_WAKEUPS = """
     SELECT mail.vm, mail.version, record.value
@@ -52,7 +53,7 @@ class SqliteFeed(Feed):
         self._lock = threading.Lock()
         """Protects the FIFOs and ``_delivered``."""
         self._delivered: dict[str, int] = {}
-        """For each session, the version up to which all wake-ups were delivered."""
+        """For each session, the record version up to which all wake-ups were delivered."""
         self._fifos: dict[str, WakeupFifo] = {}
         self._watched_fifo: WakeupFifo | None = None
         """The FIFO that the receiver may be sleeping on. Other threads must not close it."""
@@ -88,6 +89,7 @@ class SqliteFeed(Feed):
     # Called by the receiver
 
     async def open(self) -> bool:
+        """Check that the database can be read. Return False: no wake-ups were missed."""
         self._change_marker = None
         await self._world.aside(self._database.change_marker, lane=_LANE)
         return False
@@ -126,6 +128,7 @@ class SqliteFeed(Feed):
         return fifos[-1].fd if fifos else None
 
     def pause(self) -> float:
+        """Return the seconds to wait before the next poll."""
         if self.when_readable() is not None and self._unsignaled < _MAX_UNSIGNALED:
             return _FALLBACK_POLL_INTERVAL
         idle_time = self._world.monotonic() - self._changed_at

@@ -1,4 +1,4 @@
-"""The guarantees of the SQLite store."""
+"""The guarantees of the SQLite store; `distjob.store.Guarantees` explains each field."""
 
 from __future__ import annotations
 

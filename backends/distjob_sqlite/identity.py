@@ -24,6 +24,7 @@ def check_identity(
     """Check the namespace's identity, after writing it if that is allowed. Raises `Fault`."""
     conn.execute(_TABLE)
     rows = conn.execute(_READ, (namespace,)).fetchall()
+    # The proposal is the UUID to write. There is none if this client may not write one.
     if (proposal := identity.proposal()) and (identity.overwrites or not rows):
         conn.execute(_REPLACE if identity.overwrites else _CREATE, (namespace, proposal))
         rows = conn.execute(_READ, (namespace,)).fetchall()

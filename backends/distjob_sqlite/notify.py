@@ -1,8 +1,9 @@
 """Signal a waiting session through a FIFO next to the SQLite file.
 
 SQLite has no notifications, and polling costs more as the number of clients grows. So a client that
-writes a wake-up also writes a byte to the receiver's FIFO. A FIFO is found by its path, so it works
-between containers that share only the directory.
+writes a wake-up (a row that tells a session of a changed record) also writes a byte to the
+receiver's FIFO. A FIFO is found by its path, so it works between containers that share only the
+directory.
 
 The signal is only a hint, and the wake-up itself is in the database. All errors here are therefore
 ignored: a client without a FIFO falls back to polling.

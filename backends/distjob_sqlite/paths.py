@@ -105,6 +105,7 @@ def create_default_directory(path: str) -> None:
     if not isinstance(path, DefaultPath):
         return
     folder = Path(path).parent
+    # Missing parents are created only for a user's default, not for root's.
     creatable = (folder,) if folder == ROOT_DIRECTORY else (folder, *folder.parents)
     try:
         for directory in reversed(

@@ -1,4 +1,8 @@
-"""The keys of the ``sqlite`` section, with their types, bounds and defaults."""
+"""The keys of the ``sqlite`` section, with their types, bounds and defaults.
+
+In a field's ``extra``, "right" describes a valid value for error messages, and "also" lists wrong
+key names for which this key is suggested.
+"""
 
 from __future__ import annotations
 

@@ -1,16 +1,19 @@
 """The store operations on SQLite. Each is one transaction or one query.
 
-- *Versions*: the next version is the last one plus 1, or the wall clock in microseconds if that is
-  larger. The counter is updated in the same transaction as the value. Versions therefore keep
-  increasing after the file is lost, unless the clock is set back by more than the time since then.
+- *Versions of records*: the next version is the last one plus 1, or the wall clock in microseconds
+  if that is larger. The counter is updated in the same transaction as the value. Versions therefore
+  keep increasing after the file is lost, unless the clock is set back by more than the time since
+  then.
 - *Sessions*: a session is a row with a deadline on the monotonic clock of this boot.
   `distjob_sqlite.clocks` handles rows from another boot or time namespace. Whenever any client
   opens or renews a session, it deletes the expired rows and their wake-ups. Ids are random, so a
   deleted session never comes back.
-- *Wake-ups*: there is one row for each session and VM, which a later wake-up overwrites. Rows
-  therefore do not pile up for a client that does not receive.
-- *Settling*: commits run in the client's own process. After ``settle``, a commit that is still
-  waiting for the connection fails with `Settled`.
+- *Wake-ups* tell a session that a record has changed. The table ``mail`` has one row for each
+  session and VM, which a later wake-up overwrites. Rows therefore do not pile up for a client that
+  does not receive.
+- *Settling* cancels the unfinished commits of an *author* (the session that writes). Commits run in
+  the client's own process. After ``settle``, one that is still waiting for the connection fails
+  with `Settled`.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ from distjob_sqlite.feed import SqliteFeed, decode_vm_name
 from distjob_sqlite.guarantees import FILE
 
 VALUES_LANE, _SESSIONS_LANE = "values", "sessions"
-"""Separate worker lanes, so that many concurrent commits cannot delay a renewal."""
+"""Separate lanes (worker queues of `World.aside`), so that commits cannot delay a renewal."""
 _PAGE_SIZE = 200
 
 _SELECT_EXPIRED_OR_FOREIGN = "SELECT id, boot FROM session WHERE boot <> ? OR deadline <= ?"
@@ -224,9 +227,8 @@ class SqliteSource:
                 elif state.current_version != ABSENT:
                     conn.execute(_DELETE_RECORD, (self._namespace, name))
                 conn.execute("UPDATE meta SET version = ?", (state.next_version,))
-            notify.signal(
-                self.database.real_path, wake
-            )  # after the commit, when the rows are visible
+            # Signal after the commit, when the rows are visible.
+            notify.signal(self.database.real_path, wake)
             return Committed(version=state.next_version)
 
         return await self._world.aside(commit, lane=VALUES_LANE)
@@ -251,7 +253,10 @@ class SqliteSource:
     def _read_write_state(
         self, conn: sqlite3.Connection, name: bytes, expected: int, author: str, mark: object
     ) -> _WriteState | Gone | Settled:
-        """Read the state of VM ``name`` for a write, or return why ``author`` may not write."""
+        """Read the state of VM ``name`` for a write, or return why ``author`` may not write.
+
+        ``mark`` is the author's `Settling.mark` from the start of the call. A settle replaces it.
+        """
         now = clock.monotonic()  # not earlier: the transaction may have waited for the lock
         row = conn.execute(
             _SELECT_WRITE_STATE, (author, self._clock_name, now, expected, self._namespace, name)

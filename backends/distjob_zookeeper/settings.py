@@ -1,6 +1,9 @@
 """The keys of the ``zookeeper`` settings section, with their types, bounds and defaults.
 
 This module does not import kazoo, so settings can be validated and their schema printed without it.
+
+In a field's ``extra``, "right" describes a valid value for error messages, and "also" lists wrong
+key names for which this key is suggested.
 """
 
 from __future__ import annotations

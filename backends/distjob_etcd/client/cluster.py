@@ -98,7 +98,7 @@ class Cluster:
 
     def deadline(self) -> float:
         """Return the monotonic deadline for a request that starts now."""
-        return self.world.monotonic() + left(self.timeout)
+        return self.world.monotonic() + left(self.timeout)  # capped by the caller's deadline
 
     @property
     def name(self) -> str:
@@ -159,6 +159,7 @@ class Cluster:
             member, token, known = self.members[self._index], self._token, self.revision
             remaining = max(deadline - self.world.monotonic(), _MIN_TIMEOUT)
             per_member = remaining / untried
+            # False means: only probe this member now, and send the write in the next iteration.
             sent = idempotent or member.responsive or untried == 1
             response: Any
             if not sent:

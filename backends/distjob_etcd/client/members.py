@@ -88,7 +88,7 @@ def create_members(settings: EtcdSettings, grpc_module: Any) -> list[Member]:
         ConfigError: The TLS files are unusable, ``EtcdRecipe.make`` returned the wrong type, or the
             process is patched by eventlet or gevent.
     """
-    refuse("etcd", "eventlet", "gevent")
+    refuse("etcd", "eventlet", "gevent")  # raises if either has patched this process
     if settings.ca_file or settings.cert_file:
         tls_context(settings, "etcd")  # only to validate the files
     user_factory = settings.make if isinstance(settings, EtcdRecipe) else None

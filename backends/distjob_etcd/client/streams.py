@@ -62,7 +62,7 @@ class Stream(ABC):
         self._call: Any = None
         self._cancelled = False
         self._finished = threading.Event()
-        self._on_finished: Callable[[], object] = self._finished.is_set
+        self._on_finished: Callable[[], object] = self._finished.is_set  # a no-op by default
 
     @abstractmethod
     def start(self) -> None:
@@ -97,6 +97,7 @@ class Stream(ABC):
         return self._call
 
     def _end(self, reason: Failure | Fault) -> None:
+        """Record the first reason for the end, release the call, and run the callbacks."""
         self.end_reason = self.end_reason or reason
         # Drop the call now. If it is finalized at interpreter exit, gRPC may hang forever.
         self.cancel()
@@ -136,9 +137,8 @@ class TaskStream(Stream):
 
     def start(self) -> None:
         self._reader = asyncio.create_task(self._read(), name=_READER_NAME)
-        self._reader.add_done_callback(
-            self._on_reader_done
-        )  # also runs if cancelled before it starts
+        # The callback also runs if the task is cancelled before it starts.
+        self._reader.add_done_callback(self._on_reader_done)
 
     async def _read(self) -> Failure:
         try:

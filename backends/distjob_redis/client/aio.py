@@ -49,6 +49,7 @@ class AsyncChannel(Channel):
         """The total size of the unread messages."""
 
     async def prod(self) -> None:
+        """Ping the server."""
         if self._wire is not None:
             self._wire.write(pack_command(("PING",)))
 
@@ -74,7 +75,7 @@ class AsyncChannel(Channel):
         try:
             if self._task is not None and self._task.done():
                 if replies:
-                    # Wake the listener again so that it sees the error; the wake-up for the task's
+                    # Wake the listener again so that it sees the error; the signal for the task's
                     # end is used up.
                     self._world.bell.ring()
                 else:
@@ -151,7 +152,7 @@ class AsyncServer(Server):
         if not self._outbox:  # otherwise a flush is scheduled, or a connection is being opened
             self._loop.call_soon(self._flush)
         self._outbox.append(request)
-        if (seconds := left(self.timeout)) < self.timeout:
+        if (seconds := left(self.timeout)) < self.timeout:  # the caller's deadline is earlier
             timer = self._loop.call_later(max(0.0, seconds), self._expire_request, request, seconds)
             finished.add_done_callback(lambda _: timer.cancel())
         await finished

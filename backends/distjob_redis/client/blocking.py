@@ -42,12 +42,15 @@ class BlockingChannel(Channel):
         """The error that ended the connection. Reading on would reconnect without subscribing."""
 
     async def prod(self) -> None:
+        """Ping the server."""
         self._send(("PING",))
 
     def when_readable(self) -> int | None:
+        """Return the file descriptor to wait on, or None if it is not available."""
         return socket_of(self._connection)
 
     def pause(self) -> float:
+        """Return the seconds until the next poll; infinite if the socket can be waited on."""
         if self._failure is not None:
             return 0.0
         return inf if self.when_readable() is not None else POLL_INTERVAL

@@ -116,9 +116,8 @@ class ClusterRouter(DiscoveringRouter):
             disagreeing = await self._find_disagreeing_node(owner)
             if disagreeing is None:
                 return
-            self._suspects.add(
-                disagreeing
-            )  # either may be out of date: a third node is asked first
+            # Either node may be out of date, so the next attempt asks a third one first.
+            self._suspects.add(disagreeing)
             self.invalidate(owner)
         msg = f"Redis {self.name}: the primaries disagree on the owner of slot {self.slot}"
         raise Fault(msg, "a fail-over is in progress", why=FaultKind.LOST)
@@ -182,6 +181,7 @@ class ClusterRouter(DiscoveringRouter):
             except Fault as fault:
                 self._suspects.add(server)
                 failures.append(fault)
+        # Prefer an ``unfit`` fault: a configuration error, such as a wrong password.
         raise next((fault for fault in failures if fault.unfit), failures[0])
 
     def _apply_slot_map(self, slots: Sequence[Any], source: Server) -> Server:

@@ -72,7 +72,7 @@ class DiscoveringRouter(Router):
         Otherwise many concurrent callers would each repeat the discovery in turn.
         """
         attempts = self._attempts
-        if not await self._lock.take(left(FALLBACK_TIMEOUT)):
+        if not await self._lock.take(left(FALLBACK_TIMEOUT)):  # wait until the caller's deadline
             raise Fault(f"Redis {self.name}: timed out waiting for the discovery of the primary")
         try:
             if share and self._attempts != attempts:

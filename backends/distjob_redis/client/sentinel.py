@@ -3,8 +3,10 @@
 A replaced primary may keep responding before it learns of the fail-over. So a server counts as the
 primary only while a majority of the configured sentinels name it. This is checked for each new
 connection, and before a session is opened or renewed. Any two majorities overlap, so once one
-client uses the new primary, no client can renew a session on the old one. The pause after a
-fail-over relies on this.
+client uses the new primary, no client can renew a session on the old one. The pause of grants after
+a fail-over relies on this (see `distjob_redis.epoch`).
+
+A *config epoch* is the sentinels' own counter, which increases with each fail-over.
 """
 
 from __future__ import annotations
@@ -188,7 +190,7 @@ class SwitchSubscriber(Subscriber):
     A primary that is replaced while it is running takes seconds to learn of it.
     """
 
-    vital = False
+    vital = False  # no events of the store are missed while this subscription is down
 
     def __init__(self, sentinel: Server, on_switch: Callable[[bytes | None], None]) -> None:
         self.server = sentinel

@@ -1,4 +1,7 @@
-"""`Router`, which sends commands to the server with a shard's keys, and `Server`, one server."""
+"""`Router`, which sends commands to the server with a shard's keys, and `Server`, one server.
+
+A shard is a part of a namespace with its own VMs and sessions. Only a cluster has more than one.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Low-level access to redis-py connections. This is the only module that uses its private names.
 
 redis-py waits for each write and parses one reply at a time. An asyncio pipeline on its public API
-reached only 73 %, 61 % and 71 % of the begin/end throughput with 10, 100 and 1,000 tasks. So
-`StreamWire` writes to the connection's stream directly and reads it with its own hiredis parser.
+reached only 73 %, 61 % and 71 % of the throughput in jobs per second with 10, 100 and 1,000 tasks.
+So `StreamWire` writes to the connection's stream directly and reads it with its own hiredis parser.
 A thread that waits on a subscription also needs the socket.
 
 tests/unit/backends/test_private_names.py checks each private name. If one is missing,
@@ -147,6 +147,7 @@ class PublicApiWire:
 
     def is_outdated(self) -> bool:
         """Return whether redis-py wants to reconnect, for new credentials or a moving server."""
+        # A redis-py without this method gets `bool`, which returns False.
         should_reconnect: Callable[[], bool] = getattr(self._connection, "should_reconnect", bool)
         try:
             return should_reconnect() or self._connection._re_auth_token is not None  # noqa: SLF001
@@ -204,9 +205,8 @@ class PublicApiWire:
                 )
             except ResponseError as error:
                 reply = error
-            if (
-                reply is not None or clock() - started < _READ_TIMEOUT
-            ):  # otherwise None means a read timeout
+            # None is a nil reply if it came early, and a read timeout if it did not.
+            if reply is not None or clock() - started < _READ_TIMEOUT:
                 on_reply(reply)
 
 
