@@ -1,4 +1,4 @@
-"""Tests that a client removes its own tickets that reappear in a record.
+"""Tests that a client removes its own tickets (jobs and requests) that reappear in a record.
 
 A store may lose an acknowledged write, as Redis does in a failover. If that write ended a job, the
 record again contains a ticket of a live session whose client no longer knows the ticket.
@@ -58,6 +58,7 @@ def test_lost_detach_is_repeated(clients: Clients, open_store: Opener) -> None:
     a, b = clients("ctl-a", ttl=30.0), clients("ctl-b", ttl=30.0)
     lose_write(open_store, "vm", a.begin_async("vm", AsyncJob.BACKUP).detach)
     assert not why_ownerless(b)
+    # The read shows the client that its detach was lost.
     a.status("vm")
     until(lambda: why_ownerless(b) == "detached")
     b.adopt("vm", AsyncJob.BACKUP).end()

@@ -1,4 +1,10 @@
-"""Tests of the life cycle of an async job, as seen by its owner and by others, on every store."""
+"""Tests of the life cycle of an async job, as seen by its owner and by others, on every store.
+
+``clients(name)`` opens a client on the store. In a status, ``long`` is the async job, and its
+``left`` says why it has no owner: it was detached, or orphaned when the owner's session ended. The
+mask lists the sync jobs that the async job allows. A ticket is the id of a job or request.
+`PATIENCE` is the number of seconds after which a wait counts as a hang.
+"""
 
 from __future__ import annotations
 
@@ -233,7 +239,9 @@ def create_expired_async_jobs(a, open_store):
             on_owner_loss=policy,
         )
         _, record = JobRecord().request(ticket, wall=0.0)
+        # Expected version 0 means that the VM has no record yet.
         owner_store.commit(vm, 0, encode(confirm(record, ticket.id)), session, ())
+    # "told": the store reports when a session ends. On other stores, wait for the TTL.
     if a.guarantees.ends == "told":
         owner_store.close_session(session)
     until(lambda: not a.status("kept").long.alive)
@@ -347,6 +355,7 @@ def test_evicting_an_async_job_also_evicts_its_nested_jobs(clients, pool):
     step = job.nested()
     waiting = pool.submit(job.nested)
     until(lambda: b.status("vm").waiters)
+    # The async job, its running step and its waiting step.
     assert len(b.evict("vm", [b.status("vm").long.ticket])) == 3
     assert b.status("vm").idle
     with pytest.raises(JobEvicted, match="nested step of migration out waited"):

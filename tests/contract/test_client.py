@@ -1,4 +1,9 @@
-"""Tests of the client API, as a controller uses it, on every store."""
+"""Tests of the client API, as a controller uses it, on every store.
+
+``clients(name)`` opens a client on the store, and ``open_store()`` a raw connection to it.
+`PATIENCE` is the number of seconds after which a wait counts as a hang. A mask lists the sync jobs
+that an async job allows.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +60,7 @@ def test_replayed_libvirt_traces_give_the_same_results(open_store, request):
     traces = json.loads((VECTORS / "libvirt-9.0.0-traces.json").read_text())
     kind = request.node.callspec.params["open_store"]
     selection = slice(None, None, 5) if "-" in kind else slice("asyncio" in kind, None, 2)
+    # replay() returns the differences from libvirt's recorded results.
     assert replay(traces[selection], open_store.client) == []
 
 
@@ -62,6 +68,7 @@ def test_a_job_is_held_from_begin_to_end(clients):
     a, b = clients("a"), clients("b")
     with a.begin("vm", Job.MODIFY, api="attach") as lease:
         lease.check()
+        # The default TTL is 10 seconds.
         assert 0 < lease.remaining <= 10
         assert (lease.vm, lease.job, lease.lost, lease.ended) == ("vm", "modify", False, False)
         assert b.try_begin("vm", Job.QUERY) is None
@@ -167,6 +174,8 @@ def test_waiters_are_granted_in_arrival_order(clients, pool):
     assert holder.list() == []
 
 
+# For each recorded libvirt case: the jobs to hold first, and the call that times out. None stands
+# for a nested job of the holder's async job.
 TIMEOUT_CASES = {
     "sync blocked by sync": ("modify", lambda c: c.begin("vm", "modify")),
     "query blocked by sync": ("modify", lambda c: c.begin("vm", "query")),
@@ -438,6 +447,7 @@ def test_tickets_of_crashed_controllers_expire_within_ttl_plus_one_second(client
         store.commit("vm", current.version, encode(record), session, ())
         assert len(a.status("vm").waiters) == number
     with a.begin("vm", "modify", wait=30):
+        # `grace` is the extra time that this store may need to expire a session.
         assert clock.monotonic() - crashed_at < ttl + guarantees.grace + 1
         assert [holder.controller for holder in a.status("vm").holders] == ["a"]
     assert a.list() == []

@@ -1,4 +1,8 @@
-"""Run the store contract on etcd, with a single server and with a cluster of three."""
+"""Run the store contract on etcd, with a single server and with a cluster of three.
+
+The tests are inherited from `StoreContract`. Of its fixtures, ``entries`` counts the namespace's
+keys, ``asked`` counts the server's requests, and ``lose`` erases the server's data.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests that the tickets of expired sessions are removed and do not block requests."""
+"""Tests that the tickets of expired sessions are removed and do not block requests.
+
+A ticket is a job's or request's entry in a VM's record. ``left_by_the_dead(store, vm, n)`` stores a
+record with the tickets of n ended sessions. A sweep scans all records and removes such tickets.
+"""
 
 from __future__ import annotations
 

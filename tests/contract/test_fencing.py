@@ -4,6 +4,9 @@ Each test closes the old holder's session in the store, which has the same effec
 process for longer than the TTL. Whether the client notices does not matter, because a write may
 already be in transit to the resource. The tests also show that a guard that compared each slot
 separately would admit the stale write.
+
+A guard checks each write at the resource against the lease's fence. For each of the VM's slots
+(sync, agent, async), the fence has the lowest token that was valid at the grant.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ class Guards:
 
 def own_slots_only(fence: Fence) -> Fence:
     """Return the same grant's fence without its information about other slots."""
+    # 1 is the lowest token, so it invalidates no job.
     floors = {slot: fence.token if slot in fence.own else 1 for slot in Slot}
     return Fence(fence.own, *floors.values())
 

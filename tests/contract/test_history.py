@@ -18,6 +18,9 @@ from support.leases import keep
 
 TIMEOUT = 20.0
 
+# The first word of a line is usually the client; "d of 2" is client d with max_queued=2. A line
+# that starts with "vm:" lists the holders and, after "|", the waiters. "0.1 s" is the call's
+# timeout.
 EXPECTED_LOG = """\
 a modify on vm: granted
 b try query on vm: busy

@@ -21,6 +21,7 @@ class TestMemory(StoreContract):
         store, other = connect(), connect()
         watcher = store.open_session(TTL, "me")
         closing, expiring = other.open_session(TTL, "closing"), other.open_session(0.3, "expiring")
+        # Asking for a session's remaining time also subscribes to its end.
         store.remaining([closing, expiring])
         other.close_session(closing)
         assert store.receive(watcher, PATIENCE) == [Ended(session=closing)]
@@ -34,6 +35,7 @@ def test_server_expires_sessions_by_the_injected_clock() -> None:
     assert server.remaining([session], watcher=watcher) == {session: 10.0}
     now[0] += 9.0
     assert server.keep_alive(session)
+    # The seconds until the watcher's next event, which is the expiry of `session`.
     assert server.quiet_for(watcher) == 10.0
     assert server.take(watcher) == []
     now[0] += 10.0

@@ -1,4 +1,8 @@
-"""Tests of the Prometheus metrics after a workload, on the memory store and on Redis."""
+"""Tests of the Prometheus metrics after a workload, on the memory store and on Redis.
+
+``samples(name, **labels)`` returns the value of the metric ``distjob_<name>``, or None if that
+series does not exist. The label ``how`` is the cause of a loss or an eviction.
+"""
 
 from __future__ import annotations
 
@@ -82,6 +86,7 @@ def test_metrics_count_every_outcome_of_a_job(
     assert samples("lost_total", type="modify", how="closed") == 1
     assert samples("wait_seconds_count", type="modify", outcome="gave up") == 1
     assert samples("held", type="modify") == samples("waiting", type="modify") == 0
+    # No metric has a label for the VM, whose values would be unbounded.
     assert b'vm="' not in generate_latest(samples.registry)
 
 

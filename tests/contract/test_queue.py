@@ -1,4 +1,8 @@
-"""Tests of a VM's queue under contention, on every store."""
+"""Tests of a VM's queue under contention, on every store.
+
+A ticket is a request's entry in the record. Under contention, a waiter joins or leaves the queue by
+appending a log entry to the record instead of rewriting it.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ from distjob.rules.ticket import Owner, Ticket
 from distjob.store import ABSENT
 from support.wait import until
 
+# Seconds: a TTL or timeout that no test reaches.
 LONG = 60.0
 
 
@@ -64,6 +69,7 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
     leaving = pool.submit(leaver.begin, "vm", "modify", wait=LONG, cancel=cancel)
     until(lambda: queued(leaver) == 1)
     waiting = pool.submit(waiter.begin, "vm", "modify", wait=LONG)
+    # Wait until the second waiter is in the queue and is receiving its client's events.
     until(
         lambda: (
             "vm" in waiter._state.cache.snapshots
@@ -83,6 +89,7 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
     cancel.set()
     with pytest.raises(JobCancelled):
         leaving.result(LONG)
+    # A probe asks the store how long a session has left.
     until(lambda: holder in probed)
     leaver.evict("vm", [f"{holder}.1"])
     waiting.result(LONG).end()
@@ -93,6 +100,7 @@ def waiters_of(client):
 
 
 def stored(store):
+    """Read and decode the VM's record."""
     current = store.read("vm")
     return decode("vm", current.version, current.value)
 
@@ -119,6 +127,7 @@ def test_end_succeeds_after_appends_have_passed_the_size_limit(store, clients):
     after = stored(store)
     assert after.sync.ticket == before[0]
     assert after.queue == before[1 : len(after.queue) + 1]
+    # The end drops the newest waiters so that the record fits, but must keep a good part.
     assert len(after.queue) > len(before) / 3
 
 
@@ -157,6 +166,7 @@ def test_expired_sessions_do_not_keep_a_record_full(store, clients, pool):
 def test_end_succeeds_when_one_request_cannot_delete_all_appended_entries(store, clients):
     lease = clients("holder", ttl=15.0).begin("vm", "modify")
     session = store.open_session(LONG, "crowd")
+    # 40 entries of 50 kB are about twice ZooKeeper's default limit for one request.
     for number in range(40):
         waiter_ticket = ticket(session, number, api="x" * 50_000)
         store.append(

@@ -1,4 +1,9 @@
-"""The store contract on a standalone Redis server."""
+"""The store contract on a standalone Redis server.
+
+The tests are inherited from `StoreContract`. Of its fixtures, ``entries`` counts the namespace's
+keys, ``asked`` counts the server's requests, and ``lose`` erases the server's data. A recipe is a
+settings object whose ``make`` function, written by the user, creates the redis-py client.
+"""
 
 from __future__ import annotations
 

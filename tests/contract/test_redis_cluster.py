@@ -1,4 +1,9 @@
-"""The store contract on the first shard of a Redis Cluster."""
+"""The store contract on the first shard of a Redis Cluster.
+
+A shard is a part of the namespace that lives in one hash slot. The tests are inherited from
+`StoreContract`. Of its fixtures, ``entries`` counts the namespace's keys, ``asked`` counts the
+servers' requests, and ``lose`` erases their data.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +22,7 @@ from distjob_redis.settings import ClusterSettings
 from support.backends.redis import open_store, source_of
 from support.servers import RedisCluster, wait_for
 
+# The commands that the store sends. The nodes' own replication traffic must not be counted.
 STORE_COMMANDS = (
     "get",
     "set",

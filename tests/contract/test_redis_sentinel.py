@@ -1,4 +1,8 @@
-"""The store contract on a Redis primary with a replica and sentinels."""
+"""The store contract on a Redis primary with a replica and sentinels.
+
+The tests are inherited from `StoreContract`. Of its fixtures, ``entries`` counts the namespace's
+keys, ``asked`` counts the server's requests, and ``lose`` erases the server's data.
+"""
 
 from __future__ import annotations
 

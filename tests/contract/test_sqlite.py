@@ -1,4 +1,9 @@
-"""Run the store contract on SQLite, and test behaviour that only this store has."""
+"""Run the store contract on SQLite, and test behaviour that only this store has.
+
+Most tests are inherited from `StoreContract`. Of its fixtures, ``entries`` counts the rows and
+``lose`` deletes the database. `committed` asserts that a commit succeeds and returns its version.
+To settle a session is to make the store reject its commits that are still in transit.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +103,7 @@ class TestSqlite(StoreContract):
             now[0] -= 3600
         assert versions == list(range(versions[0], versions[0] + 15))
         now[0] = 3_000_000_000.0
+        # A version is at least the wall time in microseconds.
         assert committed(store, "vm-1", b"x", session) == 3_000_000_000_000_000
 
     def test_receive_for_an_old_session_does_not_consume_wakeups_of_a_new_one(
@@ -130,6 +136,7 @@ class TestSqlite(StoreContract):
                 store.settle(session)
                 other.execute("ROLLBACK")
                 assert [reply.result(PATIENCE) for reply in replies] == [Settled(), Settled()]
+        # Version 0 means that the VM has no record.
         assert store.read("vm").version == 0
         committed(store, "vm", b"x", session)
 

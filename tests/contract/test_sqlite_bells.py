@@ -1,4 +1,9 @@
-"""Tests of the FIFOs ("bell" files) that wake SQLite waiters, and of their cleanup."""
+"""Tests of the FIFOs ("bell" files) that wake SQLite waiters, and of their cleanup.
+
+A client that commits stores a wake-up in the database, and then signals the receiver by writing to
+its FIFO. The receiver's feed reads the wake-ups. If too many of them (``_MAX_UNSIGNALED``) arrive
+without a signal, the feed polls the database frequently instead.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +42,7 @@ def settings(tmp_path):
 
 @pytest.fixture
 def waiter(tmp_path):
+    """Yield a connected child process that begins a job on "vm" and holds it until it is killed."""
     child = subprocess.Popen(
         [sys.executable, "-c", WAITER_SCRIPT, str(tmp_path / "jobs.db")],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
@@ -95,6 +101,7 @@ def test_fifo_has_the_database_permissions_and_is_removed_on_close(settings, tmp
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a file's owner")
 def test_fifo_created_by_root_belongs_to_the_database_owner(settings, tmp_path):
     with Client(open_backend(settings)):
+        # 65534 is the user and group "nobody".
         os.chown(tmp_path / "jobs.db", 65534, 65534)
         with Client(open_backend(settings)):
             owners = {(path.stat().st_uid, path.stat().st_gid) for path in fifo_paths(tmp_path)}

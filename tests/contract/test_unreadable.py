@@ -12,6 +12,7 @@ from support.expired import left_by_the_dead
 from support.fixtures.stores import Opener
 from support.leases import keep
 
+# For each VM, the stored value and a part of the expected error message.
 UNREADABLE = {
     "vm-2": (b"theirs", "does not begin with 'distjob/'"),
     "vm-4": (b"distjob/2 00000000 {}", "its checksum is wrong"),
@@ -59,7 +60,9 @@ def test_list_returns_readable_and_unreadable_records(clients: Callable[..., Cli
 def test_orphans_and_sweep_skip_unreadable_records(
     clients: Callable[..., Client], open_store: Opener
 ) -> None:
+    """`orphans` lists ownerless async jobs; `sweep` removes the jobs of ended sessions."""
     client = clients("ctl", ttl=30.0)
+    # Store a record with the requests of two sessions that have ended.
     left_by_the_dead(open_store(), "vm-3", 2)
     client.begin_async("vm-5", "backup").detach()
     assert [vm.vm for vm in client.orphans()] == ["vm-5"]

@@ -1,4 +1,8 @@
-"""Run the store contract on ZooKeeper, with a single server and with an ensemble of three."""
+"""Run the store contract on ZooKeeper, with a single server and with an ensemble of three.
+
+The tests are inherited from `StoreContract`. Of its fixtures, ``entries`` counts the namespace's
+nodes, ``asked`` counts the servers' requests, and ``lose`` erases their data.
+"""
 
 from __future__ import annotations
 

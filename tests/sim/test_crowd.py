@@ -98,6 +98,7 @@ class Contender(Worker):
 
 @pytest.fixture
 def world(seed: int, speed: str, monkeypatch: pytest.MonkeyPatch) -> RandomSimulation:
+    """Return a simulation with a serial server, no queue limit (0) and almost no jitter."""
     monkeypatch.setattr("distjob.testing.sim.scheduler.MAX_STEPS", 3_000_000)
     world = RandomSimulation(seed, CROWD)
     world.ttl, world.max_queued = 10.0, 0
@@ -156,6 +157,7 @@ def test_simultaneous_waiters_join_and_leave_with_three_requests_each(
     If each retried its compare-and-set until it succeeded, each would have about 50 conflicts.
     """
     waiters = 100
+    # One more client gets the job, and holds it until all waiters have timed out.
     start_contenders(world, waiters + 1, 1, 2 * WAIT_TIMEOUT)
     for moment, expected_length in ((START_TIME, waiters), (START_TIME + WAIT_TIMEOUT, 0)):
         world.run_until(moment - 0.1)

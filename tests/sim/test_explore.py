@@ -1,4 +1,9 @@
-"""Explore every schedule with one deviation, and check that the explorer finds injected bugs."""
+"""Explore every schedule with one deviation, and check that the explorer finds injected bugs.
+
+A script is a small scenario with a name, such as "handover". A deviation is a fault or a reordering
+at one step of its run. A plan lists deviations: "9 crash a" crashes controller a at step 9. The 1
+in ``Explorer(script, 1)`` is the maximum number of deviations per run.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ from support.mutants.jobs import (
 )
 
 Patch = pytest.MonkeyPatch
+# Lower bounds on the number of schedules per script, which guard against a search that stops early.
 MIN_RUNS = {"handover": 250, "long": 330, "impatient": 280, "heir": 240}
 
 
@@ -61,6 +67,7 @@ def test_same_plan_gives_the_same_trace() -> None:
 def test_error_after_timers_delay_a_renewal_past_the_deadline_is_no_violation() -> None:
     lines: list[str] = []
     Schedule(BY_NAME["discard"], parse_plan("15 early; 18 early"), trace=lines.append).run()
+    # `Gone` is the store's reply to a commit that involves an ended session.
     assert any("Gone(" in line for line in lines)
 
 
@@ -146,6 +153,7 @@ def lost_session_stays_valid(patch: Patch) -> None:
     patch.setattr(Session, "is_valid", lambda self, now: True)
 
 
+# The bug, the script that exposes it, and the invariant that must fail.
 MUTANTS: list[tuple[Callable[[Patch], None], str, str]] = [
     (deadline_too_late, "handover", "mutual exclusion"),
     (stale_commits_applied, "collision", "session expiry"),

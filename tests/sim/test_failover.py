@@ -1,4 +1,8 @@
-"""Tests that leases never overlap when the simulated store loses writes in a failover."""
+"""Tests that leases never overlap when the simulated store loses writes in a failover.
+
+After a failover, the store pauses grants until the old leases have expired. All tests but the first
+disable one safeguard, and expect an invariant to fail.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ pytestmark = pytest.mark.long
 
 
 def violates(invariant, *, pauses=True):
+    """Return whether any of 300 seeded runs violates the named invariant."""
     for seed in range(300):
         try:
             FailoverSimulation(seed, pauses=pauses).run()
@@ -26,9 +31,11 @@ def violates(invariant, *, pauses=True):
 
 @pytest.mark.parametrize("part", range(4))
 def test_no_two_leases_are_valid_together(part):
+    """`run` raises if an invariant fails. The counts show that the critical cases occur."""
     event_counts = Counter()
     for seed in range(part * SEEDS_PER_PART, (part + 1) * SEEDS_PER_PART):
         event_counts += FailoverSimulation(seed).run().stats
+    # "due": a waiter could be granted. "survived": a lease stayed valid through a failover.
     for event in ("lost writes", "paused", "due", "survived", "not replicated"):
         assert event_counts[event] > 0, event
 

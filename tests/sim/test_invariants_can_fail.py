@@ -18,6 +18,7 @@ from support.mutants import async_jobs, jobs
 MAX_SEEDS = 300
 Patch = pytest.MonkeyPatch
 
+# The bug, the invariant that must fail, and the profile (the mix of faults) of the runs.
 CASES: list[tuple[Callable[[Patch], None], str, str]] = [
     (jobs.deadline_too_late, "mutual exclusion", "cut"),
     (async_jobs.adopted_by_two, "mutual exclusion", "calm"),
@@ -101,6 +102,7 @@ def test_mutant_violates_the_expected_invariant(
         try:
             run(seed, profile)
         except InvariantViolation as violation:
+            # The message must also say how to replay the run.
             if violation.invariant == invariant and f"--seed {seed}" in str(violation):
                 return
             others.add(violation.invariant)

@@ -2,6 +2,9 @@
 
 Every event that was sent must be received, or be followed by `Missed`. This also holds when the
 receiver is cancelled or interrupted. No task may busy-loop.
+
+`Listening` receives a store's events from feeds (subscriptions). A vital feed is one that carries
+wake-ups. `Missed` tells the receiver that events may have been lost. "s" is the only session.
 """
 
 from __future__ import annotations
@@ -84,6 +87,7 @@ class SimFeed:
         self._disconnected = False
 
     async def open(self) -> bool:
+        """Subscribe, and return whether events may have been lost since the feed was last open."""
         rng = self._server.scheduler.rng
         await self._world.sleep(rng.choice((0.001, 0.01, 0.3)))
         if self._server.down:
@@ -108,6 +112,7 @@ class SimFeed:
         return events
 
     async def prod(self) -> None:
+        """Ping the server, which answers unless it is down or the feed hangs."""
         if not self._hung and not self._server.down:
             self._other_messages += 1
             self._world.bell.ring()
@@ -189,6 +194,7 @@ class Simulation:
         while True:
             started = self.scheduler.now
             try:
+                # hear() returns the session's events; its second argument is the timeout.
                 for event in await self.listening.hear("s", self.scheduler.rng.choice((0.0, 5.0))):
                     self.received_events.append((self.scheduler.now, event))
             except Fault:
@@ -254,6 +260,7 @@ class Simulation:
             for _, event in self.received_events[last_missed:]
             if isinstance(event, Woken)
         ]
+        # The last Missed covers every event before the first one received after it.
         first_after_missed = (
             min(after, default=len(self.source.server.sent) + 1) if last_missed >= 0 else 0
         )

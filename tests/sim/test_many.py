@@ -38,7 +38,10 @@ SPECS = (
 
 
 class MultiVmWorker(Worker):
-    """Repeatedly holds three random VMs at once, and drives `begin_many` as a client does."""
+    """Repeatedly holds three random VMs at once, and drives `begin_many` as a client does.
+
+    If ``ordered``, the VMs are acquired in name order, which prevents deadlocks.
+    """
 
     def __init__(self, world: RandomSimulation, machine: Machine, *, ordered: bool) -> None:
         super().__init__(world, machine)
@@ -68,6 +71,7 @@ class MultiVmWorker(Worker):
             yield from self.run_plan(end_many(held))
 
     def run_plan(self, plan: Any) -> Op[Any]:
+        """Run each operation that ``plan`` yields, and pass back its result or error."""
         reply, error = None, None
         while True:
             try:
@@ -86,6 +90,7 @@ class MultiVmWorker(Worker):
 def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> RandomSimulation:
     """Return a simulation in which `begin_many` reports its begins and ends to the checker."""
     world = RandomSimulation(seed, CALM)
+    # A max_queued of 0 means no limit.
     world.max_queued, world.vms = 0, VMS
     leases, end_later, end = world.checker.history.leases, holding.end_later, holding.end
 
@@ -127,6 +132,7 @@ def run_workers(world: RandomSimulation, *, ordered: bool) -> Counter[str]:
     world.run_until(10_000.0, lambda: workload.all_workers_done(world))
     assert workload.all_workers_done(world)
     world.run_until(world.now + world.ttl)  # let the background cleanup finish
+    # Only the reserved VM that elects the client for periodic cleanup may still have a record.
     assert {vm for vm, _ in world.server.scan()} <= {SWEEPER}
     return sum((worker.outcomes for worker in workers), Counter())
 

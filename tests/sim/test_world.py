@@ -2,6 +2,9 @@
 
 See docs/explanation/simulation.md. A failure names its seed and profile, shows the last steps, and
 says how to replay that run.
+
+A profile is a named mix of faults. `run` checks the invariants and raises `InvariantViolation`, so
+some tests need no assertion of their own.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ CHUNKS = [(name, part) for name in PROFILES for part in range(3 if name == "stor
 EVENT_COUNTS: Counter[str] = Counter()
 PASSED_CHUNKS: set[tuple[str, int]] = set()
 
+# How often each event must occur over all chunks. A rarer event would be too weakly tested.
 MIN_EVENT_COUNTS = {
     # Outcomes that callers see
     "granted": 10_000,

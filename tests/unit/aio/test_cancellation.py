@@ -1,4 +1,9 @@
-"""Tests of task cancellation: by a lost lease, by a timeout, and at every await."""
+"""Tests of task cancellation: by a lost lease, by a timeout, and at every await.
+
+`run` also fails a test that leaves a task behind or hangs for `PATIENCE` seconds. `settle` lets
+ready tasks run, and ``in_line(client, vm, n)`` waits until n requests are queued. A ticket is a
+job's or request's entry in the VM's record.
+"""
 
 from __future__ import annotations
 
@@ -210,6 +215,8 @@ def test_cancellation_at_any_await_leaks_nothing(
             async def begin_blocker() -> Callable[[], Awaitable[None]]:
                 return (await other.begin("vm", Job.MODIFY)).end
 
+            # This cancels `work` at its first await, its second, and so on. After each run it
+            # asserts that no job or request remains and that the client can begin a job.
             count = await cancel_at_each_step(
                 work,
                 other,
@@ -239,11 +246,13 @@ def test_cancelled_adoption_leaves_the_job_detached_with_its_phase(after: bool) 
                 store = Cancelling(await AsyncMemoryStore.connect(server))
                 async with AsyncClient(store, ttl=1.0) as jobs:
                     store.victim = asyncio.create_task(_adopt_and_detach(jobs))
+                    # Cancel the victim before or after its k-th store request.
                     store.k, store.after = k, after
                     try:
                         await store.victim
                     except asyncio.CancelledError:
                         cancelled += 1
+                    # `long` is the VM's async job, and `left` is set once it has no owner.
                     while not (async_job := (await other.status("vm")).long).left:
                         await asyncio.sleep(0.001)
                     assert async_job.phase == "perform"

@@ -1,4 +1,8 @@
-"""Tests of the asyncio client: beginning jobs, event loops, hooks and closing."""
+"""Tests of the asyncio client: beginning jobs, event loops, hooks and closing.
+
+`run` also fails a test that hangs or leaves a task behind. `settle` lets ready tasks run, and
+`in_line` waits until a request is queued.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +66,7 @@ def test_block_is_not_entered_if_the_lease_ended_or_was_lost_after_begin() -> No
             for get_lease, error in ((ended, NotOwner), (lost, LeaseLost)):
                 entered = []
                 with pytest.raises(error):
+                    # Opening is the type that begin() returns.
                     async with Opening(get_lease()):
                         entered.append("a body without a job")
                 lease = await get_lease()
@@ -91,6 +96,7 @@ def test_loss_is_reported_on_time_despite_a_cleanup_backlog() -> None:
                 begin.cancel()
             before = asyncio.get_running_loop().time()
             await lost.wait()
+            # The loss is reported within the TTL plus one request timeout.
             assert asyncio.get_running_loop().time() - before < 2.0 + _UnresponsiveStore.TIMEOUT
             store.silent = False
             waiting.cancel()
@@ -222,6 +228,7 @@ def test_task_created_by_a_hook_does_not_inherit_the_deadline_of_the_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A new task copies the context of the call that emitted the event, deadline included."""
+    # Shorten the deadline of a begin with wait=0, so that it passes while the task sleeps.
     monkeypatch.setattr(beginning, "GRACE", 0.02)
     tasks: list[asyncio.Task[VMStatus]] = []
 

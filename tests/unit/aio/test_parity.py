@@ -73,6 +73,7 @@ def test_methods_have_the_same_parameters_and_docstrings(
             assert method.__doc__, name
             assert inspect.getdoc(method) == inspect.getdoc(other), name
             compared += 1
+    # Guard against a loop that compares almost nothing.
     assert compared >= 3
 
 

@@ -1,4 +1,8 @@
-"""Tests of `begin_many`, which acquires jobs on all given VMs or on none, with both APIs."""
+"""Tests of `begin_many`, which acquires jobs on all given VMs or on none, with both APIs.
+
+``clients(name)`` opens a client on the test's store. A step is a sync job nested in an async job
+(``nested()``); it needs the VM's sync slot, which a waiting `begin_many` may be holding.
+"""
 
 from __future__ import annotations
 
@@ -291,11 +295,12 @@ def test_keyboard_interrupt_at_any_commit_leaves_no_ticket(after: bool) -> None:
                 except KeyboardInterrupt:
                     interrupted += 1
                 until(lambda: other.list() == [])
+    # Three commits begin the jobs, and three end them.
     assert interrupted == 6
 
 
 def test_closing_a_suspended_coroutine_releases_its_jobs() -> None:
-    """A closed coroutine cannot await anything, so housekeeping must release the jobs."""
+    """A closed coroutine cannot await, so the client's background task must release the jobs."""
 
     async def steps() -> None:
         server = MemoryServer()
@@ -422,6 +427,7 @@ def test_call_releases_a_later_vm_before_it_waits_for_an_earlier_one(
 def test_call_that_released_a_sync_job_times_out_at_its_own_deadline(
     clients: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Release the sync job on "a" at once instead of keeping it while the call waits for "b".
     monkeypatch.setattr("distjob.protocol.begin_many.MAX_STEP_DELAY", 0.0)
     owner, client = clients("owner"), clients("me")
     with owner.begin_many({"a": "snapshot", "b": "snapshot"}):

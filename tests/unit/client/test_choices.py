@@ -42,6 +42,7 @@ CALLS: dict[str, Callable[[Any, Any], object]] = {
     "begin_async": lambda client, job: client.begin_async("vm", job),
     "on_owner_loss": lambda client, value: client.begin_async("vm", "save", on_owner_loss=value),
     "adopt": lambda client, job: client.adopt("vm", job),
+    # allow() sets the mask, the sync jobs that an async job allows. "mask" is the VM's name here.
     "allow": lambda client, job: keep(client.begin_async("mask", "save")).allow("query", job),
 }
 SYNC_JOB_NAMES = (
@@ -128,6 +129,7 @@ def test_value_for_another_call_is_rejected_with_a_hint(client: Any, call: str) 
         )
         evict_all(client)
         refused += 1
+    # Guard against a loop that skips most of HINTS.
     assert refused >= 12
     assert client.list() == []
 
@@ -197,10 +199,12 @@ def test_each_call_accepts_the_members_of_its_enum_and_their_strings(client: Any
     for policy in OnOwnerLoss:
         for value in (policy, policy.value):
             with client.begin_async("vm", "save", on_owner_loss=value):
+                # `long` is the VM's async job.
                 assert client.status("vm").long.on_owner_loss is policy
     with client.begin_async("vm", "save") as job:
         for value in (Job.MODIFY, "modify"):
             job.allow(value)
+            # A mask always includes DESTROY.
             assert client.status("vm").mask == (Job.DESTROY, Job.MODIFY)
     with client.begin("vm", Job.MODIFY, agent="modify"):
         assert {holder.slot for holder in client.status("vm").holders} == {Slot.SYNC, Slot.AGENT}

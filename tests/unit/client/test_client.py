@@ -46,6 +46,7 @@ def store(server):
 
 
 def disconnect(store):
+    """Make the store's requests fail as if the server were unreachable."""
     store.failing = dict.fromkeys(
         ("commit", "read", "keep_alive", "open_session", "remaining", "close_session"),
         BackendUnavailable("the cable was pulled"),
@@ -161,6 +162,7 @@ def test_close_ends_the_other_jobs_if_one_record_is_corrupt(server, store):
     with Client(store, ttl=30.0) as client:
         leases = [client.begin(f"vm-{number}", Job.MODIFY) for number in range(3)]
         other_session = other.open_session(30.0, "nobody")
+        # The lease's token is the record's current version, so this overwrites the record.
         other.commit("vm-0", leases[0].token, b"no record", other_session, ())
         session = session_id(client)
     assert not any(other.remaining([session]).values())
@@ -268,7 +270,10 @@ def test_death_of_the_keepalive_thread_is_logged_and_closes_the_client(store, ca
 
 
 class _MissedWakeupStore(MemoryStore):
-    """A store that replaces all wake-ups with `Missed`, as ZooKeeper does after a burst."""
+    """A store that replaces all wake-ups with `Missed`, as ZooKeeper does after a burst.
+
+    A wake-up announces a changed record. `Missed` says only that some wake-ups may have been lost.
+    """
 
     def receive(self, session, timeout):
         return [Missed()] if super().receive(session, timeout) else []

@@ -101,6 +101,9 @@ def server() -> MemoryServer:
 
 @pytest.fixture(params=APIS)
 def client(request: pytest.FixtureRequest, server: MemoryServer) -> Iterator[Any]:
+    """Yield a client of each API. `ProxyClient` makes blocking calls to an `AsyncClient`,
+    ``_target``.
+    """
     if request.param == "blocking":
         client: Any = Client(HangingStore(server), ttl=2.0)
         yield client
@@ -174,6 +177,7 @@ def store_of(client: Any) -> Any:
 
 
 def error_from(call: Callable[[Any], object], target: Any) -> BaseException | None:
+    """Return the exception that ``call(target)`` raises, or None."""
     try:
         call(target)
     except Exception as error:  # noqa: BLE001  the caller checks the type
@@ -332,10 +336,11 @@ def test_wait_abort_in_progress_raises_client_closed(client: Any) -> None:
 
 
 def test_close_does_not_wait_for_a_sweep(client: Any, server: MemoryServer) -> None:
-    """A sweep of a slow store can take minutes, during which the session would not be renewed."""
+    """A sweep (a scan for expired jobs) can take minutes, during which no renewal would be sent."""
     state, store = getattr(client, "_target", client)._state, store_of(client)
     lease = client.begin("vm", "modify")
     trigger_sweep(client)
+    # Wait until the first sweep has finished and scheduled the next.
     until(lambda: 0.0 < state.cleanup.sweep_at < inf)
     store.hang_outcome = "not made"
     trigger_sweep(client)
@@ -346,6 +351,7 @@ def test_close_does_not_wait_for_a_sweep(client: Any, server: MemoryServer) -> N
 
 
 def trigger_sweep(client: Any) -> None:
+    """Make the periodic sweep due now, and wake the background task that runs it."""
     target = getattr(client, "_target", client)
 
     async def trigger() -> None:
@@ -360,6 +366,7 @@ def trigger_sweep(client: Any) -> None:
 
 
 def has_watchers(job: Any) -> bool:
+    """Return whether a `wait_abort` call is waiting on ``job``."""
     return bool(getattr(job, "_target", job)._held.watchers)
 
 

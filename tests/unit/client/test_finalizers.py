@@ -75,6 +75,7 @@ def test_garbage_collected_lease_of_an_adopted_job_detaches_it(jobs: Client, oth
     with pytest.warns(ResourceWarning, match="AsyncJobLease .* of VM 'vm'"):
         jobs.adopt("vm", "migration out")
     until(other.orphans)
+    # `long` is the VM's async job, and `left` says why it has no owner.
     orphan = other.status("vm").long
     assert orphan is not None
     assert (orphan.left, orphan.phase) == ("detached", "perform")
@@ -120,6 +121,7 @@ def test_warning_is_unchanged_if_the_job_ends_before_it_is_emitted(
 def test_step_keeps_its_async_job_alive_and_lease_keeps_its_client_alive(
     server: MemoryServer, jobs: Client, other: Client
 ) -> None:
+    """A step is a sync job that is nested in an async job."""
     step = jobs.begin_async("vm", "backup").nested()
     lease = Client(MemoryStore(server)).begin("vm2", Job.MODIFY)
     gc.collect()
@@ -162,6 +164,7 @@ def test_garbage_collected_client_is_closed(server: MemoryServer, other: Client)
     for thread in background.threads:
         thread.join(20)
         assert not thread.is_alive()
+    # Only the session of `other` remains.
     assert len(server._sessions) == 1
 
 

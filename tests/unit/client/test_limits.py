@@ -1,4 +1,9 @@
-"""Tests of ``hold=`` (time limit), ``cancel=`` (cancellation event) and ``check(ask=True)``."""
+"""Tests of ``hold=`` (time limit), ``cancel=`` (cancellation event) and ``check(ask=True)``.
+
+A step is a sync job nested in an async job. Housekeeping is the client's background task that
+receives events and cleans up. ``MARGIN * 10.0`` is the safety margin at the tests' TTL of 10
+seconds: the time between a holder's loss and the release of its job in the store.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +111,7 @@ def test_expired_hold_ends_the_step_and_detaches_a_job_with_orphan_policy(jobs: 
     with pytest.raises(LeaseLost, match=r"its own or its async job's time limit"):
         step.check()
     until(lambda: len(jobs.status("vm").holders) == 1)
+    # `long` is the VM's async job, and `left` says why it has no owner.
     until(lambda: jobs.status("vm").long.left)  # type: ignore[union-attr]
     orphan = jobs.status("vm").long
     assert orphan is not None
@@ -191,6 +197,7 @@ def test_holder_learns_of_an_expired_hold_before_the_job_is_released() -> None:
 def test_lost_session_is_closed_only_after_the_safety_margin() -> None:
     """If the store recovers at the deadline, the holder's last write must precede the release."""
     scenario = HolderScenario()
+    # The session's local deadline: the TTL minus the margin.
     scenario.now += 9.0
     assert scenario.state.session is not None
     scenario.state.lose_session(scenario.state.session, "it could not be renewed in time")
@@ -214,6 +221,7 @@ def test_housekeeping_expires_a_hold_while_the_callback_loop_hangs() -> None:
 def test_housekeeping_is_interrupted_before_a_loss_callback_runs() -> None:
     """Housekeeping began to receive before the job began, so it does not know the limit."""
     scenario = HolderScenario()
+    # Any callable will do as the callback.
     scenario.held.loss_callbacks = (scenario.monotonic,)  # type: ignore[assignment]
     scenario.state.waiting.receiver = HOUSEKEEPING
     calls = callback_loop(scenario.state)

@@ -172,6 +172,7 @@ def test_wait_accepts_a_timedelta(client: Client) -> None:
         client.begin("vm", "modify", wait=timedelta())
     with client.begin_async("vm2", "save") as async_job:
         assert async_job.wait_abort(timedelta(milliseconds=1)) is None
+    # 31536000 seconds are 365 days.
     with pytest.raises(BadRequest, match="from 0 to 31536000, got -60"):
         client.begin("vm", "modify", wait=timedelta(minutes=-1))
 

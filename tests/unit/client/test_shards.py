@@ -1,4 +1,8 @@
-"""Tests of sharded clients: each VM stays on one shard, and shards fail independently."""
+"""Tests of sharded clients: each VM stays on one shard, and shards fail independently.
+
+A shard is a part of a namespace with its own VMs and sessions. ``shards.vm(n)`` is a VM on shard n,
+and requests to the shards in ``shards.dead`` fail.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,7 @@ def test_shard_assignment_matches_the_golden_values() -> None:
     assert actual == GOLDEN
 
 
+# For each VM name, its shard among 1, 2, 3 and 8 shards.
 GOLDEN: dict[str, list[int]] = {
     "vm-42": [0, 0, 0, 5],
     "a": [0, 1, 1, 3],
@@ -238,6 +243,7 @@ def test_settings_determine_the_number_of_shards(
     with connect_blocking(settings) as jobs:
         assert isinstance(jobs._router, ShardRouter)
         jobs.begin(shards.vm(1), Job.MODIFY).end()
+    # Connecting opens shard 0; the begin then opens shard 1.
     assert opened_shards == [2, 0, 1]
 
     async def steps() -> None:

@@ -1,4 +1,8 @@
-"""Tests that a sharded client opens each shard on first use and closes all shards together."""
+"""Tests that a sharded client opens each shard on first use and closes all shards together.
+
+A shard is a part of a namespace with its own VMs and sessions. ``shards.vm(n)`` is a VM on shard n,
+``shards.opens[n]`` opens that shard, and requests to the shards in ``shards.dead`` fail.
+"""
 
 from __future__ import annotations
 
@@ -160,6 +164,7 @@ def test_close_ends_all_sessions_and_is_permanent(shards: Shards) -> None:
     callback_server = shards.servers[shard_of("callback", 3)]
     ticket = jobs.status("callback").holders[0].ticket
     jobs.evict("callback", [ticket])
+    # A lease's callback may not close its client, so the shards stay open.
     until(lambda: bool(refused))
     assert callback_server.scan()
     jobs.close()

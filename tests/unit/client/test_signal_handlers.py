@@ -22,6 +22,7 @@ def interrupt_with(
     wall, previous_handler = clock.wall, signal.getsignal(signal.SIGUSR2)
 
     def interrupt_with(handler: Callable[[], object]) -> None:
+        # The client reads the wall clock under its lock, so the signal is raised from there.
         def interrupting_wall() -> float:
             if threading.current_thread() is threading.main_thread():
                 monkeypatch.setattr(clock, "wall", wall)

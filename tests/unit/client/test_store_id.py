@@ -39,6 +39,7 @@ def test_backend_without_identity_refuses_the_pin():
         load({"backend": "memory", "store_id": STORE_ID})
     with pytest.raises(ConfigError, match=message):
         distjob.connect(Settings(backend="memory", store_id=STORE_ID))
+    # 78 is EX_CONFIG, the exit code for invalid settings.
     assert invoke("init", "--store", "memory://plain").exit_code == 78
 
 

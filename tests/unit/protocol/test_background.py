@@ -1,8 +1,9 @@
 """A client keeps its leases as long as the store answers its keep-alives.
 
-The keep-alive loop, housekeeping and the user's callbacks run independently. These tests block or
-break the last two and check that the session is still renewed. On asyncio, callbacks run in the
-event loop, so a blocking callback is not supported there.
+The keep-alive loop, housekeeping (the background task that receives events and cleans up) and the
+user's callbacks run independently. These tests block or break the last two and check that the
+session is still renewed. On asyncio, callbacks run in the event loop, so a blocking callback is not
+supported there.
 """
 
 from __future__ import annotations
@@ -112,8 +113,10 @@ def test_blocked_housekeeping_does_not_stop_renewal(connect: Connect) -> None:
     with Client(store, ttl=TTL) as jobs:
         lease, abandoned = jobs.begin("vm", Job.MODIFY), jobs.begin("left", Job.MODIFY)
         store.commit = commit
+        # Make housekeeping send a commit.
         jobs._state.schedule_cleanup("left", abandoned._held.ticket.id)
         assert hangs.wait(TIMEOUT)
+        # Seven renewals take at least two TTLs.
         renewals.wait(7)
         lease.check()
         jobs.begin("third", Job.MODIFY).end()
@@ -137,6 +140,7 @@ def test_too_deeply_nested_value_does_not_stop_the_background_threads(connect: C
         async_lease.on_abort(lambda _: abort_received.set())
         version = raw_store.read("poisoned").version
         raw_session = raw_store.open_session(60.0, "hand")
+        # The last argument wakes the client, so that its background thread decodes the value.
         reply = raw_store.commit(
             "poisoned", version, deeply_nested_value(), raw_session, {session.id}
         )
@@ -255,5 +259,6 @@ def test_list_yields_to_the_asyncio_loop_after_each_page(
     for name in ("decode", "_status"):  # decoding a record, and building its status
         count_calls(name)
     asyncio.run(list_vms())
+    # Two calls for each of the 200 records, and at most one page of each per loop iteration.
     assert sum(calls_per_iteration.values()) == 400
     assert max(calls_per_iteration.values()) <= 10

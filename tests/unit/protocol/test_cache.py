@@ -1,4 +1,8 @@
-"""The record and liveness caches save requests for data that the client has just received."""
+"""The record and liveness caches save requests for data that the client has just received.
+
+A probe asks the store how long a session has left; the liveness cache keeps the answer. Operations
+are generators that yield store requests, which the tests answer.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +46,7 @@ def client_with_busy_vm(
     state = client_state(clock=clock, reports_ends=reports_ends)
     other = state.start_session("other", clock.now)
     held = JobRecord().request(new_ticket(state, other, MODIFY), wall=0.0)[1]
+    # 7 is the record's version in the store.
     return state, state.start_session("mine", clock.now), Snapshot(7, held.at(7))
 
 
@@ -71,6 +76,7 @@ def test_update_starts_from_the_cached_record_only_while_it_is_recent(
 def test_vm_that_became_idle_is_cached_as_idle(clock: Clock) -> None:
     state, _, busy = client_with_busy_vm(clock)
     state.observe("vm", busy)
+    # The commit with version 8 has deleted the record.
     state.observe("vm", IDLE, 8)
     assert state.cache.pop_recent("vm") is IDLE
 
@@ -109,6 +115,7 @@ def test_liveness_is_cached_until_expiry_only_if_the_store_reports_session_ends(
     state, session, busy = client_with_busy_vm(clock, reports_ends=reports_ends)
     assert probes_holder(state, session, busy)
     assert probes_holder(state, session, busy) is probes_again
+    # The five seconds that the probe reported have passed.
     clock.now += 5.1
     session.mark_renewed(clock.now)
     assert probes_holder(state, session, busy)
@@ -133,6 +140,7 @@ def test_waiter_in_a_long_queue_delays_probing_a_predecessor_that_just_joined(
     record, own_ticket = busy.record, new_ticket(state, session, MODIFY)
     other_session = Session("before", state.ttl, clock.now)
     for ticket in (
+        # The last argument is the wall time of the request; the wall clock is now at 0.
         *(MODIFY.ticket(other_session, state.owner, -joined_ago) for _ in range(waiters_ahead)),
         own_ticket,
     ):

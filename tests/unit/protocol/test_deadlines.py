@@ -1,4 +1,9 @@
-"""Deadlines, renewals and evictions, driven step by step on a clock that the test sets."""
+"""Deadlines, renewals and evictions, driven step by step on a clock that the test sets.
+
+Operations are generators that yield store requests, which the tests answer. A session's local
+deadline is 0.9 TTL after its last successful renewal was sent; the other 0.1 TTL is the safety
+margin. A hold limit (``hold=``) is the longest time for which a job may be held.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +81,7 @@ def up_to_commit(op):
 
 @pytest.fixture
 def held(state, session):
+    """A modify job that was granted at record version 5, which is also its token."""
     return result(up_to_commit(begin(state, "vm", MODIFY, 30.0)), Committed(5))
 
 
@@ -160,6 +166,7 @@ def test_a_session_with_any_time_left_is_not_evicted(state):
 
 
 def test_a_record_older_than_the_grant_does_not_evict_the_holder(state, held):
+    # The last argument is the version of the record, in which the job is missing.
     state.holdings.apply_record("vm", JobRecord(), held.token - 1)
     holding.check(state, held)
     state.holdings.apply_record("vm", JobRecord(), held.token + 1)
@@ -168,6 +175,9 @@ def test_a_record_older_than_the_grant_does_not_evict_the_holder(state, held):
 
 
 def test_only_a_confirmed_job_outlives_its_expired_owner(state, session):
+    """The owner confirms the job after the grant. ``at(1)`` is the record as committed at version
+    1.
+    """
     spec = JobSpec("x", job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
     ticket = new_ticket(state, session, spec)
     granted = JobRecord().request(ticket, wall=0.0)[1].at(1)
@@ -176,6 +186,7 @@ def test_only_a_confirmed_job_outlives_its_expired_owner(state, session):
 
 
 def test_evicting_an_async_job_removes_its_running_and_waiting_steps(state, session):
+    """A step is a sync job that is nested in an async job."""
     backup = new_ticket(state, session, JobSpec("x", job=Job.ASYNC, kind=AsyncJob.BACKUP))
     step = JobSpec("x", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=backup.id)
     record = JobRecord()

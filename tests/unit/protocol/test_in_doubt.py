@@ -1,7 +1,8 @@
 """After a commit with an unknown outcome, an update settles the session and reads the record.
 
-Settling makes the store reject the session's commits that are still in transit, so the read shows
-whether the commit was applied.
+Such a commit is "in doubt". Settling makes the store reject the session's commits that are still in
+transit, so the read shows whether the commit was applied. A ticket is a request's entry in the
+record. ``Versioned(0, None)`` is the reply to a read that finds no record.
 """
 
 from __future__ import annotations
@@ -245,6 +246,7 @@ def test_settle_resolves_only_commits_that_were_in_doubt_before_it(
 def test_session_ended_error_lists_the_results_that_may_have_been_applied(
     state: ClientState, session: Session
 ) -> None:
+    """`Gone` is the store's reply to a commit of a session that has ended."""
     stepper, _ = start_request(state, session)
     stepper.answer(UNANSWERED)
     stepper.answer(None)
@@ -273,6 +275,7 @@ def test_close_with_many_records_closes_the_session_first(
 
 
 def begin_job(state: ClientState) -> HeldJob:
+    """Begin a modify job, whose first commit succeeds, and return the held job."""
     stepper = Stepper(begin(state, "vm", MODIFY, 5.0))
     stepper.answer(Committed(1))
     held: HeldJob = stepper.result
@@ -291,9 +294,11 @@ def test_end_with_a_lost_reply_succeeds_if_the_job_is_gone(
 def test_end_of_an_orphanable_job_with_a_lost_reply_checks_the_session(
     state: ClientState, session: Session
 ) -> None:
+    """An orphanable job stays in the record, without an owner, when its session ends."""
     spec = replace(MODIFY, job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
     stepper = Stepper(begin(state, "vm", spec, 5.0))
     stepper.answer(Committed(1))
+    # The second commit confirms that the job outlives its owner.
     stepper.answer(Committed(2))
     ending = Stepper(end(state, stepper.result))
     ending.answer(UNANSWERED)

@@ -3,6 +3,8 @@
 A handler runs between two bytecodes of the main thread, so its exception (a timeout, Ctrl-C) can
 appear in the middle of a line. A trace function raises one at each point in distjob where Python
 runs handlers, one point per iteration.
+
+The final ``len(places) > N`` of a test guards against a tracer that interrupts too few points.
 """
 
 from __future__ import annotations
@@ -59,7 +61,8 @@ def signal_check_offsets(code: CodeType) -> frozenset[int]:
             offsets.add(step.offset)
         if step.opname == "JUMP_BACKWARD":
             offsets.add(step.argval)
-        # Python does not check for signals after an await or a yield from.
+        # Python does not check for signals after an await or a yield from, which RESUME marks with
+        # 2 or 3 in the low bits of its argument.
         before = "" if step.opname == "RESUME" and (step.arg or 0) & 3 > 1 else step.opname
     return frozenset(offsets)
 
@@ -86,7 +89,10 @@ class Places:
 
 
 class Tracer:
-    """A trace function that raises at the first untried point that execution reaches."""
+    """A trace function that raises at the first untried point that execution reaches.
+
+    ``place`` then describes that point. It stays empty if no untried point was reached.
+    """
 
     def __init__(self, places: Places, skipped: tuple[str, ...] = SKIPPED) -> None:
         self.places = places
@@ -148,6 +154,7 @@ def is_idle(jobs: Client | AsyncClient) -> bool:
         state.cleanup.pending,
         state.coalesced.by_key,
     )
+    # Housekeeping, the client's background task, receives the events while no caller waits.
     return not any(left) and state.waiting.receiver is HOUSEKEEPING
 
 
@@ -160,6 +167,7 @@ def wait_until_idle(jobs: Client | AsyncClient, other: Client, place: str) -> No
 
 
 def begin_and_end(jobs: Client, kind: str) -> None:
+    """Begin and end two jobs at once ("many"), or one async job that outlives its owner."""
     if kind == "many":
         jobs.begin_many({"vm": Job.MODIFY, "vm2": Job.MODIFY}, wait=5).end()
     else:
@@ -222,7 +230,7 @@ def test_interrupted_waiter_leaves_nothing_queued_or_held(
 def test_interrupted_end_ends_the_job_while_the_lease_is_referenced(
     server: MemoryServer, other: Client
 ) -> None:
-    """The exception is an interruption before the first bytecode, when the call has not begun."""
+    """Only an interruption at the very first point needs a second `end`: the call has not begun."""
     places = Places()
     with Client(MemoryStore(server), ttl=60.0) as jobs:
         while True:
@@ -240,7 +248,7 @@ def test_interrupted_end_ends_the_job_while_the_lease_is_referenced(
 def test_interrupted_detach_detaches_the_job_and_does_not_end_it(
     server: MemoryServer, other: Client
 ) -> None:
-    """A detached job keeps its mask, so that its next owner can continue it."""
+    """A detached job stays in the record without an owner, so that another can adopt it."""
     places = Places()
     with Client(MemoryStore(server), ttl=60.0) as jobs:
         while True:
@@ -250,6 +258,7 @@ def test_interrupted_detach_detaches_the_job_and_does_not_end_it(
             if len(places) == 1:
                 lease.detach()
             until(other.orphans, 5)
+            # `left` says why the job has no owner.
             assert other.discard("vm").left == "detached"
             if not tracer.place:
                 break
@@ -359,7 +368,7 @@ async def begin_and_end_async(jobs: AsyncClient, kind: str) -> None:
             pass
 
 
-# of interrupted coroutines
+# An interrupted coroutine may raise when it is finalized.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # coroutines that were never awaited
 @pytest.mark.parametrize("kind", ["orphan", "many"])

@@ -1,6 +1,8 @@
 """Waiting in the queue, and requests that the waiters of one client share.
 
-A waiter whose VM is unreachable must not keep the rest of its client from receiving wake-ups.
+A waiter whose VM is unreachable must not keep the rest of its client from receiving wake-ups, the
+store's messages about changed records. A probe (`Remaining`) asks how many seconds sessions have
+left; 0 means expired. Of the callers that share a request, the leader is the one that sends it.
 """
 
 from __future__ import annotations
@@ -126,6 +128,7 @@ def test_waiter_probes_the_holder_after_half_a_ttl_without_a_wakeup() -> None:
         state, session, "vm", own_ticket.id, snapshot, deadline=manual_clock.now + 60.0
     )
     assert next(waiting) == Remaining(frozenset({"stuck"}))
+    # The waiter sleeps for 5 seconds, half of the TTL.
     assert waiting.send({"stuck": 9.0}) == Receive("mine", 5.0)
     manual_clock.now += 5.0
     session.mark_renewed(manual_clock.now)
@@ -192,7 +195,7 @@ def test_cancelled_leader_is_replaced_and_an_error_reaches_all_callers(state: Cl
 
 
 def test_begin_raises_job_timeout_even_if_its_withdrawal_gets_no_reply() -> None:
-    """Another caller's coalesced withdrawal is unanswered, so housekeeping gets the ticket."""
+    """Another caller's shared withdrawal hangs, so the request is left to background cleanup."""
     manual_clock = ManualClock()
     state = client_state(clock=manual_clock)
     state.start_session("mine", manual_clock.now)
@@ -208,6 +211,7 @@ def test_begin_raises_job_timeout_even_if_its_withdrawal_gets_no_reply() -> None
     manual_clock.now += 5.0
     assert isinstance(op.send([]), Within)
     assert isinstance(op.send(None), Wait)
+    # GRACE is the time that the withdrawal may take after the wait has timed out.
     manual_clock.now += GRACE
     with pytest.raises(JobTimeout) as caught:
         op.send(None)

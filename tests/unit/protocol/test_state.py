@@ -1,4 +1,8 @@
-"""How a client's state handles events and replies that are missed, late or out of order."""
+"""How a client's state handles events and replies that are missed, late or out of order.
+
+``observe(vm, IDLE, n)`` reports that the commit with version n deleted the record. `Missed` means
+that events may have been lost. A probe asks the store whether a session is alive.
+"""
 
 import pytest
 
@@ -39,6 +43,7 @@ def test_late_reply_does_not_restore_an_old_snapshot():
     assert state.cache.snapshots["vm"].version == 8
     state.observe("vm", IDLE, 9)
     state.finish_begin("vm", "another of this client")
+    # The cache remembers the version of each deletion, but only for a bounded number of VMs.
     for number in range(2 * MAX_STALE_MARKS):
         state.observe(f"vm{number}", IDLE, 9)
     assert len(state.cache.stale_up_to) == MAX_STALE_MARKS
@@ -73,6 +78,7 @@ def test_missed_event_triggers_a_renewal_unless_the_last_one_is_recent():
 
 @pytest.mark.parametrize(("frozen_seconds", "cause"), [(0, "force"), (60, "session")])
 def test_a_job_that_is_gone_after_the_deadline_is_not_reported_as_evicted(frozen_seconds, cause):
+    """The cause "force" means an eviction; "session" means that the session expired."""
     state = client_state()
     session = state.start_session("s1", clock.monotonic() - frozen_seconds)
     holder = Holder(new_ticket(state, session, JobSpec("x", job=Job.MODIFY)), 0.0)

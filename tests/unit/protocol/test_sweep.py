@@ -1,6 +1,7 @@
-"""The cost and schedule of the sweep, which removes the tickets of expired sessions.
+"""The cost and schedule of the sweep, which removes the jobs and requests of expired sessions.
 
-One client in each namespace, the sweeper, does this periodically.
+One client in each namespace, the sweeper, does this periodically. A client becomes the sweeper by
+acquiring the job of a reserved VM, which costs one commit.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ class CountingStore(MemoryStore):
 def counting(method: str) -> Callable[..., Any]:
     def call(self: CountingStore, *args: Any) -> Any:
         self.calls[method] += 1
+        # deadline.left(inf) is the time until the current deadline, or inf if there is none.
         assert method != "scan" or deadline.left(inf) == inf, "a scan must have no deadline"
         return getattr(MemoryStore, method)(self, *args)
 
@@ -61,6 +63,7 @@ def test_periodic_sweep_sends_few_requests(monkeypatch: pytest.MonkeyPatch) -> N
         for _ in range(2):
             assert calls_of_one_sweep(sweeper, stores[0]) == {"scan": 1, "remaining": 1}
             assert calls_of_one_sweep(other, stores[1]) == {"commit": 1, "remaining": 1}
+        # Store a record with the requests of three sessions that have ended.
         left_by_the_dead(MemoryStore(server), "vm", 3)
         calls = calls_of_one_sweep(sweeper, stores[0])
         assert calls == {"scan": 1, "remaining": 1, "read": 1, "commit": 1}
@@ -75,6 +78,7 @@ class SlowStore(MemoryStore):
 
     def commit(self, *args: Any) -> Reply:
         reply = super().commit(*args)
+        # This does not wait: it sets the deadline to a moment in the past.
         deadline.wait_until(0.0)
         return reply
 
@@ -113,6 +117,7 @@ def test_slow_scan_that_fails_still_delays_the_next_sweep() -> None:
         state.clock = OffsetClock(state.clock, 10.0)
         with pytest.raises(StopIteration):
             steps.throw(BackendUnavailable("no answer in 10 seconds"))
+        # The interval is 100 times the scan's 10 seconds; 900 leaves some slack.
         assert state.cleanup.sweep_at - state.clock.monotonic() >= 900.0
 
 
@@ -133,6 +138,7 @@ def test_sweep_interval_is_at_least_the_period_and_a_hundred_scan_durations() ->
     with Client(MemoryStore(MemoryServer()), ttl=5.0) as jobs:
         state = jobs._state
         now = state.clock.monotonic()
+        # A client that is not the sweeper multiplies the period by a jitter between 1 and 3.
         assert PERIOD <= next_sweep(state) - now <= 3.1 * PERIOD
         assert next_sweep(state, scan_duration=10.0) - now >= 1000.0
         jobs._router.first.runner.run(periodic_sweep(state))

@@ -2,6 +2,9 @@
 
 After a conflict it retries at once. Under contention it appends a log entry, which needs no version
 check, instead of committing.
+
+A ticket is a request's entry in the record; its id is the session and a counter, as in "s0.1".
+`Stale` is the store's reply to a conflicting commit. ``Commit.wake`` has the sessions to notify.
 """
 
 from __future__ import annotations
@@ -108,7 +111,9 @@ def test_request_is_appended_after_two_conflicts(state: ClientState, clock: Cloc
 def test_request_is_appended_after_one_conflict_with_a_simultaneous_request(
     state: ClientState, clock: Clock, seconds_earlier: float, expected_effect: type
 ) -> None:
-    """Otherwise, or if the clocks differ, it is committed, which also notifies the holder."""
+    """If the other request is older, or the clocks differ, a commit is used, which notifies the
+    holder.
+    """
     clock.wall_time = 50.0
     store = ContendedStore(state, clock)
     clock.wall_time -= seconds_earlier
@@ -305,6 +310,7 @@ def test_step_is_not_granted_by_the_commit_that_ends_its_async_job(
         deadline=deadline,
     )
     first: Any = next(op)
+    # The first commit would grant the job to the expired session; `Gone` refuses it.
     assert first.wake == {own_session.id, dead.id}
     second: Any = op.send(Gone(frozenset((dead.id,))))
     assert (second.expected, second.value) == (5, None), "no holder or waiter remains"
@@ -312,7 +318,10 @@ def test_step_is_not_granted_by_the_commit_that_ends_its_async_job(
 
 
 class SmallStore:
-    """Runs operations on one record, and refuses commits as a backend with a size limit does."""
+    """Runs operations on one record, and refuses commits as a backend with a size limit does.
+
+    Session "s0" holds the job, and "s1", "s2", ... wait. The limit is half of the record's size.
+    """
 
     def __init__(
         self, state: ClientState, clock: Clock, waiters: int, *, reports_too_large: bool = True
@@ -378,6 +387,7 @@ def test_no_waiter_is_dropped_because_of_a_cached_record(state: ClientState, clo
     store = SmallStore(state, clock, 50)
     state.cache.snapshots["vm"] = Snapshot(0, store.record)
     store.record = store.record.dequeue([f"s{number}.1" for number in range(5, 51)])
+    # Four waiters remain in the store, and the end grants the job to the first.
     assert len(decode("vm", 2, store.commit(store.end).value).queue) == 3
 
 

@@ -1,4 +1,10 @@
-"""The rules for async jobs: ownership, detach, adoption, orphans, abort, eviction and wake-ups."""
+"""The rules for async jobs: ownership, detach, adoption, orphans, abort, eviction and wake-ups.
+
+A ticket is a request's entry in the record; "t0" is the id of no ticket. A step is a sync job
+nested in an async job, and the mask lists the other sync jobs that it allows. A job loses its owner
+by a detach, or becomes an orphan when the owner's session ends; `Left` says which. ``record.at(n)``
+is the record as committed at version n, which new grants get as their token.
+"""
 
 import itertools
 
@@ -194,6 +200,7 @@ def test_adoption_keeps_the_job_state_and_issues_a_new_token(owner_gone):
 
 
 def test_job_can_become_an_orphan_only_after_confirmation_or_adoption():
+    """The owner confirms an orphanable job after the grant, which sets its field ``outlives``."""
     async_job, record = running_job(ORPHAN)
     assert record.evict({"s1"}, wall=1.0).idle
     confirmed = confirm(record, async_job.id)
@@ -303,6 +310,7 @@ def test_forced_removal_works_on_ownerless_jobs_and_waiters():
 
 
 def test_abort_request_wakes_only_the_owner():
+    """`woken` returns the sessions to notify. Its last argument is the session that commits."""
     async_job, record = running_job()
     aborting = with_abort_request(record)
     assert woken(record, aborting, "s9") == {"s1"}
@@ -312,6 +320,7 @@ def test_abort_request_wakes_only_the_owner():
 
 
 def test_forced_removal_wakes_the_displaced_sessions_except_the_author():
+    """The author is the session that commits. A displaced session loses a job or request."""
     async_job, record = running_job()
     step, waiter = step_of(async_job), ticket(Job.SUSPEND, "s2")
     record = with_requests(record, step, waiter)
@@ -338,12 +347,14 @@ def test_wakeup_that_arrives_before_the_reply_to_begin_triggers_a_read(taken):
     op = begin(state, "vm", JobSpec("api", job=Job.ASYNC, kind=AsyncJob.BACKUP), 1.0)
     next(op)  # skip the effect that sets the deadline
     granted = decode("vm", 5, next(op).value)
+    # If `taken`, the job was evicted instead, and the record is gone.
     aborting = with_abort_request(granted)
     dispatch(state, Woken(vm="vm", version=6, value=None if taken else encode(aborting)))
     with pytest.raises(StopIteration) as done:
         op.send(Committed(version=5))
     held = done.value.value
     assert held.abort is None
+    # Housekeeping is the client's background task.
     housekeeping = housekeeping_loop(state)
     assert next(housekeeping) == Read("vm")
     reply = Versioned(0, None) if taken else Versioned(6, encode(aborting))

@@ -1,4 +1,8 @@
-"""Encoding of records: a valid value decodes to the same record, and any other value raises."""
+"""Encoding of records: a valid value decodes to the same record, and any other value raises.
+
+The 5 in ``decode(vm, 5, value)`` and ``record.at(5)`` is the version of the commit that stored the
+record. New grants get that version as their token.
+"""
 
 import zlib
 
@@ -30,7 +34,7 @@ def ticket(number, **fields):
 
 
 def sample_record():
-    """Return a record with a holder in each slot and two waiters."""
+    """Return a record with a holder in each slot (sync, agent, async) and two waiters."""
     record = JobRecord()
     tickets = [
         ticket(1, job=Job.ASYNC, kind=AsyncJob.SAVE),
@@ -202,6 +206,7 @@ def test_unknown_field_or_job_type_is_refused_with_advice_to_upgrade(anchor, cha
 
 @pytest.mark.parametrize("row", [b"-1", b"9", b"9" * 5000])
 def test_table_index_out_of_range_is_refused(row):
+    # Waiters are stored in tables that refer to each other by row number.
     body = VALUE.split(b" ", 2)[2]
     for table in (b'"sessions":[["s3",', b'"tickets":[['):
         assert table + b"0" in body
@@ -210,7 +215,9 @@ def test_table_index_out_of_range_is_refused(row):
 
 
 def make_waiters(size, *, sessions):
-    """Return ``size`` tickets of up to 40 controllers, with session ids in Redis's format."""
+    """Return ``size`` tickets (queue entries) of up to 40 controllers, with Redis-style session
+    ids.
+    """
     names = [f"{number:032x}.1" for number in range(sessions)]
     return tuple(
         Ticket(

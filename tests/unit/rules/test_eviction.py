@@ -1,4 +1,9 @@
-"""Eviction notices: how a waiter learns of its eviction, and when the notice is removed."""
+"""Eviction notices: how a waiter learns of its eviction, and when the notice is removed.
+
+To evict is to remove another client's ticket (its job or queued request) from the record. An
+evicted waiter gets a notice in ``record.evicted``. ``record.evict`` is different: it removes the
+tickets of sessions that have ended. The session of ticket "a" is called "of a".
+"""
 
 from __future__ import annotations
 
@@ -149,6 +154,7 @@ def test_next_commit_removes_the_notices_of_ended_sessions() -> None:
     sent = op.send(Stale(7, encode(with_notice)))
     assert isinstance(sent, Commit)
     assert sent.wake == {"of b"}
+    # The store refuses the commit, because a session that it would wake has ended.
     again = op.send(Gone(frozenset(["of b"])))
     assert decode("vm", 8, again.value).evicted == ()
     with pytest.raises(StopIteration):
@@ -166,6 +172,7 @@ def test_evicted_waiter_does_not_requeue_after_losing_its_session() -> None:
     op.send(Committed(6))
     state.lose_session(state.session, "cut off")  # type: ignore[arg-type]
     state.start_session("next", clock.monotonic())
+    # The reply to the waiter's liveness check: the holder's session has 9 seconds left.
     effect = op.send({"of a": 9.0})
     while not isinstance(effect, Commit):
         effect = op.send(None)

@@ -1,6 +1,9 @@
 """Fences: which older jobs a grant invalidates, the string form, and random histories.
 
-A fence has one floor per slot: the smallest token of that slot that was valid at the grant.
+A VM has three slots (sync, agent, async), each for one job. A token is the record version at a
+grant. A fence has one floor per slot: the smallest token of that slot that was valid at the grant.
+It is written ``Fence(own slots, sync floor, agent floor, async floor)``. ``fence.passed(floors)``
+returns an own slot in which the fence is stale, or None if it is valid.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ ADOPTER = ticket("heir", "heirs", job=Job.ASYNC, kind=MIGRATION_OUT)
 
 
 def step_of(parent: Ticket) -> Ticket:
+    """Return the ticket of a step, a sync job that is nested in the async job ``parent``."""
     return ticket("step", job=Job.ASYNC_NESTED, kind=MIGRATION_OUT, parent=parent.id)
 
 
@@ -227,6 +231,7 @@ class RandomHistory(History):
         self.fences: dict[str, Fence] = {}
         self.held_at_grant: dict[str, set[str]] = {}
         """For each granted ticket, the tickets that held a job at the time of its grant."""
+        # For each slot, the highest floor that the resource has accepted.
         self.marks: dict[Slot, int] = {}
         self.writers: list[str] = []
 

@@ -45,6 +45,7 @@ def test_only_grants_are_exclusive_and_only_lasting_changes_are_replicated():
     store = RecordingStore(pauses=True)
     with Client(store) as jobs:
         backup = jobs.begin_async("vm", AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
+        # The grant, and then the owner's confirmation that the job outlives it.
         assert store.marks() == [exclusive, replicated]
         backup.set_phase("copy")
         backup.allow(Job.QUERY, Job.ABORT, Job.MODIFY)
@@ -71,6 +72,10 @@ def lease(controller, token, granted, checked):
     ("second_granted", "evicted", "expected"), [(4, 0, 1), (6, 0, 0), (4, 1, 0), (4, 9, 1)]
 )
 def test_leases_overlap_unless_one_was_evicted(second_granted, evicted, expected):
+    """Lease "a" (token 1) is valid from time 2 to 5, and lease "b" from ``second_granted`` to 8.
+
+    ``evicted`` is the token of the evicted job; 0 and 9 match neither lease.
+    """
     eviction = {"vm": "vm", "who": "c", "what": "evict", "at": 3}
     eviction["result"] = {"at": 3.5, "took": [("sync", evicted, "modify")]}
     calls = [*lease("a", 1, 2, 5), *lease("b", 2, second_granted, 8), eviction]

@@ -1,4 +1,10 @@
-"""The rules of `JobRecord` one by one, and the invariants that hold after any sequence of them."""
+"""The rules of `JobRecord` one by one, and the invariants that hold after any sequence of them.
+
+A ticket is a request's entry in the record; "t0" is the id of no ticket. A VM has three slots
+(sync, agent, async), each for one job. A step is a sync job nested in an async job, and the mask
+lists the other sync jobs that it allows. ``record.at(n)`` is the record as committed at version n.
+``woken(old, new, author)`` returns the sessions to notify when the session ``author`` commits.
+"""
 
 import dataclasses
 import itertools
@@ -327,6 +333,7 @@ def test_blockers_are_the_slots_that_libvirt_reports():
 
 
 def test_first_waiter_watches_the_holders_and_other_waiters_their_predecessor():
+    """A waiter watches a session in order to notice when that session expires."""
     holder, first, second = (ticket(Job.QUERY, session) for session in ("s1", "s2", "s3"))
     record = waiting(granted(JobRecord(), holder), first, second)
     assert watched(record, first.id) == {"s1"}
@@ -394,6 +401,7 @@ class Step:
     pick: int
     job: Job | None
     agent: AgentJob | None
+    # The value of max_queued; 0 means no limit.
     limit: int
 
 
@@ -409,6 +417,7 @@ STEPS = st.builds(
 
 
 def apply(record, step):
+    """Apply one random action to ``record`` and return the new record."""
     tickets = [*{h.ticket.id: h.ticket for _, h in record.holders()}.values(), *record.queue]
     ticket_id = tickets[step.pick % len(tickets)].id if tickets else "t0"
     match step.kind:

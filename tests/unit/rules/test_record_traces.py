@@ -1,4 +1,7 @@
-"""Replay every recorded trace of libvirt 9.0.0 against the job rules and compare each step."""
+"""Replay every recorded trace of libvirt 9.0.0 against the job rules and compare each step.
+
+A step is one call in a trace. The mask lists the sync jobs that an async job allows.
+"""
 
 import json
 from pathlib import Path
@@ -25,6 +28,7 @@ class TraceRunner:
         self.count = 0
 
     def holder_of(self, actor, slot):
+        """Assert that ``actor`` holds ``slot``, and return the id of its ticket."""
         holder = {"sync": self.record.sync, "agent": self.record.agent, "async": self.record.async_}
         assert holder[slot].ticket.session == actor
         return holder[slot].ticket.id
@@ -86,6 +90,7 @@ def test_rules_match_the_libvirt_trace(trace):
         granted = [ticket for ticket in before if runner.record.holder_of(ticket.id)]
         assert result == expect["result"], number
         assert message == expect.get("message"), number
+        # libvirt may grant any of these waiters; distjob must grant the oldest first.
         if one_of := expect.get("granted_one_of"):
             assert granted[0] == next(t for t in before if t.session in one_of), number
             assert {ticket.session for ticket in granted} <= set(one_of)

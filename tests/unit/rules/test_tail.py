@@ -1,6 +1,9 @@
 """The tail of a record: log entries by which waiters join or leave the queue without a commit.
 
 The tests check which changes can be appended, and their effect if another commit comes first.
+
+A ticket is a request's entry in the record. The author is the session that appends. The 5 in
+``record.at(5)`` is the version of the last commit before the appends.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ def with_requests(record: JobRecord, *tickets: Ticket) -> JobRecord:
     return record
 
 
+# a1 holds the job; b1 and a2 wait.
 BUSY = with_requests(JobRecord(), ticket("a1"), ticket("b1"), ticket("a2"))
 
 
@@ -64,6 +68,7 @@ def test_leave_entry_removes_the_waiter() -> None:
 
 def test_one_entry_removes_several_waiters_of_its_author() -> None:
     crowded = with_requests(BUSY, *(ticket(f"c{n}") for n in range(5)), ticket("b2"))
+    # Remove no holder, and every waiter of session "c".
     new = crowded.without(lambda _: False, lambda item: item.session == "c")
     assert append_entry(crowded, log_entry_for(crowded, new, "c")) == new.at(5)
     assert log_entry_for(crowded, new, "b") is None
