@@ -24,7 +24,7 @@ class Mine(StrEnum):
     MODIFY = "modify"
     SAVE = "save"
     RELEASE = "release"
-    SYNC_HINT = "sync"
+    SYNC = "sync"
 
 
 class Plain(Enum):
