@@ -175,6 +175,7 @@ class Failure(NamedTuple):
         permanent = self.untrusted or (
             self.rejected and _advice(self.text) in (_LOGIN_ADVICE, _PERMISSION_ADVICE)
         )
+        # `made` says whether the write was applied: "no", or "unknown" if it may have been.
         made: Applied = "unknown" if change and not self.unchanged else "no"
         return EtcdFault(self, text, advice, made=made, permanent=permanent)
 
@@ -189,6 +190,7 @@ class EtcdFault(Fault):
     def __init__(
         self, failure: Failure, text: str, advice: str, *, made: Applied, permanent: bool
     ) -> None:
+        # `unfit` marks a permanent error, which a retry cannot fix.
         super().__init__(text, advice, made=made, unfit=permanent)
         self.failure = failure
 

@@ -61,6 +61,7 @@ async def resolve_commit(
         raise rejection
     current = commit.layout.decode_record(latest.kvs)
     if current.version == commit.expected:
+        # The version is unchanged, so mark the write as not applied (`made` is "no").
         rejection.made = "no"
         raise rejection
     return Stale(version=current.version, value=current.value)

@@ -151,6 +151,7 @@ class EtcdSource:
             if renewed.TTL > 0 and renewed.header.raft_term == response.header.raft_term:
                 return True
         msg = f"etcd at {self.cluster.name}: the leader keeps changing"
+        # made="unknown": the request may have been applied.
         raise Fault(msg, "the session may not have been renewed", made="unknown")
 
     async def end(self, session: str) -> None:
@@ -369,6 +370,7 @@ async def check_same_cluster(cluster: Cluster, layout: Layout, deadline: float) 
         if not layout.same_namespace(response):
             msg = f"etcd at {name} and at {other} are not members of the same cluster"
             advice = "list the members of one cluster in etcd.endpoints, or join these servers"
+            # `unfit` marks a permanent error, which a retry cannot fix.
             raise Fault(msg, advice, unfit=True)
 
 

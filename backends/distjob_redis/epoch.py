@@ -52,7 +52,7 @@ class Epoch:
         """Return the id of the current epoch, given the reply to `register_command`.
 
         A session that is ``opening`` with a new longest TTL waits until the replicas know that TTL.
-        Otherwise the pause after a fail-over could be shorter than its leases.
+        Otherwise the pause of grants after a fail-over could be shorter than its leases.
 
         Raises:
             Fault: The server refused the script, or the replicas did not confirm the TTL.
@@ -89,6 +89,7 @@ class Epoch:
             await self._wait_for_replicas(replication_id, replicas)
         except Fault as fault:
             text = f"a write that must survive a fail-over was not confirmed: {fault.text}"
+            # made="unknown": the write may have been applied.
             raise Fault(text, "check INFO replication", made="unknown") from fault.__cause__
 
     async def _wait_for_replicas(self, replication_id: bytes, replicas: int) -> None:

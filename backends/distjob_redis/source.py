@@ -149,7 +149,8 @@ class RedisSource:
     async def _confirm_primary(self) -> None:
         """Raise `Fault` if the server may have been replaced: a lease must not be extended there.
 
-        The pause on the new primary covers only the leases that were extended before it began.
+        A new primary refuses grants for the longest TTL in use, so that forgotten leases expire.
+        That pause covers only the leases that were extended before it began.
         """
         if self.guarantees.pauses or self.router.kind == "sentinel":
             await self.router.confirm_primary()

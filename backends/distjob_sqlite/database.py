@@ -124,6 +124,7 @@ class Database(SqliteFile):
                 f"{self.path} has layout {row[0]}, this distjob uses layout {SCHEMA}; "
                 "all controllers of a host must run versions of distjob with the same layout"
             )
+            # `unfit` marks a permanent error, which a retry cannot fix.
             raise Fault(detail, unfit=True)
         with migrating(self.path, conn):
             conn.execute(ForeignSessions.table)  # Files from earlier releases lack this table.

@@ -17,6 +17,7 @@ _ADVICE = {
     FileFault.UNUSABLE: "check the disk, its free space and the file's owner",
     FileFault.LOST: "restart all controllers of this host",
     FileFault.CLOSED: "this store was closed, connect a new one",
+    # Only a fork during a use of the file is unsafe, so the parent's next fork may succeed.
     FileFault.FORKED: "fork again, or exec after the fork",
     FileFault.REENTERED: "a signal handler must not use the store",
 }
@@ -35,11 +36,13 @@ def translate_fault(
         connecting: Whether the file is being opened for the first time.
         unanswered: Whether the problem hit a commit that may have been applied.
     """
+    # `unfit` marks a permanent error, which a retry cannot fix.
     if connecting and fault in (FileFault.UNUSABLE, FileFault.NOT_SQLITE):
         return Fault(f"sqlite.path {path}: {detail}", _advice_for_path(path), unfit=True)
     if connecting and fault is FileFault.FOREIGN:
         return Fault(f"{path}: {detail}", "set sqlite.path to a separate file", unfit=True)
     if fault in _ADVICE:
+        # `made` says whether the write was applied: "no", or "unknown" if it may have been.
         return Fault(f"{path}: {detail}", _ADVICE[fault], made="unknown" if unanswered else "no")
     return corruption_error(path, detail)
 

@@ -78,6 +78,7 @@ async def pending(
             (records,) = conn.execute("SELECT count(*) FROM record").fetchone()
             return PendingMigration(str(path), records, _old_owners(conn))
     except (sqlite3.Error, OSError) as error:
+        # `unfit` marks a permanent error, which a retry cannot fix.
         raise Fault(f"{path}: {error}", "check sqlite.path", unfit=True) from error
 
 

@@ -56,6 +56,7 @@ async def prepare(connection: Connection, layout: Layout, identity: Identity, na
             change=True,
         )
     except Fault as fault:
+        # `unfit` marks a permanent error, which a retry cannot fix.
         if (cause := connection.connect_fault()).unfit:  # kazoo reports a rejected login late
             raise cause from fault
         raise

@@ -60,8 +60,8 @@ def to_fault(
     """Convert a kazoo error to a `Fault`, whose ``made`` says whether a write may have been
     applied.
 
-    Rejected credentials and missing permissions are marked ``unfit``, which makes them a
-    configuration error at connect.
+    Rejected credentials and missing permissions are marked ``unfit`` (permanent), which makes them
+    a configuration error at connect.
 
     Args:
         error: The error that a request raised.

@@ -231,7 +231,7 @@ class Sessions:
                 multi(build), *reads, change=True
             )
         except Fault as fault:
-            if fault.made == "no":
+            if fault.made == "no":  # the write was certainly not applied
                 del self.own[name]
             raise
         if isinstance(created, MultiFailure):

@@ -221,7 +221,7 @@ class ZookeeperSource:
                         return value
                     return await self._compact(vm, value)
                 except Fault as fault:  # a later request failed, but the entry was written
-                    fault.made = "unknown"
+                    fault.made = "unknown"  # report that the write may have been applied
                     raise
             if results.op_index == 0:  # the author's check
                 return await self._author_failure(author)

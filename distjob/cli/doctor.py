@@ -82,6 +82,8 @@ def _print_finding(finding: Finding) -> None:
 
 def _run_checks(settings: Settings) -> Iterator[Finding]:
     backend = find(settings.backend)
+    # There is one `Identity` per shard, and `open_backend` connects to the first shard. While
+    # connecting, the backend fills in `identity.value` with the id that it finds in the store.
     identity = identities_of(settings)[0]
     store = open_backend(settings, identity=identity)
     try:

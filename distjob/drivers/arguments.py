@@ -5,7 +5,8 @@ argument, before anything is sent to the store. They return operations without r
 take ``vm`` so that the error message can name it.
 
 A *ticket* argument is the id of one request for a job. ``hold`` is the longest time for which a job
-may be held. A *mask* lists the sync jobs that an async (long-running) job allows.
+may be held. A *mask* lists the sync (short, exclusive) jobs that an async (long-running) job
+allows.
 """
 
 from __future__ import annotations
@@ -49,8 +50,9 @@ def client_state(
 ) -> ClientState:
     """Validate a client's options and create its protocol state.
 
-    ``new_event`` and ``new_reentrant_event`` create the driver's event objects. The second kind is
-    set by finalizers. The other options are described in `Client`.
+    ``new_event`` and ``new_reentrant_event`` create the driver's event objects. The second kind
+    signals that callbacks are due. It must be reentrant because a finalizer (``__del__``) may set
+    it in the middle of any other code. The other options are described in `Client`.
     """
     if max_queued < 0:
         raise BadRequest(f"max_queued must be 0 (no limit) or more, got {max_queued}")
@@ -61,7 +63,7 @@ def client_state(
         wait=check_wait(wait),
         max_queued=max_queued,
         pushed=guarantees.wakes == "push",
-        pauses=guarantees.pauses,
+        pauses=guarantees.pauses,  # the store suspends grants after it may have lost writes
         clock=clock,
         signal=new_event,
         callback_signal=new_reentrant_event,
@@ -177,7 +179,10 @@ def async_spec(
 
 
 def adopt_spec(vm: str, kind: object, ticket: str | None, api: str) -> JobSpec:
-    """Describe the adoption of an async job."""
+    """Describe the adoption of an async job.
+
+    ``ticket`` becomes ``last_ticket``: adopt only the job whose last owner had this ticket id.
+    """
     kind, ticket = parse_enum(AsyncJob, kind, vm), _optional_ticket(vm, ticket)
     return JobSpec(
         _check_api(api or kind), job=Job.ASYNC, kind=kind, adopts=True, last_ticket=ticket

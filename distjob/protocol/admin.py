@@ -1,7 +1,8 @@
 """Operations on the jobs of other clients: abort, discard and evict.
 
-Each one is a single commit in the name of the caller's session. That commit wakes the affected
-clients. If one of them later ends a job that it has lost, its end changes nothing.
+Each one is a single commit by this client's current session. If that session ends meanwhile,
+`update_with_any_session` retries with a new one. The commit wakes the affected clients. If one of
+them later ends a job that it has lost, its end changes nothing.
 
 A ticket id identifies one request for a job. The *owner* of an async (long-running) job is the
 client that holds it, and its *mask* lists the job types that may run meanwhile.
@@ -46,6 +47,7 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
     wall = state.clock.wall()
     if (target := read.result) is None:
         raise WrongJob(absent_text(vm, read.snapshot.record.async_, ticket, "abort", wall))
+    # `state.owner` identifies this client, not the job's owner.
     request = AbortRequest(state.owner, round(wall, 3), reason)
 
     def edit(record: JobRecord) -> tuple[JobRecord, tuple[Verdict, AsyncHolder]]:
@@ -92,7 +94,7 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
         return record.remove([running.ticket.id], wall=state.clock.wall()), running
 
     expired_job: AsyncHolder | None = None
-    ended = NO_SESSIONS
+    ended = NO_SESSIONS  # sessions known to have ended; the update applies that to their jobs
     while True:
         update = yield from update_with_any_session(state, vm, edit, ended)
         running, wall = update.result, state.clock.wall()
@@ -110,15 +112,16 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
                 f"VM {vm!r}: cannot discard the async job while its owner is alive: {holder}."
                 " Abort or evict it instead"
             )
-        if not running.outlives:
+        if not running.outlives:  # the job does not survive its owner's session
             expired_job = running  # the next update removes it together with its session
 
 
 def _discarded_job(update: UpdateResult[AsyncHolder | None]) -> AsyncHolder | None:
-    """Return the job that the final commit has discarded, or else one whose reply was lost.
+    """Return the job that ``update`` has discarded, or None.
 
-    A commit without a reply does not count if a job with the same start time is still running:
-    that is the same job, which another client has adopted.
+    If the last attempt committed nothing, an earlier commit whose reply was lost may have discarded
+    the job. Such a commit does not count if a job with the same start time is still running: that
+    is the same job, which another client has adopted.
     """
     last = update.result
     if update.committed:

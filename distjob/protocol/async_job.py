@@ -42,8 +42,11 @@ def update_job(
         OutcomeUnknown: The change may have been applied.
     """
     if timeout:  # housekeeping passes 0, and its long-running loop must not get a deadline
+        # `Within` limits all further store requests of the calling operation, even after this
+        # function has returned.
         yield from perform(Within(state.clock.monotonic() + timeout + GRACE))
     require_held(state, held)
+    # `used`: if the lease is garbage-collected, a job that may be orphaned is detached, not ended.
     held.used, progress = True, held.pending_progress
 
     def edit(record: JobRecord) -> tuple[JobRecord, None]:
@@ -148,6 +151,7 @@ def on_abort(
     Return False if there already is a request; the caller must then run the callback itself.
     """
     yield from ()  # a generator without effects, which the driver runs as one atomic step
+    # Like `require_held`, but never raises `ClientClosed`: this call does not need the store.
     check(state, held)
     if held.abort is not None:
         return False

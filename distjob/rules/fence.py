@@ -1,7 +1,10 @@
 """Fences: the data with which a resource can reject jobs that have lost their lease.
 
 A VM has three *slots* (sync, agent, async) that each hold one job. Each grant has a *token*, a
-number that is higher for later grants.
+number that is higher for later grants. A sync job that is begun together with an agent job holds
+both slots, with one token. The *owner* of an async (long-running) job is the client that holds it.
+A *nested job* is a part of an async job that takes the sync slot. The *record* is the VM's stored
+state, which lists its holders.
 
 A fence has one number for each slot, the *floor*: the smallest token of that slot that was still
 valid at the time of the grant. For an occupied slot it is the holder's token. For a free slot, or
@@ -12,7 +15,8 @@ A resource that has accepted a fence rejects every job, in any slot, that was lo
 grant. It never rejects a job that is still held: an async job during its own nested job, a query
 that an async job allows, an agent job, or two jobs with equal tokens from one commit.
 
-A fence is equally valid if it is computed from a later record in which the job is still held.
+A fence is equally valid if it is computed from a later record in which the job is still held:
+in any record, the floors exclude only jobs that have already been lost.
 """
 
 from __future__ import annotations
@@ -74,7 +78,7 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
         return self.floors[self.own[0]]
 
     def passed(self, marks: Mapping[Slot, int]) -> Slot | None:
-        """Return the slot in which a newer job has superseded this one, or None.
+        """Return the slot that causes this fence to be rejected, or None if it is accepted.
 
         Args:
             marks: For each slot, the highest floor that the resource has accepted.

@@ -40,6 +40,7 @@ class HidesUnknownOutcome(BaseStore):
         try:
             return super().commit(*args)
         except BackendUnavailable as error:
+            # The new error drops the `unanswered` flag, which means "may have been applied".
             raise BackendUnavailable(str(error)) from error
 
 
@@ -68,7 +69,7 @@ class MarksReadsUnanswered(BaseStore):
 
 class IgnoresSettle(BaseStore):
     def settle(self, session: str) -> None:
-        """Return without settling."""
+        """Do nothing, instead of making the store reject the session's commits in transit."""
 
 
 class KeepsOldEvents(BaseStore):
@@ -119,7 +120,10 @@ def test_contract_detects_mishandled_lost_reply(
 ) -> None:
     with pytest.raises(TEST_FAILURES):
         CONTRACT.test_commit_with_lost_reply_is_unanswered_and_applied_once(
-            lambda _, timeout: connect(broken, timeout), proxy, "silent"
+            # "silent": the proxy drops the reply but keeps the connection open.
+            lambda _, timeout: connect(broken, timeout),
+            proxy,
+            "silent",
         )
 
 
@@ -182,6 +186,7 @@ def test_contract_detects_event_lost_by_cancelled_receive(monkeypatch: pytest.Mo
         await asyncio.sleep(0.02)
         return events
 
+    # PATIENCE is the contract's timeout for an expected event. Shorten it: this event never comes.
     monkeypatch.setattr(cancelled, "PATIENCE", 2.0)
     monkeypatch.setattr(MemoryFeed, "take", take_then_sleep)
     with pytest.raises((*TEST_FAILURES, TimeoutError)):

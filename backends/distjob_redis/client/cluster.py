@@ -103,6 +103,7 @@ class ClusterRouter(DiscoveringRouter):
             if other_nodes and other_nodes.isdisjoint(self._nodes.values()):
                 msg = f"Redis at {seed.name} is in another cluster than {self._primaries[0].name}"
                 advice = "list the nodes of only one cluster in redis.cluster.hosts, or join them"
+                # `unfit` marks a permanent error, which a retry cannot fix.
                 raise Fault(msg, advice, unfit=True)
 
     async def confirm_primary(self) -> None:

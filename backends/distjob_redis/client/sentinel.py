@@ -3,8 +3,9 @@
 A replaced primary may keep responding before it learns of the fail-over. So a server counts as the
 primary only while a majority of the configured sentinels name it. This is checked for each new
 connection, and before a session is opened or renewed. Any two majorities overlap, so once one
-client uses the new primary, no client can renew a session on the old one. The pause of grants after
-a fail-over relies on this (see `distjob_redis.epoch`).
+client uses the new primary, no client can renew a session on the old one. After a fail-over, grants
+pause until leases that Redis may have forgotten have expired (see `distjob_redis.epoch`). That
+pause relies on this check.
 
 A *config epoch* is the sentinels' own counter, which increases with each fail-over.
 """
@@ -133,7 +134,7 @@ class SentinelRouter(DiscoveringRouter):
             )
         if not reports:  # report a configuration error, such as a wrong password, directly
             for failure in failures:
-                if failure.unfit:
+                if failure.unfit:  # a permanent error, which a retry cannot fix
                     raise failure
         msg = (
             f"Redis Sentinel: {len(reports)} of {len(self.sentinels)} sentinels name a primary "
@@ -149,6 +150,8 @@ class SentinelRouter(DiscoveringRouter):
         """
         last_epoch, primary, run_id = max(reports)
         for epoch, other, other_run_id in reports:
+            # Both must differ: one server may have two addresses, and gets a new run id when it
+            # restarts.
             if epoch == last_epoch and other != primary and other_run_id != run_id:
                 both = f"{primary[0]}:{primary[1]} and {other[0]}:{other[1]}"
                 name = self._primary_name
@@ -187,7 +190,8 @@ def _check_peer_count(sentinel: Server, state: Mapping[str, str], majority: int)
 class SwitchSubscriber(Subscriber):
     """Receives the ``+switch-master`` messages of one sentinel.
 
-    A primary that is replaced while it is running takes seconds to learn of it.
+    They make the router look up the new primary at once. Without them it would keep using a
+    replaced primary that is still running, which takes seconds to learn of the fail-over.
     """
 
     vital = False  # no events of the store are missed while this subscription is down

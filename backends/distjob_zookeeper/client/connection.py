@@ -144,6 +144,7 @@ class Connection(Requester):
                 "check zookeeper.user and zookeeper.password; with auth: sasl, servers from 3.9 on "
                 "need -Dzookeeper.fips-mode=false"
             )
+            # `unfit` marks a permanent error, which a retry cannot fix.
             return Fault(f"{self.where}: the user or password was refused", advice, unfit=True)
         if problem := self.sockets.session_timeout_error():
             return Fault(f"{self.where}: {problem}", unfit=True)

@@ -187,6 +187,7 @@ class Requester:
                 error, self.where, self._last_warning(), self.timeout, change=change
             )
             if change and values:  # the earlier requests may have been applied
+                # `made` says whether the write was applied: "no", or "unknown" if it may have been.
                 fault.made = "unknown"
             raise fault from error
         return values

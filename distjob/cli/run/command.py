@@ -1,7 +1,9 @@
 """The ``distjob run`` subcommand: parse the options, begin the jobs, and run the command.
 
 A sync job is short, an async job is long (such as a backup), and an agent job is for the VM's guest
-agent. The token is the number of the grant; a guard uses the fence to refuse earlier holders.
+agent. A VM has one *slot* for each of these kinds, which holds one job. The *token* is a number
+that is higher for later grants. The *fence* is a string with the smallest valid token of every
+slot; a guard uses it to refuse earlier holders. An *evicted* job was removed by force.
 """
 
 from __future__ import annotations

@@ -10,6 +10,11 @@ concurrency, not on the length of the history.
 An uncertain operation (one that may never have taken effect) is tried at the end of its interval,
 but is never required. Of two configurations with the same state, one is dropped if the other has
 used a subset of its uncertain operations and has satisfied a superset of its reads.
+
+`op.slots` names the slots (sync, agent, async) of the operation's job. `op.token` is the number of
+its grant, or 0 if the caller did not receive one. `op.more` holds details that depend on the kind
+of operation. A "void" operation is only a marker that the job may expire with its session from then
+on; its `op.more` says what may then happen to the job.
 """
 
 from __future__ import annotations

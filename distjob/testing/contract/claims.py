@@ -1,4 +1,8 @@
-"""Contract tests that check a store's behaviour against the claims in its `Guarantees`."""
+"""Contract tests that check a store's behaviour against the claims in its `Guarantees`.
+
+The last arguments of `commit` and `committed` are the session that writes and the sessions to wake
+(notify). A value of None deletes the VM's value.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A commit names its author (the session that writes) and the sessions to wake (to notify of the
 change). The reply `Gone` lists those of them that have ended.
+
+The last arguments of `commit` and `committed` are the session that writes and the sessions to wake
+(notify).
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Contract tests for `Store.settle`.
 
 When `settle` returns, every commit that the session sent earlier has been applied or never will be.
+
+The last arguments of `commit` and `committed` are the session that writes and the sessions to wake
+(notify). A value of None deletes the VM's value.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Contract tests for values and versions: `commit`, `read` and `scan`, also under concurrency.
 
-The last two arguments of `commit` are the session that writes and the sessions to notify.
+The last arguments of `commit` and `committed` are the session that writes and the sessions to wake
+(notify). A value of None deletes the VM's value.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A wake-up is an event that notifies a session of a changed value. A commit's author is the session
 that writes.
+
+The last arguments of `commit` and `committed` are the session that writes and the sessions to wake
+(notify). A value of None deletes the VM's value.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Loading settings from files, URLs and mappings, and the error message for each mistake."""
+"""Loading settings from files, URLs and mappings, and the error message for each mistake.
+
+conftest.py registers the fake backends "test", "bare" (its library is missing), "broken" (its
+import fails) and "wrong" (not a `Backend`), and sets the environment variables NUMBER (12) and
+SECRET. `LATE` is the error text for a timeout above session.ttl. A trailing "$" in an expected text
+marks the end of the message.
+"""
 
 from __future__ import annotations
 

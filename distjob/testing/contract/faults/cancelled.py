@@ -1,6 +1,9 @@
 """Fault tests for asyncio stores: cancellation at any point, and use from another event loop.
 
 `settle` makes the store reject a session's commits that are still in transit.
+
+The last arguments of `commit` are the session that writes and the sessions to wake (notify). A
+value of None deletes the VM's value.
 """
 
 from __future__ import annotations

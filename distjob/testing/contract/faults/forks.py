@@ -1,4 +1,7 @@
-"""Fault tests for ``fork``: a child process must not use or disturb its parent's store."""
+"""Fault tests for ``fork``: a child process must not use or disturb its parent's store.
+
+The last arguments of `commit` are the session that writes and the sessions to wake (notify).
+"""
 
 from __future__ import annotations
 

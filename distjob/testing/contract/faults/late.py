@@ -1,4 +1,7 @@
-"""Fault tests for delayed requests: a change that arrives after `Store.settle` is not applied."""
+"""Fault tests for delayed requests: a change that arrives after `Store.settle` is not applied.
+
+The last arguments of `commit` are the session that writes and the sessions to wake (notify).
+"""
 
 from __future__ import annotations
 

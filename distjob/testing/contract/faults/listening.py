@@ -1,6 +1,8 @@
 """Fault tests for `Store.receive` when its connection breaks, hangs or is closed.
 
 A wake-up (`Woken`) is an event that notifies a session of a changed value.
+
+The last arguments of `committed` are the session that writes and the sessions to wake (notify).
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Fault tests for lost requests and replies.
 
 `BackendUnavailable.unanswered` must be true if a change may have been applied, and false otherwise.
+
+The last arguments of `commit` are the session that writes and the sessions to wake (notify).
 """
 
 from __future__ import annotations

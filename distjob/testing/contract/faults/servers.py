@@ -1,4 +1,8 @@
-"""Fault tests for servers that are down, hanging, full, of the wrong kind or of a newer format."""
+"""Fault tests for servers that are down, hanging, full, of the wrong kind or of a newer format.
+
+The last arguments of `commit` and `committed` are the session that writes and the sessions to wake
+(notify). A value of None deletes the VM's value.
+"""
 
 from __future__ import annotations
 
