@@ -22,7 +22,7 @@ from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.server import Command, Execute, Router, Server, raise_on_fault
 from distjob_redis.faults import Address
 from distjob_redis.layout import FORMAT, Layout
-from distjob_redis.migration import CRC32_PLACEMENT, migrated_format
+from distjob_redis.migration import CRC32_PLACEMENT, has_lost_old_format, migrated_format
 from distjob_redis.settings import MAX_SHARDS, RedisSettings
 
 SPUBLISH_VERSION = (7, 0)
@@ -87,16 +87,36 @@ class Agreement:
         proposal, agreed = identity.proposal(), self._format()
         if not proposal:  # checked first, so that nothing is written into a wrong store
             identity.check(await router.execute("GET", self.layout.identity), where)
+        stored_format, is_new = None, False
         if isinstance(router, ClusterRouter):
             agreed, proposal = await self._sync_shards(router, proposal, down)
-        commands = _set_and_get(self.layout.format, agreed)
-        self._check_format(
-            raise_on_fault(await router.exchange(commands, is_write=True))[1], router
+        else:
+            reads = [("GET", self.layout.format), ("GET", self.layout.version)]
+            stored_format, version = await router.exchange(reads)
+            raise_on_fault([stored_format])
+            is_new = stored_format is None and version is None
+            if stored_format is None and not is_new:
+                agreed = await self._missing_format(router, down)
+        set_identity = (
+            _set_and_get(self.layout.identity, proposal, overwrite=identity.overwrites)
+            if proposal
+            else []
         )
+        replies: list[bytes] = []
+        if stored_format is None:
+            # A new namespace gets both keys in one round trip. Any other gets an identity only
+            # after its format is accepted.
+            commands = _set_and_get(self.layout.format, agreed) + (set_identity if is_new else [])
+            _, stored_format, *replies = raise_on_fault(
+                await router.exchange(commands, is_write=True)
+            )
+        self._check_format(stored_format, router)
         self.layout.publish = ("SPUBLISH",) if b"wake=SPUBLISH" in agreed else ()
-        if proposal:
-            commands = _set_and_get(self.layout.identity, proposal, overwrite=identity.overwrites)
-            identity.check(raise_on_fault(await router.exchange(commands, is_write=True))[1], where)
+        if set_identity:
+            _, stored_identity = replies or raise_on_fault(
+                await router.exchange(set_identity, is_write=True)
+            )
+            identity.check(stored_identity, where)
 
     async def _sync_shards(
         self, router: ClusterRouter, proposal: str, down: dict[Server, Fault]
@@ -118,11 +138,8 @@ class Agreement:
         formats = _present(stored, format_keys)
         if not formats:  # the namespace counts as new only if all of our shards responded
             raise_on_fault([stored[layout.format] for layout in own_layouts])
-            formats = [
-                raise_on_fault(
-                    await router.scatter(_set_and_get(root.format, self._format()), down)
-                )[1]
-            ]
+            commands = _set_and_get(root.format, await self._missing_format(router, down))
+            formats = [raise_on_fault(await router.scatter(commands, down))[1]]
         for found in formats:
             self._check_format(found, router)
         copies = {layout.format: formats[0] for layout in own_layouts}
@@ -144,13 +161,24 @@ class Agreement:
         await router.scatter(writes, down)
         return formats[0], proposal
 
-    def _format(self) -> bytes:
-        """Return the format that this client gives a new namespace."""
+    async def _missing_format(self, router: Router, down: dict[Server, Fault]) -> bytes:
+        """Return the format to write into a namespace that has none. Raises `Fault`.
+
+        Data of 0.1.0 gets its old format back, so that it is migrated as usual. A client that has
+        accepted a format before knows that no migration is due.
+        """
+        is_old = self.crc32_placement is None and await has_lost_old_format(
+            router, self._namespace, self._shards, down
+        )
+        return self._format(1 if is_old else FORMAT)
+
+    def _format(self, number: int = FORMAT) -> bytes:
+        """Return the format that this client gives a new namespace of layout ``number``."""
         if not self._cluster:
-            return b"%d" % FORMAT
+            return b"%d" % number
         wake = b"SPUBLISH" if self.has_spublish else b"PUBLISH"
         placement = CRC32_PLACEMENT if self.crc32_placement else b""
-        return b"%d shards=%d wake=%s%s" % (FORMAT, self._shards, wake, placement)
+        return b"%d shards=%d wake=%s%s" % (number, self._shards, wake, placement)
 
     def _check_format(self, found: bytes | None, router: Router) -> None:
         """Raise `Fault` if this client cannot share a namespace of that format.

@@ -118,7 +118,8 @@ async def pending_migration(
     """Return what has to be migrated, without changing anything. Raises `Fault`."""
     router = _create_router(settings, ServerFactory(settings, world), Layout(namespace))
     try:
-        return await find_pending(router, namespace)
+        shards = settings.cluster.shards if settings.cluster else 1
+        return await find_pending(router, namespace, shards)
     finally:
         await router.close()
 

@@ -7,19 +7,28 @@ says so in its format.
 0.1.0 is then refused at connect, but a controller that is already connected can still open a
 session. It cannot hold a job together with a newer controller: both compare and set the same key,
 0.1.0 refuses newer records, and newer releases respect its records and sessions.
+
+0.1.0 writes its format only at connect, so a server that restarts empty can leave 0.1.0's data
+without that key. 0.2.0 uses the same keys, so only the values show which release wrote them.
 """
 
 from __future__ import annotations
 
 import math
+import zlib
 
 from distjob.backend.migration import PendingMigration
-from distjob_redis.client.server import Router, raise_on_fault
+from distjob.backend.source import Fault
+from distjob_redis.client.cluster import ClusterRouter
+from distjob_redis.client.server import Command, Router, Server, raise_on_fault
 from distjob_redis.layout import FORMAT, Layout, ttl_of
+from distjob_redis.settings import MAX_SHARDS
 
 CRC32_PLACEMENT = b" placement=crc32"
 """The suffix of the format of a migrated namespace that has several shards."""
 _SCAN_COUNT = 1000
+_RECORD, _OLD_RECORD = b"distjob/", b"distjob/1 "
+"""How the records of all releases begin, and how those of 0.1.0 do."""
 
 
 def migrated_format(stored: bytes | None) -> bytes | None:
@@ -31,14 +40,79 @@ def migrated_format(stored: bytes | None) -> bytes | None:
     return b"%d%b%b%b" % (FORMAT, space, options, CRC32_PLACEMENT if sharded else b"")
 
 
-async def find_pending(router: Router, namespace: str) -> PendingMigration | None:
-    """Return what has to be migrated, without changing anything. Raises `Fault`."""
+async def has_lost_old_format(
+    router: Router, namespace: str, shards: int, down: dict[Server, Fault]
+) -> bool:
+    """Return whether the namespace has no format, but records or sessions of 0.1.0 only.
+
+    ``shards`` is this client's setting. ``down`` holds cluster nodes that are not waited for.
+
+    Raises:
+        Fault: The data does not show in which shard a VM belongs, or a server cannot be reached.
+    """
     root = Layout(namespace)
-    new_format = migrated_format(await router.execute("GET", root.format))
-    if new_format is None:
-        return None
-    prefix = root.prefix
-    if new_format.endswith(CRC32_PLACEMENT):
+    numbers = range(MAX_SHARDS) if isinstance(router, ClusterRouter) else ()
+    layouts = [root, *(Layout(namespace, number) for number in numbers)]
+    reads: list[Command] = [
+        ("GET", key) for layout in layouts for key in (layout.format, layout.version)
+    ]
+    replies = await (
+        router.scatter(reads, down) if isinstance(router, ClusterRouter) else router.exchange(reads)
+    )
+    present = [isinstance(reply, bytes) for reply in replies]
+    # Every commit writes a version. Without one, a new namespace is spared a scan of the database.
+    if any(present[::2]) or not any(present[1::2]):
+        return False
+
+    own_prefixes = [layout.prefix for layout in (layouts[1 : shards + 1] if shards > 1 else [root])]
+    keys = list(await _scan(router, root.prefix.removesuffix(b"}:") + b"[:}]*"))
+    values = raise_on_fault(await router.exchange([("GET", key) for key in keys])) if keys else []
+    has_old = has_newer = misplaced = False
+    for key, value in zip(keys, values, strict=True):
+        tag, brace, rest = key.partition(b"}:")
+        kind, _, name = rest.partition(b":")
+        record = (value or b"").partition(b":")[2]
+        if kind == b"session" and value is not None:
+            is_old, expected = ttl_of(value) == math.inf, own_prefixes
+        elif kind == b"vm" and record.startswith(_RECORD):
+            is_old = record.startswith(_OLD_RECORD)
+            expected = [own_prefixes[zlib.crc32(name) % shards]]
+        else:
+            continue
+        has_old |= is_old
+        has_newer |= not is_old
+        misplaced |= is_old and tag + brace not in expected
+
+    if misplaced:
+        problem = "with another number of shards"
+        advice = "set redis.cluster.shards to the value that 0.1.0 used"
+    elif has_old and has_newer and shards > 1:
+        problem = "and of a later release, which may assign a VM to different shards"
+        advice = "stop all controllers, check that no job is running, and use a new namespace"
+    else:
+        return has_old and not has_newer
+    if await router.execute("GET", root.format) is not None:
+        return False  # another client has migrated during the scan, and wrote the newer data
+    text = f"this namespace has lost its format key, and holds data of distjob 0.1.0 {problem}"
+    raise Fault(f"Redis at {router.name}: {text}", advice, unfit=True)
+
+
+async def find_pending(router: Router, namespace: str, shards: int) -> PendingMigration | None:
+    """Return what has to be migrated, without changing anything. Raises `Fault`.
+
+    ``shards`` is this client's setting. It is used only if the namespace has lost its format.
+    """
+    lost = await has_lost_old_format(router, namespace, shards, {})
+    new_format = migrated_format(await router.execute("GET", Layout(namespace).format))
+    if new_format:
+        return await _inspect(router, namespace, sharded=new_format.endswith(CRC32_PLACEMENT))
+    return await _inspect(router, namespace, sharded=shards > 1) if lost else None
+
+
+async def _inspect(router: Router, namespace: str, *, sharded: bool) -> PendingMigration:
+    """Count the records, and find the sessions of 0.1.0. Raises `Fault`."""
+    prefix = Layout(namespace).prefix
+    if sharded:
         prefix = prefix.removesuffix(b"}:") + b":*}:"
     sessions = await _scan(router, prefix + b"session:*")
     values = (
@@ -61,7 +135,8 @@ async def migrate(router: Router, namespace: str) -> None:
     """
     key = Layout(namespace).format
     new_format = migrated_format(await router.execute("GET", key))
-    if new_format and (pending := await find_pending(router, namespace)):
+    if new_format:
+        pending = await _inspect(router, namespace, sharded=new_format.endswith(CRC32_PLACEMENT))
         pending.check()
         # Concurrent migrations write the same value, so no comparison is needed.
         await router.execute("SET", key, new_format, "XX", is_write=True)

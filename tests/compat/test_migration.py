@@ -6,6 +6,7 @@ import itertools
 import json
 import threading
 import uuid
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -24,6 +25,7 @@ from support.servers import DEPLOY
 
 WRITES = {"sqlite": 2, "redis": 1, "etcd": 6, "zookeeper": 7}
 """How many writes it takes to migrate the recording."""
+SHARDS = 4
 
 
 class Interrupted(BaseException):
@@ -207,6 +209,100 @@ def test_shipped_acl_permits_the_migration(old_namespace, redis_server, fresh_na
             namespace.check()
         finally:
             admin.execute_command("ACL", "DELUSER", fresh_namespace)
+
+
+class RedisNamespace:
+    """A recording in Redis whose ``format`` key is lost. A cluster gets the placement of 0.1.0."""
+
+    def __init__(self, settings, admin, folder):
+        self.settings, self.admin, self.config = settings, admin, folder / "distjob.yaml"
+        self.config.write_text(json.dumps(settings))
+        self.sharded = "cluster" in settings["redis"]
+
+    def key(self, name, vm=None):
+        shard = f":{zlib.crc32(vm.encode()) % SHARDS}" if vm and self.sharded else ""
+        return f"distjob:{{{self.settings['namespace']}{shard}}}:{name}"
+
+    def load(self, version, *vms):
+        stored = json.loads(recording_path(version, "redis").read_text())["store"]
+        for vm in vms:
+            self.admin.set(self.key("version", vm), stored["version"])
+            self.admin.set(self.key(f"vm:{vm}", vm), stored[f"vm:{vm}"].encode("latin-1"))
+
+    def format(self):
+        return self.admin.get(self.key("format"))
+
+    def dry_run(self):
+        return invoke("migrate", "--dry-run", "--config", self.config)
+
+
+@pytest.fixture
+def without_format(store, request, tmp_path, fresh_namespace):
+    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    if cluster := settings["redis"].get("cluster"):
+        settings["redis"] = {**settings["redis"], "cluster": {**cluster, "shards": SHARDS}}
+        host, _, port = cluster["hosts"][0].rpartition(":")
+        admin = redis.RedisCluster(host=host, port=int(port))
+    else:
+        admin = redis.Redis.from_url(settings["redis"]["url"])
+    with admin:
+        yield RedisNamespace(settings, admin, tmp_path)
+
+
+@pytest.mark.parametrize("store", ["redis", "redis-cluster"])
+def test_old_records_without_a_format_are_migrated(without_format):
+    namespace, orphans = without_format, ("orphan", "orphan/value", "detached")
+    namespace.load("0.1.0", *orphans)
+    before = namespace.dry_run().stdout
+    assert namespace.format() is None
+    with distjob.connect(namespace.settings) as client:
+        assert [client.try_begin(vm, "modify") for vm in orphans] == [None] * 3
+    assert "would migrate the records of 3 VM(s)" in before
+
+    namespace.admin.delete(namespace.key("format"))  # the placement survives another loss
+    with distjob.connect(namespace.settings) as client:
+        assert [client.try_begin(vm, "modify") for vm in orphans] == [None] * 3
+
+
+@pytest.mark.parametrize("store", ["redis", "redis-cluster"])
+def test_old_session_without_a_format_prevents_the_migration(without_format):
+    namespace = without_format
+    namespace.admin.set(namespace.key("version", "vm"), 1)
+    namespace.admin.set(namespace.key("session:client.1", "vm"), "old-controller host 7", ex=60)
+    assert "old-controller host 7" in namespace.dry_run().stderr
+    with pytest.raises(distjob.BackendUnavailable, match="old-controller host 7"):
+        distjob.connect(namespace.settings)
+
+
+@pytest.mark.parametrize("store", ["redis", "redis-cluster"])
+def test_records_of_0_2_0_without_a_format_are_not_migrated(without_format):
+    namespace = without_format
+    namespace.load("0.2.0", "orphan")
+    assert "nothing to migrate" in namespace.dry_run().stdout
+    distjob.connect(namespace.settings).close()
+    assert namespace.format().startswith(b"2")
+    assert b"crc32" not in namespace.format()
+
+
+@pytest.mark.parametrize("store", ["redis-cluster"])
+def test_records_of_two_releases_without_a_format_are_refused(without_format):
+    namespace = without_format
+    namespace.load("0.1.0", "orphan")
+    namespace.load("0.2.0", "detached")
+    with pytest.raises(distjob.ConfigError, match="and of a later release"):
+        distjob.connect(namespace.settings)
+    assert namespace.format() is None
+
+
+@pytest.mark.parametrize("store", ["redis-cluster"])
+@pytest.mark.parametrize("shards", [1, SHARDS + 1])
+def test_old_records_without_a_format_need_their_number_of_shards(without_format, shards):
+    namespace = without_format
+    namespace.load("0.1.0", "orphan", "orphan/value", "detached")
+    namespace.settings["redis"]["cluster"]["shards"] = shards
+    with pytest.raises(distjob.ConfigError, match="another number of shards"):
+        distjob.connect(namespace.settings)
+    assert namespace.format() is None
 
 
 def test_moved_record_keeps_its_tokens_and_accepts_appended_lines():
