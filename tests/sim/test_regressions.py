@@ -180,7 +180,7 @@ REGRESSIONS = (
         "request is granted and evicted by one commit without a notice",
         "deaf",
         300555,
-        (("../rules/eviction.py", "if not holder.token}", "if False}"),),
+        (("../rules/eviction.py", "holders() if not holder.token", "holders() if False"),),
         unoptimized=True,
     ),
     Regression(

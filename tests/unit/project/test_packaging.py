@@ -149,7 +149,7 @@ def _version() -> str:
 
 def test_package_description_has_no_relative_links(wheel: zipfile.ZipFile) -> None:
     metadata = wheel.read(f"distjob_vm-{_version()}.dist-info/METADATA").decode()
-    assert "What is guaranteed" in metadata
+    assert "## Guarantees" in metadata
     assert re.findall(r"\]\((?!https?:)[^)]*\)", metadata) == []
 
 
