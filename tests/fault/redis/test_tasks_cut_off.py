@@ -15,6 +15,7 @@ from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings
 from distjob_redis.client import aio as aio_client
+from distjob_redis.client.aio import AsyncServer
 from support.backends.redis import TTL, open_async_store, source_of
 from support.backends.redis_aio import (
     TASK_COUNT,
@@ -185,7 +186,17 @@ def test_connection_cut_while_the_loop_is_blocked_fails_no_command(
     run_on_loop(test)
 
 
-def test_unreachable_server_fails_all_requests_together(proxy: Proxy, fresh_namespace: str) -> None:
+def test_unreachable_server_fails_all_requests_together(
+    proxy: Proxy, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The requests share one connection attempt, instead of each waiting for its own timeout."""
+    attempts = []
+    open_connection = AsyncServer.open_connection
+
+    def counted(server):
+        attempts.append(server)
+        return open_connection(server)
+
     async def test() -> None:
         async with async_store(proxy.port, fresh_namespace, timeout=0.5) as store:
             session = await store.open_session(TTL, "me")
@@ -195,9 +206,9 @@ def test_unreachable_server_fails_all_requests_together(proxy: Proxy, fresh_name
             assert not any(reply.unanswered for reply in replies)
             proxy.accept()
             proxy.stall()  # TCP connects, but the login gets no reply
-            started = clock.monotonic()
+            monkeypatch.setattr(AsyncServer, "open_connection", counted)
             replies = await commit_concurrently(store, session, TASK_COUNT)
-            assert clock.monotonic() - started < 3.0
+            assert len(attempts) == 1
             assert all(isinstance(reply, BackendUnavailable) for reply in replies)
             proxy.flow()
             replies = await commit_concurrently(store, session, 1)
