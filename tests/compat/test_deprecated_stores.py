@@ -185,9 +185,9 @@ def test_zookeeper_refuses_only_a_late_renewal(zookeeper_server, fresh_namespace
     try:
         session = store.open_session(37.5, "test")
         own = store.verbs.source._sessions.own[session]
-        own.sent -= 20.0
+        own.renewed_at -= 20.0
         assert store.keep_alive(session)
-        own.sent -= 30.0
+        own.renewed_at -= 30.0
         with pytest.raises(BackendUnavailable, match="maxSessionTimeout"):
             store.keep_alive(session)
         assert store.remaining([session])[session] > 0
