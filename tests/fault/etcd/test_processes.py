@@ -83,7 +83,7 @@ async def parent():
     child = os.fork()
     if not child:
         await fails("before a fork", store.read("vm"), store.receive(me, 5.0))
-        await fails("forked under one", connect())
+        await fails("a forked child must start its own", connect())
         store.interrupt()
         await store.close()
         os._exit(7)
