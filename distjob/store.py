@@ -203,7 +203,7 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     versions: Literal["store", "shard"] = "store"
     """The scope within which versions are ordered. The versions of one VM always increase."""
     failover: Literal["none", "lossy", "quorum"] = "none"
-    """What happens when a server fails.
+    """The store's behavior when a server fails.
 
     "none": no server takes over. "lossy": another server takes over, possibly without the latest
     writes. "quorum": another server takes over with all acknowledged writes.
@@ -215,7 +215,7 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     grace: float = 0.0
     """The maximum seconds that an unrenewed session outlives its TTL while the servers are up."""
     idle: Literal["nothing", "an empty node"] = "nothing"
-    """What remains in the store for a VM that has no value."""
+    """The data that remains in the store for a VM that has no value."""
     largest_value: int | None = None
     """The maximum size of a value in bytes, or None if there is no practical limit.
 

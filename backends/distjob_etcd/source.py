@@ -81,7 +81,7 @@ class EtcdSource:
         self._own_sessions: set[str] = set()
         """Sessions that this client has opened."""
         self._lost_sessions: set[str] = set()
-        """Those of this client's sessions that were lost because etcd's revision went back."""
+        """The sessions of this client that were lost because etcd's revision went back."""
         self._outdated_base = 0
         """The version base in use when etcd's revision went back; 0 if no new base is needed."""
         cluster.on_revision_drop = self._on_revision_drop

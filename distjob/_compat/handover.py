@@ -1,4 +1,4 @@
-"""What the store classes and ``open_store`` functions of 0.1.0 have in common.
+"""Shared code for the store classes and ``open_store`` functions of 0.1.0.
 
 They took a client of the store's library. Now a store is opened from `Settings`, so each of them
 translates its arguments into a settings section.

@@ -17,9 +17,9 @@ class Finding(msgspec.Struct, frozen=True):
     level: Literal["ok", "warning", "danger"]
     """The severity. "danger" means that jobs can be lost or granted twice."""
     what: str
-    """What the check found."""
+    """The result of the check."""
     advice: str = ""
-    """What the operator should do about it."""
+    """The recommended action for the operator."""
 
 
 ok, warning, danger = (partial(Finding, level) for level in ("ok", "warning", "danger"))

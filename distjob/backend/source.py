@@ -46,9 +46,9 @@ class Fault(Exception):
     ) -> None:
         super().__init__(text)
         self.text = text
-        """What failed, and on which server."""
+        """A description of the failure, including the server."""
         self.advice = advice
-        """What the operator should do about it; may be empty."""
+        """The recommended action for the operator; may be empty."""
         self.made = made
         """Whether the write was applied: "no", or "unknown" if it may have been or still may be."""
         self.unfit = unfit

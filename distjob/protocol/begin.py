@@ -74,7 +74,7 @@ class JobSpec(msgspec.Struct, frozen=True):
     """The validated arguments of a begin call."""
 
     api: str
-    """What the caller is doing; for display only."""
+    """The name of the caller's operation; for display only."""
     job: Job | None = None
     agent: AgentJob | None = None
     kind: AsyncJob | None = None

@@ -64,7 +64,7 @@ class AsyncJob(StrEnum):
 
 
 class OnOwnerLoss(StrEnum):
-    """What happens to an async job when its owner's session ends."""
+    """The policy for an async job whose owner's session ends."""
 
     RELEASE = "release"
     """The job ends, like any other job."""

@@ -101,7 +101,7 @@ class HeldJob:
 
     @property
     def deadline(self) -> float:
-        """Until when the job is certain to be held without another renewal."""
+        """The time until which the job is certain to be held without another renewal."""
         return min(self.session.deadline, self.hold_until)
 
     def is_valid(self, now: float) -> bool:
