@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
+from distjob.backend.credentials import FileText, read_text, trimmed
 from distjob.backend.sections import Mistake
 from distjob.config.field_types import (
     accepts_text,
@@ -35,7 +36,8 @@ from distjob.validation import suggestion
 
 log = logging.getLogger("distjob")
 FILE_SUFFIX = "_file"
-_MAX_SECRET_BYTES = 1 << 16
+_LOGIN_KEYS = ("user", "url")
+"""The keys that are credentials, or contain them, although their names do not suggest it."""
 _VARIABLE = re.compile(r"\$(\$)?\{([^}]*)(\})?")
 _UNBRACED_VARIABLE = re.compile(r"([^$]*://[^$]*:)?\$[A-Za-z_][A-Za-z0-9_]*(?(1)@.*)")
 """Matches ``$NAME`` without braces, as a whole value or as the password of a URL."""
@@ -131,7 +133,7 @@ class Builder:
             if name in nodes:
                 message = f"both {name} and {name}{FILE_SUFFIX} are given; remove one of them"
                 raise self._source.error(child_path(path, name), item.line, message)
-            nodes[name] = item if name == key else self._node_from_file(key, name, item, path)
+            nodes[name] = item if name == key else self._node_from_file(fields[name], item, path)
         for name, field in fields.items():
             if field.required and name not in nodes:
                 message = f"is missing; it must be {describe(field.type)}"
@@ -167,7 +169,9 @@ class Builder:
     def _build_field(self, node: Node, field: msgspec.structs.FieldInfo, path: str) -> Any:
         if is_secret(field) and isinstance(node.value, str):
             self._secrets.add(node.value)
-        return self.build(node, field.type, path)
+        value = self.build(node, field.type, path)
+        # msgspec may have converted a FileText to a plain str.
+        return node.value if isinstance(node.value, FileText) and value == node.value else value
 
     def _raise_unknown_key(
         self, key: str, lookalike: str, node: Node, known: Collection[str], path: str
@@ -211,33 +215,28 @@ class Builder:
         self._secrets.add(os.environ[name])
         return os.environ[name]
 
-    def _node_from_file(self, key: str, name: str, node: Node, path: str) -> Node:
-        text = self._read_file(node, child_path(path, key))
-        self._secrets.add(text)
-        self.templates[child_path(path, name)] = HIDDEN
-        return Node(text, node.line, template=HIDDEN)
-
-    def _read_file(self, node: Node, path: str) -> str:
-        """Return the content of the file that ``node`` names, without one trailing line end."""
+    def _node_from_file(self, field: msgspec.structs.FieldInfo, node: Node, parent: str) -> Node:
+        """Return the value of ``field``, read from the file that ``node`` names."""
+        path = child_path(parent, field.encode_name)
         if not isinstance(node.value, str) or not node.value:
-            raise self._source.error(
-                path, node.line, f"must be a path, got {describe_value(node.value)}"
-            )
+            message = f"must be a path, got {describe_value(node.value)}"
+            raise self._source.error(path + FILE_SUFFIX, node.line, message)
+        file = self._source.folder / node.value
         try:
-            with (self._source.folder / node.value).open("rb") as file:
-                data = file.read(_MAX_SECRET_BYTES + 1)
-            text = data.decode()
-        except OSError as error:
-            message = f"this file cannot be read: {error.strerror}"
-        except UnicodeDecodeError:
-            message = "this file is not UTF-8"
-        except ValueError:
-            message = "is not a valid path"
+            text = read_text(file)
+        except ValueError as error:
+            raise self._source.error(path + FILE_SUFFIX, node.line, f"this file {error}") from None
+        if is_relative_to_settings(field.type):
+            # Earlier releases kept any further characters, and so opened another file. They are
+            # left in place for `check_stray_characters` to refuse.
+            text = text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")
         else:
-            if len(data) <= _MAX_SECRET_BYTES:
-                return text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")
-            message = f"this file is larger than {_MAX_SECRET_BYTES} bytes"
-        raise self._source.error(path, node.line, message)
+            text = trimmed(text)
+        self._secrets.add(text)
+        self.templates[path] = HIDDEN
+        if is_secret(field) or field.encode_name in _LOGIN_KEYS:
+            text = FileText.of(text, file)
+        return Node(text, node.line, template=HIDDEN)
 
     def _scrub(self, text: str) -> str:
         """Hide known secrets and URL passwords in an error message from a Struct's own checks."""

@@ -283,9 +283,9 @@ def test_environment_variables_are_expanded_once_and_only_in_values(
 
 @pytest.mark.parametrize(
     ("content", "value"),
-    [(b"x", "x"), (b"x\n", "x"), (b"x\n\n", "x\n"), (b"x\r\n", "x"), (b"x\r", "x\r"), (b"", "")],
+    [(b"x", "x"), (b"x\n", "x"), (b"x\n\n", "x"), (b"x\r\n", "x"), (b"x\r", "x"), (b"", "")],
 )
-def test_value_from_a_file_loses_one_trailing_newline(
+def test_value_from_a_file_loses_its_trailing_line_ends(
     write: Write, tmp_path: Path, content: bytes, value: str
 ) -> None:
     (tmp_path / "secret").write_bytes(content)
