@@ -15,6 +15,7 @@ import msgspec
 
 from distjob.backend.sections import Mistake, host_and_port
 from distjob.backend.transport import (
+    TLS_FILES,
     CaFile,
     CertFile,
     KeyFile,
@@ -23,7 +24,7 @@ from distjob.backend.transport import (
     Word,
     check_tls_keys,
 )
-from distjob_redis.url import MAX_DB, parse_url
+from distjob_redis.url import MAX_DB, Url, parse_url
 
 _Host = Annotated[
     str,
@@ -65,7 +66,8 @@ class SentinelSettings(Private, frozen=True, kw_only=True):
         """Validate the hosts and the credentials."""
         for host in self.hosts:
             parse_address(host, 26379)
-        _check_credentials(self)
+        if self.user and not self.password:
+            raise Mistake("user", "requires a password")
 
 
 class ClusterSettings(Private, frozen=True, kw_only=True):
@@ -111,7 +113,7 @@ class RedisSettings(Private, frozen=True, kw_only=True):
             },
             description="One server: `redis://user:password@host:6379/0`; `rediss://` for TLS; "
             "`unix://user:password@/run/redis.sock?db=0` for a socket. Percent-encode special "
-            "characters in the password. An ACL user needs the permissions in "
+            "characters in the password, or use `password`. An ACL user needs the permissions in "
             "deploy/redis/users.acl.",
         ),
     ] = DEFAULT_URL
@@ -121,10 +123,13 @@ class RedisSettings(Private, frozen=True, kw_only=True):
     ] = None
     cluster: Annotated[ClusterSettings | None, msgspec.Meta(description="A Redis Cluster.")] = None
     user: Annotated[
-        Word, msgspec.Meta(description="With sentinel or cluster: ACL user for the data servers.")
+        Word, msgspec.Meta(description="ACL user for the data servers, unless `url` has one.")
     ] = ""
     password: Annotated[
-        Word, msgspec.Meta(description="With sentinel or cluster: password for the data servers.")
+        Word,
+        msgspec.Meta(
+            description="Password for the data servers, not percent-encoded, unless `url` has one."
+        ),
     ] = ""
     db: Annotated[
         int, msgspec.Meta(ge=0, le=MAX_DB, description="With sentinel: the database number.")
@@ -161,19 +166,20 @@ class RedisSettings(Private, frozen=True, kw_only=True):
             msg = f"{' and '.join(configured)} cannot be combined: set only one of them"
             raise ValueError(msg)
         if self.sentinel is None and self.cluster is None:
-            for name in ("user", "password", "db", "tls"):
+            for name in ("db", "tls"):
                 if getattr(self, name):
                     requirement = (
                         "applies only to sentinel or cluster; with url, put it in the URL "
-                        "(rediss://user:password@host:port/number)"
+                        "(rediss://host:port/number)"
                     )
                     raise Mistake(name, requirement)
         if self.cluster is not None and self.db:
             raise Mistake("db", "cannot be set for a cluster, which has only database 0: remove it")
-        _check_credentials(self)
-        tls = parse_url(self.url).tls or self.tls
+        url = connection_of(self)
+        if self.user and not url.password:
+            raise Mistake("user", "requires a password")
         how = "begin redis.url with rediss://, or set redis.tls to true"
-        check_tls_keys(self, "redis", tls=tls, how=how)
+        check_tls_keys(url, "redis", tls=url.tls, how=how)
 
     def __rich_repr__(self) -> Any:
         """Yield the fields to show, including the URL even if it is the default."""
@@ -200,9 +206,21 @@ class RedisRecipe(RedisSettings, frozen=True, kw_only=True):
     """
 
 
-def _check_credentials(section: RedisSettings | SentinelSettings) -> None:
-    if section.user and not section.password:
-        raise Mistake("user", "requires a password")
+def connection_of(settings: RedisSettings) -> Url:
+    """Return the parts of ``settings.url``, completed by the keys beside it.
+
+    With sentinels or a cluster, all but the address applies to each data server.
+
+    Raises:
+        Mistake: The URL is invalid, or it and a key have different values for the same thing.
+    """
+    url = parse_url(settings.url)
+    keys = ("user", "password", "db", "tls", *TLS_FILES)
+    given = {key: value for key in keys if (value := getattr(settings, key))}
+    for key, value in given.items():
+        if getattr(url, key) and getattr(url, key) != value:
+            raise Mistake(key, "is also in redis.url, with another value: remove one of them")
+    return msgspec.structs.replace(url, **given)
 
 
 def parse_address(host: str, port: int) -> tuple[str, int]:

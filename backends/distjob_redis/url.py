@@ -2,6 +2,7 @@
 
 Error messages never quote the URL, which may contain a password. The parser is stricter than
 redis-py's, which reads a non-numeric database as 0 and passes unknown options on to the connection.
+It accepts redis-py's own options, so that an application can use one URL for both.
 """
 
 from __future__ import annotations
@@ -9,11 +10,13 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from typing import Any
 from urllib.parse import unquote
 
 import msgspec
 
 from distjob.backend.sections import Mistake, host_and_port
+from distjob.validation import suggestion
 
 MAX_DB = 65535
 _MAX_SOCKET_PATH = 107
@@ -21,18 +24,50 @@ _MAX_SOCKET_PATH = 107
 _TCP_EXAMPLE = "redis://user:password@host:6379/0"
 _SOCKET_EXAMPLE = "unix:///run/redis/redis.sock"
 _PARTS = re.compile(r"(redis|rediss|unix)://([^/?#]*)([^?#]*)(?:\?([^#]*))?(#.*)?", re.DOTALL)
-_OPTIONS = ("db", "username", "password")
 _TLS_FILES = {"ssl_ca_certs": "ca_file", "ssl_certfile": "cert_file", "ssl_keyfile": "key_file"}
-_UNSUPPORTED_OPTIONS: Mapping[str, str] = {
-    "ssl": "for TLS, begin the URL with rediss://",
-    "ssl_cert_reqs": "certificates are always verified, against the CA in redis.ca_file",
-    "ssl_check_hostname": "certificates are always verified, against the CA in redis.ca_file",
-    **{option: f"set redis.{key} instead" for option, key in _TLS_FILES.items()},
-    **dict.fromkeys(
-        ("timeout", "socket_timeout", "socket_connect_timeout"), "set redis.timeout instead"
-    ),
-}
-"""Unsupported URL options of redis-py, and the advice for each."""
+_TLS_OPTIONS = (
+    "ssl_ca_data",
+    "ssl_ca_path",
+    "ssl_ciphers",
+    "ssl_exclude_verify_flags",
+    "ssl_include_verify_flags",
+    "ssl_min_version",
+    "ssl_password",
+    "ssl_validate_ocsp",
+    "ssl_validate_ocsp_stapled",
+)
+"""Options that are passed on to redis-py."""
+_IGNORED_OPTIONS = (
+    "client_name",
+    "decode_responses",
+    "encoding",
+    "encoding_errors",
+    "health_check_interval",
+    "legacy_responses",
+    "lib_name",
+    "lib_version",
+    "max_connections",
+    "protocol",
+    "retry_on_error",
+    "retry_on_timeout",
+    "socket_connect_timeout",
+    "socket_keepalive",
+    "socket_keepalive_options",
+    "socket_read_size",
+    "socket_timeout",
+    "timeout",
+)
+"""Options that tune the application's own client. distjob's timeouts must fit the session TTL, and
+it must never resend a command."""
+_FALSE = ("0", "f", "false", "n", "no", "off")
+_VERIFYING = ("required", "optional", "1", "2")
+"""The values of ``ssl_cert_reqs`` with which a client verifies the server's certificate."""
+_OPTIONS = (
+    *("db", "username", "password", "ssl", "ssl_cert_reqs", "ssl_check_hostname"),
+    *_TLS_FILES,
+    *_TLS_OPTIONS,
+    *_IGNORED_OPTIONS,
+)
 
 
 class Url(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,6 +80,11 @@ class Url(msgspec.Struct, frozen=True, kw_only=True):
     db: int = 0
     user: str = ""
     password: str = ""
+    ca_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+    tls_options: Mapping[str, str] = {}
+    """Further ``ssl_*`` options of redis-py, as written in the URL."""
 
     def __repr__(self) -> str:
         return f"Url of {self.path or self.host}"  # never show the password
@@ -64,24 +104,50 @@ def parse_url(url: str) -> Url:
     # A socket's path may contain "@".
     if fragment or (ends_early and (scheme != "unix" or host_port)):
         raise _invalid_url(
-            f"special characters in user and password must be percent-encoded ({_TCP_EXAMPLE})"
+            "special characters in user and password must be percent-encoded; or write them "
+            "as they are in redis.user and redis.password"
         )
     user, _, password = map(unquote, login.partition(":"))
     options = _parse_options(query or "")
     if (user and "username" in options) or (password and "password" in options):
         raise _invalid_url("has the user or the password twice: remove one")
     user, password = options.get("username", user), options.get("password", password)
+    url_with_login = Url(user=user, password=password, **_parse_tls(scheme, options))
     if scheme == "unix":
         db = _parse_db(options.get("db", "0"), f"after '?db=' ({_SOCKET_EXAMPLE}?db=0)")
-        return Url(
-            path=_check_socket_path(host_port, unquote(path)), db=db, user=user, password=password
-        )
+        path = _check_socket_path(host_port, unquote(path))
+        return msgspec.structs.replace(url_with_login, path=path, db=db)
     host, port = _parse_host_port(host_port)
-    db, tls = (
-        _parse_db(_db_text(path, options), f"after the host's '/' ({_TCP_EXAMPLE})"),
-        scheme == "rediss",
-    )
-    return Url(host=host, port=port, tls=tls, db=db, user=user, password=password)
+    db = _parse_db(_db_text(path, options), f"after the host's '/' ({_TCP_EXAMPLE})")
+    return msgspec.structs.replace(url_with_login, host=host, port=port, db=db)
+
+
+def _parse_tls(scheme: str, options: Mapping[str, str]) -> dict[str, Any]:
+    """Return the TLS fields of a `Url`. Raises `Mistake` for an option that turns off a check."""
+    tls = scheme == "rediss"
+    if flag := options.get("ssl"):
+        tls = flag.lower() not in _FALSE
+        if scheme == ("unix" if tls else "rediss"):
+            raise _invalid_url(f"has the option 'ssl', which contradicts {scheme}://: remove it")
+    if not tls:
+        if not flag and (name := next((name for name in options if "ssl_" in name), "")):
+            raise _invalid_url(f"has the option {name!r}, but no TLS: begin it with rediss://")
+        return {}
+    verification = options.get("ssl_cert_reqs") or "required"
+    for name, is_safe in (
+        ("ssl_cert_reqs", verification.lower().rpartition("cert_")[2] in _VERIFYING),
+        ("ssl_check_hostname", options.get("ssl_check_hostname", "").lower() not in _FALSE),
+    ):
+        if not is_safe:
+            raise _invalid_url(
+                f"has an unsafe value of {name!r}: remove the option; certificates are always "
+                "verified, against the CA in redis.ca_file"
+            )
+    files = {key: options.get(name, "") for name, key in _TLS_FILES.items()}
+    if any("\0" in path for path in files.values()):
+        raise _invalid_url("the path of a TLS file must not contain NUL")
+    passed_on = {name: options[name] for name in _TLS_OPTIONS if options.get(name)}
+    return {"tls": True, "tls_options": passed_on, **files}
 
 
 def _invalid_url(requirement: str) -> Mistake:
@@ -108,8 +174,8 @@ def _check_socket_path(host_port: str, path: str) -> str:
 
 
 def _db_text(path: str, options: Mapping[str, str]) -> str:
-    in_path = path.removeprefix("/")
-    if in_path and "db" in options:
+    in_path = path.removeprefix("/").removesuffix("/")
+    if in_path and options.get("db", in_path) != in_path:
         raise _invalid_url("has the database twice: remove one")
     return in_path or options.get("db", "0")
 
@@ -125,11 +191,9 @@ def _parse_options(query: str) -> dict[str, str]:
     found: dict[str, str] = {}
     for option in filter(None, query.split("&")):
         name, _, value = option.partition("=")
-        if name in _UNSUPPORTED_OPTIONS:
-            raise _invalid_url(f"has the unsupported option {name!r}: {_UNSUPPORTED_OPTIONS[name]}")
         if name not in _OPTIONS:  # do not show the name: it may be part of a password
-            known = ", ".join(_OPTIONS)
-            raise _invalid_url(f"has an unknown option after the '?' (known: {known})")
+            hint = suggestion(name, _OPTIONS) or "; only those of redis-py are accepted"
+            raise _invalid_url(f"has an unknown option after the '?'{hint}")
         if name in found:
             raise _invalid_url(f"has the option {name!r} twice: remove one")
         found[name] = unquote(value)

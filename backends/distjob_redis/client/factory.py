@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import inspect
+import ssl
 from typing import Any
+from urllib.parse import quote
 
 import redis
 import redis.asyncio
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
+from redis.connection import parse_url as parse_redis_py_url
 from redis.retry import Retry
 
 from distjob.backend.world import World
@@ -16,8 +20,8 @@ from distjob_redis.client.aio import AsyncServer
 from distjob_redis.client.blocking import BlockingServer
 from distjob_redis.client.server import ConnectionCheck, Execute, Server
 from distjob_redis.faults import Address
-from distjob_redis.settings import RedisRecipe, RedisSettings, SentinelSettings
-from distjob_redis.url import parse_url
+from distjob_redis.settings import RedisRecipe, RedisSettings, SentinelSettings, connection_of
+from distjob_redis.url import Url
 
 
 class ServerFactory:
@@ -30,6 +34,7 @@ class ServerFactory:
         """Called for every new connection to a data server, but not to a sentinel."""
         self.settings = settings
         self.world = world
+        self._url = connection_of(settings)
         is_asyncio = world.kind == "tasks"
         self._module: Any = redis.asyncio if is_asyncio else redis
         self._server_class: type[Server] = AsyncServer if is_asyncio else BlockingServer
@@ -37,8 +42,8 @@ class ServerFactory:
 
     def single(self) -> Server:
         """Create the standalone server of ``settings.url``."""
-        url = parse_url(self.settings.url)
-        credentials = {"username": url.user or None, "password": url.password or None, "db": url.db}
+        url = self._url
+        credentials = {**_credentials(url), "db": url.db}
         if url.path:
             return self._create(
                 {"unix_socket_path": url.path, **credentials}, self._check_connection
@@ -73,12 +78,27 @@ class ServerFactory:
         options: dict[str, Any] = {"host": address[0], "port": address[1], "socket_keepalive": True}
         if tls:
             files = {
-                "ssl_ca_certs": self.settings.ca_file,
-                "ssl_certfile": self.settings.cert_file,
-                "ssl_keyfile": self.settings.key_file,
+                "ssl_ca_certs": self._url.ca_file,
+                "ssl_certfile": self._url.cert_file,
+                "ssl_keyfile": self._url.key_file,
             }
             options |= {key: path for key, path in files.items() if path}
             options |= {"ssl": True, "ssl_check_hostname": True}  # off before redis-py 6
+            options |= self._tls_options()
+        return options
+
+    def _tls_options(self) -> dict[str, Any]:
+        """Convert the further TLS options of the URL to arguments. Raises `ConfigError`."""
+        options: dict[str, Any] = {}
+        for name, text in self._url.tls_options.items():
+            if name not in inspect.signature(self._module.Redis.__init__).parameters:
+                client = f"{self._module.__name__}.Redis {redis.__version__}"
+                raise ConfigError(f"redis.url: {client} lacks the option {name!r}: remove it")
+            try:
+                value = parse_redis_py_url(f"rediss://?{name}={quote(text)}")[name]
+                options[name] = ssl.TLSVersion(int(text)) if name == "ssl_min_version" else value
+            except ValueError:
+                raise ConfigError(f"redis.url: the option {name!r} has an invalid value") from None
         return options
 
     def _create(
@@ -102,5 +122,5 @@ class ServerFactory:
         return self._server_class(client, check_connection)
 
 
-def _credentials(section: RedisSettings | SentinelSettings) -> dict[str, Any]:
+def _credentials(section: Url | RedisSettings | SentinelSettings) -> dict[str, Any]:
     return {"username": section.user or None, "password": section.password or None}

@@ -6,6 +6,7 @@ import uuid
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
+from urllib.parse import quote
 
 from distjob.bench.comparison import MeasurementFailed
 from distjob.bench.locks.lock import TTL, AsyncLock, AsyncLockFactory, Lock, LockFactory
@@ -49,14 +50,14 @@ def tooz(settings: Settings, names: Sequence[str]) -> Iterator[Sequence[Lock]]:
     """Yield locks of tooz's Redis driver."""
     from tooz import coordination
 
-    from distjob_redis.url import parse_url
+    from distjob_redis.settings import connection_of
 
-    url = parse_url(settings.section.url)
+    url = connection_of(settings.section)
     if url.path or url.tls or url.user or settings.section.sentinel or settings.section.cluster:
         raise MeasurementFailed(
             "this lock can only be measured on a single TCP server without TLS or a user"
         )
-    login = f":{url.password}@" if url.password else ""
+    login = f":{quote(url.password, safe='')}@" if url.password else ""
     tooz_url = f"redis://{login}{url.host}:{url.port}?db={url.db}&namespace={settings.namespace}"
     client = coordination.get_coordinator(tooz_url, uuid.uuid4().hex.encode())
     client.start()

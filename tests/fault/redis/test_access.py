@@ -30,6 +30,30 @@ def test_documented_acl_user_can_run_every_operation(
     run_all_operations(connect(f"redis://{acl_login}127.0.0.1:{redis_server.port}/0"))
 
 
+@pytest.mark.parametrize("password", ["k3J/x9+Qz=", "top#secret?", "ab%41cd", "pä ss@:"])
+@pytest.mark.parametrize(("in_url", "user"), [("distjob@", ""), ("", "distjob")])
+@pytest.mark.usefixtures("acl_login")
+def test_password_beside_the_url_is_used_as_written(
+    connect: Connect,
+    redis_server: RedisServer,
+    admin: redis.Redis,
+    password: str,
+    in_url: str,
+    user: str,
+) -> None:
+    acl: Callable[..., object] = admin.execute_command
+    acl("ACL", "SETUSER", "distjob", "resetpass", f">{password}")
+    connect(f"redis://{in_url}{redis_server.address}/0", user=user, password=password)
+    assert "distjob" in {client["user"] for client in admin.client_list()}
+
+
+def test_tuning_options_in_the_url_have_no_effect(
+    connect: Connect, redis_server: RedisServer
+) -> None:
+    options = "max_connections=1&decode_responses=true&socket_timeout=0.000001&protocol=3"
+    run_all_operations(connect(f"{redis_server.url}?{options}"))
+
+
 # The commands whose permission the store tests at connect.
 COMMANDS = (
     "info",
@@ -137,6 +161,12 @@ def test_mutual_tls_works_and_verifies_the_server(
         "key_file": str(certificates / "client.key"),
     }
     run_all_operations(connect(url, **files))
+    in_url = "ssl_ca_certs={ca_file}&ssl_certfile={cert_file}&ssl_keyfile={key_file}".format(
+        **files
+    )
+    connect(f"{url}?{in_url}&ssl_cert_reqs=CERT_REQUIRED&ssl_min_version=772")
+    with pytest.raises(ConfigError, match="'ssl_min_version' has an invalid value"):
+        connect(f"{url}?{in_url}&ssl_min_version=1.3")
     with pytest.raises(ConfigError, match=r"redis\.ca_file") as caught:
         connect(url)  # the system's CAs did not sign it
     assert_password_hidden(caught.value)
