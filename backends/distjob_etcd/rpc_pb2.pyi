@@ -257,6 +257,20 @@ class LeaseKeepAliveResponse(_message.Message):
     TTL: int
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., TTL: _Optional[int] = ...) -> None: ...
 
+class LeaseTimeToLiveRequest(_message.Message):
+    __slots__ = ("ID",)
+    ID_FIELD_NUMBER: _ClassVar[int]
+    ID: int
+    def __init__(self, ID: _Optional[int] = ...) -> None: ...
+
+class LeaseTimeToLiveResponse(_message.Message):
+    __slots__ = ("header", "TTL")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
+    header: ResponseHeader
+    TTL: int
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., TTL: _Optional[int] = ...) -> None: ...
+
 class AuthenticateRequest(_message.Message):
     __slots__ = ("name", "password")
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -272,10 +286,12 @@ class AuthenticateResponse(_message.Message):
     def __init__(self, token: _Optional[str] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("isLearner",)
+    __slots__ = ("ID", "isLearner")
+    ID_FIELD_NUMBER: _ClassVar[int]
     ISLEARNER_FIELD_NUMBER: _ClassVar[int]
+    ID: int
     isLearner: bool
-    def __init__(self, isLearner: bool = ...) -> None: ...
+    def __init__(self, ID: _Optional[int] = ..., isLearner: bool = ...) -> None: ...
 
 class MemberListRequest(_message.Message):
     __slots__ = ()

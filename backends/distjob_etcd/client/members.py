@@ -45,8 +45,12 @@ _METHODS: dict[str, tuple[Any, Any]] = {
     "/etcdserverpb.Cluster/MemberList": (rpc.MemberListRequest, rpc.MemberListResponse),
     "/etcdserverpb.Maintenance/Alarm": (rpc.AlarmRequest, rpc.AlarmResponse),
     "/etcdserverpb.Maintenance/Status": (rpc.StatusRequest, rpc.StatusResponse),
+    "/etcdserverpb.Lease/LeaseTimeToLive": (
+        rpc.LeaseTimeToLiveRequest,
+        rpc.LeaseTimeToLiveResponse,
+    ),
 }
-RANGE, TXN, GRANT, REVOKE, KEEP_ALIVE, AUTHENTICATE, MEMBERS, ALARM, STATUS = _METHODS
+RANGE, TXN, GRANT, REVOKE, KEEP_ALIVE, AUTHENTICATE, MEMBERS, ALARM, STATUS, TIME_TO_LIVE = _METHODS
 """Paths of the etcd methods that are called with one request and one response."""
 _WATCH = "/etcdserverpb.Watch/Watch"
 

@@ -1,8 +1,8 @@
 """Checks that rpc.proto, the code generated from it, and etcd's own messages agree.
 
-The code is generated with protoc 4.25. Its output runs with protobuf 4 to 7 and does not reject
-future releases, whereas the output of a newer protoc runs only with its own major version and the
-next. To regenerate the code:
+The code is generated with protoc 4.25. Its output runs with protobuf 3.20.3 to 7 and does not
+reject future releases, whereas the output of a newer protoc runs only with its own major version
+and the next. To regenerate the code:
 
     pip install grpcio-tools==1.62.3
     cd backends && python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. distjob_etcd/rpc.proto
@@ -70,7 +70,11 @@ def fields(message: Descriptor) -> dict[str, tuple[int, str, bool]]:
     for field in message.fields:
         inner = field.message_type or field.enum_type
         kind = inner.name if inner is not None else names[field.type]
-        result[field.name] = (field.number, kind, field.is_repeated)
+        # protobuf 7 has removed `label`, and old releases have no `is_repeated`.
+        repeated = getattr(field, "is_repeated", None)
+        if repeated is None:
+            repeated = field.label == FieldDescriptor.LABEL_REPEATED
+        result[field.name] = (field.number, kind, repeated)
     return result
 
 
