@@ -97,7 +97,10 @@ def count_wakeups(settings: Settings, count_requests: RequestCounter) -> int:
         counts = count_requests()
         return counts.get("publish", 0) + counts.get("spublish", 0)
     if settings.backend == "etcd":
-        with urllib.request.urlopen(f"http://{settings.section.endpoints[0]}/metrics") as page:
+        member = settings.section.endpoints[0]
+        # A follower counts a put when it applies it. A linearizable read waits until it has.
+        urllib.request.urlopen(f"http://{member}/v3/kv/range", b'{"key": "eA=="}').close()
+        with urllib.request.urlopen(f"http://{member}/metrics") as page:
             metrics = page.read().decode()
         match = re.search(r"^etcd_(?:debugging_)?mvcc_put_total (\S+)$", metrics, re.MULTILINE)
         return int(float(match[1]))
