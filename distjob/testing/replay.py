@@ -35,7 +35,7 @@ from distjob.store import AsyncStore
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from distjob.testing.sync_adapter import ProxyClient
 
-PATIENCE = 20.0
+EVENT_TIMEOUT = 20.0
 """The timeout in seconds for a call that must return. It is long enough for a slow machine."""
 CONCURRENT_TRACES = 4
 """The number of traces that run concurrently. With a remote store, a replay mostly waits."""
@@ -195,18 +195,18 @@ class TraceRunner:
         else:
             _expect_equal("granted", sorted(granted), expect["granted"])
         for waiter in granted:
-            self.actors[waiter].collect(PATIENCE)
+            self.actors[waiter].collect(EVENT_TIMEOUT)
 
     def _outcome(self, name: str) -> tuple[str, str | None]:
         """Wait until the actor's begin call finishes or queues. Return its result and message."""
         actor = self.actors[name]
         try:
-            if actor.progress.get(timeout=PATIENCE) == "waits":
+            if actor.progress.get(timeout=EVENT_TIMEOUT) == "waits":
                 return "waiting", None
         except Empty:
             raise Difference("the begin call neither returned nor joined the queue") from None
         try:
-            lease = actor.collect(PATIENCE)
+            lease = actor.collect(EVENT_TIMEOUT)
         except QueueFull as full:
             return "refused", f"operation failed: {full.libvirt_text}"
         return ("granted" if lease else "refused"), None
@@ -231,7 +231,7 @@ class TraceRunner:
             waiting = self._waiting()
             for name, actor in self.actors.items():
                 if actor.call and name not in waiting:
-                    actor.collect(PATIENCE)
+                    actor.collect(EVENT_TIMEOUT)
         if not self._observer.status(self.vm).idle:
             raise Difference(f"the VM is not idle at the end: {self._observer.status(self.vm)}")
 

@@ -22,7 +22,7 @@ from compat.releases import RELEASES, ROOT, environment_for
 from distjob.cli.app import cli
 from distjob.config import load
 from distjob.sqlitefile.filesystems import IN_MEMORY, filesystems
-from support.servers import libvirt_here
+from support.servers import require_libvirt
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -77,7 +77,7 @@ def parse(command: click.Command, name: str, args: list[str]) -> None:
 @pytest.mark.parametrize("code", list(examples("pages")))
 def test_python_blocks_of_a_page_run(code, tmp_path):
     if "import libvirt\n" in code:
-        libvirt_here()
+        require_libvirt()
     run_python(tmp_path, code)
 
 

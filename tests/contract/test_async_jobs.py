@@ -3,7 +3,7 @@
 ``clients(name)`` opens a client on the store. In a status, ``long`` is the async job, and its
 ``left`` says why it has no owner: it was detached, or orphaned when the owner's session ended. The
 mask lists the sync jobs that the async job allows. A ticket is the id of a job or request.
-`PATIENCE` is the number of seconds after which a wait counts as a hang.
+`EVENT_TIMEOUT` is the number of seconds after which a wait counts as a hang.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from distjob import (
     WrongJob,
 )
 from distjob.rules.ticket import Left, Progress
-from distjob.testing.replay import PATIENCE
+from distjob.testing.replay import EVENT_TIMEOUT
 from support.leases import keep
 from support.wait import until
 
@@ -71,7 +71,7 @@ def test_abort_request_reaches_the_owner_without_a_renewal(clients, pool):
     assert (target.job, target.controller, target.token) == ("async migration out", "a", job.token)
     request = abort_waiter.result(3.0)  # less than the renewal interval, a third of the TTL
     assert (request.by.controller, request.reason) == ("b", "maintenance")
-    assert notified.wait(PATIENCE)
+    assert notified.wait(EVENT_TIMEOUT)
     assert job.abort_requested == request == b.status("vm").long.abort
     b.abort("vm", reason="another one")  # the first request is kept
     assert b.status("vm").long.abort == request
@@ -92,10 +92,10 @@ def test_abort_can_be_requested_during_a_nested_job(clients, pool):
         until(lambda: b.status("vm").waiters)
         target = b.abort("vm", reason="maintenance")
         assert (target.ticket, target.abort) == (b.status("vm").long.ticket, None)
-        assert abort_waiter.result(PATIENCE).reason == "maintenance"
+        assert abort_waiter.result(EVENT_TIMEOUT).reason == "maintenance"
         assert a.abort("vm").abort == job.abort_requested
         assert not waiting.done()
-    waiting.result(PATIENCE).end()
+    waiting.result(EVENT_TIMEOUT).end()
     job.end()
     assert a.list() == []
 
@@ -146,7 +146,7 @@ def test_wait_abort_without_a_request_times_out_or_raises_at_end(clients, pool):
     waiting = pool.submit(job.wait_abort)
     job.end()
     with pytest.raises(NotOwner):
-        waiting.result(PATIENCE)
+        waiting.result(EVENT_TIMEOUT)
 
 
 def test_detached_job_keeps_its_state_and_is_adopted_by_one_client(clients, pool):
@@ -176,7 +176,7 @@ def test_detached_job_keeps_its_state_and_is_adopted_by_one_client(clients, pool
     with pytest.raises(WrongJob, match="no async backup to adopt"):
         b.adopt("vm", AsyncJob.BACKUP)
     calls = [pool.submit(client.adopt, "vm", MIGRATION_OUT) for client in (a, b, a, b)]
-    assert sum(call.exception(PATIENCE) is None for call in calls) == 1
+    assert sum(call.exception(EVENT_TIMEOUT) is None for call in calls) == 1
     assert all(isinstance(call.exception(), NotOwner | None) for call in calls)
     [adopted] = [call.result() for call in calls if not call.exception()]
     assert adopted.token > job.token
@@ -285,9 +285,9 @@ def test_evicting_a_holder_invalidates_its_lease_and_grants_the_next_waiter(clie
     until(lambda: b.status("vm").waiters)
     [evicted] = b.evict("vm", [holder.ticket for holder in b.status("vm").holders])
     assert (evicted.job, evicted.token, evicted.controller) == ("modify", held.token, "a")
-    lease = next_waiter.result(PATIENCE)
+    lease = next_waiter.result(EVENT_TIMEOUT)
     assert lease.token > held.token
-    assert lost.wait(PATIENCE)
+    assert lost.wait(EVENT_TIMEOUT)
     for call in (held.check, held.end):
         with pytest.raises(LeaseLost, match="removed by force"):
             call()
@@ -302,7 +302,7 @@ def test_an_evicted_holder_is_notified_before_its_next_renewal(clients):
     lease, lost = holder.begin("vm", Job.MODIFY), threading.Event()
     lease.on_lost(lost.set)
     operator.evict("vm", [operator.status("vm").holders[0].ticket])
-    assert lost.wait(PATIENCE)
+    assert lost.wait(EVENT_TIMEOUT)
     with pytest.raises(LeaseLost, match="by force"):
         lease.check()
 
@@ -315,7 +315,7 @@ def test_evicted_waiter_raises_job_evicted_with_the_reason(clients, pool, open_s
     others = [job.ticket for job in c.status("vm").waiters[1:]]
     assert len(c.evict("vm", others, reason="the host is going")) == 2
     held.end()
-    refused = [call for call in calls if isinstance(call.exception(PATIENCE), JobEvicted)]
+    refused = [call for call in calls if isinstance(call.exception(EVENT_TIMEOUT), JobEvicted)]
     assert len(refused) == 2
     for call in refused:
         error = call.exception()
@@ -340,10 +340,10 @@ def test_mask_passed_to_begin_async_applies_from_the_grant(clients, pool):
     queries = pool.submit(a.begin, "vm", Job.QUERY)
     until(lambda: len(a.status("vm").waiters) == 3)
     lease.end()
-    suspends.result(PATIENCE).end()
+    suspends.result(EVENT_TIMEOUT).end()
     assert a.status("vm").mask == (Job.DESTROY, Job.SUSPEND)
-    waiting.result(PATIENCE).end()
-    queries.result(PATIENCE).end()
+    waiting.result(EVENT_TIMEOUT).end()
+    queries.result(EVENT_TIMEOUT).end()
     with pytest.raises(BadRequest, match="mask must be a list of jobs"):
         a.begin_async("vm", MIGRATION_OUT, mask="suspend")
     assert a.list() == []
@@ -359,7 +359,7 @@ def test_evicting_an_async_job_also_evicts_its_nested_jobs(clients, pool):
     assert len(b.evict("vm", [b.status("vm").long.ticket])) == 3
     assert b.status("vm").idle
     with pytest.raises(JobEvicted, match="nested step of migration out waited"):
-        waiting.result(PATIENCE)
+        waiting.result(EVENT_TIMEOUT)
     until(lambda: job.lost and step.lost)
     for call in (job.end, step.end, job.nested, lambda: job.set_phase("x"), job.wait_abort):
         with pytest.raises(LeaseLost):

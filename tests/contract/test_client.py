@@ -1,8 +1,8 @@
 """Tests of the client API, as a controller uses it, on every store.
 
 ``clients(name)`` opens a client on the store, and ``open_store()`` a raw connection to it.
-`PATIENCE` is the number of seconds after which a wait counts as a hang. A mask lists the sync jobs
-that an async job allows.
+`EVENT_TIMEOUT` is the number of seconds after which a wait counts as a hang. A mask lists the sync
+jobs that an async job allows.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from distjob import (
     clock,
 )
 from distjob.drivers.common import BACKGROUND_LOOPS
-from distjob.testing.replay import PATIENCE, replay
+from distjob.testing.replay import EVENT_TIMEOUT, replay
 from distjob.testing.sync_adapter import ProxyClient
 from support.leases import keep
 from support.wait import until
@@ -136,7 +136,7 @@ def test_entering_an_ended_or_lost_lease_raises_before_the_body_runs(clients):
 def test_job_is_released_when_its_hold_limit_expires(clients):
     a, b = clients("a"), clients("b")
     hung = a.begin("vm", Job.MODIFY, hold=0.3)
-    b.begin("vm", Job.MODIFY, wait=PATIENCE).end()
+    b.begin("vm", Job.MODIFY, wait=EVENT_TIMEOUT).end()
     with pytest.raises(LeaseLost, match=r"reached its time limit \(hold=0\.3\)"):
         hung.end()
     a.begin("vm", Job.MODIFY).end()
@@ -166,7 +166,7 @@ def test_waiters_are_granted_in_arrival_order(clients, pool):
     last_token = lease.token
     for call, remaining in zip(calls, (["two", "three"], ["three"], []), strict=True):
         lease.end()
-        lease = call.result(PATIENCE)
+        lease = call.result(EVENT_TIMEOUT)
         assert queued_controllers(holder, "vm") == remaining
         assert lease.token > last_token
         last_token = lease.token
@@ -249,7 +249,7 @@ def test_async_job_admits_only_nested_jobs_and_jobs_in_its_mask(clients, pool):
         modify = pool.submit(b.begin, "vm", Job.MODIFY)
         until(lambda: queued_controllers(a, "vm") == ["b"])
         migration.allow(Job.MODIFY)
-        lease = modify.result(PATIENCE)
+        lease = modify.result(EVENT_TIMEOUT)
         assert b.status("vm").mask == (Job.DESTROY, Job.MODIFY)
         lease.end()
         with pytest.raises(BadRequest, match=r"'vm'.*async"):
@@ -268,7 +268,7 @@ def test_waiting_nested_job_fails_when_its_async_job_ends(clients, pool):
     until(lambda: queued_controllers(b, "vm") == ["a"])
     migration.end()
     with pytest.raises(NotOwner, match=r"'vm'.*step of save"):
-        step.result(PATIENCE)
+        step.result(EVENT_TIMEOUT)
     query.end()
     assert a.list() == []
 
@@ -284,7 +284,7 @@ def test_max_queued_refuses_further_requests_except_destroy(clients, pool):
         assert "max_queued is 2" in str(full.value)
     assert a.try_begin("vm", "destroy") is None
     lease.end()
-    second.result(PATIENCE).end()
+    second.result(EVENT_TIMEOUT).end()
     assert a.list() == []
 
 
@@ -297,9 +297,9 @@ def test_close_releases_all_jobs_without_waiting_for_the_ttl(clients, pool):
     until(lambda: queued_controllers(a, "vm") == ["c", "a"])
     started = clock.monotonic()
     b.close()
-    lease = first.result(PATIENCE)
+    lease = first.result(EVENT_TIMEOUT)
     c.close()
-    second.result(PATIENCE).end()
+    second.result(EVENT_TIMEOUT).end()
     assert clock.monotonic() - started < 20  # a third of the TTL
     for lost in [*held, lease]:
         assert lost.lost
@@ -320,7 +320,7 @@ def test_close_raises_client_closed_in_a_waiting_thread(clients, pool):
         until(lambda: queued_controllers(a, "vm") == ["b"])
         b.close()
         with pytest.raises(ClientClosed):
-            call.result(PATIENCE)
+            call.result(EVENT_TIMEOUT)
         assert queued_controllers(a, "vm") == []
 
 
@@ -417,7 +417,7 @@ def test_corrupting_a_record_raises_record_error_for_holder_and_waiter(clients, 
     session = store.open_session(10.0, "vandal")
     store.commit("vm", store.read("vm").version, b"garbage", session, ())
     with pytest.raises(RecordError, match="'vm'"):
-        call.result(PATIENCE)
+        call.result(EVENT_TIMEOUT)
     with pytest.raises(RecordError, match="'vm'"):
         lease.end()
     store.commit("vm", store.read("vm").version, None, session, ())
@@ -510,5 +510,5 @@ def test_background_threads_do_not_grow_with_the_number_of_leases(clients):
         lease.end()
     a.__exit__(None, None, None)
     for thread in client_threads:
-        thread.join(PATIENCE)
+        thread.join(EVENT_TIMEOUT)
         assert not thread.is_alive()

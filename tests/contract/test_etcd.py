@@ -19,7 +19,7 @@ from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob.testing.sync_adapter import LoopThread, OnLoop
 from distjob_etcd import EtcdRecipe, EtcdSettings
-from support.backends.etcd import opened, opened_async
+from support.backends.etcd import open_async_etcd, open_etcd
 from support.servers import EtcdCluster, EtcdNode
 
 TIMEOUT = 10.0
@@ -48,7 +48,7 @@ class EtcdContract(StoreContract):
         stores: list[Store] = []
 
         def connect() -> Store:
-            stores.append(opened(section, fresh_namespace))
+            stores.append(open_etcd(section, fresh_namespace))
             return stores[-1]
 
         yield connect
@@ -133,7 +133,7 @@ class OnAsyncio(EtcdContract):
         stores: list[Store] = []
 
         def connect() -> Store:
-            stores.append(OnLoop(partial(opened_async, section, fresh_namespace), loop))
+            stores.append(OnLoop(partial(open_async_etcd, section, fresh_namespace), loop))
             return stores[-1]
 
         yield connect

@@ -1,7 +1,7 @@
 """Tests that the tickets of expired sessions are removed and do not block requests.
 
-A ticket is a job's or request's entry in a VM's record. ``left_by_the_dead(store, vm, n)`` stores a
-record with the tickets of n ended sessions. A sweep scans all records and removes such tickets.
+A ticket is a job's or request's entry in a VM's record. ``store_expired_jobs(store, vm, n)`` stores
+a record with the tickets of n ended sessions. A sweep scans all records and removes such tickets.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from math import inf
 import pytest
 
 from distjob import AgentJob, Client, Job, JobTimeout
-from support.expired import left_by_the_dead
+from support.expired import store_expired_jobs
 from support.fixtures.stores import KINDS, Opener
 from support.leases import keep
 from support.wait import until
@@ -26,16 +26,16 @@ def test_begin_without_waiting_removes_expired_blockers(
     clients: Clients, open_store: Opener
 ) -> None:
     client = clients("ctl", ttl=30.0)
-    left_by_the_dead(open_store(), "vm", 1)
+    store_expired_jobs(open_store(), "vm", 1)
     client.begin("vm", Job.MODIFY, wait=0).end()
-    left_by_the_dead(open_store(), "vm", 4)
+    store_expired_jobs(open_store(), "vm", 4)
     client.begin("vm", Job.MODIFY, wait=0).end()
     assert client.list() == []
 
 
 def test_timeout_lists_only_live_blockers(clients: Clients, open_store: Opener) -> None:
     client, other = clients("ctl", ttl=30.0), clients("other", ttl=30.0)
-    left_by_the_dead(open_store(), "vm", 1, job=None, agent=AgentJob.MODIFY)
+    store_expired_jobs(open_store(), "vm", 1, job=None, agent=AgentJob.MODIFY)
     with other.begin("vm", Job.MODIFY), pytest.raises(JobTimeout, match="other") as caught:
         client.begin("vm", Job.MODIFY, agent=AgentJob.MODIFY, wait=0)
     assert [holder.ticket.owner.controller for holder in caught.value.blockers] == ["other"]
@@ -51,7 +51,7 @@ def test_sweep_removes_all_expired_tickets_and_no_others(
     detached = client.begin_async("detached", "backup")
     detached.detach()
     for number in range(30):
-        left_by_the_dead(open_store(), f"vm-{number:02}", 1 + number % 3)
+        store_expired_jobs(open_store(), f"vm-{number:02}", 1 + number % 3)
     swept = other.sweep()
     assert [vm.vm for vm in swept] == [f"vm-{number:02}" for number in range(30)]
     assert [len(vm.holders) + len(vm.waiters) for vm in swept] == [1, 2, 3] * 10
@@ -64,10 +64,10 @@ def test_sweep_removes_all_expired_tickets_and_no_others(
 def test_only_one_client_of_a_namespace_sweeps(clients: Clients, open_store: Opener) -> None:
     """Another client takes over when the sweeping client closes."""
     first, second = clients("first", ttl=30.0), clients("second", ttl=30.0)
-    left_by_the_dead(open_store(), "vm", 2)
+    store_expired_jobs(open_store(), "vm", 2)
     trigger_sweep(first)
     assert second.list() == []
-    left_by_the_dead(open_store(), "vm", 2)
+    store_expired_jobs(open_store(), "vm", 2)
     trigger_sweep(second)
     assert [vm.vm for vm in first.list()] == ["vm"], "only the first client may sweep"
     first.close()

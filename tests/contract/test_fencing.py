@@ -30,7 +30,7 @@ from distjob import (
     StaleToken,
 )
 from distjob.fencing import Guard
-from distjob.testing.replay import PATIENCE
+from distjob.testing.replay import EVENT_TIMEOUT
 from support.leases import keep
 
 MIGRATION_OUT = AsyncJob.MIGRATION_OUT
@@ -87,7 +87,7 @@ def test_expired_async_job_is_refused_after_a_new_sync_job(clients, guards, expi
     a, b = clients("a"), clients("b")
     migration = keep(a.begin_async("vm", MIGRATION_OUT))
     expire_holder(b)
-    with b.begin("vm", Job.MODIFY, wait=PATIENCE) as modify:
+    with b.begin("vm", Job.MODIFY, wait=EVENT_TIMEOUT) as modify:
         guards.write(modify)
         guards.assert_refused(migration)
         guards.write(modify)
@@ -97,7 +97,7 @@ def test_expired_sync_job_is_refused_after_a_new_async_job(clients, guards, expi
     a, b = clients("a"), clients("b")
     modify = keep(a.begin("vm", Job.MODIFY))
     expire_holder(b)
-    with b.begin_async("vm", MIGRATION_OUT, wait=PATIENCE) as migration:
+    with b.begin_async("vm", MIGRATION_OUT, wait=EVENT_TIMEOUT) as migration:
         guards.write(migration)
         guards.assert_refused(modify)
         with migration.nested() as step:
@@ -127,7 +127,7 @@ def test_expired_owner_of_an_orphan_is_refused_after_a_query(clients, guards, ex
     expire_holder(b)
     with pytest.raises(JobTimeout, match="orphaned: adopt or discard it"):
         b.begin("vm", Job.MODIFY, wait=0.05)
-    with b.begin("vm", Job.QUERY, wait=PATIENCE) as query:
+    with b.begin("vm", Job.QUERY, wait=EVENT_TIMEOUT) as query:
         guards.write(query)
         guards.assert_refused(migration)
     b.discard("vm")
@@ -139,7 +139,7 @@ def test_expired_sync_and_agent_job_is_refused_after_a_new_async_job(
     a, b = clients("a"), clients("b")
     both = keep(a.begin("vm", Job.MODIFY, agent=AgentJob.MODIFY))
     expire_holder(b)
-    with b.begin_async("vm", MIGRATION_OUT, wait=PATIENCE) as migration:
+    with b.begin_async("vm", MIGRATION_OUT, wait=EVENT_TIMEOUT) as migration:
         guards.write(migration)
         guards.assert_refused(both)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from distjob.store import Ended
-from distjob.testing.contract import PATIENCE, TTL, Connect, StoreContract
+from distjob.testing.contract import EVENT_TIMEOUT, TTL, Connect, StoreContract
 from distjob.testing.memory import MemoryServer, MemoryStore
 
 
@@ -24,8 +24,8 @@ class TestMemory(StoreContract):
         # Asking for a session's remaining time also subscribes to its end.
         store.remaining([closing, expiring])
         other.close_session(closing)
-        assert store.receive(watcher, PATIENCE) == [Ended(session=closing)]
-        assert store.receive(watcher, PATIENCE) == [Ended(session=expiring)]
+        assert store.receive(watcher, EVENT_TIMEOUT) == [Ended(session=closing)]
+        assert store.receive(watcher, EVENT_TIMEOUT) == [Ended(session=expiring)]
 
 
 def test_server_expires_sessions_by_the_injected_clock() -> None:

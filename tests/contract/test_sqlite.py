@@ -21,7 +21,7 @@ import pytest
 from distjob import clock
 from distjob.config import backends
 from distjob.store import Settled, Store
-from distjob.testing.contract import PATIENCE, Connect, StoreContract, committed, receive_woken
+from distjob.testing.contract import EVENT_TIMEOUT, Connect, StoreContract, committed, receive_woken
 from distjob.testing.sync_adapter import OnLoop
 from distjob_sqlite import SqliteSettings
 
@@ -132,10 +132,10 @@ class TestSqlite(StoreContract):
                     pool.submit(store.commit, "vm", 0, b"late", session, ()) for _ in range(2)
                 ]
                 for _ in replies:
-                    assert started.acquire(timeout=PATIENCE)
+                    assert started.acquire(timeout=EVENT_TIMEOUT)
                 store.settle(session)
                 other.execute("ROLLBACK")
-                assert [reply.result(PATIENCE) for reply in replies] == [Settled(), Settled()]
+                assert [reply.result(EVENT_TIMEOUT) for reply in replies] == [Settled(), Settled()]
         # Version 0 means that the VM has no record.
         assert store.read("vm").version == 0
         committed(store, "vm", b"x", session)

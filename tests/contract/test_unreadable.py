@@ -8,7 +8,7 @@ import pytest
 
 from distjob import Client, RecordError
 from distjob.store import ABSENT, Committed
-from support.expired import left_by_the_dead
+from support.expired import store_expired_jobs
 from support.fixtures.stores import Opener
 from support.leases import keep
 
@@ -63,7 +63,7 @@ def test_orphans_and_sweep_skip_unreadable_records(
     """`orphans` lists ownerless async jobs; `sweep` removes the jobs of ended sessions."""
     client = clients("ctl", ttl=30.0)
     # Store a record with the requests of two sessions that have ended.
-    left_by_the_dead(open_store(), "vm-3", 2)
+    store_expired_jobs(open_store(), "vm-3", 2)
     client.begin_async("vm-5", "backup").detach()
     assert [vm.vm for vm in client.orphans()] == ["vm-5"]
     assert [vm.vm for vm in client.sweep()] == ["vm-3"]

@@ -223,7 +223,7 @@ def test_cancellation_at_any_step_leaves_nothing_behind(
                 other,
                 lambda: open_backend_async(loaded),
                 after=after,
-                in_the_way=block_vm if blocked else None,
+                blocker=block_vm if blocked else None,
             )
             assert steps >= 2
             assert sum(b":session:" in key for key in remaining_keys(admin, settings)) == 1

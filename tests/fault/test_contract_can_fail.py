@@ -186,8 +186,9 @@ def test_contract_detects_event_lost_by_cancelled_receive(monkeypatch: pytest.Mo
         await asyncio.sleep(0.02)
         return events
 
-    # PATIENCE is the contract's timeout for an expected event. Shorten it: this event never comes.
-    monkeypatch.setattr(cancelled, "PATIENCE", 2.0)
+    # EVENT_TIMEOUT is the contract's timeout for an expected event. Shorten it: this event never
+    # comes.
+    monkeypatch.setattr(cancelled, "EVENT_TIMEOUT", 2.0)
     monkeypatch.setattr(MemoryFeed, "take", take_then_sleep)
     with pytest.raises((*TEST_FAILURES, TimeoutError)):
         CONTRACT.test_cancelled_receive_loses_no_event(opened)

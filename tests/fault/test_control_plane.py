@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from support.servers.plan import compose_command, lacking, lacking_libvirt, prepared, run
+from support.servers.plan import compose_command, prepared, run, skip_missing, skip_missing_libvirt
 from support.servers.reaper import name_of_this_run
 
 COMPOSE = Path(__file__).parent.parent.parent / "docs/examples/control-plane/compose.yaml"
@@ -24,13 +24,13 @@ def compose() -> Iterator[Compose]:
     """Yield a function that runs `docker compose` on the example, and clean up afterwards."""
     redis = prepared("redis")
     if redis.origin != "docker":
-        lacking(f"the example runs in Docker, and here it would be {redis}")
+        skip_missing(f"the example runs in Docker, and here it would be {redis}")
     if run("docker", "image", "inspect", IMAGE) is None:
-        lacking_libvirt(f"no image {IMAGE}: deploy/build-images.sh libvirt")
+        skip_missing_libvirt(f"no image {IMAGE}: deploy/build-images.sh libvirt")
     # The containers use this interpreter's packages, some of which are compiled.
     version = run("docker", "run", "--rm", "--network=none", IMAGE, "python3", "-V") or ""
     if not version.startswith(f"Python {sysconfig.get_python_version()}."):
-        lacking_libvirt(f"run the tests with the image's Python, {version}")
+        skip_missing_libvirt(f"run the tests with the image's Python, {version}")
     project = f"{name_of_this_run()}-{secrets.token_hex(4)}"
     environment = os.environ | {
         "DISTJOB_REDIS_IMAGE": redis.target,

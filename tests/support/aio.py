@@ -11,12 +11,12 @@ from typing import Any
 from distjob.aio import AsyncClient
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
 
-PATIENCE = 20.0
+EVENT_TIMEOUT = 20.0
 """Seconds after which a wait in a test counts as a hang."""
 
 
 def run(
-    steps: Coroutine[Any, Any, None], seconds: float = PATIENCE, *, debug: bool = False
+    steps: Coroutine[Any, Any, None], seconds: float = EVENT_TIMEOUT, *, debug: bool = False
 ) -> None:
     """Run ``steps`` in a new event loop, with a timeout of ``seconds``.
 
@@ -51,7 +51,7 @@ async def client_of(server: MemoryServer, **settings: Any) -> AsyncIterator[Asyn
         yield client
 
 
-async def in_line(client: AsyncClient, vm: str, count: int = 1) -> None:
+async def wait_for_waiters(client: AsyncClient, vm: str, count: int = 1) -> None:
     """Wait until the queue of ``vm`` has at least ``count`` waiters."""
     while len((await client.status(vm)).waiters) < count:
         await asyncio.sleep(0.001)

@@ -54,7 +54,7 @@ async def cancel_at_each_step(
     connect: Callable[[], Awaitable[AsyncStore]],
     *,
     after: bool,
-    in_the_way: Callable[[], Awaitable[Callable[[], Awaitable[None]]]] | None = None,
+    blocker: Callable[[], Awaitable[Callable[[], Awaitable[None]]]] | None = None,
     ttl: float = 1.0,
 ) -> int:
     """Run ``work`` repeatedly, cancelling it at its first await, its second, and so on.
@@ -78,7 +78,7 @@ async def cancel_at_each_step(
         k += 1
         store = Cancelling(await connect())
         async with AsyncClient(store, ttl=ttl) as jobs:
-            unblock = await in_the_way() if in_the_way else None
+            unblock = await blocker() if blocker else None
             store.k, store.after = k, after
             store.count_waits_of(jobs)
             store.victim = victim = asyncio.create_task(work(jobs))

@@ -65,7 +65,7 @@ class Point:
         return self._target
 
 
-class AskedSource(MemorySource):
+class RecordingSource(MemorySource):
     """An in-memory source that records in ``asked`` the arguments that it was opened with."""
 
     def __init__(self, world: World, *asked: object) -> None:
@@ -73,18 +73,22 @@ class AskedSource(MemorySource):
         self.asked = asked
 
 
-async def a_source(section: Section, namespace: str, ttl: float, world: World, _: int) -> Source:
+async def open_recording_source(
+    section: Section, namespace: str, ttl: float, world: World, _: int
+) -> Source:
     """Open an in-memory source that records its URL, namespace and TTL."""
-    return AskedSource(world, section.url, namespace, ttl)
+    return RecordingSource(world, section.url, namespace, ttl)
 
 
-async def a_source_without_library(*_: object) -> Source:
+async def open_without_library(*_: object) -> Source:
     """Fail like a backend whose client library is not installed."""
     import library_that_nobody_has.client  # type: ignore[import-not-found]  # noqa: F401
 
 
 Write = Callable[[str | bytes], Path]
-LATE = "must be at most session.ttl, ideally a third of it"  # the error for too long a timeout
+TIMEOUT_TOO_LONG = (
+    "must be at most session.ttl, ideally a third of it"  # the error for too long a timeout
+)
 
 
 def error_of(source: Any) -> str:

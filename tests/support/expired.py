@@ -11,7 +11,7 @@ from distjob.rules.ticket import Owner, Ticket
 from distjob.store import ABSENT, Committed, Store
 
 
-def left_by_the_dead(
+def store_expired_jobs(
     store: Store, vm: str, sessions: int, *, job: Job | None = Job.MODIFY, **fields: Any
 ) -> None:
     """Store a record for ``vm`` whose holder and waiters have all lost their sessions.

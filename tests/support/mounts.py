@@ -10,11 +10,11 @@ from typing import Literal, TypeAlias
 
 import pytest
 
-Way: TypeAlias = Literal["hard link", "mount"]
+LinkKind: TypeAlias = Literal["hard link", "mount"]
 
 
 @contextmanager
-def another_way(file: Path, way: Way) -> Iterator[Path]:
+def alias_path(file: Path, link_kind: LinkKind) -> Iterator[Path]:
     """Yield a path to ``file`` in another directory, made with a hard link or a bind mount.
 
     A bind mount is what a container sees if the file is mounted without its directory. The test is
@@ -22,7 +22,7 @@ def another_way(file: Path, way: Way) -> Iterator[Path]:
     """
     other = file.parent / "another folder" / file.name
     other.parent.mkdir()
-    if way == "hard link":
+    if link_kind == "hard link":
         other.hardlink_to(file)
         yield other
         return

@@ -7,17 +7,17 @@ import asyncio
 from distjob.store import ABSENT, AsyncStore, Committed, Settled
 
 
-async def commit_among_settlings(store: AsyncStore) -> None:
+async def commit_while_settling(store: AsyncStore) -> None:
     """Check that each commit succeeds, or returns `Settled` and succeeds when it is resent."""
-    overtaken = 0  # The number of commits that returned Settled.
+    settled_count = 0  # The number of commits that returned Settled.
 
     async def commit_repeatedly(vm: str) -> None:
-        nonlocal overtaken
+        nonlocal settled_count
         version = ABSENT
         for number in range(30):
             reply = await store.commit(vm, version, b"%d" % number, session, ())
             while isinstance(reply, Settled):
-                overtaken += 1
+                settled_count += 1
                 reply = await store.commit(vm, version, b"%d" % number, session, ())
             assert isinstance(reply, Committed)
             version = reply.version
@@ -31,5 +31,5 @@ async def commit_among_settlings(store: AsyncStore) -> None:
     await asyncio.gather(
         settle_repeatedly(), settle_repeatedly(), *(commit_repeatedly(f"vm-{n}") for n in range(20))
     )
-    assert overtaken
+    assert settled_count
     await store.close()

@@ -6,10 +6,10 @@ import threading
 from collections.abc import Callable
 
 from distjob import clock
-from distjob.testing.replay import PATIENCE
+from distjob.testing.replay import EVENT_TIMEOUT
 
 
-def until(condition: Callable[[], object], seconds: float = PATIENCE) -> None:
+def until(condition: Callable[[], object], seconds: float = EVENT_TIMEOUT) -> None:
     """Call ``condition`` every 5 ms until it returns a true value; fail after ``seconds``."""
     deadline = clock.monotonic() + seconds
     pause = threading.Event()

@@ -26,7 +26,7 @@ from distjob.testing.campaign.history import vms_granted_since
 from distjob.testing.campaign.network import Link, Links
 from distjob.testing.campaign.worker import WorkerConfig
 
-PATIENCE = 240.0
+RECOVERY_TIMEOUT = 240.0
 """Timeout in seconds for steps that normally take about a second, such as a worker's exit or a
 grant on an idle VM. It is generous because the host may be overloaded.
 """
@@ -205,8 +205,8 @@ class Campaign:
         return name, worker
 
     def _wait_for_workers(self) -> None:
-        """Wait until every worker has connected, for at most `PATIENCE` seconds in total."""
-        deadline = clock.monotonic() + PATIENCE
+        """Wait until every worker has connected, for at most `RECOVERY_TIMEOUT` seconds."""
+        deadline = clock.monotonic() + RECOVERY_TIMEOUT
         for name, _ in self._workers:
             while not self._has_started(name) and clock.monotonic() < deadline:
                 self._stop_faults.wait(0.05)
@@ -280,10 +280,10 @@ class Campaign:
                         if lease := jobs.try_begin(vm, distjob.Job.MODIFY):
                             lease.end()
                     for vm in PROBES:
-                        jobs.begin(vm, distjob.Job.MODIFY, wait=PATIENCE).end()
+                        jobs.begin(vm, distjob.Job.MODIFY, wait=RECOVERY_TIMEOUT).end()
                     return clock.monotonic() - began
             except (BackendUnavailable, LeaseLost, OutcomeUnknown):
-                if clock.monotonic() > began + PATIENCE:
+                if clock.monotonic() > began + RECOVERY_TIMEOUT:
                     raise
                 threading.Event().wait(0.1)
 
@@ -314,7 +314,7 @@ class Campaign:
         self.ground.heal()
         healed_at, pause = clock.monotonic(), threading.Event()
         pending_vms = set(self.vms)
-        while pending_vms and clock.monotonic() < healed_at + PATIENCE:
+        while pending_vms and clock.monotonic() < healed_at + RECOVERY_TIMEOUT:
             pause.wait(self.ttl / 3)
             pending_vms = set(self.vms) - vms_granted_since(self.folder, healed_at)
         problems = [
@@ -325,22 +325,22 @@ class Campaign:
             worker.stdin.close()
         for name, worker in self._workers:
             try:
-                if worker.wait(PATIENCE):
+                if worker.wait(RECOVERY_TIMEOUT):
                     problems.append(f"{name} exited with status {worker.returncode}")
             except subprocess.TimeoutExpired:
-                problems.append(f"{name} did not exit within {PATIENCE:.0f} s")
+                problems.append(f"{name} did not exit within {RECOVERY_TIMEOUT:.0f} s")
         with distjob.connect(self._settings) as jobs:
             for vm in self.vms:
                 self._discard_async_job(jobs, vm)
                 # Request the agent slot too: an expired holder is removed only if it blocks a
                 # request.
                 agent = distjob.AgentJob.MODIFY
-                jobs.begin(vm, distjob.Job.MODIFY, agent=agent, wait=PATIENCE).end()
+                jobs.begin(vm, distjob.Job.MODIFY, agent=agent, wait=RECOVERY_TIMEOUT).end()
             return [*problems, *(str(status) for status in jobs.list())]
 
     def _discard_async_job(self, jobs: distjob.Client, vm: str) -> None:
         """Discard the VM's async job, if any. Wait for its owner's session to expire if needed."""
-        deadline, pause = clock.monotonic() + PATIENCE, threading.Event()
+        deadline, pause = clock.monotonic() + RECOVERY_TIMEOUT, threading.Event()
         # `long` is the VM's async job, or None.
         while jobs.status(vm).long and clock.monotonic() < deadline:
             try:

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 from distjob.testing.contract.faults import FaultContract, Harness
 from distjob.testing.contract.helpers import (
-    PATIENCE,
+    EVENT_TIMEOUT,
     SHORT,
     TTL,
     Connect,
@@ -42,7 +42,11 @@ from distjob.testing.contract.helpers import (
 )
 from distjob.testing.contract.store import StoreContract
 
+PATIENCE = EVENT_TIMEOUT
+"""The former name of `EVENT_TIMEOUT`."""
+
 __all__ = [
+    "EVENT_TIMEOUT",
     "PATIENCE",
     "SHORT",
     "TTL",

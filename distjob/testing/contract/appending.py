@@ -30,16 +30,17 @@ def append(store: Store, vm: str, line: bytes, author: str) -> Versioned:
 class Appending:
     """An append never conflicts. The next commit must have read all entries, and replaces them.
 
-    The fixtures come from `StoreContract`. ``me`` is the id of a live session on ``store``.
+    The fixtures come from `StoreContract`. ``own_session`` is the id of a live session on
+    ``store``.
     """
 
     def test_append_adds_entry_after_value_and_increases_version(
-        self, store: Store, connect: Connect, me: str
+        self, store: Store, connect: Connect, own_session: str
     ) -> None:
         other = connect()
         other_session = other.open_session(TTL, "you")
-        first = committed(store, "vm", b"one", me)
-        second = append(store, "vm", b"a line", me)
+        first = committed(store, "vm", b"one", own_session)
+        second = append(store, "vm", b"a line", own_session)
         assert second == Versioned(second.version, b"one\n%d a line" % first)
         assert second.version > first
         third = append(other, "vm", b"{}", other_session)
@@ -49,56 +50,62 @@ class Appending:
             assert reader.read("vm") == third
             assert dict(reader.scan()) == {"vm": third}
 
-    def test_append_to_absent_vm_does_nothing(self, store: Store, me: str) -> None:
-        assert store.append("vm", b"a line", me) == Versioned(ABSENT, None)
+    def test_append_to_absent_vm_does_nothing(self, store: Store, own_session: str) -> None:
+        assert store.append("vm", b"a line", own_session) == Versioned(ABSENT, None)
         assert store.read("vm") == Versioned(ABSENT, None)
         assert list(store.scan()) == []
 
-    def test_commit_with_version_from_before_append_is_stale(self, store: Store, me: str) -> None:
-        first = committed(store, "vm", b"one", me)
+    def test_commit_with_version_from_before_append_is_stale(
+        self, store: Store, own_session: str
+    ) -> None:
+        first = committed(store, "vm", b"one", own_session)
         for line in (b"a", b"b"):
-            result = append(store, "vm", line, me)
+            result = append(store, "vm", line, own_session)
             for value in (b"two", None):
-                assert store.commit("vm", first, value, me, ()) == Stale(
+                assert store.commit("vm", first, value, own_session, ()) == Stale(
                     result.version, result.value
                 )
             first = result.version
-        reply = store.commit("vm", first, b"two", me, (me,))
+        reply = store.commit("vm", first, b"two", own_session, (own_session,))
         assert isinstance(reply, Committed)
         assert reply.version > first
         assert store.read("vm") == Versioned(reply.version, b"two")
 
-    def test_removing_value_removes_its_entries(self, store: Store, me: str) -> None:
+    def test_removing_value_removes_its_entries(self, store: Store, own_session: str) -> None:
         for _ in range(2):
-            committed(store, "vm", b"one", me)
-            result = append(store, "vm", b"a line", me)
+            committed(store, "vm", b"one", own_session)
+            result = append(store, "vm", b"a line", own_session)
             assert log_entries(result.value) == [b"a line"]
-            assert isinstance(store.commit("vm", result.version, None, me, ()), Committed)
+            assert isinstance(store.commit("vm", result.version, None, own_session, ()), Committed)
             assert store.read("vm") == Versioned(ABSENT, None)
             assert list(store.scan()) == []
 
     def test_append_by_ended_session_is_refused(
-        self, store: Store, connect: Connect, me: str
+        self, store: Store, connect: Connect, own_session: str
     ) -> None:
-        version = committed(store, "vm", b"one", me)
+        version = committed(store, "vm", b"one", own_session)
         other = connect()
         gone = other.open_session(TTL, "gone")
         other.close_session(gone)
         assert other.append("vm", b"a line", gone) == Gone(frozenset({gone}))
         assert store.read("vm") == Versioned(version, b"one")
 
-    def test_vms_with_common_name_prefix_keep_separate_entries(self, store: Store, me: str) -> None:
+    def test_vms_with_common_name_prefix_keep_separate_entries(
+        self, store: Store, own_session: str
+    ) -> None:
         names = ("a", "a\0", "a/", "a/b", "a0", "a\0b", "a:b", "%", "a" * 255)
         for name in names:
-            committed(store, name, b"of", me)
+            committed(store, name, b"of", own_session)
         for name in names:
-            store.append(name, name.encode().hex().encode(), me)
+            store.append(name, name.encode().hex().encode(), own_session)
         result = {name: store.read(name) for name in names}
         assert dict(store.scan()) == result
         for name in names:
             assert log_entries(result[name].value) == [name.encode().hex().encode()]
         for name in names[::2]:
-            assert isinstance(store.commit(name, result.pop(name).version, None, me, ()), Committed)
+            assert isinstance(
+                store.commit(name, result.pop(name).version, None, own_session, ()), Committed
+            )
         assert dict(store.scan()) == result
 
     def test_concurrent_appends_are_neither_lost_nor_duplicated(self, connect: Connect) -> None:
@@ -108,10 +115,10 @@ class Appending:
         version = committed(stores[0], "vm", b"", sessions[0])
 
         def write(number: int) -> None:
-            store, me = stores[1 + number % 2], sessions[1 + number % 2]
+            store, own_session = stores[1 + number % 2], sessions[1 + number % 2]
             for count in range(20):
                 line = b"%d.%d" % (number, count)
-                result = append(store, "vm", line, me)
+                result = append(store, "vm", line, own_session)
                 assert log_entries(result.value).count(line) <= 1  # 0 if it was already consumed
 
         consumed: list[bytes] = []

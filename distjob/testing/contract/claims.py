@@ -19,7 +19,7 @@ from distjob import clock
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Ended, Store, Versioned
 from distjob.testing.contract.helpers import (
-    PATIENCE,
+    EVENT_TIMEOUT,
     TTL,
     Connect,
     Receiving,
@@ -49,18 +49,18 @@ os._exit(0)
 class Claims:
     """Tests for the fields of `Guarantees`. A test passes trivially if its claim is not made.
 
-    The fixtures come from `StoreContract`. ``me`` is the id of a live session on ``store``, and
-    ``asked`` counts the server's requests.
+    The fixtures come from `StoreContract`. ``own_session`` is the id of a live session on
+    ``store``, and ``asked`` counts the server's requests.
     """
 
     def test_value_is_visible_to_another_process(
-        self, store: Store, me: str, settings: Mapping[str, Any] | None
+        self, store: Store, own_session: str, settings: Mapping[str, Any] | None
     ) -> None:
         """Access from other hosts depends on the server's setup and is not tested."""
         if store.guarantees.reach == "process":
             return
         assert settings is not None, "the store claims reach: override the fixture `settings`"
-        version = committed(store, "vm", b"x", me)
+        version = committed(store, "vm", b"x", own_session)
         command = [sys.executable, "-c", _READ_VERSION_SCRIPT, json.dumps(settings)]
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
         assert int(result.stdout) == version
@@ -72,9 +72,11 @@ class Claims:
         if not store.guarantees.durable:
             return
         assert restart is not None, "the store claims `durable`: override the fixture `restart`"
-        me = store.open_session(TTL, "me")
-        versions = {f"vm-{n}": committed(store, f"vm-{n}", b"%d" % n, me) for n in range(20)}
-        last = committed(store, "vm-0", None, me)
+        own_session = store.open_session(TTL, "me")
+        versions = {
+            f"vm-{n}": committed(store, f"vm-{n}", b"%d" % n, own_session) for n in range(20)
+        }
+        last = committed(store, "vm-0", None, own_session)
         del versions["vm-0"]
         store.close()
         restart()
@@ -89,13 +91,13 @@ class Claims:
         if not store.guarantees.versions_survive_loss:
             return
         assert lose is not None, "the store claims `versions_survive_loss`: override `lose`"
-        me = store.open_session(TTL, "me")
-        last = max(increment(store, "vm", me, 50))
+        own_session = store.open_session(TTL, "me")
+        last = max(increment(store, "vm", own_session, 50))
         store.close()
         lose()
         reopened = connect()
         assert list(reopened.scan()) == []
-        assert not reopened.keep_alive(me)
+        assert not reopened.keep_alive(own_session)
         assert committed(reopened, "vm", b"x", reopened.open_session(TTL, "me")) > last
 
     def test_store_keeps_working_after_failover(
@@ -107,14 +109,16 @@ class Claims:
         if claimed == "none":
             return
         assert fail_over is not None, "the store claims `failover`: override `fail_over`"
-        me = store.open_session(3 * TTL, "me")
-        versions = {f"vm-{n}": committed(store, f"vm-{n}", b"%d" % n, me) for n in range(10)}
+        own_session = store.open_session(3 * TTL, "me")
+        versions = {
+            f"vm-{n}": committed(store, f"vm-{n}", b"%d" % n, own_session) for n in range(10)
+        }
         fail_over()
         assert try_until(lambda: store.read("vm-0")) is not None
         if claimed == "quorum":
-            assert try_until(lambda: store.keep_alive(me))
+            assert try_until(lambda: store.keep_alive(own_session))
             assert {vm: store.read(vm).version for vm, _ in store.scan()} == versions
-            author = me
+            author = own_session
         else:
             author = try_until(lambda: store.open_session(TTL, "me"))
         version = try_until(lambda: committed(store, "vm-0", b"again", author))
@@ -128,7 +132,7 @@ class Claims:
         session, watched = store.open_session(TTL, "me"), other.open_session(TTL, "watched")
         assert list(store.receive(session, 0.0)) == []
         assert store.remaining([watched])[watched] > 0
-        receiving = Receiving(store, session, PATIENCE)
+        receiving = Receiving(store, session, EVENT_TIMEOUT)
         other.close_session(watched)
         assert receiving.result() == [Ended(session=watched)]
         assert receiving.seconds < 2
@@ -152,45 +156,45 @@ class Claims:
             finally:
                 killed_at = clock.monotonic()
                 process.kill()
-        wait_until_ended(store, session, PATIENCE + short + store.guarantees.grace)
+        wait_until_ended(store, session, EVENT_TIMEOUT + short + store.guarantees.grace)
         assert clock.monotonic() - killed_at < short + store.guarantees.grace + 1
 
     def test_idle_vm_leaves_only_the_declared_entries(
-        self, store: Store, me: str, entries: Callable[[], int] | None
+        self, store: Store, own_session: str, entries: Callable[[], int] | None
     ) -> None:
         if entries is None:
             assert store.guarantees.reach == "process", "override the fixture `entries`"
             return
-        committed(store, "vm", None, me)
+        committed(store, "vm", None, own_session)
         before = entries()
         for number in range(20):
-            committed(store, f"vm-{number}", b"x", me)
-            committed(store, f"vm-{number}", None, me)
+            committed(store, f"vm-{number}", b"x", own_session)
+            committed(store, f"vm-{number}", None, own_session)
         leftover = 20 if store.guarantees.idle == "an empty node" else 0
         assert entries() == before + leftover
 
-    def test_value_above_size_limit_is_refused(self, store: Store, me: str) -> None:
+    def test_value_above_size_limit_is_refused(self, store: Store, own_session: str) -> None:
         if (largest := store.guarantees.largest_value) is None:
             return
-        reply = store.commit("vm", ABSENT, b"x" * largest, me, (me,))
+        reply = store.commit("vm", ABSENT, b"x" * largest, own_session, (own_session,))
         assert isinstance(reply, Committed)
         with pytest.raises(RecordError, match="'vm'"):
-            store.commit("vm", reply.version, b"x" * (largest + 1), me, (me,))
+            store.commit("vm", reply.version, b"x" * (largest + 1), own_session, (own_session,))
         value = b"x" * largest
         assert store.read("vm") == Versioned(version=reply.version, value=value)
-        assert store.keep_alive(me)
+        assert store.keep_alive(own_session)
 
     def test_push_store_delivers_wake_ups_without_polling(
-        self, store: Store, me: str, asked: Callable[[], int] | None
+        self, store: Store, own_session: str, asked: Callable[[], int] | None
     ) -> None:
         if store.guarantees.wakes != "push" or store.guarantees.reach == "process":
             return
         assert asked is not None, "the store claims `push`: override the fixture `asked`"
-        assert list(store.receive(me, 0.0)) == []
+        assert list(store.receive(own_session, 0.0)) == []
         before = asked()
-        assert list(store.receive(me, 1.0)) == []
+        assert list(store.receive(own_session, 1.0)) == []
         assert asked() - before <= 2
-        receiving = Receiving(store, me, PATIENCE)
+        receiving = Receiving(store, own_session, EVENT_TIMEOUT)
         threading.Event().wait(0.1)
-        version = committed(store, "vm", b"x", me, me)
+        version = committed(store, "vm", b"x", own_session, own_session)
         assert [getattr(event, "version", 0) for event in receiving.result()] == [version]

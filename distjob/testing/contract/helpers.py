@@ -31,7 +31,7 @@ SHORT = 0.3
 """The TTL in seconds for sessions that should expire in a test. The ``short`` fixture raises it
 to the store's minimum.
 """
-PATIENCE = 20.0
+EVENT_TIMEOUT = 20.0
 """The timeout in seconds for an event that must happen."""
 
 
@@ -89,7 +89,7 @@ def increment(store: Store, vm: str, author: str, times: int) -> list[int]:
     return versions
 
 
-def wait_until_ended(store: Store, session: str, patience: float = PATIENCE) -> None:
+def wait_until_ended(store: Store, session: str, patience: float = EVENT_TIMEOUT) -> None:
     """Poll until ``session`` has ended.
 
     The poll interval is at most 0.1 s, because some stores cannot predict when a session expires.
@@ -119,16 +119,16 @@ def try_until(call: Callable[[], T]) -> T:
         The first result of ``call``.
 
     Raises:
-        AssertionError: The store is still unavailable after `PATIENCE` seconds.
+        AssertionError: The store is still unavailable after `EVENT_TIMEOUT` seconds.
     """
-    deadline = clock.monotonic() + PATIENCE
+    deadline = clock.monotonic() + EVENT_TIMEOUT
     pause = threading.Event()
     while True:
         try:
             return call()
         except BackendUnavailable:
             assert clock.monotonic() < deadline, (
-                f"the store is still unavailable after {PATIENCE} s"
+                f"the store is still unavailable after {EVENT_TIMEOUT} s"
             )
             pause.wait(0.1)
 
@@ -146,10 +146,10 @@ def receive_woken(store: Store, session: str, last: int, vm: str = "") -> list[W
         All wake-ups that were received, in order.
 
     Raises:
-        AssertionError: The wake-up did not arrive within `PATIENCE` seconds, or the store sent
+        AssertionError: The wake-up did not arrive within `EVENT_TIMEOUT` seconds, or the store sent
             `Ended` for a live session.
     """
-    deadline = clock.monotonic() + PATIENCE
+    deadline = clock.monotonic() + EVENT_TIMEOUT
     woken: list[Woken] = []
     while not any(event.version >= last and vm in ("", event.vm) for event in woken):
         left = deadline - clock.monotonic()
@@ -173,7 +173,7 @@ class Receiving:
         self._started = threading.Event()
         self._pool = ThreadPoolExecutor(1)
         self._future = self._pool.submit(self._receive)
-        self._started.wait(PATIENCE)
+        self._started.wait(EVENT_TIMEOUT)
 
     def _receive(self) -> Sequence[object]:
         store, session, timeout = self._args
@@ -186,4 +186,4 @@ class Receiving:
     def result(self) -> Sequence[object]:
         """Wait for the call to finish and return its events."""
         with self._pool:
-            return self._future.result(PATIENCE)
+            return self._future.result(EVENT_TIMEOUT)

@@ -16,7 +16,7 @@ import pytest
 from distjob import clock
 from distjob.store import ABSENT, Committed, Gone, Stale, Store, Versioned, Woken
 from distjob.testing.contract.helpers import (
-    PATIENCE,
+    EVENT_TIMEOUT,
     SHORT,
     TTL,
     Connect,
@@ -31,8 +31,8 @@ UNKNOWN_SESSIONS = ("", "*", "no such session", "a\0b", "\N{SNOWMAN}", "x" * 100
 class Sessions:
     """A session ends permanently when it expires or is closed. The values that it wrote remain.
 
-    The fixtures come from `StoreContract`. ``me`` is the id of a live session on ``store``, and
-    ``short`` is a TTL that expires during a test.
+    The fixtures come from `StoreContract`. ``own_session`` is the id of a live session on
+    ``store``, and ``short`` is a TTL that expires during a test.
     """
 
     def test_session_ids_are_never_reused(self, store: Store, connect: Connect) -> None:
@@ -51,20 +51,24 @@ class Sessions:
         if store.guarantees.ends == "timed":  # the store reports exact expiry times
             assert store.remaining([session])[session] > TTL - 5
 
-    def test_remaining_returns_exactly_the_requested_sessions(self, store: Store, me: str) -> None:
+    def test_remaining_returns_exactly_the_requested_sessions(
+        self, store: Store, own_session: str
+    ) -> None:
         assert dict(store.remaining([])) == {}
-        left = store.remaining((me, *UNKNOWN_SESSIONS))
-        assert set(left) == {me, *UNKNOWN_SESSIONS}
-        assert 0 < left[me] <= TTL
+        left = store.remaining((own_session, *UNKNOWN_SESSIONS))
+        assert set(left) == {own_session, *UNKNOWN_SESSIONS}
+        assert 0 < left[own_session] <= TTL
         assert {left[session] for session in UNKNOWN_SESSIONS} == {0.0}
 
     @pytest.mark.parametrize("unknown", UNKNOWN_SESSIONS)
-    def test_unknown_session_is_treated_as_ended(self, store: Store, me: str, unknown: str) -> None:
+    def test_unknown_session_is_treated_as_ended(
+        self, store: Store, own_session: str, unknown: str
+    ) -> None:
         assert not store.keep_alive(unknown)
         store.close_session(unknown)
         gone = Gone(sessions=frozenset({unknown}))
         assert store.commit("vm", ABSENT, b"x", unknown, ()) == gone
-        assert store.commit("vm", ABSENT, b"x", me, (unknown,)) == gone
+        assert store.commit("vm", ABSENT, b"x", own_session, (unknown,)) == gone
 
     def test_session_without_renewal_expires_permanently(
         self, store: Store, connect: Connect, short: float
@@ -86,7 +90,7 @@ class Sessions:
         assert store.open_session(short, "me") != session
 
     def test_expiry_is_detected_by_whichever_operation_comes_first(
-        self, store: Store, connect: Connect, me: str, short: float
+        self, store: Store, connect: Connect, own_session: str, short: float
     ) -> None:
         ended = [store.open_session(short, "x") for _ in range(4)]
         renewed, author, woken, closed = ended
@@ -95,14 +99,14 @@ class Sessions:
         if store.guarantees.ends == "told":
             other = connect()
             for session in ended:
-                wait_until_ended(other, session, PATIENCE + short + store.guarantees.grace)
+                wait_until_ended(other, session, EVENT_TIMEOUT + short + store.guarantees.grace)
         else:
             threading.Event().wait(short + store.guarantees.grace + 0.05)
         assert not store.keep_alive(renewed)
         gone = Gone(sessions=frozenset({author}))
         assert store.commit("vm", ABSENT, b"x", author, ()) == gone
         gone = Gone(sessions=frozenset({woken}))
-        assert store.commit("vm", ABSENT, b"x", me, (woken,)) == gone
+        assert store.commit("vm", ABSENT, b"x", own_session, (woken,)) == gone
         store.close_session(closed)
         assert store.remaining(ended) == dict.fromkeys(ended, 0.0)
 
@@ -140,12 +144,12 @@ class Sessions:
         return True
 
     def test_close_session_ends_session_immediately(
-        self, store: Store, connect: Connect, me: str
+        self, store: Store, connect: Connect, own_session: str
     ) -> None:
-        store.close_session(me)
-        assert connect().remaining([me]) == {me: 0.0}
-        assert not store.keep_alive(me)
-        store.close_session(me)
+        store.close_session(own_session)
+        assert connect().remaining([own_session]) == {own_session: 0.0}
+        assert not store.keep_alive(own_session)
+        store.close_session(own_session)
 
     def test_closing_store_does_not_end_its_sessions(self, connect: Connect) -> None:
         closed_store, open_store = connect(), connect()
@@ -153,19 +157,23 @@ class Sessions:
         version = committed(closed_store, "vm", b"x", session)
         closed_store.close()
         assert open_store.remaining([session])[session] > 0
-        me = open_store.open_session(TTL, "me")
-        assert isinstance(open_store.commit("other", ABSENT, b"x", me, (session,)), Committed)
+        own_session = open_store.open_session(TTL, "me")
+        assert isinstance(
+            open_store.commit("other", ABSENT, b"x", own_session, (session,)), Committed
+        )
         assert open_store.read("vm") == Versioned(version=version, value=b"x")
 
-    def test_value_remains_after_its_author_session_ends(self, store: Store, me: str) -> None:
-        version = committed(store, "vm", b"x", me)
-        store.close_session(me)
+    def test_value_remains_after_its_author_session_ends(
+        self, store: Store, own_session: str
+    ) -> None:
+        version = committed(store, "vm", b"x", own_session)
+        store.close_session(own_session)
         assert store.read("vm") == Versioned(version=version, value=b"x")
 
     # A commit checks the author first, then the version, then the sessions to wake.
 
     def test_gone_reply_lists_exactly_the_ended_sessions(
-        self, connect: Connect, me: str, short: float
+        self, connect: Connect, own_session: str, short: float
     ) -> None:
         other = connect()
         live = other.open_session(TTL, "living")
@@ -173,43 +181,43 @@ class Sessions:
         other.close_session(closed)
         expired = other.open_session(short, "expired")
         wait_until_ended(other, expired)
-        reply = other.commit("vm", ABSENT, b"x", me, (live, closed, me, expired))
+        reply = other.commit("vm", ABSENT, b"x", own_session, (live, closed, own_session, expired))
         assert reply == Gone(sessions=frozenset({closed, expired}))
 
     def test_commit_refused_as_gone_neither_writes_nor_wakes(
-        self, store: Store, connect: Connect, me: str
+        self, store: Store, connect: Connect, own_session: str
     ) -> None:
         other = connect()
         live = other.open_session(TTL, "living")
-        first = committed(store, "vm", b"one", me)
+        first = committed(store, "vm", b"one", own_session)
         for value in (b"two", None):
-            reply = store.commit("vm", first, value, me, (live, "ended"))
+            reply = store.commit("vm", first, value, own_session, (live, "ended"))
             assert reply == Gone(sessions=frozenset({"ended"}))
         assert store.read("vm") == Versioned(version=first, value=b"one")
-        second = committed(store, "other vm", b"three", me, live)
+        second = committed(store, "other vm", b"three", own_session, live)
         woken = receive_woken(other, live, second)
         assert woken == [Woken(vm="other vm", version=second, value=b"three")]
 
     def test_commit_refused_as_stale_neither_writes_nor_wakes(
-        self, store: Store, connect: Connect, me: str
+        self, store: Store, connect: Connect, own_session: str
     ) -> None:
         other = connect()
         live = other.open_session(TTL, "living")
-        first = committed(store, "vm", b"one", me)
-        reply = store.commit("vm", ABSENT, b"two", me, (live,))
+        first = committed(store, "vm", b"one", own_session)
+        reply = store.commit("vm", ABSENT, b"two", own_session, (live,))
         assert reply == Stale(version=first, value=b"one")
-        second = committed(store, "other vm", b"three", me, live)
+        second = committed(store, "other vm", b"three", own_session, live)
         woken = receive_woken(other, live, second)
         assert woken == [Woken(vm="other vm", version=second, value=b"three")]
 
     def test_commit_checks_author_then_version_then_sessions_to_wake(
-        self, store: Store, me: str
+        self, store: Store, own_session: str
     ) -> None:
-        version = committed(store, "vm", b"one", me)
+        version = committed(store, "vm", b"one", own_session)
         for expected in (ABSENT, version):
-            reply = store.commit("vm", expected, b"two", "ended", ("ended too", me))
+            reply = store.commit("vm", expected, b"two", "ended", ("ended too", own_session))
             assert isinstance(reply, Gone)
             assert {"ended"} <= reply.sessions <= {"ended", "ended too"}
-        reply = store.commit("vm", ABSENT, b"two", me, ("ended",))
+        reply = store.commit("vm", ABSENT, b"two", own_session, ("ended",))
         assert reply == Stale(version=version, value=b"one")
         assert store.read("vm") == Versioned(version=version, value=b"one")

@@ -88,5 +88,10 @@ class StoreContract(Claims, WakeUps, Settling, Sessions, Appending, Values):
 
     @pytest.fixture
     def me(self, store: Store) -> str:
-        """Open a session on ``store`` that outlives the test, and return its id."""
-        return store.open_session(TTL, "me")
+        """The former name of `own_session`. Subclasses may still use or override it."""
+        return store.open_session(TTL, "contract")
+
+    @pytest.fixture
+    def own_session(self, me: str) -> str:
+        """Return the id of a session on ``store`` that outlives the test."""
+        return me

@@ -15,7 +15,7 @@ import pytest
 
 from distjob.store import ABSENT, Committed, Stale, Store, Versioned, Woken
 from distjob.testing.contract.helpers import (
-    PATIENCE,
+    EVENT_TIMEOUT,
     TTL,
     Connect,
     committed,
@@ -37,70 +37,79 @@ UNUSUAL_VALUES = (b"", b"\0", b"0", b"None", bytes(range(256)), b"\xff\xfe", b"x
 class Values:
     """A store offers compare-and-set on opaque bytes, with versions that increase across VMs.
 
-    The fixtures come from `StoreContract`. ``me`` is the id of a live session on ``store``.
+    The fixtures come from `StoreContract`. ``own_session`` is the id of a live session on
+    ``store``.
     """
 
     def test_read_of_unknown_vm_returns_absent(self, store: Store) -> None:
         assert store.read("vm") == Versioned(version=ABSENT, value=None)
 
     def test_first_commit_is_visible_to_all_clients(
-        self, store: Store, connect: Connect, me: str
+        self, store: Store, connect: Connect, own_session: str
     ) -> None:
-        reply = store.commit("vm", ABSENT, b"one", me, ())
+        reply = store.commit("vm", ABSENT, b"one", own_session, ())
         assert isinstance(reply, Committed)
         assert reply.version > ABSENT
         for reader in (store, connect()):
             assert reader.read("vm") == Versioned(version=reply.version, value=b"one")
 
-    def test_commit_with_current_version_replaces_value(self, store: Store, me: str) -> None:
-        first = committed(store, "vm", b"one", me)
-        reply = store.commit("vm", first, b"two", me, ())
+    def test_commit_with_current_version_replaces_value(
+        self, store: Store, own_session: str
+    ) -> None:
+        first = committed(store, "vm", b"one", own_session)
+        reply = store.commit("vm", first, b"two", own_session, ())
         assert isinstance(reply, Committed)
         assert reply.version > first
         assert store.read("vm") == Versioned(version=reply.version, value=b"two")
 
     def test_commit_with_wrong_version_returns_stale_with_current_value(
-        self, store: Store, me: str
+        self, store: Store, own_session: str
     ) -> None:
-        first = committed(store, "vm", b"one", me)
-        second = committed(store, "vm", b"two", me)
+        first = committed(store, "vm", b"one", own_session)
+        second = committed(store, "vm", b"two", own_session)
         for expected in (ABSENT, first, second + 1):
             for value in (b"three", None):
-                reply = store.commit("vm", expected, value, me, ())
+                reply = store.commit("vm", expected, value, own_session, ())
                 assert reply == Stale(version=second, value=b"two")
         assert store.read("vm") == Versioned(version=second, value=b"two")
 
-    def test_commit_with_version_on_absent_vm_returns_stale(self, store: Store, me: str) -> None:
-        assert store.commit("vm", 7, b"one", me, ()) == Stale(version=ABSENT, value=None)
-        assert store.commit("vm", 7, None, me, ()) == Stale(version=ABSENT, value=None)
+    def test_commit_with_version_on_absent_vm_returns_stale(
+        self, store: Store, own_session: str
+    ) -> None:
+        assert store.commit("vm", 7, b"one", own_session, ()) == Stale(version=ABSENT, value=None)
+        assert store.commit("vm", 7, None, own_session, ()) == Stale(version=ABSENT, value=None)
         assert list(store.scan()) == []
 
-    def test_commit_of_none_removes_value(self, store: Store, me: str) -> None:
-        first = committed(store, "vm", b"one", me)
-        reply = store.commit("vm", first, None, me, ())
+    def test_commit_of_none_removes_value(self, store: Store, own_session: str) -> None:
+        first = committed(store, "vm", b"one", own_session)
+        reply = store.commit("vm", first, None, own_session, ())
         assert isinstance(reply, Committed)
         assert reply.version > first
         assert store.read("vm") == Versioned(version=ABSENT, value=None)
         assert list(store.scan()) == []
-        assert store.commit("vm", first, b"x", me, ()) == Stale(version=ABSENT, value=None)
-        assert store.commit("vm", reply.version, b"x", me, ()) == Stale(version=ABSENT, value=None)
+        assert store.commit("vm", first, b"x", own_session, ()) == Stale(version=ABSENT, value=None)
+        assert store.commit("vm", reply.version, b"x", own_session, ()) == Stale(
+            version=ABSENT, value=None
+        )
 
-    def test_commit_of_none_on_absent_vm_gets_new_version(self, store: Store, me: str) -> None:
-        first = committed(store, "vm", b"one", me)
-        reply = store.commit("other", ABSENT, None, me, ())
+    def test_commit_of_none_on_absent_vm_gets_new_version(
+        self, store: Store, own_session: str
+    ) -> None:
+        first = committed(store, "vm", b"one", own_session)
+        reply = store.commit("other", ABSENT, None, own_session, ())
         assert isinstance(reply, Committed)
         assert reply.version > first
         assert store.read("other") == Versioned(version=ABSENT, value=None)
 
     def test_versions_increase_across_vms_clients_and_removals(
-        self, store: Store, connect: Connect, me: str
+        self, store: Store, connect: Connect, own_session: str
     ) -> None:
         other = connect()
         other_session = other.open_session(TTL, "you")
         versions: list[tuple[str, int]] = []
         for value in (b"x", None, b"x", b"x", None):
             for vm in ("vm-1", "vm-2"):
-                versions.append((vm, committed(store, vm, value, me)))
+                versions.append((vm, committed(store, vm, value, own_session)))
                 versions.append((vm, committed(other, vm, value, other_session)))
         per_shard = store.guarantees.versions == "shard"
         groups = [("vm-1",), ("vm-2",)] if per_shard else [("vm-1", "vm-2")]
@@ -109,52 +118,60 @@ class Values:
             assert group_versions == sorted(set(group_versions))
 
     @pytest.mark.parametrize("value", UNUSUAL_VALUES, ids=lambda value: repr(value[:10]))
-    def test_unusual_value_is_returned_unchanged(self, store: Store, me: str, value: bytes) -> None:
-        version = committed(store, "vm", value, me, me)
+    def test_unusual_value_is_returned_unchanged(
+        self, store: Store, own_session: str, value: bytes
+    ) -> None:
+        version = committed(store, "vm", value, own_session, own_session)
         assert store.read("vm") == Versioned(version=version, value=value)
         assert dict(store.scan()) == {"vm": Versioned(version=version, value=value)}
-        assert store.commit("vm", ABSENT, b"?", me, ()) == Stale(version=version, value=value)
-        woken = receive_woken(store, me, version)[-1]
+        assert store.commit("vm", ABSENT, b"?", own_session, ()) == Stale(
+            version=version, value=value
+        )
+        woken = receive_woken(store, own_session, version)[-1]
         assert woken.vm == "vm"
         assert woken.value in (value, None)
 
-    def test_unusual_vm_names_do_not_collide(self, store: Store, connect: Connect, me: str) -> None:
+    def test_unusual_vm_names_do_not_collide(
+        self, store: Store, connect: Connect, own_session: str
+    ) -> None:
         expected = {}
         for name in UNUSUAL_NAMES:
-            reply = store.commit(name, ABSENT, name.encode(), me, ())
+            reply = store.commit(name, ABSENT, name.encode(), own_session, ())
             assert isinstance(reply, Committed), name
             expected[name] = Versioned(version=reply.version, value=name.encode())
         for reader in (store, connect()):
             assert {name: reader.read(name) for name in UNUSUAL_NAMES} == expected
             assert dict(reader.scan()) == expected
         for name, previous in expected.items():  # one at a time, because wake-ups may be merged
-            version = committed(store, name, b"woken", me, me)
+            version = committed(store, name, b"woken", own_session, own_session)
             assert version > previous.version
-            woken = receive_woken(store, me, version, name)
+            woken = receive_woken(store, own_session, version, name)
             assert {event.vm for event in woken} <= set(UNUSUAL_NAMES)
             assert woken[-1] == Woken(vm=name, version=version, value=b"woken")
 
-    def test_scan_returns_each_value_once(self, store: Store, me: str) -> None:
+    def test_scan_returns_each_value_once(self, store: Store, own_session: str) -> None:
         for number in range(500):
-            store.commit(f"vm-{number}", ABSENT, b"%d" % number, me, ())
+            store.commit(f"vm-{number}", ABSENT, b"%d" % number, own_session, ())
             # on a busy machine the loop can outlast the TTL
-            assert number % 100 or store.keep_alive(me)
-        committed(store, "vm-0", None, me)
+            assert number % 100 or store.keep_alive(own_session)
+        committed(store, "vm-0", None, own_session)
         entries = list(store.scan())
         assert len(entries) == 499
         assert {vm: value.value for vm, value in entries if isinstance(value, Versioned)} == {
             f"vm-{number}": b"%d" % number for number in range(1, 500)
         }
 
-    def test_scan_returns_all_vms_while_values_are_removed(self, store: Store, me: str) -> None:
+    def test_scan_returns_all_vms_while_values_are_removed(
+        self, store: Store, own_session: str
+    ) -> None:
         for number in range(300):
-            store.commit(f"vm-{number:03}", ABSENT, b"", me, ())
-            assert number % 100 or store.keep_alive(me)
+            store.commit(f"vm-{number:03}", ABSENT, b"", own_session, ())
+            assert number % 100 or store.keep_alive(own_session)
         seen = set()
         for vm, _ in store.scan():
-            committed(store, vm, None, me)
+            committed(store, vm, None, own_session)
             seen.add(vm)
-            assert len(seen) % 100 or store.keep_alive(me)
+            assert len(seen) % 100 or store.keep_alive(own_session)
         assert len(seen) == 300
         assert list(store.scan()) == []
 
@@ -192,7 +209,7 @@ class Values:
         def race(number: int) -> list[bool]:
             won = []
             for vm in range(25):
-                barrier.wait(PATIENCE)
+                barrier.wait(EVENT_TIMEOUT)
                 reply = stores[number].commit(f"vm-{vm}", ABSENT, b"x", sessions[number], ())
                 won.append(isinstance(reply, Committed))
             return won

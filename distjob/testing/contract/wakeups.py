@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from distjob import clock
 from distjob.store import ABSENT, Committed, Store, Woken
 from distjob.testing.contract.helpers import (
-    PATIENCE,
+    EVENT_TIMEOUT,
     TTL,
     Connect,
     Receiving,
@@ -28,8 +28,8 @@ from distjob.testing.contract.helpers import (
 class WakeUps:
     """Wake-ups for a VM arrive in order and only at the named sessions. The last one always does.
 
-    The fixtures come from `StoreContract`. ``me`` is the id of a live session on ``store``. The
-    arguments of ``committed`` after the author are the sessions to wake.
+    The fixtures come from `StoreContract`. ``own_session`` is the id of a live session on
+    ``store``. The arguments of ``committed`` after the author are the sessions to wake.
     """
 
     def test_commit_wakes_exactly_the_named_sessions(self, connect: Connect) -> None:
@@ -44,45 +44,49 @@ class WakeUps:
             Woken(vm="vm-2", version=second_version, value=b"two")
         ]
 
-    def test_session_can_be_woken_by_its_own_commit(self, store: Store, me: str) -> None:
-        version = committed(store, "vm", b"x", me, me)
-        assert receive_woken(store, me, version) == [Woken(vm="vm", version=version, value=b"x")]
+    def test_session_can_be_woken_by_its_own_commit(self, store: Store, own_session: str) -> None:
+        version = committed(store, "vm", b"x", own_session, own_session)
+        assert receive_woken(store, own_session, version) == [
+            Woken(vm="vm", version=version, value=b"x")
+        ]
 
-    def test_removal_sends_wake_up_without_value(self, store: Store, me: str) -> None:
-        committed(store, "vm", b"x", me)
-        version = committed(store, "vm", None, me, me)
-        assert receive_woken(store, me, version) == [Woken(vm="vm", version=version, value=None)]
+    def test_removal_sends_wake_up_without_value(self, store: Store, own_session: str) -> None:
+        committed(store, "vm", b"x", own_session)
+        version = committed(store, "vm", None, own_session, own_session)
+        assert receive_woken(store, own_session, version) == [
+            Woken(vm="vm", version=version, value=None)
+        ]
 
-    def test_naming_a_session_twice_still_wakes_it(self, store: Store, me: str) -> None:
-        version = committed(store, "vm", b"x", me, me, me)
-        assert receive_woken(store, me, version)[-1].version == version
+    def test_naming_a_session_twice_still_wakes_it(self, store: Store, own_session: str) -> None:
+        version = committed(store, "vm", b"x", own_session, own_session, own_session)
+        assert receive_woken(store, own_session, version)[-1].version == version
 
     def test_wake_ups_of_one_vm_arrive_in_order_including_the_last(
-        self, store: Store, connect: Connect, me: str
+        self, store: Store, connect: Connect, own_session: str
     ) -> None:
         waiter = connect()
         waiting = waiter.open_session(TTL, "waiter")
-        versions = [committed(store, "vm", b"%d" % n, me, waiting) for n in range(50)]
+        versions = [committed(store, "vm", b"%d" % n, own_session, waiting) for n in range(50)]
         woken = receive_woken(waiter, waiting, versions[-1])
         assert [event.version for event in woken] == sorted({event.version for event in woken})
         assert {event.version for event in woken} <= set(versions)
         for event in woken:
             assert event.value in (b"%d" % versions.index(event.version), None)
 
-    def test_wake_up_is_delivered_only_once(self, store: Store, me: str) -> None:
-        first = committed(store, "vm", b"x", me, me)
-        receive_woken(store, me, first)
-        assert store.keep_alive(me)
-        second = committed(store, "vm", b"x", me, me)
-        assert [event.version for event in receive_woken(store, me, second)] == [second]
+    def test_wake_up_is_delivered_only_once(self, store: Store, own_session: str) -> None:
+        first = committed(store, "vm", b"x", own_session, own_session)
+        receive_woken(store, own_session, first)
+        assert store.keep_alive(own_session)
+        second = committed(store, "vm", b"x", own_session, own_session)
+        assert [event.version for event in receive_woken(store, own_session, second)] == [second]
 
     def test_wake_up_ends_pending_receive(self, store: Store, connect: Connect) -> None:
         waiter = connect()
         waiting = waiter.open_session(TTL, "waiter")
-        me = store.open_session(TTL, "me")
+        own_session = store.open_session(TTL, "me")
         assert list(waiter.receive(waiting, 0.0)) == []
-        receiving = Receiving(waiter, waiting, PATIENCE)
-        version = committed(store, "vm", b"x", me, waiting)
+        receiving = Receiving(waiter, waiting, EVENT_TIMEOUT)
+        version = committed(store, "vm", b"x", own_session, waiting)
         assert receiving.result() == [Woken(vm="vm", version=version, value=b"x")]
         assert receiving.seconds < 2
 
@@ -105,52 +109,58 @@ class WakeUps:
             list(pool.map(take_turns, range(2)))
         assert stores[0].read("vm").value == b"100"
 
-    def test_receive_without_events_returns_at_timeout(self, store: Store, me: str) -> None:
+    def test_receive_without_events_returns_at_timeout(
+        self, store: Store, own_session: str
+    ) -> None:
         for timeout in (0.0, 0.2):
             start = clock.monotonic()
-            assert list(store.receive(me, timeout)) == []
+            assert list(store.receive(own_session, timeout)) == []
             assert timeout * 0.9 <= clock.monotonic() - start < timeout + 2
 
-    def test_interrupt_ends_pending_receive(self, store: Store, me: str) -> None:
-        receiving = Receiving(store, me, PATIENCE)
+    def test_interrupt_ends_pending_receive(self, store: Store, own_session: str) -> None:
+        receiving = Receiving(store, own_session, EVENT_TIMEOUT)
         store.interrupt()
         assert receiving.result() == []
         assert receiving.seconds < 2
 
-    def test_early_interrupt_ends_only_the_next_receive(self, store: Store, me: str) -> None:
+    def test_early_interrupt_ends_only_the_next_receive(
+        self, store: Store, own_session: str
+    ) -> None:
         store.interrupt()
         start = clock.monotonic()
-        assert list(store.receive(me, PATIENCE)) == []
+        assert list(store.receive(own_session, EVENT_TIMEOUT)) == []
         assert clock.monotonic() - start < 2
         start = clock.monotonic()
-        assert list(store.receive(me, 0.2)) == []
+        assert list(store.receive(own_session, 0.2)) == []
         assert clock.monotonic() - start >= 0.18
 
-    def test_pending_receive_does_not_block_other_operations(self, store: Store, me: str) -> None:
-        receiving = Receiving(store, me, PATIENCE)
+    def test_pending_receive_does_not_block_other_operations(
+        self, store: Store, own_session: str
+    ) -> None:
+        receiving = Receiving(store, own_session, EVENT_TIMEOUT)
         start = clock.monotonic()
-        versions = increment(store, "vm", me, 10)
-        assert store.keep_alive(me)
+        versions = increment(store, "vm", own_session, 10)
+        assert store.keep_alive(own_session)
         assert store.read("vm").version == versions[-1]
         assert clock.monotonic() - start < 5
         store.interrupt()
         assert receiving.result() == []
 
     def test_end_of_watched_session_causes_no_false_events(
-        self, store: Store, connect: Connect, me: str
+        self, store: Store, connect: Connect, own_session: str
     ) -> None:
         """`Ended` is optional. If it arrives, `receive_woken` checks that the session has ended."""
         other = connect()
         watched = other.open_session(TTL, "watched")
         assert store.remaining([watched])[watched] > 0
         other.close_session(watched)
-        version = committed(store, "vm", b"x", me, me)
-        receive_woken(store, me, version)
+        version = committed(store, "vm", b"x", own_session, own_session)
+        receive_woken(store, own_session, version)
 
 
 def _wait_for_value(store: Store, session: str, value: bytes) -> int:
     """Wait for a wake-up for a commit that wrote ``value``, and return its version."""
-    deadline = clock.monotonic() + PATIENCE
+    deadline = clock.monotonic() + EVENT_TIMEOUT
     while (left := deadline - clock.monotonic()) > 0:
         events: Iterable[object] = store.receive(session, left)
         for event in events:

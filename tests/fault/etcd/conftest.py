@@ -16,7 +16,7 @@ from distjob.store import Store
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import LoopThread, OnLoop
 from distjob_etcd import EtcdSettings
-from support.backends.etcd import TTL, opened, opened_async
+from support.backends.etcd import TTL, open_async_etcd, open_etcd
 from support.servers import EtcdNode
 
 Open = Callable[[EtcdSettings, str, float], Store]
@@ -30,12 +30,12 @@ def open_store(request: pytest.FixtureRequest) -> Iterator[Open]:
     The caller must close the store.
     """
     if request.param == "threads":
-        yield opened
+        yield open_etcd
         return
     thread = LoopThread()
     # All stores share one loop, because older gRPC releases log errors if there are several.
     yield lambda section, namespace, ttl: OnLoop(
-        partial(opened_async, section, namespace, ttl), thread
+        partial(open_async_etcd, section, namespace, ttl), thread
     )
     leftovers = thread.close()
     assert not leftovers, leftovers
@@ -69,6 +69,6 @@ def proxy(etcd_server: EtcdNode) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-def through(proxy: Proxy, connect: Connect) -> Store:
+def proxied_store(proxy: Proxy, connect: Connect) -> Store:
     """Return a store that connects through the proxy."""
     return connect(proxy.address)

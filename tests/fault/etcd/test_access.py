@@ -25,9 +25,9 @@ from distjob.testing.contract import try_until
 from distjob.testing.sync_adapter import OnLoop
 from distjob_etcd import EtcdRecipe, EtcdSettings, backend
 from distjob_etcd.client import cluster
-from support.backends.etcd import commit_waking, opened, opened_async, received, source_of
+from support.backends.etcd import commit_waking, open_async_etcd, open_etcd, received, source_of
 from support.servers import EtcdNode
-from support.servers.plan import lacking
+from support.servers.plan import skip_missing
 
 TTL = 10.0
 SECRET = "s3cret-p@ss"
@@ -81,9 +81,9 @@ def connected(request: pytest.FixtureRequest) -> Connected:
         )
         store: Store
         if request.param == "asyncio":
-            store = OnLoop(partial(opened_async, section, namespace, TTL))
+            store = OnLoop(partial(open_async_etcd, section, namespace, TTL))
         else:
-            store = opened(section, namespace, TTL)
+            store = open_etcd(section, namespace, TTL)
         with contextlib.closing(store):
             yield store
 
@@ -236,7 +236,7 @@ def test_auth_token_of_a_supplied_client_is_used(auth_server: EtcdNode) -> None:
     if subprocess.run(
         [sys.executable, "-c", "import pyetcd"], capture_output=True, check=False
     ).returncode:
-        lacking("there is no pyetcd (etcd-sdk-python)")
+        skip_missing("there is no pyetcd (etcd-sdk-python)")
     command = [sys.executable, "-c", _SUPPLIED_CLIENT_SCRIPT, auth_server.address, SECRET]
     subprocess.run(command, timeout=30, check=True)
 
@@ -278,6 +278,6 @@ def test_tls_verifies_ca_and_server_name_and_accepts_a_supplied_channel(
         *((certificates / name).read_bytes() for name in ("ca.crt", "client.key", "client.crt"))
     )
     with grpc.secure_channel(tls_server.address, credentials) as channel:
-        store = opened(EtcdRecipe(client=channel), "ns", TTL)
+        store = open_etcd(EtcdRecipe(client=channel), "ns", TTL)
         exercise(store)
         store.close()

@@ -19,7 +19,7 @@ from distjob.store import ABSENT, AsyncStore, Committed, Event, Woken
 from distjob.testing.contract.faults.base import async_failed as failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdSettings
-from support.backends.etcd import TTL, opened_async
+from support.backends.etcd import TTL, open_async_etcd
 from support.servers import EtcdNode
 
 
@@ -41,7 +41,7 @@ def run_checked(steps: Coroutine[Any, Any, None]) -> None:
 
 
 async def connect(address: str, namespace: str) -> AsyncStore:
-    return await opened_async(EtcdSettings(endpoints=(address,), timeout=5.0), namespace)
+    return await open_async_etcd(EtcdSettings(endpoints=(address,), timeout=5.0), namespace)
 
 
 @contextlib.asynccontextmanager

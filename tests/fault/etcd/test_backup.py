@@ -16,7 +16,7 @@ from distjob.store import ABSENT, Committed, Ended, Gone, Store, Void
 from distjob.testing.contract import committed, try_until
 from distjob_etcd import EtcdSettings
 from support.backends.data_loss import open_after_data_loss
-from support.backends.etcd import opened, received
+from support.backends.etcd import open_etcd, received
 from support.servers import EtcdNode
 
 Connect = Callable[[EtcdNode], Store]
@@ -29,7 +29,7 @@ def connect(fresh_namespace: str) -> Iterator[Connect]:
     with contextlib.ExitStack() as closing:
 
         def connect(node: EtcdNode) -> Store:
-            store = opened(EtcdSettings(endpoints=(node.address,)), fresh_namespace, TTL)
+            store = open_etcd(EtcdSettings(endpoints=(node.address,)), fresh_namespace, TTL)
             closing.callback(store.close)
             return store
 

@@ -23,7 +23,7 @@ from distjob.testing.contract.faults.base import failed
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.client.members import KEEP_ALIVE
 from distjob_etcd.layout import lease_of
-from support.backends.etcd import opened, received, source_of
+from support.backends.etcd import open_etcd, received, source_of
 from support.servers import EtcdCluster, EtcdNode, wait_for
 
 TTL = 30.0
@@ -45,7 +45,7 @@ def connect(etcd_cluster: EtcdCluster, fresh_namespace: str) -> Iterator[Connect
             nodes: Sequence[EtcdNode] = etcd_cluster.nodes, timeout: float = TIMEOUT
         ) -> Store:
             section = EtcdSettings(endpoints=tuple(node.address for node in nodes), timeout=timeout)
-            store = retry(lambda: opened(section, fresh_namespace, TTL))
+            store = retry(lambda: open_etcd(section, fresh_namespace, TTL))
             closing.callback(store.close)
             return store
 

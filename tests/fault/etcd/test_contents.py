@@ -15,7 +15,7 @@ import pytest
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Store, Versioned, Woken
 from distjob_etcd import EtcdSettings
-from support.backends.etcd import TTL, commit_waking, opened, received, source_of
+from support.backends.etcd import TTL, commit_waking, open_etcd, received, source_of
 from support.servers import EtcdNode, wait_for
 
 Connect = Callable[..., Store]
@@ -94,8 +94,8 @@ def test_paged_scan_returns_a_consistent_value_and_log_for_each_vm(
     """Another store commits and appends between the pages of the scan."""
     section = EtcdSettings(endpoints=(etcd_server.address,))
     with (
-        closing(opened(section, fresh_namespace)) as store,
-        closing(opened(section, fresh_namespace)) as other,
+        closing(open_etcd(section, fresh_namespace)) as store,
+        closing(open_etcd(section, fresh_namespace)) as other,
     ):
         scanned, history = scan_between_changes(store, other, page, monkeypatch)
     assert [vm for vm, _ in scanned] == ["a", "b", "c"]

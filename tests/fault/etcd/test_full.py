@@ -33,7 +33,7 @@ from distjob_etcd import EtcdSettings, backend, quota
 from distjob_etcd.commit import Commit
 from distjob_etcd.connecting import parse_version
 from distjob_etcd.faults import EtcdFault, Failure
-from support.backends.etcd import opened, opened_async, source_of
+from support.backends.etcd import open_async_etcd, open_etcd, source_of
 from support.servers import EtcdNode
 from support.wait import until
 
@@ -52,7 +52,7 @@ def settings_for(node: EtcdNode) -> EtcdSettings:
 
 
 def connected(node: EtcdNode) -> Blocking:
-    return opened(settings_for(node), "default", TTL)
+    return open_etcd(settings_for(node), "default", TTL)
 
 
 def fill(store: Store, author: str, written: set[str]) -> None:
@@ -109,9 +109,9 @@ def client(request: pytest.FixtureRequest, small_server: EtcdNode) -> Iterator[A
     """Yield a blocking client, or an asyncio client that threads can call through a proxy."""
     settings, options = settings_for(small_server), {"controller": "one", "ttl": TTL}
     if request.param == "asyncio":
-        client: Any = ProxyClient(partial(opened_async, settings, "default", TTL), **options)
+        client: Any = ProxyClient(partial(open_async_etcd, settings, "default", TTL), **options)
     else:
-        client = Client(opened(settings, "default", TTL), **options)
+        client = Client(open_etcd(settings, "default", TTL), **options)
     with client:
         yield client
 
@@ -157,7 +157,7 @@ def test_unanswered_commit_is_settled_once_space_is_freed(small_server: EtcdNode
         store = connected(small_server)
         closing.callback(store.close)
         section = EtcdSettings(endpoints=(proxy.address,), timeout=0.5)
-        proxied = opened(section, "default", TTL)
+        proxied = open_etcd(section, "default", TTL)
         closing.callback(proxied.close)
         session = store.open_session(60.0, "me")
         proxy.hold_next_request(holding=b"/vm/vm")
@@ -216,7 +216,7 @@ def write(normal_store: Store) -> Write:
 @pytest.fixture
 def normal_store(etcd_server: EtcdNode, fresh_namespace: str) -> Iterator[Store]:
     with contextlib.closing(
-        opened(EtcdSettings(endpoints=(etcd_server.address,)), fresh_namespace)
+        open_etcd(EtcdSettings(endpoints=(etcd_server.address,)), fresh_namespace)
     ) as store:
         yield store
 

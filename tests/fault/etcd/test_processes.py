@@ -13,7 +13,7 @@ import grpc
 
 from distjob.store import ABSENT
 from distjob_etcd import EtcdSettings, backend
-from support.backends.etcd import TTL, commit_waking, opened, opened_async
+from support.backends.etcd import TTL, commit_waking, open_async_etcd, open_etcd
 from support.servers import EtcdNode
 from support.wait import until
 
@@ -26,7 +26,7 @@ def test_close_frees_the_watch_call_without_garbage_collection(
     gc.disable()
     try:
         section = EtcdSettings(endpoints=(etcd_server.address,))
-        with contextlib.closing(opened(section, fresh_namespace)) as store:
+        with contextlib.closing(open_etcd(section, fresh_namespace)) as store:
             session = store.open_session(TTL, "me")
             commit_waking(store, session)
             assert store.receive(session, 5.0)
@@ -140,9 +140,9 @@ def test_blocking_and_asyncio_stores_work_in_one_process(
     section = EtcdSettings(endpoints=(etcd_server.address,))
 
     async def steps() -> None:
-        store = await opened_async(section, fresh_namespace)
+        store = await open_async_etcd(section, fresh_namespace)
         session = await store.open_session(TTL, "me")
-        with contextlib.closing(opened(section, fresh_namespace)) as blocking:
+        with contextlib.closing(open_etcd(section, fresh_namespace)) as blocking:
             await store.commit("vm", ABSENT, b"x", session, ())
             assert [vm for vm, _ in blocking.scan()] == ["vm"]
             assert backend.examine is not None

@@ -28,7 +28,7 @@ from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from distjob_etcd.client.members import REVOKE
-from support.backends.etcd import TTL, commit_waking, opened, received
+from support.backends.etcd import TTL, commit_waking, open_etcd, received
 from support.servers import EtcdNode
 
 Open = Callable[[EtcdSettings, str, float], Store]
@@ -143,7 +143,7 @@ def test_connect_succeeds_if_the_minimum_ttl_probe_lease_has_expired(
         return grpc.intercept_channel(channels.insecure_channel(name), DoubleRevokeInterceptor())
 
     section = EtcdRecipe(endpoints=(etcd_server.address,), make=make)
-    with contextlib.closing(opened(section, fresh_namespace)) as store:
+    with contextlib.closing(open_etcd(section, fresh_namespace)) as store:
         assert store.guarantees.shortest_ttl >= 1
 
 
@@ -156,7 +156,7 @@ def open_with_client(fresh_namespace: str) -> Iterator[Callable[[Any], Store]]:
     with contextlib.ExitStack() as closing:
 
         def open_with_client(client: Any) -> Store:
-            store = opened(EtcdRecipe(client=client, timeout=5.0), fresh_namespace)
+            store = open_etcd(EtcdRecipe(client=client, timeout=5.0), fresh_namespace)
             closing.callback(store.close)
             return store
 
@@ -206,7 +206,7 @@ def test_large_wakeup_backlog_arrives_in_fragments(
     """After the disconnect, the backlog exceeds the message size limit of the supplied channel."""
     section = EtcdSettings(endpoints=(etcd_server.address,))
     with (
-        contextlib.closing(opened(section, fresh_namespace)) as direct,
+        contextlib.closing(open_etcd(section, fresh_namespace)) as direct,
         grpc.insecure_channel(proxy.address) as channel,
     ):
         store = open_with_client(channel)

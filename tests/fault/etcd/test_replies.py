@@ -1,6 +1,6 @@
 """A lost reply while opening a session leaks no etcd lease, on blocking and asyncio stores.
 
-The fixture `through` is a store that connects through the fault proxy.
+The fixture `proxied_store` is a store that connects through the fault proxy.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from support.servers import EtcdNode, wait_for
 # grant (the protobuf encoding of TTL=2, followed by the tag of the ID field).
 @pytest.mark.parametrize("holding", [b"/owner/", b"\x08\x02\x10"])
 def test_lost_reply_while_opening_a_session_leaks_no_lease(
-    through: Store, proxy: Proxy, etcd_server: EtcdNode, holding: bytes
+    proxied_store: Store, proxy: Proxy, etcd_server: EtcdNode, holding: bytes
 ) -> None:
     def leases() -> set[str]:
         return set(re.findall(r"[0-9a-f]{14,16}", etcd_server.cli("lease", "list")))
@@ -37,7 +37,7 @@ def test_lost_reply_while_opening_a_session_leaks_no_lease(
     leases_before, granted_before = leases(), granted()
     proxy.swallow_replies(to=holding)
     with ThreadPoolExecutor(1) as pool:
-        opening = pool.submit(through.open_session, 2.0, "me")
+        opening = pool.submit(proxied_store.open_session, 2.0, "me")
         assert proxy.dropped.wait(10.0)
         wait_for(lambda: granted() == granted_before + 1, "a lease")
         proxy.cut()

@@ -25,9 +25,9 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdSettings
 from distjob_etcd.client.members import TXN
 from distjob_etcd.commit import Commit
-from support.backends.etcd import TTL, opened, opened_async, source_of
+from support.backends.etcd import TTL, open_async_etcd, open_etcd, source_of
 from support.servers import EtcdCluster, EtcdNode, wait_for
-from support.settling import commit_among_settlings
+from support.settling import commit_while_settling
 
 Connect = Callable[..., Store]
 TIMEOUT = 0.5
@@ -156,10 +156,10 @@ def test_settle_runs_concurrently_with_commits_on_asyncio(
 ) -> None:
     async def steps() -> None:
         section = EtcdSettings(endpoints=(etcd_server.address,))
-        store: Any = await opened_async(section, fresh_namespace)
+        store: Any = await open_async_etcd(section, fresh_namespace)
         # Asserts that each commit succeeds, if necessary when resent after `Settled`, and that at
         # least one got `Settled`.
-        await commit_among_settlings(store)
+        await commit_while_settling(store)
 
     asyncio.run(steps())
 
@@ -170,7 +170,7 @@ def test_settle_runs_concurrently_with_commits_on_asyncio(
 @pytest.fixture
 def cluster_store(etcd_cluster: EtcdCluster, fresh_namespace: str) -> Iterator[Store]:
     section = EtcdSettings(endpoints=tuple(etcd_cluster.endpoints), timeout=1.0)
-    store = opened(section, fresh_namespace, TTL)
+    store = open_etcd(section, fresh_namespace, TTL)
     yield store
     store.close()
 
@@ -218,7 +218,7 @@ def test_commit_built_before_settle_gets_a_settled_reply(
 ) -> None:
     """`Settled` takes priority over every other rejection, except that the author has ended."""
     section = EtcdSettings(endpoints=(etcd_server.address,))
-    store = opened(section, fresh_namespace)
+    store = open_etcd(section, fresh_namespace)
     source = source_of(store)
     session = store.open_session(TTL, "me")
     # 77 is an arbitrary wrong version, so the commit is also stale.

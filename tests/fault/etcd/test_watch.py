@@ -2,10 +2,10 @@
 
 No event may be lost silently. Most tests run on both the blocking and the asyncio store.
 
-The fixture `through` is a store that connects through the fault proxy. `commit_waking` commits to
-"vm" and wakes the given sessions, by default the one that commits. `received` waits for an event,
-and fails on a timeout. `failed` asserts `BackendUnavailable`. `Missed` reports possibly lost
-wake-ups.
+The fixture `proxied_store` is a store that connects through the fault proxy. `commit_waking`
+commits to "vm" and wakes the given sessions, by default the one that commits. `received` waits for
+an event, and fails on a timeout. `failed` asserts `BackendUnavailable`. `Missed` reports possibly
+lost wake-ups.
 """
 
 from __future__ import annotations
@@ -31,32 +31,34 @@ Connect = Callable[..., Store]
 
 
 def test_watch_resumes_after_a_disconnect_without_losing_events(
-    through: Store, proxy: Proxy, connect: Connect
+    proxied_store: Store, proxy: Proxy, connect: Connect
 ) -> None:
     direct = connect()
-    session, other = through.open_session(TTL, "me"), direct.open_session(TTL, "other")
+    session, other = proxied_store.open_session(TTL, "me"), direct.open_session(TTL, "other")
     # Querying a session also starts to watch for its end.
-    assert through.remaining([other])[other] > 0
+    assert proxied_store.remaining([other])[other] > 0
     for iteration in range(5):
         proxy.cut()
         version = commit_waking(direct, other, session, value=b"%d" % iteration)
-        assert list(through.receive(session, 10.0)) == [Woken("vm", version, b"%d" % iteration)]
+        assert list(proxied_store.receive(session, 10.0)) == [
+            Woken("vm", version, b"%d" % iteration)
+        ]
     proxy.cut()
     direct.close_session(other)
-    assert list(through.receive(session, 10.0)) == [Ended(other)]
+    assert list(proxied_store.receive(session, 10.0)) == [Ended(other)]
 
 
 def test_event_buffered_before_a_disconnect_is_delivered(
-    through: Store, proxy: Proxy, connect: Connect
+    proxied_store: Store, proxy: Proxy, connect: Connect
 ) -> None:
     direct = connect()
-    session, other = through.open_session(TTL, "me"), direct.open_session(TTL, "other")
-    assert list(through.receive(session, 0.0)) == []
+    session, other = proxied_store.open_session(TTL, "me"), direct.open_session(TTL, "other")
+    assert list(proxied_store.receive(session, 0.0)) == []
     version = commit_waking(direct, other, session)
-    wait_for(lambda: bool(feed_of(through)._watches._events), "the wake-up to come")
+    wait_for(lambda: bool(feed_of(proxied_store)._watches._events), "the wake-up to come")
     proxy.refuse()
-    wait_for(lambda: feed_of(through)._stream.end_reason is not None, "the end of the stream")  # type: ignore[union-attr]
-    assert list(through.receive(session, 10.0)) == [Woken("vm", version, b"woken")]
+    wait_for(lambda: feed_of(proxied_store)._stream.end_reason is not None, "the end of the stream")  # type: ignore[union-attr]
+    assert list(proxied_store.receive(session, 10.0)) == [Woken("vm", version, b"woken")]
     proxy.accept()
 
 
@@ -88,28 +90,28 @@ def test_disconnect_right_after_another_notification_is_noticed_immediately(
 
 
 def test_receive_fails_while_the_watch_cannot_reconnect_and_loses_no_event(
-    through: Store, proxy: Proxy, connect: Connect
+    proxied_store: Store, proxy: Proxy, connect: Connect
 ) -> None:
     direct = connect()
-    session = through.open_session(30.0, "me")
+    session = proxied_store.open_session(30.0, "me")
     proxy.refuse()
     for _ in range(2):
-        failed(lambda: through.receive(session, 10.0))
+        failed(lambda: proxied_store.receive(session, 10.0))
     version = commit_waking(direct, session)
     proxy.accept()
     last = Woken("vm", version, b"woken")
-    assert received(through, session, last) == [last]
+    assert received(proxied_store, session, last) == [last]
 
 
 def test_compacted_history_is_reported_as_missed(
-    through: Store, proxy: Proxy, connect: Connect, etcd_server: EtcdNode
+    proxied_store: Store, proxy: Proxy, connect: Connect, etcd_server: EtcdNode
 ) -> None:
     direct = connect()
-    session, other = through.open_session(30.0, "me"), direct.open_session(30.0, "other")
-    assert through.remaining([other])[other] > 0
-    assert list(through.receive(session, 0.0)) == []
+    session, other = proxied_store.open_session(30.0, "me"), direct.open_session(30.0, "other")
+    assert proxied_store.remaining([other])[other] > 0
+    assert list(proxied_store.receive(session, 0.0)) == []
     proxy.refuse()
-    failed(lambda: through.receive(session, 10.0))
+    failed(lambda: proxied_store.receive(session, 10.0))
     commit_waking(direct, session, value=b"lost")
     direct.close_session(other)
     version = commit_waking(direct, session, value=b"lost too")
@@ -118,12 +120,12 @@ def test_compacted_history_is_reported_as_missed(
     # A version is etcd's revision plus the namespace's base.
     etcd_server.cli("compact", str(last - source_of(direct)._layout.base))
     proxy.accept()
-    events = received(through, session, Ended(other))
+    events = received(proxied_store, session, Ended(other))
     if Missed() not in events:  # the two watches deliver their events in any order
-        events += received(through, session, Missed())
-    assert through.remaining([other]) == {other: 0.0}
+        events += received(proxied_store, session, Missed())
+    assert proxied_store.remaining([other]) == {other: 0.0}
     version = commit_waking(direct, session, value=b"again")
-    assert received(through, session, Woken("vm", version, b"again"))
+    assert received(proxied_store, session, Woken("vm", version, b"again"))
 
 
 @pytest.mark.parametrize("open_store", ["threads"], indirect=True)
@@ -218,18 +220,21 @@ def test_manually_revoked_lease_is_reported_immediately(
 
 
 def test_session_that_expires_during_a_disconnect_is_reported(
-    through: Store, proxy: Proxy, connect: Connect
+    proxied_store: Store, proxy: Proxy, connect: Connect
 ) -> None:
     direct = connect()
-    session, short_session = through.open_session(60.0, "me"), through.open_session(1.0, "me")
-    assert list(through.receive(session, 0.0)) == []
+    session, short_session = (
+        proxied_store.open_session(60.0, "me"),
+        proxied_store.open_session(1.0, "me"),
+    )
+    assert list(proxied_store.receive(session, 0.0)) == []
     proxy.refuse()
-    failed(lambda: through.receive(session, 10.0))
+    failed(lambda: proxied_store.receive(session, 10.0))
     wait_for(
         lambda: direct.remaining([short_session]) == {short_session: 0.0}, "the session to end"
     )
     proxy.accept()
-    assert received(through, short_session, Ended(short_session)) == [Ended(short_session)]
+    assert received(proxied_store, short_session, Ended(short_session)) == [Ended(short_session)]
 
 
 def test_session_with_a_deleted_key_is_not_renewed(connect: Connect, etcd_server: EtcdNode) -> None:

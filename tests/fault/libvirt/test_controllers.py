@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from support.servers import Libvirtd, libvirt_here
+from support.servers import Libvirtd, require_libvirt
 
 pytestmark = pytest.mark.xdist_group("libvirt")
 ROUNDS = 200
@@ -57,7 +57,7 @@ class Controllers:
         uri = daemon.uri("test")
         # The test driver keeps its state only while a connection is open. This connection ensures
         # that both controllers see the same domain.
-        self._conn = libvirt_here().open(uri)
+        self._conn = require_libvirt().open(uri)
         self._raw = self._conn.lookupByName("test")
         self._initial_memory = self._raw.info()[2]
         argv = [sys.executable, "-c", CONTROLLER, uri, str(store), mode, str(ROUNDS), str(KIB)]
@@ -87,7 +87,7 @@ class Controllers:
 
     @property
     def domain_is_running(self) -> bool:
-        return bool(self._raw.state()[0] == libvirt_here().VIR_DOMAIN_RUNNING)
+        return bool(self._raw.state()[0] == require_libvirt().VIR_DOMAIN_RUNNING)
 
 
 def test_increments_are_lost_without_jobs(start: Start, libvirtd: Libvirtd, tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ import pytest
 import distjob
 from distjob.aio import AsyncClient
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
-from support.servers import Libvirtd, libvirt_here
+from support.servers import Libvirtd, require_libvirt
 from support.wait import until
 
 pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(180)]
@@ -47,7 +47,7 @@ class Hosts(NamedTuple):
     @property
     def migration(self) -> tuple[Any, dict[str, str], int]:
         """The arguments of ``migrate3``."""
-        flags = libvirt_here().VIR_MIGRATE_LIVE | libvirt_here().VIR_MIGRATE_UNSAFE
+        flags = require_libvirt().VIR_MIGRATE_LIVE | require_libvirt().VIR_MIGRATE_UNSAFE
         return self.target, {"migrate_uri": "tcp:127.0.0.1"}, flags
 
     def controller(self) -> distjob.Client:
@@ -57,8 +57,8 @@ class Hosts(NamedTuple):
     def libvirt_job_active(self) -> bool:
         """Whether libvirt is running a job on the guest."""
         # A starting backup raises "backup job data missing".
-        with suppress(libvirt_here().libvirtError):
-            return bool(self.guest.jobInfo()[0] != libvirt_here().VIR_DOMAIN_JOB_NONE)
+        with suppress(require_libvirt().libvirtError):
+            return bool(self.guest.jobInfo()[0] != require_libvirt().VIR_DOMAIN_JOB_NONE)
         return False
 
     @property
@@ -71,7 +71,7 @@ class Hosts(NamedTuple):
 
 @pytest.fixture(scope="module")
 def running(libvirt_pair: Pair) -> Iterator[Hosts]:
-    libvirt = libvirt_here()
+    libvirt = require_libvirt()
     source, target = (libvirt.open(daemon.uri("qemu")) for daemon in libvirt_pair)
     folder = libvirt_pair[0].folder / "data"
     disk = folder / "disk"
@@ -89,7 +89,7 @@ def hosts(running: Hosts) -> Hosts:
 
 
 def test_migration_reports_progress_and_another_client_can_abort_it(hosts: Hosts) -> None:
-    libvirt = libvirt_here()
+    libvirt = require_libvirt()
     hosts.guest.migrateSetMaxSpeed(SLOW)
     with hosts.controller() as jobs, hosts.controller() as other, ThreadPoolExecutor() as pool:
         dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest)
@@ -132,7 +132,7 @@ def test_an_owner_that_has_lost_its_lease_leaves_the_migration_alone(hosts: Host
         other.evict(dom.vm, [job.ticket])
         assert not wait([migration], timeout=1).done
         import_module("distjob.libvirt").Domains(other).domain(hosts.guest).abortJob()
-        with pytest.raises(libvirt_here().libvirtError, match="canceled by client"):
+        with pytest.raises(require_libvirt().libvirtError, match="canceled by client"):
             migration.result(60)
     assert hosts.idle_on_source
 
@@ -159,7 +159,7 @@ def test_pull_backup_holds_the_job_until_it_is_ended_or_aborted(hosts: Hosts) ->
         backup = pool.submit(dom.backupBegin, PULL_BACKUP.format(folder=hosts.folder), None)
         until(lambda: hosts.libvirt_job_active, 60)
         other.abort(dom.vm, reason="the network is needed")
-        with pytest.raises(libvirt_here().libvirtError, match="asked to stop"):
+        with pytest.raises(require_libvirt().libvirtError, match="asked to stop"):
             backup.result(60)
         assert not hosts.libvirt_job_active
     assert hosts.idle_on_source
@@ -208,7 +208,7 @@ def test_migration_job_can_be_adopted_on_the_target_host(hosts: Hosts) -> None:
         new = adopter.domain(hosts.target.lookupByUUIDString(dom.vm))
         with new.adopt("migration out") as held:
             assert held.lease.phase == "arrived"
-            assert held.state[0] == libvirt_here().VIR_DOMAIN_RUNNING
+            assert held.state[0] == require_libvirt().VIR_DOMAIN_RUNNING
             new.suspend()
         assert not jobs.list()
         assert new.destroy() == 0

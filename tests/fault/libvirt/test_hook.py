@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import distjob
-from support.servers import Libvirtd, libvirt_here
+from support.servers import Libvirtd, require_libvirt
 
 pytestmark = pytest.mark.xdist_group("libvirt")
 HOOK = Path(__file__).parent.parent.parent.parent / "deploy" / "libvirt" / "distjob-hook"
@@ -21,7 +21,7 @@ class HookRunner:
     """Installs the hook in ``folder``, and runs it as libvirt would for one guest."""
 
     def __init__(self, daemon: Libvirtd, folder: Path, **settings: str) -> None:
-        guest = libvirt_here().open(daemon.uri("test")).lookupByName("test")
+        guest = require_libvirt().open(daemon.uri("test")).lookupByName("test")
         self.vm = guest.UUIDString()
         self._xml = guest.XMLDesc()
         (folder / "qemu.d").mkdir()

@@ -7,18 +7,18 @@ from importlib import import_module
 
 import pytest
 
-from support.servers import Libvirtd, libvirt_here
+from support.servers import Libvirtd, require_libvirt
 
 pytestmark = pytest.mark.xdist_group("libvirt")
 
 
 def test_has_ended_raises_when_the_daemon_has_stopped(libvirtd: Libvirtd) -> None:
-    raw = libvirt_here().open(libvirtd.uri("test")).lookupByName("test")
+    raw = require_libvirt().open(libvirtd.uri("test")).lookupByName("test")
     held = import_module("distjob.libvirt.plan").Held()
     monitor = import_module("distjob.libvirt.job_monitor").JobMonitor(
         raw, threading.Event(), held, held.check
     )
     assert not monitor.has_ended()  # The test driver does not support jobInfo.
     libvirtd.stop()
-    with pytest.raises(libvirt_here().libvirtError):
+    with pytest.raises(require_libvirt().libvirtError):
         monitor.has_ended()

@@ -22,7 +22,7 @@ from distjob_redis import RedisSettings
 from distjob_redis.layout import COMMIT, SETTLE
 from support.backends.redis import TTL, Connect, open_async_store, open_blocking_store, source_of
 from support.servers import RedisServer, wait_for
-from support.settling import commit_among_settlings
+from support.settling import commit_while_settling
 
 if TYPE_CHECKING:
     import redis
@@ -174,7 +174,7 @@ def test_concurrent_settles_and_commits_on_asyncio(
         store: Any = await open_async_store(RedisSettings(url=redis_server.url), fresh_namespace)
         # Asserts that each commit succeeds, if necessary when resent after `Settled`, and that at
         # least one got `Settled`.
-        await commit_among_settlings(store)
+        await commit_while_settling(store)
 
     asyncio.run(main())
 

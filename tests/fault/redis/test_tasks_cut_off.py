@@ -193,7 +193,7 @@ def test_unreachable_server_fails_all_requests_together(
     attempts = []
     open_connection = AsyncServer.open_connection
 
-    def counted(server):
+    def count_requests(server):
         attempts.append(server)
         return open_connection(server)
 
@@ -206,7 +206,7 @@ def test_unreachable_server_fails_all_requests_together(
             assert not any(reply.unanswered for reply in replies)
             proxy.accept()
             proxy.stall()  # TCP connects, but the login gets no reply
-            monkeypatch.setattr(AsyncServer, "open_connection", counted)
+            monkeypatch.setattr(AsyncServer, "open_connection", count_requests)
             replies = await commit_concurrently(store, session, TASK_COUNT)
             assert len(attempts) == 1
             assert all(isinstance(reply, BackendUnavailable) for reply in replies)

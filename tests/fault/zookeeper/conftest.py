@@ -2,6 +2,14 @@
 
 from __future__ import annotations
 
-from support.backends.zookeeper import admin, hosts, layout, no_thread_left, opened, proxy, through
+from support.backends.zookeeper import (
+    admin,
+    hosts,
+    layout,
+    no_thread_left,
+    open_zookeeper,
+    proxy,
+    proxy_hosts,
+)
 
-__all__ = ["admin", "hosts", "layout", "no_thread_left", "opened", "proxy", "through"]
+__all__ = ["admin", "hosts", "layout", "no_thread_left", "open_zookeeper", "proxy", "proxy_hosts"]

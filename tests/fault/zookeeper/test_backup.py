@@ -1,7 +1,7 @@
 """Tokens keep increasing after a restore from backup, with and without running controllers.
 
 A token is the version of a commit: the namespace's version base (a wall-clock time, stored in the
-format node) plus the zxid. The fixture `opened` opens a store.
+format node) plus the zxid. The fixture `open_zookeeper` opens a store.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ LONG_TTL = 60.0
 @pytest.mark.second_tier
 def test_tokens_increase_after_a_restore_under_running_controllers(
     spawn_zookeeper: Callable[..., ZookeeperNode],
-    opened: Open,
+    open_zookeeper: Open,
     pool: ThreadPoolExecutor,
     first: str,
 ) -> None:
     """Otherwise a guard would accept the old holder's token and reject the new holder's."""
     node, ttl = spawn_zookeeper(), 5.0
-    stores = [opened(node.hosts, ttl) for _ in range(2)]
+    stores = [open_zookeeper(node.hosts, ttl) for _ in range(2)]
     session = stores[0].open_session(ttl, "me")
     node.back_up()
     for _ in range(20):
@@ -59,7 +59,7 @@ def test_tokens_increase_after_a_restore_under_running_controllers(
 
 @pytest.mark.parametrize("first", ["renews", "commits"])
 def test_sessions_opened_before_a_restore_are_lost(
-    zookeeper_cluster: ZookeeperCluster, opened: Open, first: str
+    zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open, first: str
 ) -> None:
     """The backup contains these sessions, but not the grants that were made after it.
 
@@ -67,7 +67,7 @@ def test_sessions_opened_before_a_restore_are_lost(
     that such a client has cached may by chance match a record that another client has written
     since.
     """
-    store, ttl = opened(zookeeper_cluster.hosts, 30.0), LONG_TTL
+    store, ttl = open_zookeeper(zookeeper_cluster.hosts, 30.0), LONG_TTL
     session = store.open_session(ttl, "me")
     committed(store, "vm", b"in the backup", session)
     for node in zookeeper_cluster.nodes:
@@ -79,7 +79,7 @@ def test_sessions_opened_before_a_restore_are_lost(
     for node in zookeeper_cluster.nodes:
         node.machine.start()  # start all first: a server without a quorum does not respond
     zookeeper_cluster.heal()
-    other = opened(zookeeper_cluster.hosts, 30.0)
+    other = open_zookeeper(zookeeper_cluster.hosts, 30.0)
     other_session = other.open_session(ttl, "you")
     other_version = committed(other, "vm", b"theirs", other_session)
     if first == "renews":
@@ -101,10 +101,12 @@ def test_sessions_opened_before_a_restore_are_lost(
 @pytest.mark.parametrize("running", [False, True], ids=["idle backup", "backup with a session"])
 @pytest.mark.second_tier
 def test_tokens_increase_after_a_restore_while_all_controllers_were_stopped(
-    spawn_zookeeper, opened, running
+    spawn_zookeeper, open_zookeeper, running
 ):
     node = spawn_zookeeper()
-    store = opened(node.hosts, 20.0)  # the servers keep its nodes for 38 s after the restore
+    store = open_zookeeper(
+        node.hosts, 20.0
+    )  # the servers keep its nodes for 38 s after the restore
     if running:
         store.open_session(0.1, "in the backup")
     # The session in the backup is overdue once ZooKeeper's own timeout for it has passed.
@@ -116,13 +118,13 @@ def test_tokens_increase_after_a_restore_while_all_controllers_were_stopped(
     node.restore()
     node.start()
     until(lambda: clock.monotonic() > overdue_at)
-    store = opened(node.hosts)
+    store = open_zookeeper(node.hosts)
     assert committed(store, "vm", b"y", store.open_session(LONG_TTL, "after the restore")) > last
 
 
-def test_base_does_not_change_while_a_session_is_open(opened, hosts, admin, layout):
+def test_base_does_not_change_while_a_session_is_open(open_zookeeper, hosts, admin, layout):
     """Two sessions with different version bases would issue decreasing tokens."""
-    first, second = opened(hosts), opened(hosts)
+    first, second = open_zookeeper(hosts), open_zookeeper(hosts)
     session = first.open_session(LONG_TTL, "first")
     before = admin.get(layout.format)[0]
     second.open_session(LONG_TTL, "second")
@@ -130,8 +132,10 @@ def test_base_does_not_change_while_a_session_is_open(opened, hosts, admin, layo
     assert first.keep_alive(session)
 
 
-def test_base_is_not_raised_if_a_session_opens_meanwhile(opened, hosts, admin, layout, monkeypatch):
-    store = opened(hosts)
+def test_base_is_not_raised_if_a_session_opens_meanwhile(
+    open_zookeeper, hosts, admin, layout, monkeypatch
+):
+    store = open_zookeeper(hosts)
     before = admin.get(layout.format)[0]
 
     def open_another_session_first():
@@ -145,8 +149,8 @@ def test_base_is_not_raised_if_a_session_opens_meanwhile(opened, hosts, admin, l
     assert admin.get(layout.format)[0] == before
 
 
-def test_clock_that_is_behind_does_not_lower_tokens(opened, hosts, monkeypatch):
-    store = opened(hosts)
+def test_clock_that_is_behind_does_not_lower_tokens(open_zookeeper, hosts, monkeypatch):
+    store = open_zookeeper(hosts)
     session = store.open_session(LONG_TTL, "me")
     last = committed(store, "vm", b"x", session)
     store.close_session(session)
@@ -154,14 +158,14 @@ def test_clock_that_is_behind_does_not_lower_tokens(opened, hosts, monkeypatch):
     assert committed(store, "vm", b"y", store.open_session(LONG_TTL, "me")) > last
 
 
-def test_session_that_only_looks_overdue_is_not_ended(opened, hosts, monkeypatch, caplog):
+def test_session_that_only_looks_overdue_is_not_ended(open_zookeeper, hosts, monkeypatch, caplog):
     """The leader's clock may have been set forward."""
-    holder = opened(hosts)
+    holder = open_zookeeper(hosts)
     session = holder.open_session(LONG_TTL, "holder")
     # With a negative timeout, every session looks overdue.
     monkeypatch.setattr(restore, "full_timeout", lambda _: -0.001)
     with ThreadPoolExecutor(1) as pool:
-        connecting = pool.submit(opened, hosts)
+        connecting = pool.submit(open_zookeeper, hosts)
         until(lambda: "old sessions to end" in caplog.text)
         assert holder.keep_alive(session)
         until(lambda: holder.keep_alive(session) and connecting.done())

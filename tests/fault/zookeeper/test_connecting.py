@@ -1,6 +1,6 @@
 """Connecting to ZooKeeper: authentication, ACLs, TLS, and misconfigured servers.
 
-The fixture `opened` opens a store, and `admin` is a plain kazoo client.
+The fixture `open_zookeeper` opens a store, and `admin` is a plain kazoo client.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def assert_rejected(error_type: type[DistjobError], match: str, call: Callable[[
 
 def test_digest_authentication_rejects_other_users(
     hosts: str,
-    opened: Open,
+    open_zookeeper: Open,
     admin: KazooClient,
     fresh_namespace: str,
     caplog: pytest.LogCaptureFixture,
@@ -65,13 +65,15 @@ def test_digest_authentication_rejects_other_users(
     hosts_with_chroot = f"{hosts}/{fresh_namespace}/of/ours"
     # Level 1 captures every log record, also those below DEBUG.
     with caplog.at_level(1):
-        exercise(opened(hosts_with_chroot, user="distjob", password=SECRET))
-        exercise(opened(hosts_with_chroot, user="distjob", password=SECRET))
+        exercise(open_zookeeper(hosts_with_chroot, user="distjob", password=SECRET))
+        exercise(open_zookeeper(hosts_with_chroot, user="distjob", password=SECRET))
     assert SECRET not in caplog.text
     assert_rejected(
-        ConfigError, "user", lambda: opened(hosts_with_chroot, user="distjob", password="other")
+        ConfigError,
+        "user",
+        lambda: open_zookeeper(hosts_with_chroot, user="distjob", password="other"),
     )
-    assert_rejected(ConfigError, "user", lambda: opened(hosts_with_chroot))
+    assert_rejected(ConfigError, "user", lambda: open_zookeeper(hosts_with_chroot))
     layout = Layout(fresh_namespace, f"/{fresh_namespace}/of/ours")
     admin.add_auth("digest", ":".join(SUPERUSER))
     folders = (layout.vms, layout.sessions, layout.heartbeats, layout.wakes)
@@ -84,19 +86,19 @@ def test_digest_authentication_rejects_other_users(
 
 
 def test_read_only_permission_is_rejected_at_connect(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
     """Each parent node is checked at connect, not later while a job is held."""
-    opened(hosts)
+    open_zookeeper(hosts)
     for path in (layout.vms, layout.sessions, layout.heartbeats, layout.wakes):
         admin.set_acls(path, [make_acl("world", "anyone", read=True, admin=True)])
-        assert_rejected(ConfigError, "permission denied", lambda: opened(hosts))
+        assert_rejected(ConfigError, "permission denied", lambda: open_zookeeper(hosts))
         admin.set_acls(path, [make_acl("world", "anyone", all=True)])
-    opened(hosts)
+    open_zookeeper(hosts)
 
 
 def test_sasl_accepts_only_the_right_password_and_survives_a_restart(
-    spawn_zookeeper: Spawn, opened: Open, tmp_path: Path
+    spawn_zookeeper: Spawn, open_zookeeper: Open, tmp_path: Path
 ) -> None:
     password = "sasl-s3cret"
     jaas = tmp_path / "jaas.conf"
@@ -110,11 +112,11 @@ def test_sasl_accepts_only_the_right_password_and_survives_a_restart(
         files=[jaas],
         jvm="-Djava.security.auth.login.config={dir}/jaas.conf -Dzookeeper.fips-mode=false",
     )
-    store = opened(node.hosts, user="distjob", password=password, auth="sasl")
+    store = open_zookeeper(node.hosts, user="distjob", password=password, auth="sasl")
     exercise(store)
     wrong = {"user": "distjob", "password": SECRET, "auth": "sasl"}
-    assert_rejected(ConfigError, "refused.*fips-mode", lambda: opened(node.hosts, **wrong))
-    assert_rejected(ConfigError, "user", lambda: opened(node.hosts))
+    assert_rejected(ConfigError, "refused.*fips-mode", lambda: open_zookeeper(node.hosts, **wrong))
+    assert_rejected(ConfigError, "user", lambda: open_zookeeper(node.hosts))
     node.kill()  # kazoo treats an interrupted login as a wrong password, and never reconnects.
     node.start()
     assert try_until(lambda: store.open_session(TTL, "again"))
@@ -125,7 +127,7 @@ def test_sasl_accepts_only_the_right_password_and_survives_a_restart(
 
 @pytest.mark.second_tier
 def test_tls_verifies_the_server_and_works_with_settings_or_a_recipe(
-    spawn_zookeeper: Spawn, opened: Open, certificates: Path
+    spawn_zookeeper: Spawn, open_zookeeper: Open, certificates: Path
 ) -> None:
     node = spawn_zookeeper(
         {
@@ -144,17 +146,17 @@ def test_tls_verifies_the_server_and_works_with_settings_or_a_recipe(
         "cert_file": str(certificates / "client.crt"),
         "key_file": str(certificates / "client.key"),
     }
-    store = opened(hosts, **files)
+    store = open_zookeeper(hosts, **files)
     exercise(store)
     session = store.open_session(TTL, "me")
     for number in range(100):  # responses that share a TLS record must not stay in the buffer
         assert isinstance(store.commit(f"vm-{number}", ABSENT, b"x" * 100, session, ()), Committed)
     assert len(list(store.scan())) == 100
-    assert_rejected(ConfigError, "ca_file", lambda: opened(hosts, tls=True))
+    assert_rejected(ConfigError, "ca_file", lambda: open_zookeeper(hosts, tls=True))
     hosts_by_name = (
         f"localhost:{node.tls_port}"  # the certificate is valid, but for another host name
     )
-    assert_rejected(ConfigError, "host name", lambda: opened(hosts_by_name, **files))
+    assert_rejected(ConfigError, "host name", lambda: open_zookeeper(hosts_by_name, **files))
     # A recipe can use kazoo's own TLS options instead.
     kazoo_options = {
         "use_ssl": True,
@@ -162,50 +164,58 @@ def test_tls_verifies_the_server_and_works_with_settings_or_a_recipe(
         "certfile": files["cert_file"],
         "keyfile": files["key_file"],
     }
-    exercise(opened(hosts, recipe=kazoo_options))
+    exercise(open_zookeeper(hosts, recipe=kazoo_options))
 
 
-def test_missing_or_invalid_ca_file_is_rejected(opened: Open, tmp_path: Path) -> None:
+def test_missing_or_invalid_ca_file_is_rejected(open_zookeeper: Open, tmp_path: Path) -> None:
     hosts = "127.0.0.1:1"
-    assert_rejected(ConfigError, "/ca.pem", lambda: opened(hosts, tls=True, ca_file="/ca.pem"))
+    assert_rejected(
+        ConfigError, "/ca.pem", lambda: open_zookeeper(hosts, tls=True, ca_file="/ca.pem")
+    )
     (tmp_path / "ca.pem").write_text("no certificate", encoding="utf-8")
     wrong = str(tmp_path / "ca.pem")
-    assert_rejected(ConfigError, "ca.pem", lambda: opened(hosts, tls=True, ca_file=wrong))
+    assert_rejected(ConfigError, "ca.pem", lambda: open_zookeeper(hosts, tls=True, ca_file=wrong))
 
 
 # -- misconfigured and unresponsive servers -------------------------------------------------------
 
 
-def test_unresponsive_server_is_skipped_at_connect(hosts: str, opened: Open) -> None:
+def test_unresponsive_server_is_skipped_at_connect(hosts: str, open_zookeeper: Open) -> None:
     """It accepts the connection but sends nothing. kazoo would wait half its session timeout."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         silent_address = f"127.0.0.1:{listener.getsockname()[1]}"
         started = clock.monotonic()
-        store = opened(f"{silent_address},{hosts}", recipe={"randomize_hosts": False}, timeout=1.0)
+        store = open_zookeeper(
+            f"{silent_address},{hosts}", recipe={"randomize_hosts": False}, timeout=1.0
+        )
         exercise(store)
         assert clock.monotonic() - started < 8
 
 
 def test_servers_that_are_not_one_ensemble_are_rejected(
-    zookeeper_server: ZookeeperNode, spawn_zookeeper: Spawn, opened: Open
+    zookeeper_server: ZookeeperNode, spawn_zookeeper: Spawn, open_zookeeper: Open
 ) -> None:
     """kazoo picks any server, so two controllers could get the same job from different servers."""
     hosts = f"{zookeeper_server.address},{spawn_zookeeper().address}"
-    assert_rejected(ConfigError, "not one ensemble.*join them", lambda: opened(hosts))
+    assert_rejected(ConfigError, "not one ensemble.*join them", lambda: open_zookeeper(hosts))
 
 
-def test_server_with_too_short_a_session_timeout_is_rejected(hosts: str, opened: Open) -> None:
+def test_server_with_too_short_a_session_timeout_is_rejected(
+    hosts: str, open_zookeeper: Open
+) -> None:
     """The ZooKeeper session must outlive the distjob session; this server allows at most 60 s."""
-    assert_rejected(ConfigError, "60 s at most.*maxSessionTimeout", lambda: opened(hosts, ttl=42.0))
-    exercise(opened(hosts, ttl=41.0))
+    assert_rejected(
+        ConfigError, "60 s at most.*maxSessionTimeout", lambda: open_zookeeper(hosts, ttl=42.0)
+    )
+    exercise(open_zookeeper(hosts, ttl=41.0))
 
 
 def test_long_minimum_session_timeout_does_not_delay_expiry(
-    spawn_zookeeper: Spawn, opened: Open
+    spawn_zookeeper: Spawn, open_zookeeper: Open
 ) -> None:
     """An expired session is ended by another client, not by ZooKeeper's timeout."""
     node = spawn_zookeeper({"minSessionTimeout": "30000"})
-    store, other = opened(node.hosts, 1.0), opened(node.hosts, 1.0)
+    store, other = open_zookeeper(node.hosts, 1.0), open_zookeeper(node.hosts, 1.0)
     session = store.open_session(1.0, "me")
     assert 0 < other.remaining([session])[session] <= 1.0
     started = clock.monotonic()
@@ -214,7 +224,7 @@ def test_long_minimum_session_timeout_does_not_delay_expiry(
 
 
 def test_unknown_layout_is_refused_and_not_changed(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
     """Clients with different layouts would not see each other's jobs."""
     for path in (layout.root, layout.vms, layout.sessions, f"{layout.root}/epoch"):
@@ -222,6 +232,6 @@ def test_unknown_layout_is_refused_and_not_changed(
     admin.create(layout.format, b"2")
     admin.create(layout.vm("vm"), b"=record")
     assert_rejected(
-        ConfigError, "format 2, .*format 4.*run the same version", lambda: opened(hosts)
+        ConfigError, "format 2, .*format 4.*run the same version", lambda: open_zookeeper(hosts)
     )
     assert admin.get(layout.vm("vm"))[0] == b"=record"

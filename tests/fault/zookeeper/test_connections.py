@@ -1,8 +1,9 @@
 """Lost, replaced, unresponsive and closed connections and ZooKeeper sessions.
 
-The fixture `opened` opens a store, either directly (`hosts`) or through the fault proxy
-(`through`). `PATIENCE` is a timeout in seconds. An error is ``unanswered`` if the request may have
-been applied. The event `Missed` says that wake-ups (messages about changed records) may be lost.
+The fixture `open_zookeeper` opens a store, either directly (`hosts`) or through the fault proxy
+(`proxy_hosts`). `EVENT_TIMEOUT` is a timeout in seconds. An error is ``unanswered`` if the request
+may have been applied. The event `Missed` says that wake-ups (messages about changed records) may be
+lost.
 """
 
 from __future__ import annotations
@@ -19,9 +20,17 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Ended, Event, Gone, Missed, Woken
 from distjob.testing.contract import committed, receive_woken, try_until
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob.testing.contract.helpers import PATIENCE, Receiving, wait_until_ended
+from distjob.testing.contract.helpers import EVENT_TIMEOUT, Receiving, wait_until_ended
 from distjob_zookeeper.layout import Layout
-from support.backends.zookeeper import TTL, Open, counted, kazoo_of, nodes, renewed_for, source_of
+from support.backends.zookeeper import (
+    TTL,
+    Open,
+    count_requests,
+    kazoo_of,
+    nodes,
+    renew_for,
+    source_of,
+)
 from support.servers import wait_for
 
 
@@ -41,15 +50,17 @@ def end_zookeeper_session(hosts: str, client_id: Any) -> bool:
 # -- the underlying ZooKeeper session -------------------------------------------------------------
 
 
-def test_expiry_of_the_zookeeper_session_ends_the_distjob_session(hosts: str, opened: Open) -> None:
+def test_expiry_of_the_zookeeper_session_ends_the_distjob_session(
+    hosts: str, open_zookeeper: Open
+) -> None:
     """kazoo opens a new ZooKeeper session automatically, without the old one's ephemeral nodes."""
-    store, other = opened(hosts), opened(hosts)
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     version = committed(store, "vm", b"x", session)
     assert other.remaining([session])[session] > 0
-    receiving = Receiving(store, session, PATIENCE)
+    receiving = Receiving(store, session, EVENT_TIMEOUT)
     assert end_zookeeper_session(hosts, kazoo_of(store).client_id)
-    assert other.receive(other_session, PATIENCE) == [Ended(session=session)]
+    assert other.receive(other_session, EVENT_TIMEOUT) == [Ended(session=session)]
     events: Sequence[Event] = receiving.result()
     assert Ended(session=session) in events, "must be reported at once, not at the next renewal"
     assert not store.keep_alive(session)
@@ -58,17 +69,17 @@ def test_expiry_of_the_zookeeper_session_ends_the_distjob_session(hosts: str, op
     assert other.commit("vm", version, b"y", other_session, (session,)) == gone
     new_session = try_until(lambda: store.open_session(TTL, "me"))
     assert isinstance(store.commit("vm", version, b"y", new_session, (new_session,)), Committed)
-    assert store.receive(new_session, PATIENCE)
+    assert store.receive(new_session, EVENT_TIMEOUT)
 
 
 def test_expiry_while_watching_other_sessions_logs_no_exception(
-    hosts: str, opened: Open, caplog: pytest.LogCaptureFixture
+    hosts: str, open_zookeeper: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
     """kazoo reports the expiry to every watch, with an event that has no path."""
-    store, other = opened(hosts), opened(hosts)
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     assert store.remaining([other_session])[other_session] > 0
-    receiving = Receiving(store, session, PATIENCE)
+    receiving = Receiving(store, session, EVENT_TIMEOUT)
     assert end_zookeeper_session(hosts, kazoo_of(store).client_id)
     assert Ended(session=session) in receiving.result()
     new_session = try_until(lambda: store.open_session(TTL, "me"))
@@ -77,14 +88,14 @@ def test_expiry_while_watching_other_sessions_logs_no_exception(
 
 
 def test_reconnect_with_a_different_zookeeper_session_ends_the_session(
-    hosts: str, opened: Open
+    hosts: str, open_zookeeper: Open
 ) -> None:
     """ClickHouse Keeper silently gives a new session to a client whose session it has forgotten."""
-    store = opened(hosts)
+    store = open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     client = kazoo_of(store)
     client._reset_session()  # the next connection requests a new session
-    receiving = Receiving(store, session, PATIENCE)
+    receiving = Receiving(store, session, EVENT_TIMEOUT)
     source_of(store).connection.reconnect()
     assert Ended(session=session) in receiving.result()
     assert not store.keep_alive(session)
@@ -92,12 +103,14 @@ def test_reconnect_with_a_different_zookeeper_session_ends_the_session(
     assert store.keep_alive(new_session)
 
 
-def test_kazoo_client_that_the_servers_keep_rejecting_is_replaced(hosts: str, opened: Open) -> None:
+def test_kazoo_client_that_the_servers_keep_rejecting_is_replaced(
+    hosts: str, open_zookeeper: Open
+) -> None:
     """After a restore from backup, the servers reject a client that has seen a later zxid."""
     ttl = 2.0
-    store = opened(hosts, ttl)
+    store = open_zookeeper(hosts, ttl)
     session = store.open_session(ttl, "me")
-    receiving = Receiving(store, session, PATIENCE)
+    receiving = Receiving(store, session, EVENT_TIMEOUT)
     before = kazoo_of(store)
     # Higher than any zxid of the servers.
     before.last_zxid = 2**62
@@ -114,9 +127,9 @@ def test_kazoo_client_that_the_servers_keep_rejecting_is_replaced(hosts: str, op
 
 
 def test_session_survives_a_disconnect_shorter_than_the_ttl(
-    proxy: Proxy, through: str, opened: Open
+    proxy: Proxy, proxy_hosts: str, open_zookeeper: Open
 ) -> None:
-    store = opened(through)
+    store = open_zookeeper(proxy_hosts)
     session = store.open_session(TTL, "me")
     proxy.cut()
     assert try_until(lambda: store.keep_alive(session))
@@ -124,26 +137,31 @@ def test_session_survives_a_disconnect_shorter_than_the_ttl(
 
 
 def test_session_of_a_partitioned_client_is_ended_by_another_client(
-    proxy: Proxy, through: str, hosts: str, opened: Open
+    proxy: Proxy, proxy_hosts: str, hosts: str, open_zookeeper: Open
 ) -> None:
     """This happens after one TTL, long before the ZooKeeper session would expire."""
-    store, other = opened(through, 2.0), opened(hosts)
+    store, other = open_zookeeper(proxy_hosts, 2.0), open_zookeeper(hosts)
     session, other_session = store.open_session(2.0, "me"), other.open_session(TTL, "you")
     assert other.remaining([session])[session] > 0
     started = clock.monotonic()
     proxy.refuse()
     wait_until_ended(other, session)
     assert 1.8 < clock.monotonic() - started < 2.0 + other.guarantees.grace
-    assert other.receive(other_session, PATIENCE) == [Ended(session=session)]
+    assert other.receive(other_session, EVENT_TIMEOUT) == [Ended(session=session)]
     proxy.accept()
     assert try_until(lambda: store.open_session(2.0, "again"))
     assert not store.keep_alive(session)
 
 
 def test_opening_a_session_removes_the_nodes_of_the_expired_one(
-    proxy: Proxy, through: str, hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    proxy: Proxy,
+    proxy_hosts: str,
+    hosts: str,
+    open_zookeeper: Open,
+    admin: KazooClient,
+    layout: Layout,
 ) -> None:
-    store = opened(through, 1.0)
+    store = open_zookeeper(proxy_hosts, 1.0)
     session = store.open_session(1.0, "me")
     assert admin.get_children(layout.sessions) == [session]
     threading.Event().wait(1.1)
@@ -154,9 +172,9 @@ def test_opening_a_session_removes_the_nodes_of_the_expired_one(
 
 
 def test_open_session_with_a_lost_reply_leaves_no_node(
-    proxy: Proxy, through: str, opened: Open, admin: KazooClient, layout: Layout
+    proxy: Proxy, proxy_hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    store = opened(through)
+    store = open_zookeeper(proxy_hosts)
     proxy.drop_next_reply(b"lost owner")
     with pytest.raises(BackendUnavailable) as caught:
         store.open_session(TTL, "lost owner")
@@ -171,11 +189,11 @@ def test_open_session_with_a_lost_reply_leaves_no_node(
 
 
 def test_requests_fail_fast_and_are_not_queued_while_disconnected(
-    proxy: Proxy, through: str, opened: Open
+    proxy: Proxy, proxy_hosts: str, open_zookeeper: Open
 ) -> None:
-    store = opened(through, timeout=1.0)
+    store = open_zookeeper(proxy_hosts, timeout=1.0)
     session = store.open_session(TTL, "me")
-    receiving = Receiving(store, session, PATIENCE)
+    receiving = Receiving(store, session, EVENT_TIMEOUT)
     proxy.refuse()
     with pytest.raises(BackendUnavailable, match="no connection"):
         receiving.result()
@@ -197,9 +215,9 @@ def test_requests_fail_fast_and_are_not_queued_while_disconnected(
 
 
 def test_wakeup_sent_while_disconnected_is_received_after_reconnect(
-    proxy: Proxy, through: str, hosts: str, opened: Open
+    proxy: Proxy, proxy_hosts: str, hosts: str, open_zookeeper: Open
 ) -> None:
-    store, other = opened(through), opened(hosts)
+    store, other = open_zookeeper(proxy_hosts), open_zookeeper(hosts)
     session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     proxy.refuse()
     version = committed(other, "vm", b"x", other_session, session)
@@ -211,13 +229,13 @@ def test_wakeup_sent_while_disconnected_is_received_after_reconnect(
 
 
 def test_request_timeout_switches_to_another_server(
-    proxy: Proxy, through: str, hosts: str, opened: Open
+    proxy: Proxy, proxy_hosts: str, hosts: str, open_zookeeper: Open
 ) -> None:
     """The connection stalls, as if a cable were pulled. kazoo alone would need more than a TTL."""
     ttl = 6.0
-    store = opened(through, ttl, timeout=0.5)
+    store = open_zookeeper(proxy_hosts, ttl, timeout=0.5)
     session = store.open_session(ttl, "me")
-    kazoo_of(store).set_hosts(f"{through},{hosts}")  # add a direct address to switch to
+    kazoo_of(store).set_hosts(f"{proxy_hosts},{hosts}")  # add a direct address to switch to
     proxy.stall()
     started = clock.monotonic()
     # The error comes from distjob's timeout or from kazoo's, whichever expires first.
@@ -226,28 +244,30 @@ def test_request_timeout_switches_to_another_server(
     assert caught.value.unanswered
     assert try_until(lambda: store.keep_alive(session))
     assert clock.monotonic() - started < 0.9 * ttl
-    assert try_until(lambda: store.receive(session, PATIENCE)) == [Missed()]
+    assert try_until(lambda: store.receive(session, EVENT_TIMEOUT)) == [Missed()]
 
 
 def test_client_that_only_receives_detects_an_unresponsive_server(
-    proxy: Proxy, through: str, hosts: str, opened: Open
+    proxy: Proxy, proxy_hosts: str, hosts: str, open_zookeeper: Open
 ) -> None:
-    store, other = opened(through, 3.0), opened(hosts)
+    store, other = open_zookeeper(proxy_hosts, 3.0), open_zookeeper(hosts)
     session, other_session = store.open_session(30.0, "me"), other.open_session(TTL, "you")
     kazoo_of(store).set_hosts(hosts)
-    receiving = Receiving(store, session, PATIENCE)
+    receiving = Receiving(store, session, EVENT_TIMEOUT)
     proxy.stall()
     committed(other, "vm", b"x", other_session, session)
     assert Missed() in receiving.result()
     assert receiving.seconds < 10
 
 
-def test_server_is_probed_only_when_there_is_no_other_traffic(hosts: str, opened: Open) -> None:
-    store = opened(hosts, 1.5)
+def test_server_is_probed_only_when_there_is_no_other_traffic(
+    hosts: str, open_zookeeper: Open
+) -> None:
+    store = open_zookeeper(hosts, 1.5)
     session = store.open_session(1.5, "me")
-    with counted(store) as sent:
+    with count_requests(store) as sent:
         receiving = Receiving(store, session, 3.0)
-        renewed_for(store, session, 3.0, 0.2)
+        renew_for(store, session, 3.0, 0.2)
         assert receiving.result() == []
         assert {type(request).__name__ for request in sent} == {"Transaction"}
         del sent[:]
@@ -257,9 +277,9 @@ def test_server_is_probed_only_when_there_is_no_other_traffic(hosts: str, opened
 
 
 def test_close_does_not_wait_for_an_unresponsive_server(
-    proxy: Proxy, through: str, opened: Open
+    proxy: Proxy, proxy_hosts: str, open_zookeeper: Open
 ) -> None:
-    store = opened(through, timeout=0.3)
+    store = open_zookeeper(proxy_hosts, timeout=0.3)
     store.open_session(TTL, "me")
     proxy.stall()
     started = clock.monotonic()
@@ -268,15 +288,15 @@ def test_close_does_not_wait_for_an_unresponsive_server(
 
 
 def test_close_ends_the_zookeeper_session_only_if_no_distjob_session_is_open(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
     before = threading.active_count()
-    store = opened(hosts)
+    store = open_zookeeper(hosts)
     store.close_session(store.open_session(TTL, "me"))
     client_id = kazoo_of(store).client_id
     store.close()
     assert not end_zookeeper_session(hosts, client_id)
-    store_with_session = opened(hosts)
+    store_with_session = open_zookeeper(hosts)
     session = store_with_session.open_session(TTL, "me")
     client_id = kazoo_of(store_with_session).client_id
     store_with_session.close()

@@ -1,6 +1,6 @@
 """The findings of ``distjob doctor`` for real ZooKeeper servers.
 
-The fixture `opened` opens a store. A finding's ``what`` is its message.
+The fixture `open_zookeeper` opens a store. A finding's ``what`` is its message.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ def level_of(levels: dict[str, str], fragment: str) -> str:
     return level
 
 
-def test_standalone_server_gets_a_warning_but_no_danger(hosts: str, opened: Open) -> None:
-    levels = run_doctor(opened(hosts))
+def test_standalone_server_gets_a_warning_but_no_danger(hosts: str, open_zookeeper: Open) -> None:
+    levels = run_doctor(open_zookeeper(hosts))
     assert level_of(levels, "standalone") == "ok"
     assert level_of(levels, "only one server:") == "warning"
     assert level_of(levels, "open ACLs") == "ok"
@@ -39,44 +39,44 @@ def test_standalone_server_gets_a_warning_but_no_danger(hosts: str, opened: Open
 
 
 def test_nodes_with_open_acls_get_a_warning_once_a_user_is_set(
-    hosts: str, opened: Open, fresh_namespace: str
+    hosts: str, open_zookeeper: Open, fresh_namespace: str
 ) -> None:
     hosts_with_chroot = f"{hosts}/{fresh_namespace}"
-    opened(hosts_with_chroot)
-    levels = run_doctor(opened(hosts_with_chroot, user="distjob", password="s3cret"))
+    open_zookeeper(hosts_with_chroot)
+    levels = run_doctor(open_zookeeper(hosts_with_chroot, user="distjob", password="s3cret"))
     assert level_of(levels, "was created before zookeeper.user was set") == "warning"
 
 
 def test_password_without_tls_gets_a_warning_except_on_loopback(
     hosts: str,
-    opened: Open,
+    open_zookeeper: Open,
     fresh_namespace: str,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The test patches the loopback check, so that the local server counts as remote."""
     hosts_with_chroot = f"{hosts}/{fresh_namespace}"
-    opened(hosts_with_chroot, user="distjob", password="s3cret")
+    open_zookeeper(hosts_with_chroot, user="distjob", password="s3cret")
     assert "without TLS" not in caplog.text
     # `stays_here` is the check for a loopback address.
     monkeypatch.setattr(connection, "stays_here", lambda _: False)
-    store = opened(hosts_with_chroot, user="distjob", password="s3cret")
+    store = open_zookeeper(hosts_with_chroot, user="distjob", password="s3cret")
     assert "is reached without TLS: the password can be read" in caplog.text
     assert "s3cret" not in caplog.text
     assert level_of(run_doctor(store), "no TLS") == "warning"
 
 
 def test_ensemble_gets_warnings_for_unlisted_and_unreachable_servers(
-    zookeeper_cluster: ZookeeperCluster, opened: Open
+    zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open
 ) -> None:
-    store = opened(zookeeper_cluster.hosts, timeout=5.0)
+    store = open_zookeeper(zookeeper_cluster.hosts, timeout=5.0)
     levels = run_doctor(store)
     assert [message for message in levels if ", leader" in message]
     assert "danger" not in levels.values()
     node = zookeeper_cluster.nodes[0]
     if node.version == "3.8.0":
         assert level_of(levels, f"{node.address} can leave a request unanswered") == "warning"
-    assert level_of(run_doctor(opened(node.hosts)), "lists only one server") == "warning"
+    assert level_of(run_doctor(open_zookeeper(node.hosts)), "lists only one server") == "warning"
     node.kill()
     try_until(lambda: store.read("vm"))
     levels = run_doctor(store)

@@ -1,8 +1,8 @@
 """Wiped servers, and servers that limit request size, node count or connections.
 
-The fixture `opened` opens a store, either directly (`hosts`) or through the fault proxy
-(`through`). A token is the version of a commit: the zxid plus the version base, an offset that is
-stored in the namespace.
+The fixture `open_zookeeper` opens a store, either directly (`hosts`) or through the fault proxy
+(`proxy_hosts`). A token is the version of a commit: the zxid plus the version base, an offset that
+is stored in the namespace.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ Spawn = Callable[..., ZookeeperNode]
 
 
 def test_wiped_servers_end_the_session_and_tokens_keep_increasing(
-    zookeeper_server: ZookeeperNode, opened: Open
+    zookeeper_server: ZookeeperNode, open_zookeeper: Open
 ) -> None:
     """The servers reject the kazoo client, which has seen a later zxid, so it must be replaced."""
     ttl = 3.0
-    store = opened(zookeeper_server.hosts, ttl)
+    store = open_zookeeper(zookeeper_server.hosts, ttl)
     session = store.open_session(ttl, "me")
     for number in range(50):
         last = committed(store, f"vm-{number}", b"x", session)
@@ -49,14 +49,14 @@ def test_wiped_servers_end_the_session_and_tokens_keep_increasing(
 
 
 def test_tokens_keep_increasing_after_the_namespace_is_deleted_and_recreated(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
     """Another client recreates it. Each client uses the version base of its current session."""
-    store = opened(hosts)
+    store = open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     committed(store, "vm", b"x", session)
     admin.delete(layout.root, recursive=True)
-    other = opened(hosts)
+    other = open_zookeeper(hosts)
     last = committed(other, "vm", b"y", other.open_session(TTL, "you"))
     # This also asserts that the first attempt fails, because the namespace has a new identity.
     new_session = open_after_data_loss(store, TTL, "again")
@@ -65,11 +65,11 @@ def test_tokens_keep_increasing_after_the_namespace_is_deleted_and_recreated(
 
 
 def test_server_with_a_small_request_limit_is_rejected(
-    spawn_zookeeper: Spawn, opened: Open
+    spawn_zookeeper: Spawn, open_zookeeper: Open
 ) -> None:
     node = spawn_zookeeper(jvm="-Djute.maxbuffer=100000")
     with pytest.raises(ConfigError, match=r"1040000 bytes, so jobs.*jute\.maxbuffer"):
-        opened(node.hosts)
+        open_zookeeper(node.hosts)
 
 
 def commit_ten_records(store: Store, session: str) -> None:
@@ -78,20 +78,20 @@ def commit_ten_records(store: Store, session: str) -> None:
 
 
 def test_disconnect_during_the_size_check_is_not_mistaken_for_a_limit(
-    proxy: Proxy, through: str, opened: Open
+    proxy: Proxy, proxy_hosts: str, open_zookeeper: Open
 ) -> None:
     # At connect, the store sends a long path of "x" to test the server's request size limit. Drop
     # the request that contains these bytes.
     proxy.drop_next_request(holding=b"x" * 1000)
-    store = opened(through)
+    store = open_zookeeper(proxy_hosts)
     assert proxy.dropped.is_set()
     assert store.keep_alive(store.open_session(TTL, "me"))
 
 
 @pytest.mark.second_tier
-def test_commit_succeeds_after_many_large_log_entries(hosts: str, opened: Open) -> None:
+def test_commit_succeeds_after_many_large_log_entries(hosts: str, open_zookeeper: Open) -> None:
     """The entries appended since the last commit exceed the server's size limit for one request."""
-    store, other = opened(hosts), opened(hosts)
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     version = committed(store, "vm", b"value", session)
     entry = "ディスク".encode() * 300
@@ -109,10 +109,10 @@ def test_commit_succeeds_after_many_large_log_entries(hosts: str, opened: Open) 
 
 @pytest.mark.second_tier
 def test_exceeded_quota_and_connection_limit_are_named_in_errors(
-    spawn_zookeeper: Spawn, opened: Open
+    spawn_zookeeper: Spawn, open_zookeeper: Open
 ) -> None:
     node = spawn_zookeeper({"maxClientCnxns": "2"}, jvm="-Dzookeeper.enforceQuota=true")
-    store = opened(node.hosts)
+    store = open_zookeeper(node.hosts)
     session = store.open_session(TTL, "me")
     node.cli("setquota", "-N", "3", source_of(store).layout.vms)
     with pytest.raises(BackendUnavailable, match=r"a quota is exceeded: run listquota") as caught:
@@ -120,10 +120,10 @@ def test_exceeded_quota_and_connection_limit_are_named_in_errors(
     # The commit is known not to have been applied.
     assert not caught.value.unanswered
     with pytest.raises(BackendUnavailable, match="quota"):
-        opened(node.hosts)
-    second = opened(f"{node.hosts}/elsewhere")
+        open_zookeeper(node.hosts)
+    second = open_zookeeper(f"{node.hosts}/elsewhere")
     with pytest.raises(BackendUnavailable, match="maxClientCnxns"):
-        opened(node.hosts, timeout=1.0)
+        open_zookeeper(node.hosts, timeout=1.0)
 
     def advice() -> list[str]:
         """Return the advice of ``distjob doctor`` about connections closed without a response."""

@@ -1,6 +1,6 @@
 """Servers that die, hang or lose their quorum, and a holder that is killed.
 
-The fixture `opened` opens a store, and `through` is the address of the fault proxy.
+The fixture `open_zookeeper` opens a store, and `proxy_hosts` is the address of the fault proxy.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from distjob.errors import BackendUnavailable
 from distjob.store import Committed, Versioned
 from distjob.testing.contract import committed, receive_woken, try_until
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob.testing.contract.helpers import PATIENCE
+from distjob.testing.contract.helpers import EVENT_TIMEOUT
 from support.backends.zookeeper import TTL, Open, kazoo_of, source_of
 from support.servers import ZookeeperCluster, ZookeeperNode, wait_for
 
@@ -48,7 +48,7 @@ def address(store: Any) -> str:
 
 
 def test_waiter_gets_the_job_of_a_killed_holder_within_ttl_plus_grace(
-    zookeeper_cluster: ZookeeperCluster, opened: Open, fresh_namespace: str
+    zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open, fresh_namespace: str
 ) -> None:
     """The servers would keep the holder's ZooKeeper session for twice as long."""
     ttl = 3.0
@@ -59,7 +59,7 @@ def test_waiter_gets_the_job_of_a_killed_holder_within_ttl_plus_grace(
         "session": {"ttl": ttl},
     }
     with (
-        Client(opened(zookeeper_cluster.hosts, ttl), ttl=ttl) as jobs,
+        Client(open_zookeeper(zookeeper_cluster.hosts, ttl), ttl=ttl) as jobs,
         ThreadPoolExecutor(1) as pool,
         subprocess.Popen(
             [sys.executable, "-c", HOLDER_SCRIPT, json.dumps(settings)],
@@ -70,7 +70,7 @@ def test_waiter_gets_the_job_of_a_killed_holder_within_ttl_plus_grace(
     ):
         assert holder.stdout is not None
         assert holder.stdout.readline() == "held\n"
-        waiting = pool.submit(jobs.begin, "vm", Job.MODIFY, wait=PATIENCE)
+        waiting = pool.submit(jobs.begin, "vm", Job.MODIFY, wait=EVENT_TIMEOUT)
         wait_for(lambda: jobs.status("vm").waiters, "a waiter in the queue")
         threading.Event().wait(ttl / 2)  # let the holder renew its session
         holder.kill()
@@ -85,8 +85,10 @@ def test_waiter_gets_the_job_of_a_killed_holder_within_ttl_plus_grace(
 # -- servers --------------------------------------------------------------------------------------
 
 
-def test_a_restart_keeps_sessions_and_values(zookeeper_server: ZookeeperNode, opened: Open) -> None:
-    store = opened(zookeeper_server.hosts)
+def test_a_restart_keeps_sessions_and_values(
+    zookeeper_server: ZookeeperNode, open_zookeeper: Open
+) -> None:
+    store = open_zookeeper(zookeeper_server.hosts)
     session = store.open_session(30.0, "me")
     version = committed(store, "vm", b"x", session)
     zookeeper_server.kill()
@@ -97,9 +99,9 @@ def test_a_restart_keeps_sessions_and_values(zookeeper_server: ZookeeperNode, op
 
 
 def test_sessions_and_records_survive_the_death_of_the_leader(
-    zookeeper_cluster: ZookeeperCluster, opened: Open
+    zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open
 ) -> None:
-    stores = [opened(zookeeper_cluster.hosts) for _ in range(3)]
+    stores = [open_zookeeper(zookeeper_cluster.hosts) for _ in range(3)]
     sessions = [store.open_session(30.0, "me") for store in stores]
     versions = [committed(store, f"vm-{n}", b"x", sessions[n]) for n, store in enumerate(stores)]
     zookeeper_cluster.leader().kill()
@@ -118,10 +120,10 @@ def test_sessions_and_records_survive_the_death_of_the_leader(
 
 @pytest.mark.parametrize("failure", ["kill", "pause"])
 def test_session_moves_to_another_server_when_its_server_fails(
-    zookeeper_cluster: ZookeeperCluster, opened: Open, failure: str
+    zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open, failure: str
 ) -> None:
     """The move finishes before the lease expires, whether the server dies or hangs."""
-    store, other = (opened(zookeeper_cluster.hosts, timeout=1.0) for _ in range(2))
+    store, other = (open_zookeeper(zookeeper_cluster.hosts, timeout=1.0) for _ in range(2))
     session, other_session = store.open_session(TTL, "me"), other.open_session(30.0, "you")
     version = committed(store, "vm", b"x", session)
     before = address(store)
@@ -137,11 +139,11 @@ def test_session_moves_to_another_server_when_its_server_fails(
 
 
 def test_liveness_checks_renewals_and_commits_fail_without_a_quorum(
-    zookeeper_cluster: ZookeeperCluster, opened: Open
+    zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open
 ) -> None:
     """A leader keeps serving reads for a while after it has lost its followers."""
     leader = zookeeper_cluster.leader()
-    store = opened(leader.hosts, timeout=0.5)
+    store = open_zookeeper(leader.hosts, timeout=0.5)
     session = store.open_session(TTL, "me")
     version = committed(store, "vm", b"x", session)
     client = kazoo_of(store)
@@ -161,10 +163,10 @@ def test_liveness_checks_renewals_and_commits_fail_without_a_quorum(
 
 
 def test_kazoo_client_that_stopped_reconnecting_is_replaced(
-    zookeeper_server: ZookeeperNode, opened: Open
+    zookeeper_server: ZookeeperNode, open_zookeeper: Open
 ) -> None:
     """kazoo treats an interrupted login as a wrong password, and never reconnects."""
-    store = opened(zookeeper_server.hosts)
+    store = open_zookeeper(zookeeper_server.hosts)
     session = store.open_session(TTL, "me")
     client = kazoo_of(store)
 
@@ -181,10 +183,10 @@ def test_kazoo_client_that_stopped_reconnecting_is_replaced(
 
 
 def test_reconnect_and_close_log_nothing(
-    proxy: Proxy, through: str, opened: Open, caplog: pytest.LogCaptureFixture
+    proxy: Proxy, proxy_hosts: str, open_zookeeper: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO):
-        store = opened(through)
+        store = open_zookeeper(proxy_hosts)
         proxy.cut()
         try_until(lambda: store.read("vm"))
         store.close()

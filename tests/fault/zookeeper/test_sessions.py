@@ -1,7 +1,7 @@
 """Session expiry on ZooKeeper: other clients end an expired session, but never a renewed one.
 
-The fixture `opened` opens a store. `remaining` returns the seconds left for each session, and ends
-those that have expired. `PATIENCE` is a timeout in seconds.
+The fixture `open_zookeeper` opens a store. `remaining` returns the seconds left for each session,
+and ends those that have expired. `EVENT_TIMEOUT` is a timeout in seconds.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import pytest
 from distjob import clock
 from distjob.store import ABSENT, Ended, Gone
 from distjob.testing.contract import committed
-from distjob.testing.contract.helpers import PATIENCE, Receiving, wait_until_ended
+from distjob.testing.contract.helpers import EVENT_TIMEOUT, Receiving, wait_until_ended
 from distjob_zookeeper.layout import Layout
-from support.backends.zookeeper import TTL, Open, nodes, renewed_for, source_of
+from support.backends.zookeeper import TTL, Open, nodes, renew_for, source_of
 from support.servers import wait_for
 
 if TYPE_CHECKING:
@@ -28,25 +28,27 @@ if TYPE_CHECKING:
 
 
 def test_a_session_that_is_not_renewed_is_ended_although_kazoo_pings(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    store, other = opened(hosts), opened(hosts)
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     observer_session, session = other.open_session(TTL, "watching"), store.open_session(1.0, "me")
     assert 0.9 < other.remaining([session])[session] <= 1.0
     started = clock.monotonic()
     wait_until_ended(other, session)
     assert clock.monotonic() - started >= 0.9
-    assert other.receive(observer_session, PATIENCE) == [Ended(session=session)]
-    assert store.receive(session, PATIENCE) == [Ended(session=session)], "the owner is notified"
+    assert other.receive(observer_session, EVENT_TIMEOUT) == [Ended(session=session)]
+    assert store.receive(session, EVENT_TIMEOUT) == [Ended(session=session)], (
+        "the owner is notified"
+    )
     assert not store.keep_alive(session)
     assert store.commit("vm", ABSENT, b"x", session, ()) == Gone(sessions=frozenset({session}))
     for folder in (layout.sessions, layout.heartbeats, layout.wakes):
         assert admin.get_children(folder) == [observer_session]
 
 
-def test_remaining_time_counts_from_the_last_renewal(hosts: str, opened: Open) -> None:
+def test_remaining_time_counts_from_the_last_renewal(hosts: str, open_zookeeper: Open) -> None:
     """The observer watches every renewal, so it does not count from the time of its query."""
-    store, other = opened(hosts), opened(hosts)
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     other.open_session(TTL, "watching")
     session = store.open_session(3.0, "me")
     assert other.remaining([session])[session] > 2.9
@@ -61,23 +63,27 @@ def test_remaining_time_counts_from_the_last_renewal(hosts: str, opened: Open) -
 
 
 def test_long_expired_session_is_ended_without_waiting_another_ttl(
-    hosts: str, opened: Open
+    hosts: str, open_zookeeper: Open
 ) -> None:
     """The zxids of an observer's own renewals show how old another session's heartbeat is."""
-    store, renewing_observer, idle_observer = opened(hosts), opened(hosts), opened(hosts)
+    store, renewing_observer, idle_observer = (
+        open_zookeeper(hosts),
+        open_zookeeper(hosts),
+        open_zookeeper(hosts),
+    )
     session, own_session = (
         store.open_session(2.0, "died"),
         renewing_observer.open_session(2.0, "me"),
     )
     idle_observer.open_session(TTL, "has not renewed yet")
-    renewed_for(renewing_observer, own_session, 2.6, 0.4)
+    renew_for(renewing_observer, own_session, 2.6, 0.4)
     assert idle_observer.remaining([session])[session] > 1.5
     assert renewing_observer.remaining([session]) == {session: 0.0}
     assert idle_observer.remaining([session]) == {session: 0.0}
 
 
-def test_a_session_that_is_renewed_is_never_ended(hosts: str, opened: Open) -> None:
-    store, observers = opened(hosts), [opened(hosts) for _ in range(3)]
+def test_a_session_that_is_renewed_is_never_ended(hosts: str, open_zookeeper: Open) -> None:
+    store, observers = open_zookeeper(hosts), [open_zookeeper(hosts) for _ in range(3)]
     session = store.open_session(1.0, "me")
     done = threading.Event()
     samples: list[float] = []
@@ -92,7 +98,7 @@ def test_a_session_that_is_renewed_is_never_ended(hosts: str, opened: Open) -> N
     threads = [threading.Thread(target=watch, args=(observer,)) for observer in observers]
     for thread in threads:
         thread.start()
-    renewed_for(store, session, 5.0, 0.3)
+    renew_for(store, session, 5.0, 0.3)
     done.set()
     for thread in threads:
         thread.join()
@@ -104,7 +110,7 @@ def test_a_session_that_is_renewed_is_never_ended(hosts: str, opened: Open) -> N
 @pytest.mark.parametrize("renewal_observed", [True, False])
 def test_version_check_saves_a_session_renewed_just_before_it_is_ended(
     hosts: str,
-    opened: Open,
+    open_zookeeper: Open,
     monkeypatch: pytest.MonkeyPatch,
     version_checked: bool,
     renewal_observed: bool,
@@ -113,7 +119,7 @@ def test_version_check_saves_a_session_renewed_just_before_it_is_ended(
 
     This also holds if the observer's own watch has reported the renewal in the meantime.
     """
-    store, other = opened(hosts), opened(hosts)
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     observer = source_of(other)._expirer
     assert other.remaining([session])[session] > 0
@@ -140,10 +146,10 @@ def test_version_check_saves_a_session_renewed_just_before_it_is_ended(
 
 
 def test_session_missing_on_a_lagging_server_is_not_ended(
-    hosts: str, opened: Open, monkeypatch: pytest.MonkeyPatch
+    hosts: str, open_zookeeper: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The observer's server does not have the session's node yet, but the quorum does."""
-    store, other = opened(hosts), opened(hosts)
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     observer = source_of(other)._expirer
     read_sessions = observer._read_sessions
 
@@ -158,16 +164,16 @@ def test_session_missing_on_a_lagging_server_is_not_ended(
 
 
 def test_deleting_the_session_node_ends_the_session(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    store, other = opened(hosts), opened(hosts)
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     own_session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     version = committed(store, "vm", b"x", own_session)
     assert other.remaining([own_session])[own_session] > 0
-    receiving = Receiving(store, own_session, PATIENCE)
+    receiving = Receiving(store, own_session, EVENT_TIMEOUT)
     admin.delete(layout.session(own_session))
     assert receiving.result() == [Ended(session=own_session)]
-    assert other.receive(other_session, PATIENCE) == [Ended(session=own_session)]
+    assert other.receive(other_session, EVENT_TIMEOUT) == [Ended(session=own_session)]
     assert other.remaining([own_session]) == {own_session: 0.0}
     source_of(store)._sessions.own[own_session].lost = False  # as if the owner had missed the event
     assert not store.keep_alive(own_session)

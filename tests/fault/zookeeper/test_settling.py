@@ -4,8 +4,8 @@ The proxy holds the commit's bytes back while the client continues on a new conn
 server, to another server, or with a new ZooKeeper session. Then the proxy delivers the bytes.
 
 Settling increments the session's settle number. Each commit carries that number, and gets the reply
-`Settled` if it is outdated. The fixture `opened` opens a store, either directly (`hosts`) or
-through the proxy (`through`).
+`Settled` if it is outdated. The fixture `open_zookeeper` opens a store, either directly (`hosts`)
+or through the proxy (`proxy_hosts`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Settled
 from distjob.testing.contract import committed, try_until
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob.testing.contract.helpers import PATIENCE
+from distjob.testing.contract.helpers import EVENT_TIMEOUT
 from support.backends.zookeeper import TTL, Open, kazoo_of, source_of
 from support.servers import ZookeeperCluster, wait_for
 
@@ -51,11 +51,11 @@ def assert_value_stays(store: Blocking, value: bytes | None) -> None:
 
 
 def test_commit_sent_while_a_settle_is_in_flight_is_rejected(
-    proxy: Proxy, through: str, opened: Open, pool: ThreadPoolExecutor
+    proxy: Proxy, proxy_hosts: str, open_zookeeper: Open, pool: ThreadPoolExecutor
 ) -> None:
     """The commits follow the settle on one connection, and still carry the old settle number."""
-    store = opened(through, PATIENCE, timeout=PATIENCE)
-    session = store.open_session(PATIENCE, "me")
+    store = open_zookeeper(proxy_hosts, EVENT_TIMEOUT, timeout=EVENT_TIMEOUT)
+    session = store.open_session(EVENT_TIMEOUT, "me")
     in_flight = kazoo_of(store)._pending
     proxy.stall()
     settling = pool.submit(store.settle, session)
@@ -66,17 +66,17 @@ def test_commit_sent_while_a_settle_is_in_flight_is_rejected(
     ]
     wait_for(lambda: len(in_flight) == 3, "the commits sent")
     proxy.flow()
-    settling.result(PATIENCE)
-    assert [commit.result(PATIENCE) for commit in commits] == [Settled(), Settled()]
+    settling.result(EVENT_TIMEOUT)
+    assert [commit.result(EVENT_TIMEOUT) for commit in commits] == [Settled(), Settled()]
     assert store.read("vm").version == ABSENT
     assert isinstance(store.commit("vm", ABSENT, b"x", session, ()), Committed)
 
 
 def test_lost_settle_reply_rejects_only_the_next_commit(
-    proxy: Proxy, through: str, opened: Open
+    proxy: Proxy, proxy_hosts: str, open_zookeeper: Open
 ) -> None:
     """The rejected commit makes the client learn the new settle number."""
-    store = opened(through)
+    store = open_zookeeper(proxy_hosts)
     session = store.open_session(TTL, "me")
     proxy.drop_next_reply(b"/session/")
     with pytest.raises(BackendUnavailable):
@@ -87,10 +87,10 @@ def test_lost_settle_reply_rejects_only_the_next_commit(
 
 
 def test_delayed_commit_is_not_applied_after_a_settle_on_a_new_connection(
-    proxy: Proxy, through: str, hosts: str, opened: Open
+    proxy: Proxy, proxy_hosts: str, hosts: str, open_zookeeper: Open
 ) -> None:
     """The new connection goes to the same server, which closes the old one."""
-    store = opened(through, timeout=0.5)
+    store = open_zookeeper(proxy_hosts, timeout=0.5)
     session = store.open_session(TTL, "me")
     kazoo_of(store).set_hosts(hosts)
     with delayed_commit(store, proxy, session):
@@ -101,12 +101,12 @@ def test_delayed_commit_is_not_applied_after_a_settle_on_a_new_connection(
 
 
 def test_delayed_commit_is_not_applied_after_a_settle_on_another_server(
-    zookeeper_cluster: ZookeeperCluster, opened: Open
+    zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open
 ) -> None:
     """The first server still has the old connection, and forwards its requests to the leader."""
     first, *others = zookeeper_cluster.nodes
     with Proxy((first.host, first.port)) as proxy:
-        store = opened(f"127.0.0.1:{proxy.port}", timeout=0.5)
+        store = open_zookeeper(f"127.0.0.1:{proxy.port}", timeout=0.5)
         session = store.open_session(TTL, "me")
         kazoo_of(store).set_hosts(",".join(node.hosts for node in others))
         with delayed_commit(store, proxy, session):
@@ -119,15 +119,15 @@ def test_delayed_commit_is_not_applied_after_a_settle_on_another_server(
 
 @pytest.mark.parametrize("next_action", ["settles", "opens the next session", "does nothing"])
 def test_delayed_commit_of_a_replaced_client_is_blocked_by_a_settle_or_a_new_session(
-    zookeeper_cluster: ZookeeperCluster, opened: Open, next_action: str
+    zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open, next_action: str
 ) -> None:
     """ZooKeeper does not order the requests of the old and the new ZooKeeper session."""
     ttl = 3.0
     first, *others = zookeeper_cluster.nodes
     other_hosts = ",".join(node.hosts for node in others)
-    observer = opened(other_hosts)
+    observer = open_zookeeper(other_hosts)
     with Proxy((first.host, first.port)) as proxy:
-        store = opened(f"127.0.0.1:{proxy.port}", ttl, timeout=0.5)
+        store = open_zookeeper(f"127.0.0.1:{proxy.port}", ttl, timeout=0.5)
         session = store.open_session(ttl, "me")
         connection = source_of(store).connection
         make_client = connection._make_client

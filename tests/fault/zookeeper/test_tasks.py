@@ -1,6 +1,7 @@
 """The ZooKeeper store on asyncio: concurrent tasks and cancellation.
 
-`play` runs a coroutine with a timeout. The fixture `through` is the address of the fault proxy.
+`run_scenario` runs a coroutine with a timeout. The fixture `proxy_hosts` is the address of the
+fault proxy.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import TTL, kazoo_of, source_of
 from support.backends.zookeeper_aio import (
-    PATIENCE,
+    EVENT_TIMEOUT,
     committed,
     connected,
-    play,
+    run_scenario,
     try_until,
 )
 
@@ -56,16 +57,16 @@ def test_concurrent_commits_share_one_connection_and_start_no_thread(
             store.interrupt()
             assert await receiving == []
 
-    play(steps())
+    run_scenario(steps())
 
 
 def test_unresponsive_server_does_not_block_the_event_loop(
-    proxy: Proxy, through: str, fresh_namespace: str
+    proxy: Proxy, proxy_hosts: str, fresh_namespace: str
 ) -> None:
     """There are more requests than kazoo's wake-up pipe can hold. The excess is never sent."""
 
     async def steps() -> None:
-        async with connected(through, fresh_namespace, timeout=6.0) as store:
+        async with connected(proxy_hosts, fresh_namespace, timeout=6.0) as store:
             session = await store.open_session(30.0, "me")
             proxy.stall()
             started, longest_pause = clock.monotonic(), 0.0
@@ -89,7 +90,7 @@ def test_unresponsive_server_does_not_block_the_event_loop(
             assert await try_until(lambda: store.keep_alive(session))
             await try_until(lambda: committed(store, "vm-999", session))
 
-    play(steps())
+    run_scenario(steps())
 
 
 def test_renewal_does_not_queue_behind_commits(hosts: str, fresh_namespace: str) -> None:
@@ -106,17 +107,17 @@ def test_renewal_does_not_queue_behind_commits(hosts: str, fresh_namespace: str)
             assert sum(commit.done() for commit in commits) < 700
             assert all(isinstance(reply, Committed) for reply in await asyncio.gather(*commits))
 
-    play(steps())
+    run_scenario(steps())
 
 
 # -- cancellation ---------------------------------------------------------------------------------
 
 
 def test_cancelled_open_session_leaves_no_node(
-    proxy: Proxy, through: str, admin: KazooClient, fresh_namespace: str, layout: Layout
+    proxy: Proxy, proxy_hosts: str, admin: KazooClient, fresh_namespace: str, layout: Layout
 ) -> None:
     async def steps() -> None:
-        async with connected(through, fresh_namespace) as store:
+        async with connected(proxy_hosts, fresh_namespace) as store:
             proxy.swallow_replies(to=b"cancelled owner")
             opening = asyncio.create_task(store.open_session(TTL, "cancelled owner"))
             while not admin.get_children(layout.sessions):
@@ -128,17 +129,17 @@ def test_cancelled_open_session_leaves_no_node(
             for folder in (layout.sessions, layout.heartbeats, layout.wakes):
                 assert admin.get_children(folder) == [other]
 
-    play(steps())
+    run_scenario(steps())
 
 
 def test_missed_is_reported_even_if_the_first_receive_was_cancelled(
-    proxy: Proxy, through: str, hosts: str, fresh_namespace: str
+    proxy: Proxy, proxy_hosts: str, hosts: str, fresh_namespace: str
 ) -> None:
     """The watch that the cancelled call set still fires, which could hide the gap in the events."""
 
     async def steps() -> None:
         async with (
-            connected(through, fresh_namespace) as store,
+            connected(proxy_hosts, fresh_namespace) as store,
             connected(hosts, fresh_namespace) as other,
         ):
             session, other_session = (
@@ -149,7 +150,7 @@ def test_missed_is_reported_even_if_the_first_receive_was_cancelled(
             proxy.cut()
             await try_until(lambda: store.read("vm"))
             proxy.stall()
-            receiving = asyncio.create_task(store.receive(session, PATIENCE))
+            receiving = asyncio.create_task(store.receive(session, EVENT_TIMEOUT))
             while not client._pending:
                 await asyncio.sleep(0.01)
             receiving.cancel()
@@ -158,9 +159,12 @@ def test_missed_is_reported_even_if_the_first_receive_was_cancelled(
             version = await committed(other, "vm", other_session, session)
             while not feed._events:
                 await asyncio.sleep(0.01)
-            events = [*await store.receive(session, PATIENCE), *await store.receive(session, 0.0)]
+            events = [
+                *await store.receive(session, EVENT_TIMEOUT),
+                *await store.receive(session, 0.0),
+            ]
             # `Missed` tells the client that wake-ups may have been lost.
             assert set(map(type, events)) == {Missed, Woken}
             assert Woken(vm="vm", version=version, value=b"x") in events
 
-    play(steps())
+    run_scenario(steps())

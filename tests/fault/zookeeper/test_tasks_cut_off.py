@@ -1,7 +1,7 @@
 """The ZooKeeper store on asyncio: lost connections, server failures and shutdown.
 
-`play` runs a coroutine with a timeout. The fixture `through` is the address of the fault proxy. An
-error is ``unanswered`` if the request may have been applied.
+`run_scenario` runs a coroutine with a timeout. The fixture `proxy_hosts` is the address of the
+fault proxy. An error is ``unanswered`` if the request may have been applied.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import TTL, kazoo_of
 from support.backends.zookeeper_aio import (
-    PATIENCE,
+    EVENT_TIMEOUT,
     committed,
     connect,
     connected,
-    play,
+    run_scenario,
+    start_commits,
     try_until,
-    under_way,
 )
 from support.servers import ZookeeperCluster, wait_for
 
@@ -38,10 +38,10 @@ if TYPE_CHECKING:
 
 @pytest.mark.parametrize("applied", [True, False])
 def test_commits_in_flight_on_a_lost_connection_are_reported_as_unanswered(
-    proxy: Proxy, through: str, fresh_namespace: str, applied: bool
+    proxy: Proxy, proxy_hosts: str, fresh_namespace: str, applied: bool
 ) -> None:
     async def steps() -> None:
-        async with connected(through, fresh_namespace) as store:
+        async with connected(proxy_hosts, fresh_namespace) as store:
             session = await store.open_session(TTL, "me")
             (proxy.drop_next_reply if applied else proxy.drop_next_request)(b"/vm/")
             replies = await asyncio.gather(
@@ -60,7 +60,7 @@ def test_commits_in_flight_on_a_lost_connection_are_reported_as_unanswered(
                     assert record.version == ABSENT
                 await committed(store, f"vm-{number}", session)
 
-    play(steps())
+    run_scenario(steps())
 
 
 def test_session_that_is_not_renewed_ends_and_both_clients_are_notified(
@@ -73,15 +73,15 @@ def test_session_that_is_not_renewed_ends_and_both_clients_are_notified(
         ):
             observer_session = await other.open_session(TTL, "watching")
             session = await store.open_session(0.5, "me")
-            receiving = asyncio.create_task(store.receive(session, PATIENCE))
-            async with asyncio.timeout(PATIENCE):
+            receiving = asyncio.create_task(store.receive(session, EVENT_TIMEOUT))
+            async with asyncio.timeout(EVENT_TIMEOUT):
                 while (remaining := (await other.remaining([session]))[session]) > 0:
                     await asyncio.sleep(remaining)
-            assert await other.receive(observer_session, PATIENCE) == [Ended(session=session)]
+            assert await other.receive(observer_session, EVENT_TIMEOUT) == [Ended(session=session)]
             assert await receiving == [Ended(session=session)]
             assert not await store.keep_alive(session)
 
-    play(steps())
+    run_scenario(steps())
 
 
 def test_no_acknowledged_commit_is_lost_when_the_leader_dies_under_load(
@@ -112,7 +112,7 @@ def test_no_acknowledged_commit_is_lost_when_the_leader_dies_under_load(
                 # A commit that was not acknowledged may still have been applied.
                 assert times <= int(record.value or b"0") <= 20
 
-    play(steps())
+    run_scenario(steps())
 
 
 # -- shutdown -------------------------------------------------------------------------------------
@@ -120,7 +120,7 @@ def test_no_acknowledged_commit_is_lost_when_the_leader_dies_under_load(
 
 def test_responses_after_the_event_loop_has_closed_log_no_warning(
     proxy: Proxy,
-    through: str,
+    proxy_hosts: str,
     fresh_namespace: str,
     admin: KazooClient,
     layout: Layout,
@@ -129,21 +129,21 @@ def test_responses_after_the_event_loop_has_closed_log_no_warning(
     clients: list[Any] = []
 
     async def steps() -> None:
-        store = await connect(through, fresh_namespace)
+        store = await connect(proxy_hosts, fresh_namespace)
         clients.append(kazoo_of(store))
         session = await store.open_session(TTL, "me")
         proxy.stall()
-        # `under_way` starts 20 commits and returns their tasks once all are in flight.
-        for commit in await under_way(store, session, 20):
+        # `start_commits` starts 20 commits and returns their tasks once all are in flight.
+        for commit in await start_commits(store, session, 20):
             commit.cancel()
-        receiving = asyncio.create_task(store.receive(session, PATIENCE))
+        receiving = asyncio.create_task(store.receive(session, EVENT_TIMEOUT))
         await asyncio.sleep(0)
         receiving.cancel()
         await asyncio.wait([receiving])
         # The store is deliberately left open, so that the loop closes first.
 
     with caplog.at_level(logging.WARNING):
-        play(steps())
+        run_scenario(steps())
         proxy.flow()
         wait_for(lambda: len(admin.get_children(layout.vms)) == 20, "all applied")
         clients[0].stop()
@@ -153,13 +153,13 @@ def test_responses_after_the_event_loop_has_closed_log_no_warning(
 
 @pytest.mark.usefixtures("no_thread_left")
 def test_reconnect_and_close_log_nothing(
-    proxy: Proxy, through: str, fresh_namespace: str, caplog: pytest.LogCaptureFixture
+    proxy: Proxy, proxy_hosts: str, fresh_namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def steps() -> None:
-        async with connected(through, fresh_namespace) as store:
+        async with connected(proxy_hosts, fresh_namespace) as store:
             proxy.cut()
             await try_until(lambda: store.read("vm"))
 
     with caplog.at_level(logging.INFO):
-        play(steps())
+        run_scenario(steps())
     assert [record for record in caplog.records if record.name != "asyncio"] == []

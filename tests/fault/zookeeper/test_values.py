@@ -1,8 +1,8 @@
 """Records on ZooKeeper: requests per commit, version checks, races, and cleanup of nodes.
 
-The fixture `opened` opens a store, either directly (`hosts`) or through the fault proxy
-(`through`). A log entry is a line that `append` adds to a record. An incarnation is the life of a
-record from its creation to its deletion. An error is ``unanswered`` if the write may have been
+The fixture `open_zookeeper` opens a store, either directly (`hosts`) or through the fault proxy
+(`proxy_hosts`). A log entry is a line that `append` adds to a record. An incarnation is the life of
+a record from its creation to its deletion. An error is ``unanswered`` if the write may have been
 applied.
 """
 
@@ -19,10 +19,10 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 from distjob.errors import BackendUnavailable, RecordError
 from distjob.store import ABSENT, Committed, Gone, Missed, Stale, Versioned, Woken
 from distjob.testing.contract import committed, receive_woken
-from distjob.testing.contract.helpers import PATIENCE
+from distjob.testing.contract.helpers import EVENT_TIMEOUT
 from distjob_zookeeper.layout import MAX_VALUE_BYTES, Layout, Version
 from support.backends.data_loss import open_after_data_loss
-from support.backends.zookeeper import TTL, Open, counted, kazoo_of, nodes, source_of
+from support.backends.zookeeper import TTL, Open, count_requests, kazoo_of, nodes, source_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -34,17 +34,19 @@ if TYPE_CHECKING:
 # -- requests per commit, and the version cache ---------------------------------------------------
 
 
-def test_commit_is_one_request_wherever_its_version_came_from(hosts: str, opened: Open) -> None:
-    store = opened(hosts)
+def test_commit_is_one_request_wherever_its_version_came_from(
+    hosts: str, open_zookeeper: Open
+) -> None:
+    store = open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     known = ABSENT
-    with counted(store) as sent:
+    with count_requests(store) as sent:
         for value in (b"one", b"two", None, b"three"):
             reply = store.commit("vm", known, value, session, ())
             assert isinstance(reply, Committed)
             known = reply.version if value is not None else ABSENT
         assert len(sent) == 4
-    woken = opened(hosts)
+    woken = open_zookeeper(hosts)
     other_session = woken.open_session(TTL, "you")
     committed(store, "vm", b"four", session, other_session)
     # Version 0 accepts the first wake-up that arrives.
@@ -52,16 +54,16 @@ def test_commit_is_one_request_wherever_its_version_came_from(hosts: str, opened
     ((_, scanned),) = woken.scan()
     read = woken.read("vm")
     assert event.version == scanned.version == read.version
-    with counted(woken) as sent:
+    with count_requests(woken) as sent:
         assert isinstance(woken.commit("vm", event.version, b"five", other_session, ()), Committed)
         assert isinstance(woken.commit("vm", scanned.version, b"six", other_session, ()), Stale)
     assert len(sent) == 3, "a commit after a wake-up needs no read, and a stale one reads once"
 
 
 def test_commit_with_a_plain_int_version_gets_stale_with_the_full_version(
-    hosts: str, opened: Open
+    hosts: str, open_zookeeper: Open
 ) -> None:
-    store = opened(hosts)
+    store = open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     version = int(committed(store, "vm", b"one", session))
     for number in (version, version + 1):
@@ -73,11 +75,11 @@ def test_commit_with_a_plain_int_version_gets_stale_with_the_full_version(
 
 
 def test_version_cache_eviction_is_thread_safe(
-    hosts: str, opened: Open, layout: Layout, monkeypatch: pytest.MonkeyPatch
+    hosts: str, open_zookeeper: Open, layout: Layout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The threads decode one prefetched response, so that no I/O keeps them from racing."""
     monkeypatch.setattr("distjob_zookeeper.source.VERSION_CACHE_SIZE", 2)
-    store = opened(hosts)
+    store = open_zookeeper(hosts)
     committed(store, "vm", b"x", store.open_session(TTL, "me"))
     response = kazoo_of(store).get(layout.vm("vm"))
 
@@ -101,10 +103,14 @@ def test_version_cache_eviction_is_thread_safe(
 @pytest.mark.parametrize("operation", ["read", "append", "scan", "stale"])
 @pytest.mark.parametrize("extra_entries", [0, 1])
 def test_record_and_log_entries_are_read_as_one_snapshot(
-    hosts: str, opened: Open, monkeypatch: pytest.MonkeyPatch, operation: str, extra_entries: int
+    hosts: str,
+    open_zookeeper: Open,
+    monkeypatch: pytest.MonkeyPatch,
+    operation: str,
+    extra_entries: int,
 ) -> None:
     """Another client appends or commits between any two requests of a batch."""
-    store, other = opened(hosts), opened(hosts)
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     committed(other, "vm", b"value", other_session)
     for number in range(extra_entries + 1):
@@ -161,10 +167,14 @@ def interleave(
 
 
 def test_append_is_in_doubt_if_reading_the_result_fails(
-    hosts: str, through: str, proxy: Proxy, opened: Open, monkeypatch: pytest.MonkeyPatch
+    hosts: str,
+    proxy_hosts: str,
+    proxy: Proxy,
+    open_zookeeper: Open,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A commit between reading the record and its entries forces a re-read, which then fails."""
-    store, other = opened(through), opened(hosts)
+    store, other = open_zookeeper(proxy_hosts), open_zookeeper(hosts)
     session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     committed(other, "vm", b"value", other_session)
     assert store.read("vm").value == b"value"
@@ -186,10 +196,10 @@ def test_append_is_in_doubt_if_reading_the_result_fails(
 
 
 def test_append_is_in_doubt_if_only_its_read_is_denied(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
     """A client with write but no read permission has appended its entry despite the error."""
-    store, other = opened(hosts), opened(hosts)
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     committed(other, "vm", b"value", other_session)
     assert store.read("vm").value == b"value"
@@ -206,16 +216,16 @@ def test_append_is_in_doubt_if_only_its_read_is_denied(
     assert caught.value.unanswered
 
 
-def test_overwritten_wakeup_is_reported_as_missed(hosts: str, opened: Open) -> None:
-    store, other = opened(hosts), opened(hosts)
+def test_overwritten_wakeup_is_reported_as_missed(hosts: str, open_zookeeper: Open) -> None:
+    store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     busy = threading.Event()
     # Block kazoo's callback thread, so that the second wake-up overwrites the first unread.
-    kazoo_of(store).handler.callback_queue.put(lambda: busy.wait(PATIENCE))
+    kazoo_of(store).handler.callback_queue.put(lambda: busy.wait(EVENT_TIMEOUT))
     committed(other, "vm-1", b"x", other_session, session)
     last = committed(other, "vm-2", b"y", other_session, session)
     busy.set()
-    events = store.receive(session, PATIENCE)
+    events = store.receive(session, EVENT_TIMEOUT)
     assert events == [Missed(), Woken(vm="vm-2", version=last, value=b"y")]
 
 
@@ -223,9 +233,9 @@ def test_overwritten_wakeup_is_reported_as_missed(hosts: str, opened: Open) -> N
 
 
 def test_idle_vm_leaves_no_node(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    store = opened(hosts)
+    store = open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     before = nodes(admin, layout.root)
     for number in range(50):
@@ -243,10 +253,10 @@ def test_idle_vm_leaves_no_node(
 
 
 def test_version_of_an_earlier_incarnation_never_matches(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
     """The recreated node has the same data version, so only the incarnation differs."""
-    stale_store, other = opened(hosts), opened(hosts)
+    stale_store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     session, other_session = stale_store.open_session(TTL, "me"), other.open_session(TTL, "you")
     old_version = committed(stale_store, "vm", b"x", session)
     committed(other, "vm", None, other_session)
@@ -267,9 +277,11 @@ def test_version_of_an_earlier_incarnation_never_matches(
     assert isinstance(stale_store.commit("vm", forged, b"wrong grant", session, ()), Committed)
 
 
-def test_concurrent_creates_and_deletes_get_unique_versions(hosts: str, opened: Open) -> None:
+def test_concurrent_creates_and_deletes_get_unique_versions(
+    hosts: str, open_zookeeper: Open
+) -> None:
     """Each thread creates the record if it is absent, and deletes it otherwise."""
-    stores = [opened(hosts) for _ in range(3)]
+    stores = [open_zookeeper(hosts) for _ in range(3)]
     successes: list[tuple[int, int]] = []
 
     def work(number: int) -> None:
@@ -300,9 +312,9 @@ def test_concurrent_creates_and_deletes_get_unique_versions(hosts: str, opened: 
 
 
 def test_deleted_parent_node_is_recreated(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    store = opened(hosts)
+    store = open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     version = committed(store, "vm", b"x", session)
     admin.delete(layout.vms, recursive=True)
@@ -315,9 +327,9 @@ def test_deleted_parent_node_is_recreated(
 
 
 def test_deleting_the_namespace_ends_the_session_and_a_new_one_works(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    store = opened(hosts)
+    store = open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     version = committed(store, "vm", b"x", session)
     admin.delete(layout.root, recursive=True)
@@ -330,9 +342,9 @@ def test_deleting_the_namespace_ends_the_session_and_a_new_one_works(
 
 
 def test_foreign_data_in_a_vm_node_is_a_record_error(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    store = opened(hosts)
+    store = open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     for foreign_data in (b"theirs", b""):
         admin.create(layout.vm("vm"), foreign_data)
@@ -351,10 +363,10 @@ def test_foreign_data_in_a_vm_node_is_a_record_error(
 
 
 def test_manually_changed_children_raise_record_error(
-    hosts: str, opened: Open, admin: KazooClient, layout: Layout
+    hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
     """Otherwise the commit would be retried forever."""
-    store = opened(hosts)
+    store = open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
     version = committed(store, "vm", b"x", session)
     admin.create(f"{layout.vm('vm')}/theirs")
@@ -371,13 +383,15 @@ def test_manually_changed_children_raise_record_error(
     assert isinstance(store.commit("vm", ABSENT, b"y", session, ()), Committed)
 
 
-def test_wakeups_for_many_sessions_omit_a_large_value(hosts: str, opened: Open) -> None:
-    store = opened(hosts)
+def test_wakeups_for_many_sessions_omit_a_large_value(hosts: str, open_zookeeper: Open) -> None:
+    store = open_zookeeper(hosts)
     sessions = [store.open_session(TTL, "waits") for _ in range(40)]
     reply = store.commit("vm", ABSENT, b"x" * 60_000, sessions[0], sessions)
     assert isinstance(reply, Committed)
     for session in sessions:
-        woken = [event for event in store.receive(session, PATIENCE) if isinstance(event, Woken)]
+        woken = [
+            event for event in store.receive(session, EVENT_TIMEOUT) if isinstance(event, Woken)
+        ]
         assert woken == [Woken(vm="vm", version=reply.version, value=None)]
     last = woken[-1].version
     with pytest.raises(RecordError, match="wake-ups"):

@@ -17,12 +17,12 @@ from support.wait import until
 TTL = 10.0
 
 
-def opened(section: EtcdSettings, namespace: str, ttl: float = TTL) -> Blocking:
+def open_etcd(section: EtcdSettings, namespace: str, ttl: float = TTL) -> Blocking:
     """Open a blocking etcd store with the settings in ``section``."""
     return cast("Blocking", backends.connect("etcd", section, namespace, ttl))
 
 
-async def opened_async(section: EtcdSettings, namespace: str, ttl: float = TTL) -> AsyncStore:
+async def open_async_etcd(section: EtcdSettings, namespace: str, ttl: float = TTL) -> AsyncStore:
     """Open an asyncio etcd store on the running event loop."""
     return await backends.connect_async("etcd", section, namespace, ttl)
 

@@ -32,7 +32,7 @@ def proxy(zookeeper_server: ZookeeperNode) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-def through(proxy: Proxy) -> str:
+def proxy_hosts(proxy: Proxy) -> str:
     """Return the ``hosts`` setting that connects through the proxy."""
     return f"127.0.0.1:{proxy.port}"
 
@@ -44,15 +44,15 @@ def hosts(zookeeper_server: ZookeeperNode) -> str:
 
 
 @pytest.fixture
-def opened(fresh_namespace: str) -> Iterator[Open]:
-    """Yield ``opened(hosts, ttl, recipe, **settings)``, which opens a blocking store.
+def open_zookeeper(fresh_namespace: str) -> Iterator[Open]:
+    """Yield ``open_zookeeper(hosts, ttl, recipe, **settings)``, which opens a blocking store.
 
     All stores share the test's namespace and are closed after the test. ``recipe`` holds extra
     keyword arguments for `KazooClient`.
     """
     with ExitStack() as closing:
 
-        def opened(
+        def open_zookeeper(
             hosts: str, ttl: float = TTL, recipe: dict[str, Any] | None = None, **settings: Any
         ) -> Blocking:
             make = None if recipe is None else partial(KazooClient, **recipe)
@@ -63,7 +63,7 @@ def opened(fresh_namespace: str) -> Iterator[Open]:
             closing.callback(store.close)
             return store
 
-        yield opened
+        yield open_zookeeper
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def kazoo_of(store: Any) -> KazooClient:
 
 
 @contextmanager
-def counted(store: Any) -> Iterator[list[Any]]:
+def count_requests(store: Any) -> Iterator[list[Any]]:
     """Yield a list that collects the requests which the store sends inside the block."""
     client, sent = kazoo_of(store), []
     send = client._call
@@ -125,7 +125,7 @@ def nodes(admin: KazooClient, path: str) -> int:
     return len(below) + sum(nodes(admin, one) for one in below)
 
 
-def renewed_for(store: Any, session: str, seconds: float, pause: float) -> None:
+def renew_for(store: Any, session: str, seconds: float, pause: float) -> None:
     """Renew a session every ``pause`` seconds, for ``seconds`` in total."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:

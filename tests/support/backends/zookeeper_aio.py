@@ -16,10 +16,10 @@ from support.aio import run
 from support.backends.zookeeper import TTL, kazoo_of
 
 T = TypeVar("T")
-PATIENCE = 20.0
+EVENT_TIMEOUT = 20.0
 
 
-def play(steps: Coroutine[Any, Any, None]) -> None:
+def run_scenario(steps: Coroutine[Any, Any, None]) -> None:
     """Run the coroutine ``steps`` with `support.aio.run` and a timeout of 60 seconds."""
     run(steps, 60.0)
 
@@ -53,7 +53,7 @@ async def committed(store: OpenStore, vm: str, author: str, *wake: str) -> int:
 
 async def try_until(call: Callable[[], Awaitable[T]]) -> T:
     """Retry ``call`` while it raises `BackendUnavailable`, and return its result."""
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(EVENT_TIMEOUT):
         while True:
             try:
                 return await call()
@@ -61,17 +61,17 @@ async def try_until(call: Callable[[], Awaitable[T]]) -> T:
                 await asyncio.sleep(0.05)
 
 
-async def under_way(store: OpenStore, me: str, vms: int) -> list[asyncio.Task[Any]]:
-    """Start ``vms`` commits in the session ``me``, and return their tasks once all are in flight.
+async def start_commits(store: OpenStore, own_session: str, vms: int) -> list[asyncio.Task[Any]]:
+    """Start ``vms`` commits in ``own_session``, and return their tasks once all are in flight.
 
     The proxy must be stalled, so that no commit gets a response.
     """
     tasks = [
-        asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", me, ()))
+        asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", own_session, ()))
         for number in range(vms)
     ]
     client = kazoo_of(store)
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(EVENT_TIMEOUT):
         while len(client._pending) < vms:
             await asyncio.sleep(0.01)
     return tasks

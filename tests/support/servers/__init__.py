@@ -23,7 +23,7 @@ import pytest
 
 from support.servers.etcd import EtcdCluster, EtcdNode
 from support.servers.etcd_fixtures import etcd_cluster, etcd_server, spawn_etcd, spawn_newer_etcd
-from support.servers.libvirt import Libvirtd, libvirt_here, libvirt_pair, libvirtd
+from support.servers.libvirt import Libvirtd, libvirt_pair, libvirtd, require_libvirt
 from support.servers.machine import free_port
 from support.servers.node import RUNNING, Node, wait_for
 from support.servers.plan import (
@@ -72,7 +72,6 @@ __all__ = [
     "etcd_cluster",
     "etcd_server",
     "free_port",
-    "libvirt_here",
     "libvirt_pair",
     "libvirtd",
     "redis_clock",
@@ -80,6 +79,7 @@ __all__ = [
     "redis_sentinel",
     "redis_server",
     "redis_socket",
+    "require_libvirt",
     "spawn_etcd",
     "spawn_newer_etcd",
     "spawn_zookeeper",

@@ -24,7 +24,7 @@ import pytest
 
 from support.servers.machine import TIMEOUT
 from support.servers.node import wait_for
-from support.servers.plan import lacking_libvirt
+from support.servers.plan import skip_missing_libvirt
 from support.servers.reaper import name_of_this_run
 
 DRIVERS = "libvirt/connection-driver"
@@ -36,10 +36,10 @@ INSTALL_HINT = (
 )
 
 
-def libvirt_here() -> Any:
+def require_libvirt() -> Any:
     """Import and return the libvirt module; skip or fail the test if it is not installed."""
     if importlib.util.find_spec("libvirt") is None:
-        lacking_libvirt(f"no {INSTALL_HINT}")
+        skip_missing_libvirt(f"no {INSTALL_HINT}")
     libvirt = importlib.import_module("libvirt")
     libvirt.registerErrorHandler(lambda *_: None, None)  # by default, each error is printed too
     return libvirt
@@ -87,7 +87,7 @@ class Libvirtd:
     def _is_ready(self) -> bool:
         if self._process is None or self._process.poll() is not None:
             pytest.fail(f"libvirtd has ended: {self._log.read_text()[-2000:]}")
-        libvirt = libvirt_here()
+        libvirt = require_libvirt()
         with suppress(libvirt.libvirtError):
             libvirt.open(self.uri("qemu" if self._drivers else "test")).close()
             return True
@@ -97,7 +97,7 @@ class Libvirtd:
         """Destroy the guests, which would outlive the daemon, and then stop it."""
         if self._process is None:
             return
-        libvirt = libvirt_here()
+        libvirt = require_libvirt()
         with suppress(libvirt.libvirtError):
             conn = libvirt.open(self.uri("qemu" if self._drivers else "test"))
             for domain in conn.listAllDomains(libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE):
@@ -109,7 +109,7 @@ class Libvirtd:
 
 def _daemon() -> str:
     path = f"{os.environ['PATH']}:/usr/sbin"
-    return shutil.which("libvirtd", path=path) or lacking_libvirt(
+    return shutil.which("libvirtd", path=path) or skip_missing_libvirt(
         "no libvirtd: install Debian's libvirt-daemon"
     )
 
@@ -127,16 +127,16 @@ def _as_nobody(folder: Path) -> dict[str, Any]:
 def _qemu() -> Path:
     """Return the path of libvirt's QEMU driver; skip or fail the test if it or QEMU is missing."""
     if shutil.which("qemu-system-x86_64") is None:
-        lacking_libvirt("no qemu-system-x86_64: install Debian's qemu-system-x86")
+        skip_missing_libvirt("no qemu-system-x86_64: install Debian's qemu-system-x86")
     for root in ("/usr/lib/x86_64-linux-gnu", "/usr/lib64", "/usr/lib"):
         if (path := Path(root, DRIVERS, QEMU)).exists():
             return path
-    return lacking_libvirt("no driver for QEMU: install Debian's libvirt-daemon-driver-qemu")
+    return skip_missing_libvirt("no driver for QEMU: install Debian's libvirt-daemon-driver-qemu")
 
 
 @contextmanager
 def _started(ports: range, *drivers: Path) -> Iterator[Libvirtd]:
-    libvirt_here()
+    require_libvirt()
     prefix = f"{name_of_this_run()}-libvirt-"  # the reaper finds leftovers by this name
     with tempfile.TemporaryDirectory(prefix=prefix, ignore_cleanup_errors=True) as folder:
         daemon = Libvirtd(Path(folder), ports, *drivers)

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from support.servers.plan import Plan, lacking
+from support.servers.plan import Plan, skip_missing
 
 TIMEOUT = 60.0
 """Seconds that a server may take to start, or a command to finish."""
@@ -147,7 +147,7 @@ class Process(Machine):
         return str(target)
 
     def cut_off(self) -> None:
-        lacking("only a container can be disconnected from the network")
+        skip_missing("only a container can be disconnected from the network")
 
     def rejoin(self) -> None:
         pass

@@ -89,14 +89,14 @@ def run(*command: str, timeout: float = 60.0, env: Mapping[str, str] | None = No
     return result.stdout.strip() if result.returncode == 0 else None
 
 
-def lacking(reason: str) -> NoReturn:
+def skip_missing(reason: str) -> NoReturn:
     """Skip a test because a server or tool is missing; fail it where they are required."""
     if os.environ.get("CI") or os.environ.get("DISTJOB_REQUIRE_SERVERS") == "1":
         pytest.fail(reason)
     pytest.skip(reason)
 
 
-def lacking_libvirt(reason: str) -> NoReturn:
+def skip_missing_libvirt(reason: str) -> NoReturn:
     """Skip a test because libvirt is missing; fail it if $DISTJOB_REQUIRE_LIBVIRT is 1."""
     if os.environ.get("DISTJOB_REQUIRE_LIBVIRT") == "1":
         pytest.fail(reason)
@@ -140,7 +140,7 @@ def prepared_newer_etcd() -> Plan:
 
 def required(plan: Plan) -> Plan:
     """Return ``plan``; skip or fail the test if it has no server."""
-    return plan if plan.origin else lacking(str(plan))
+    return plan if plan.origin else skip_missing(str(plan))
 
 
 def process_plan(server: Kind) -> Plan:

@@ -15,7 +15,7 @@ from support.servers.containers import composed
 from support.servers.debian import UnavailableError, faketime
 from support.servers.machine import Machine, Process, free_port
 from support.servers.node import Node, running, wait_for
-from support.servers.plan import Plan, lacking, prepared, process_plan, required
+from support.servers.plan import Plan, prepared, process_plan, required, skip_missing
 
 PERSISTENT = ("--appendonly", "yes", "--save", "")
 FSYNC = {"DISTJOB_REDIS_FSYNC": "everysec"}
@@ -181,7 +181,7 @@ def redis_clock(tmp_path: Path) -> Iterator[RedisClock]:
     try:
         library = faketime()
     except UnavailableError as error:
-        lacking(f"no libfaketime ({error}); run: sudo apt-get install libfaketime")
+        skip_missing(f"no libfaketime ({error}); run: sudo apt-get install libfaketime")
     file = tmp_path / "clock"
     file.write_text("+0\n")
     env = {

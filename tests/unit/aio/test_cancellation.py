@@ -1,8 +1,8 @@
 """Tests of task cancellation: by a lost lease, by a timeout, and at every await.
 
-`run` also fails a test that leaves a task behind or hangs for `PATIENCE` seconds. `settle` lets
-ready tasks run, and ``in_line(client, vm, n)`` waits until n requests are queued. A ticket is a
-job's or request's entry in the VM's record.
+`run` also fails a test that leaves a task behind or hangs for `EVENT_TIMEOUT` seconds. `settle`
+lets ready tasks run, and ``wait_for_waiters(client, vm, n)`` waits until n requests are queued. A
+ticket is a job's or request's entry in the VM's record.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 from distjob import AsyncJob, Job, JobTimeout, LeaseLost, NotOwner
 from distjob.aio import AsyncClient, Lease
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
-from support.aio import PATIENCE, client_of, end_sessions, in_line, run, settle
+from support.aio import EVENT_TIMEOUT, client_of, end_sessions, run, settle, wait_for_waiters
 from support.cancellation import Cancelling, cancel_at_each_step
 from support.leases import keep
 
@@ -28,7 +28,7 @@ def test_failing_task_group_withdraws_its_waiting_requests() -> None:
             held = await jobs.begin("vm", Job.MODIFY)
 
             async def fail() -> None:
-                await in_line(jobs, "vm", 3)
+                await wait_for_waiters(jobs, "vm", 3)
                 raise ValueError
 
             with pytest.raises(ExceptionGroup):
@@ -51,7 +51,7 @@ def test_timeout_in_begin_or_in_the_block_leaves_no_ticket() -> None:
         async with client_of(MemoryServer()) as jobs:
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05), jobs.begin("vm", Job.MODIFY):
-                    await asyncio.sleep(PATIENCE)
+                    await asyncio.sleep(EVENT_TIMEOUT)
             assert await jobs.list() == []
             async with jobs.begin("vm", Job.MODIFY):
                 with pytest.raises(TimeoutError):
@@ -74,7 +74,7 @@ def test_cancel_if_lost_cancels_the_block_and_raises_lease_lost() -> None:
             async def body() -> None:
                 async with jobs.begin("vm", Job.MODIFY) as lease, lease.cancel_if_lost():
                     began.set()
-                    await asyncio.sleep(PATIENCE)
+                    await asyncio.sleep(EVENT_TIMEOUT)
 
             task = asyncio.create_task(body())
             await began.wait()
@@ -100,7 +100,7 @@ def test_cancel_if_lost_cancels_the_block_and_raises_lease_lost() -> None:
 
 async def _sleep_in(block: Any) -> None:
     async with block:
-        await asyncio.sleep(PATIENCE)
+        await asyncio.sleep(EVENT_TIMEOUT)
 
 
 def test_loss_is_raised_at_the_end_of_a_block_that_suppresses_cancellation() -> None:
@@ -144,17 +144,17 @@ async def _cancel_at_block_exit(lease: Lease, *, failing: bool) -> None:
     assert task is not None
     async with lease.cancel_if_lost():
         with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.sleep(PATIENCE)
+            await asyncio.sleep(EVENT_TIMEOUT)
         asyncio.get_running_loop().call_soon(task.cancel)  # Simulate a shutdown as the block exits.
         if failing:
             raise KeyError
-    await asyncio.sleep(PATIENCE)
+    await asyncio.sleep(EVENT_TIMEOUT)
 
 
 def test_callback_that_raises_cancelled_error_does_not_stop_the_client() -> None:
     async def steps() -> None:
         server = MemoryServer()
-        worker = asyncio.create_task(asyncio.sleep(PATIENCE))
+        worker = asyncio.create_task(asyncio.sleep(EVENT_TIMEOUT))
         worker.cancel()
         async with client_of(server) as jobs, client_of(server) as other:
             notified = asyncio.Event()
@@ -222,7 +222,7 @@ def test_cancellation_at_any_await_leaks_nothing(
                 other,
                 lambda: AsyncMemoryStore.connect(server),
                 after=after,
-                in_the_way=begin_blocker if blocked else None,
+                blocker=begin_blocker if blocked else None,
             )
             assert count >= 2, "too few awaits were cancelled"
             with server.changed:
@@ -300,7 +300,7 @@ def test_cancelled_wait_abort_removes_its_watcher() -> None:
             assert job._held.watchers == ()
             reasons: list[str] = []
             job.on_abort(lambda request: reasons.append(request.reason))
-            waiting = asyncio.create_task(job.wait_abort(PATIENCE))
+            waiting = asyncio.create_task(job.wait_abort(EVENT_TIMEOUT))
             await other.abort("vm", reason="now")
             assert (await waiting).reason == "now"
             await settle()

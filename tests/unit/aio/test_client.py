@@ -1,7 +1,7 @@
 """Tests of the asyncio client: beginning jobs, event loops, hooks and closing.
 
 `run` also fails a test that hangs or leaves a task behind. `settle` lets ready tasks run, and
-`in_line` waits until a request is queued.
+`wait_for_waiters` waits until a request is queued.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from distjob.protocol import begin as beginning
 from distjob.protocol.status import VMStatus
 from distjob.store import Versioned
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
-from support.aio import client_of, end_sessions, in_line, run, settle
+from support.aio import client_of, end_sessions, run, settle, wait_for_waiters
 from support.leases import keep
 
 
@@ -88,7 +88,7 @@ def test_loss_is_reported_on_time_despite_a_cleanup_backlog() -> None:
             lease.on_lost(lost.set)
             keep(await other.begin("line", Job.MODIFY))
             waiting = asyncio.create_task(jobs.begin("line", Job.MODIFY))
-            await in_line(other, "line")
+            await wait_for_waiters(other, "line")
             store.silent = True
             begins = [asyncio.create_task(jobs.begin(f"vm-{i}", Job.MODIFY)) for i in range(8)]
             await asyncio.sleep(0)
@@ -262,12 +262,12 @@ def test_hooks_run_in_the_event_loop_of_the_client() -> None:
         async with client_of(server, hooks=[hook]) as jobs:
             held = await jobs.begin("vm", Job.MODIFY)
             waiting = asyncio.create_task(jobs.begin("vm", Job.QUERY))
-            await in_line(jobs, "vm")
+            await wait_for_waiters(jobs, "vm")
             await held.end()
             await (await waiting).end()
             held = await jobs.begin("vm", Job.MODIFY)
             waiting = asyncio.create_task(jobs.begin("vm", Job.QUERY))
-            await in_line(jobs, "vm")
+            await wait_for_waiters(jobs, "vm")
             waiting.cancel()
             await asyncio.wait([waiting])
             await asyncio.to_thread(end_sessions, server)

@@ -12,22 +12,22 @@ import pytest
 from distjob.backend.tasks import Tasks
 from distjob.backend.world import World
 from distjob.errors import BackendUnavailable
-from support.fixtures.concurrency import Play
+from support.fixtures.concurrency import RunScenario
 
 LONG_TIMEOUT = 30.0
 """A timeout in seconds that should never expire, because an event ends the wait first."""
 
 
-def test_ring_before_wait_ends_the_next_wait(play: Play) -> None:
+def test_ring_before_wait_ends_the_next_wait(run_scenario: RunScenario) -> None:
     async def scenario(world: World) -> None:
         world.bell.ring()
         await world.bell.wait(LONG_TIMEOUT)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("with_file", [False, True])
-def test_ring_from_another_thread_ends_the_wait(play: Play, with_file: bool) -> None:
+def test_ring_from_another_thread_ends_the_wait(run_scenario: RunScenario, with_file: bool) -> None:
     async def scenario(world: World) -> None:
         read, write = os.pipe()
         timer = threading.Timer(0.05, world.bell.ring)
@@ -37,10 +37,12 @@ def test_ring_from_another_thread_ends_the_wait(play: Play, with_file: bool) -> 
         os.close(read)
         os.close(write)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_readable_descriptor_ends_the_wait_even_if_its_number_is_reused(play: Play) -> None:
+def test_readable_descriptor_ends_the_wait_even_if_its_number_is_reused(
+    run_scenario: RunScenario,
+) -> None:
     async def scenario(world: World) -> None:
         for _ in range(3):
             read, write = os.pipe()
@@ -49,18 +51,18 @@ def test_readable_descriptor_ends_the_wait_even_if_its_number_is_reused(play: Pl
             os.close(read)
             os.close(write)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_wait_returns_at_its_timeout(play: Play) -> None:
+def test_wait_returns_at_its_timeout(run_scenario: RunScenario) -> None:
     async def scenario(world: World) -> None:
         await world.bell.wait(0.01)
         await world.bell.wait(0.0)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_lock_cannot_be_acquired_while_held(play: Play) -> None:
+def test_lock_cannot_be_acquired_while_held(run_scenario: RunScenario) -> None:
     async def scenario(world: World) -> None:
         lock = world.lock()
         async with lock:
@@ -69,10 +71,10 @@ def test_lock_cannot_be_acquired_while_held(play: Play) -> None:
         assert await lock.take(0.0)
         lock.leave()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_answered_returns_whether_the_callback_ran_in_time(play: Play) -> None:
+def test_answered_returns_whether_the_callback_ran_in_time(run_scenario: RunScenario) -> None:
     async def scenario(world: World) -> None:
         def later(done: Callable[[], None]) -> None:
             threading.Timer(0.02, done).start()
@@ -81,10 +83,12 @@ def test_answered_returns_whether_the_callback_ran_in_time(play: Play) -> None:
         assert await world.answered(lambda done: done(), LONG_TIMEOUT)
         assert not await world.answered(lambda _: None, 0.01)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_aside_propagates_result_or_error_and_uses_one_thread_per_lane(play: Play) -> None:
+def test_aside_propagates_result_or_error_and_uses_one_thread_per_lane(
+    run_scenario: RunScenario,
+) -> None:
     async def scenario(world: World) -> None:
         assert await world.aside(lambda: 3) == 3
         assert await world.aside(threading.get_ident, lane="x") == await world.aside(
@@ -93,7 +97,7 @@ def test_aside_propagates_result_or_error_and_uses_one_thread_per_lane(play: Pla
         with pytest.raises(KeyError):
             await world.aside(lambda: {}[1])
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_calls_in_a_lane_run_in_order_even_if_a_caller_is_cancelled() -> None:

@@ -9,7 +9,14 @@ import pytest
 
 from distjob.config import backends
 from distjob.store import Backend
-from support.config import SECRET, Point, Section, Strict, a_source, a_source_without_library
+from support.config import (
+    SECRET,
+    Point,
+    Section,
+    Strict,
+    open_recording_source,
+    open_without_library,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -17,8 +24,8 @@ def more_backends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Register fake backends next to the real ones, and set two environment variables."""
     real = backends.entry_points()
     fakes = [
-        Point("test", Backend(settings=Section, source=a_source)),
-        Point("bare", Backend(settings=Strict, source=a_source_without_library, extra="bare")),
+        Point("test", Backend(settings=Section, source=open_recording_source)),
+        Point("bare", Backend(settings=Strict, source=open_without_library, extra="bare")),
         Point("broken", ImportError("no module named x")),
         Point("wrong", object()),
     ]

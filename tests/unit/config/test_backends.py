@@ -22,7 +22,7 @@ from distjob.config import (
 )
 from distjob.errors import ConfigError
 from distjob.store import Backend
-from support.config import LATE, Point, Section, error_of
+from support.config import TIMEOUT_TOO_LONG, Point, Section, error_of
 
 
 def test_open_backend_passes_valid_settings_to_the_source() -> None:
@@ -46,9 +46,9 @@ def test_ttl_limits_are_checked_only_for_the_selected_backend() -> None:
     for name in ("redis", "etcd", "zookeeper"):
         settings = load({"backend": name, name: {"timeout": 9}})
         shorter = msgspec.structs.replace(settings, session=SessionSettings(ttl=8))
-        with pytest.raises(ConfigError, match=f"^{name}.timeout: {LATE}"):
+        with pytest.raises(ConfigError, match=f"^{name}.timeout: {TIMEOUT_TOO_LONG}"):
             open_backend(shorter)
-        with pytest.raises(ConfigError, match=f"^{name}.timeout: {LATE}"):
+        with pytest.raises(ConfigError, match=f"^{name}.timeout: {TIMEOUT_TOO_LONG}"):
             asyncio.run(open_backend_async(shorter))
     shorter = msgspec.structs.replace(load({"backend": "etcd"}), session=SessionSettings(ttl=1))
     with pytest.raises(ConfigError, match=r"^session\.ttl: must be at least 2"):

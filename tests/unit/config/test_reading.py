@@ -2,8 +2,8 @@
 
 conftest.py registers the fake backends "test", "bare" (its library is missing), "broken" (its
 import fails) and "wrong" (not a `Backend`), and sets the environment variables NUMBER (12) and
-SECRET. `LATE` is the error text for a timeout above session.ttl. A trailing "$" in an expected text
-marks the end of the message.
+SECRET. `TIMEOUT_TOO_LONG` is the error text for a timeout above session.ttl. A trailing "$" in an
+expected text marks the end of the message.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from distjob import config
 from distjob.config import JobSettings, SessionSettings, Settings, load
 from distjob.errors import BadRequest, ConfigError
-from support.config import LATE, SECRET, Node, Section, Write, error_of
+from support.config import SECRET, TIMEOUT_TOO_LONG, Node, Section, Write, error_of
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "---\n", "{}", "\ufeff", "sqlite:\njob:\n"])
@@ -161,14 +161,23 @@ test:
         ),
         ("redis:\n  sentinel:\n    hosts: ['h:0']", "3: redis.sentinel.hosts: the port"),
         ("redis: {url: 'http://h'}", "redis.url: must be redis://host:6379/0, rediss://"),
-        ("backend: redis\nsession: {ttl: 5}\nredis:\n  timeout: 5.1", "4: redis.timeout: " + LATE),
-        ("session: {ttl: 1.9}\nredis:\n  timeout: 2", "3: redis.timeout: " + LATE),
-        ("backend: zookeeper\nzookeeper: {timeout: 10.1}", "2: zookeeper.timeout: " + LATE),
+        (
+            "backend: redis\nsession: {ttl: 5}\nredis:\n  timeout: 5.1",
+            "4: redis.timeout: " + TIMEOUT_TOO_LONG,
+        ),
+        ("session: {ttl: 1.9}\nredis:\n  timeout: 2", "3: redis.timeout: " + TIMEOUT_TOO_LONG),
+        (
+            "backend: zookeeper\nzookeeper: {timeout: 10.1}",
+            "2: zookeeper.timeout: " + TIMEOUT_TOO_LONG,
+        ),
         (
             "backend: redis\nredis: {timeout: 11}",
             "(the default is 2, or session.ttl if that is lower)$",
         ),
-        ("backend: etcd\nsession: {ttl: 3}\netcd: {timeout: 30}", "3: etcd.timeout: " + LATE),
+        (
+            "backend: etcd\nsession: {ttl: 3}\netcd: {timeout: 30}",
+            "3: etcd.timeout: " + TIMEOUT_TOO_LONG,
+        ),
         ("namespace: ${NOT_SET}", "namespace: the environment variable NOT_SET is not set"),
         ("namespace: a${NUMBER", "'${' without '}'"),
         ("namespace: ${NUMBER:-3}", "must contain only a variable name"),

@@ -13,7 +13,7 @@ from distjob.backend.sections import Mistake
 from distjob.config import backends, load
 from distjob.redact import redacted
 from distjob.store import Backend
-from support.config import SECRET, Point, Section, Write, a_source, error_of
+from support.config import SECRET, Point, Section, Write, error_of, open_recording_source
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_error_from_a_backend_check_hides_the_password(monkeypatch: pytest.Monke
     def check(section: Section, ttl: float) -> None:
         raise Mistake("nodes", f"must not be {section.password} for {ttl:g} s")
 
-    point = Point("own", Backend(settings=Section, source=a_source, check=check))
+    point = Point("own", Backend(settings=Section, source=open_recording_source, check=check))
     monkeypatch.setattr(backends, "entry_points", lambda: [point])
     message = error_of({"backend": "own", "own": {"password": SECRET}})
     assert message == "settings: own.nodes: must not be *** for 10 s"

@@ -16,7 +16,7 @@ from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
 from distjob.sqlitefile.filesystems import filesystems
 from support.guards import Guard, fence, marks_of, sync
-from support.mounts import Way, another_way
+from support.mounts import LinkKind, alias_path
 
 
 @pytest.mark.parametrize(
@@ -89,14 +89,14 @@ def test_in_memory_database_and_fifo_are_rejected(
     assert list(path.parent.iterdir()) == [path]
 
 
-@pytest.mark.parametrize("way", ["hard link", "mount"])
+@pytest.mark.parametrize("link_kind", ["hard link", "mount"])
 def test_hard_link_or_bind_mount_of_the_file_is_rejected(
-    path: Path, guard: fencing.Guard, way: Way
+    path: Path, guard: fencing.Guard, link_kind: LinkKind
 ) -> None:
     """SQLite would use a separate WAL for the second path, so the guards' marks would differ."""
     guard.admit("vm", sync(7))
     with (
-        another_way(path, way) as other,
+        alias_path(path, link_kind) as other,
         pytest.raises(BadRequest, match="would see different marks"),
     ):
         Guard(other)

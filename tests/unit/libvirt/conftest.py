@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from support.libvirt import LibvirtEnv
-from support.servers import libvirt_here
+from support.servers import require_libvirt
 
 
 @pytest.fixture
 def libvirt() -> Any:
-    return libvirt_here()
+    return require_libvirt()
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ import yaml
 
 from distjob.cli.serve import serve
 from distjob.config import json_schema, load
-from support.servers.plan import lacking
+from support.servers.plan import skip_missing
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 EXAMPLE = DEPLOY.parent / "docs" / "examples" / "control-plane" / "compose.yaml"
@@ -96,7 +96,7 @@ def test_redis_examples_sync_each_write_before_replying(file: Path) -> None:
 
 @pytest.mark.parametrize("name", ["distjob-serve", "controller"])
 def test_systemd_units_are_valid(name: str, tmp_path: Path) -> None:
-    analyze = shutil.which("systemd-analyze") or lacking("no systemd-analyze")
+    analyze = shutil.which("systemd-analyze") or skip_missing("no systemd-analyze")
     text = (SYSTEMD / f"{name}.service").read_text()
     unit = tmp_path / f"{name}.service"
     unit.write_text(re.sub(r"/usr/bin/\w+", "/bin/true", text))
@@ -115,8 +115,8 @@ def test_serve_unit_uses_valid_options() -> None:
 
 
 def test_systemd_creates_the_user_and_directories(tmp_path: Path) -> None:
-    sysusers = shutil.which("systemd-sysusers") or lacking("no systemd-sysusers")
-    tmpfiles = shutil.which("systemd-tmpfiles") or lacking("no systemd-tmpfiles")
+    sysusers = shutil.which("systemd-sysusers") or skip_missing("no systemd-sysusers")
+    tmpfiles = shutil.which("systemd-tmpfiles") or skip_missing("no systemd-tmpfiles")
     (tmp_path / "etc").mkdir()
     root = f"--root={tmp_path}"
     files = [SYSTEMD / f"distjob.{kind}.conf" for kind in ("sysusers", "tmpfiles")]
@@ -131,7 +131,7 @@ def test_systemd_creates_the_user_and_directories(tmp_path: Path) -> None:
 
 
 def test_prometheus_alerts_are_valid_and_pass_their_tests() -> None:
-    promtool = shutil.which("promtool") or lacking("no promtool")
+    promtool = shutil.which("promtool") or skip_missing("no promtool")
     for args in (("check", "rules", "alerts.yaml"), ("test", "rules", "alerts.test.yaml")):
         result = subprocess.run(
             [promtool, *args], cwd=DEPLOY / "prometheus",

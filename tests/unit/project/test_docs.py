@@ -24,7 +24,7 @@ from distjob import fencing
 from distjob.cli.app import cli
 from distjob.config import load
 from distjob.config.guarantees_table import table
-from support.servers import libvirt_here
+from support.servers import require_libvirt
 
 ROOT = Path(__file__).parents[3]
 README = ROOT / "README.md"
@@ -152,7 +152,7 @@ def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.Monke
     names: dict[str, Any] = {"__name__": "docs"}
     blocks = [block for block in _blocks_of_kind("python") if block.page == page]
     if any("import libvirt\n" in block.text for block in blocks):
-        libvirt_here()
+        require_libvirt()
     for block in blocks:
         code = "\n" * (block.line - 1) + block.text  # keep line numbers in tracebacks
         exec(compile(code, str(page), "exec"), names)

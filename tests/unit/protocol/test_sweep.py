@@ -22,7 +22,7 @@ from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Eviction, Owner
 from distjob.store import ABSENT, Reply, Versioned
 from distjob.testing.memory import MemoryServer, MemoryStore
-from support.expired import left_by_the_dead
+from support.expired import store_expired_jobs
 
 
 class CountingStore(MemoryStore):
@@ -64,7 +64,7 @@ def test_periodic_sweep_sends_few_requests(monkeypatch: pytest.MonkeyPatch) -> N
             assert calls_of_one_sweep(sweeper, stores[0]) == {"scan": 1, "remaining": 1}
             assert calls_of_one_sweep(other, stores[1]) == {"commit": 1, "remaining": 1}
         # Store a record with the requests of three sessions that have ended.
-        left_by_the_dead(MemoryStore(server), "vm", 3)
+        store_expired_jobs(MemoryStore(server), "vm", 3)
         calls = calls_of_one_sweep(sweeper, stores[0])
         assert calls == {"scan": 1, "remaining": 1, "read": 1, "commit": 1}
 
@@ -86,7 +86,7 @@ class SlowStore(MemoryStore):
 def test_sweep_removes_eviction_notices_of_ended_sessions() -> None:
     """A waiter was evicted, and its session ended before it acknowledged the notice."""
     server = MemoryServer()
-    left_by_the_dead(MemoryStore(server), "another", 1)
+    store_expired_jobs(MemoryStore(server), "another", 1)
     session = server.open_session(30.0, "hung")
     notice = Eviction("ticket", session, Owner("operator", "host", 1))
     server.commit("vm", ABSENT, encode(JobRecord(evicted=(notice,))), session, ())

@@ -12,7 +12,7 @@ import pytest
 
 from support.servers import machine
 from support.servers.machine import CLUSTER_BUS, free_port
-from support.servers.plan import BUILT, KINDS, choose, images, lacking, official
+from support.servers.plan import BUILT, KINDS, choose, images, official, skip_missing
 
 ROOT = Path(__file__).parents[3]
 
@@ -84,10 +84,10 @@ def test_environment_selects_the_image(install, monkeypatch, server):
 @pytest.mark.parametrize("variable", ["CI", "DISTJOB_REQUIRE_SERVERS"])
 def test_missing_server_fails_where_servers_are_required(install, monkeypatch, variable):
     with pytest.raises(pytest.skip.Exception):
-        lacking("no etcd")
+        skip_missing("no etcd")
     monkeypatch.setenv(variable, "1")
     with pytest.raises(pytest.fail.Exception):
-        lacking("no etcd")
+        skip_missing("no etcd")
 
 
 @pytest.mark.long

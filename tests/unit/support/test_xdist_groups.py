@@ -50,7 +50,7 @@ def test_group_follows_the_server_and_api(test: Any, group: str) -> None:
 
 def test_explicit_group_overrides_the_server() -> None:
     mark = SimpleNamespace(args=("simulation",))
-    test = item("test_world.py::test", "redis_server")
+    test = item("test_random_runs.py::test", "redis_server")
     test.get_closest_marker = {"xdist_group": mark}.get
     assert group_of(test) == "simulation"
 

@@ -22,7 +22,7 @@ from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore, Committed, Event, Missed, Store, Woken
 from distjob.testing.contract.faults.harness import At, Harness
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob.testing.contract.helpers import PATIENCE
+from distjob.testing.contract.helpers import EVENT_TIMEOUT
 from distjob.testing.sync_adapter import LoopThread, OnLoop
 
 TTL = 10.0
@@ -154,10 +154,10 @@ async def async_failed(operation: Coroutine[Any, Any, object]) -> BackendUnavail
 def receive_until(store: Store, session: str, *until: Event | type[Event]) -> list[Event]:
     """Receive until one of the events or event types in ``until`` arrives. Return all events.
 
-    `BackendUnavailable` is ignored. The wait fails after `PATIENCE` seconds.
+    `BackendUnavailable` is ignored. The wait fails after `EVENT_TIMEOUT` seconds.
     """
     events: list[Event] = []
-    deadline = clock.monotonic() + PATIENCE
+    deadline = clock.monotonic() + EVENT_TIMEOUT
     while not any(event in until or type(event) in until for event in events):
         assert clock.monotonic() < deadline, f"none of {until} arrived; received {events}"
         with suppress(BackendUnavailable):
@@ -169,9 +169,9 @@ def commit_with_retry(
     store: Store, vm: str, author: str, *wake: str, value: bytes | None = b"x"
 ) -> int:
     """Overwrite the value of ``vm``, retrying on conflicts and outages. Return the new version."""
-    deadline = clock.monotonic() + PATIENCE
+    deadline = clock.monotonic() + EVENT_TIMEOUT
     while True:
-        assert clock.monotonic() < deadline, f"no commit succeeded within {PATIENCE} s"
+        assert clock.monotonic() < deadline, f"no commit succeeded within {EVENT_TIMEOUT} s"
         try:
             reply = store.commit(vm, store.read(vm).version, value, author, wake)
         except BackendUnavailable:
@@ -196,7 +196,7 @@ def run_checked(scenario: Coroutine[Any, Any, None]) -> None:
         errors: list[str] = []
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: errors.append(str(context)))
-        await asyncio.wait_for(scenario, 3 * PATIENCE)
+        await asyncio.wait_for(scenario, 3 * EVENT_TIMEOUT)
         leaks = asyncio.all_tasks() - {asyncio.current_task()}
         assert not leaks, leaks
         gc.collect()

@@ -19,7 +19,7 @@ import pytest
 
 from distjob.store import ABSENT, AsyncStore, Committed, Event, Settled, Stale, Woken
 from distjob.testing.contract.faults.base import TTL, FaultFixtures, async_failed, run_checked
-from distjob.testing.contract.helpers import PATIENCE
+from distjob.testing.contract.helpers import EVENT_TIMEOUT
 
 if TYPE_CHECKING:
     from distjob.testing.contract.faults.proxy import Proxy
@@ -44,7 +44,7 @@ class Cancellation(FaultFixtures):
                     replies = await commit_and_cancel_half(
                         store, session, f"vm-{iterations}", iterations
                     )
-                    await asyncio.wait_for(store.settle(session), PATIENCE)
+                    await asyncio.wait_for(store.settle(session), EVENT_TIMEOUT)
                     for vm, reply in replies.items():
                         result = await store.read(vm)
                         if isinstance(reply, Committed):
@@ -86,7 +86,7 @@ class Cancellation(FaultFixtures):
                 received: list[Event] = []
                 sent: list[Event] = []
                 for attempt in range(40):
-                    receiving = asyncio.create_task(store.receive(session, PATIENCE))
+                    receiving = asyncio.create_task(store.receive(session, EVENT_TIMEOUT))
                     if attempt % 2:
                         await asyncio.sleep(RECEIVE_STARTUP)
                     commit = other.commit(f"vm-{attempt}", ABSENT, b"x", other_session, (session,))
@@ -103,7 +103,7 @@ class Cancellation(FaultFixtures):
                     await asyncio.wait([receiving])
                     if not receiving.cancelled():
                         received += receiving.result()
-                    async with asyncio.timeout(PATIENCE):
+                    async with asyncio.timeout(EVENT_TIMEOUT):
                         # wait now, because a later wake-up may replace an undelivered one
                         while len(received) < len(sent):
                             received += await store.receive(session, 1.0)
@@ -124,7 +124,7 @@ class Cancellation(FaultFixtures):
                             store.read("vm"),
                             store.commit("vm", ABSENT, None, session, (session,)),
                             store.remaining([session, "x"]),
-                            store.receive(session, PATIENCE),
+                            store.receive(session, EVENT_TIMEOUT),
                             store.settle(session),
                             store.close_session("none"),
                         )
@@ -138,7 +138,7 @@ class Cancellation(FaultFixtures):
                 current = await store.read("vm")
                 reply = await store.commit("vm", current.version, b"last", session, (session,))
                 assert isinstance(reply, Committed)
-                async with asyncio.timeout(PATIENCE):
+                async with asyncio.timeout(EVENT_TIMEOUT):
                     while Woken("vm", reply.version, b"last") not in await store.receive(
                         session, 1.0
                     ):
@@ -158,7 +158,7 @@ class Cancellation(FaultFixtures):
         before = set(threading.enumerate())
         run_checked(scenario())
         for thread in set(threading.enumerate()) - before:
-            thread.join(PATIENCE)
+            thread.join(EVENT_TIMEOUT)
             assert not thread.is_alive(), f"thread {thread.name} was leaked"
 
     def test_cancelled_connect_to_silent_server_leaks_no_task(
@@ -194,7 +194,7 @@ class Cancellation(FaultFixtures):
         async def scenario() -> None:
             async with opened(proxy.address, timeout=TTL) as store:
                 session = await store.open_session(TTL, "me")
-                receiving = asyncio.create_task(store.receive(session, 3 * PATIENCE))
+                receiving = asyncio.create_task(store.receive(session, 3 * EVENT_TIMEOUT))
                 proxy.stall()
                 commits = [
                     asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", session, ()))
@@ -203,7 +203,7 @@ class Cancellation(FaultFixtures):
                 reading = asyncio.create_task(store.read("vm"))
                 await asyncio.sleep(0.2)
                 await asyncio.gather(store.close(), store.close())
-                await asyncio.wait([receiving], timeout=PATIENCE)
+                await asyncio.wait([receiving], timeout=EVENT_TIMEOUT)
                 error = receiving.exception()
                 assert error is None or "closed" in str(error)
                 for commit in commits:

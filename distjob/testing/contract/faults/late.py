@@ -14,7 +14,7 @@ from distjob.testing.contract.appending import append, log_entries
 from distjob.testing.contract.faults.base import DELIVERY_TIME, TTL, Connect, FaultFixtures, failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.faults.replies import SHORT_TIMEOUT, TARGET_VM
-from distjob.testing.contract.helpers import PATIENCE, try_until
+from distjob.testing.contract.helpers import EVENT_TIMEOUT, try_until
 
 
 class DelayedRequests(FaultFixtures):
@@ -89,7 +89,7 @@ class DelayedRequests(FaultFixtures):
 
 def append_once(store: Store, vm: str, line: bytes, author: str) -> Versioned:
     """Append ``line`` and return the value. After a timeout, retry only if the line is missing."""
-    deadline = clock.monotonic() + PATIENCE
+    deadline = clock.monotonic() + EVENT_TIMEOUT
     while True:
         assert clock.monotonic() < deadline, "the store did not accept the append"
         try:

@@ -26,7 +26,7 @@ from distjob.testing.contract.faults.base import (
 )
 from distjob.testing.contract.faults.harness import Harness
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob.testing.contract.helpers import PATIENCE, Receiving, committed
+from distjob.testing.contract.helpers import EVENT_TIMEOUT, Receiving, committed
 
 NOTIFY_TIMEOUT = 5.0
 """The upper bound in seconds for an immediate notification on a busy machine."""
@@ -75,7 +75,7 @@ class Listening(FaultFixtures):
         assert list(store.receive(session, 1.2)) == []  # an idle connection must not fail
         proxy.stall()
         start = clock.monotonic()
-        failed(lambda: store.receive(session, PATIENCE))
+        failed(lambda: store.receive(session, EVENT_TIMEOUT))
         assert clock.monotonic() - start < 8.0
         version = committed(direct, "vm", b"x", other, session)
         proxy.flow()
@@ -88,7 +88,7 @@ class Listening(FaultFixtures):
         harness.need("restart")
         store = connect()
         session = store.open_session(3 * TTL, "me")
-        receiving = Receiving(store, session, PATIENCE)
+        receiving = Receiving(store, session, EVENT_TIMEOUT)
         harness.stop()
         try:
             with pytest.raises(BackendUnavailable):
@@ -105,12 +105,12 @@ class Listening(FaultFixtures):
         store = connect()
         session = store.open_session(TTL, "me")
         with ThreadPoolExecutor(1) as pool:
-            waiting = pool.submit(store.receive, session, 3 * PATIENCE)
+            waiting = pool.submit(store.receive, session, 3 * EVENT_TIMEOUT)
             with pytest.raises(TimeoutError):
                 waiting.result(0.1)
             start = clock.monotonic()
             store.close()
-            error = waiting.exception(PATIENCE)
+            error = waiting.exception(EVENT_TIMEOUT)
         assert error is None or (isinstance(error, BackendUnavailable) and "closed" in str(error))
         assert clock.monotonic() - start < NOTIFY_TIMEOUT
         for operation in (lambda: store.read("vm"), lambda: store.receive(session, 1.0)):
@@ -141,7 +141,7 @@ class Listening(FaultFixtures):
         session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
         assert list(store.receive(session, 0.0)) == []
         assert other.remaining([session])[session] > 0
-        receiving = Receiving(store, session, PATIENCE)
+        receiving = Receiving(store, session, EVENT_TIMEOUT)
         other.close_session(session)
         assert receiving.result() == [Ended(session)]
         assert receiving.seconds < NOTIFY_TIMEOUT

@@ -20,7 +20,7 @@ import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from distjob_etcd import rpc_pb2 as rpc
-from support.servers.plan import lacking
+from support.servers.plan import skip_missing
 
 PROTO = files("distjob_etcd").joinpath("rpc.proto").read_text(encoding="utf-8")
 TYPES = {
@@ -96,7 +96,7 @@ def test_fields_match_the_upstream_etcd_messages() -> None:
         [sys.executable, "-c", script], capture_output=True, text=True, check=False
     )
     if process.returncode:
-        lacking("there is no pyetcd (etcd-sdk-python)")
+        skip_missing("there is no pyetcd (etcd-sdk-python)")
     upstream = {
         tuple(line.split()[:2]): tuple(line.split()[2:]) for line in process.stdout.split("\n")
     }

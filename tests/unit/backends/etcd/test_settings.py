@@ -14,7 +14,7 @@ from distjob.config import load
 from distjob.errors import ConfigError
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from distjob_etcd.client.members import create_members
-from support.backends.etcd import opened
+from support.backends.etcd import open_etcd
 
 SECRET = "s3cret-p@ss"
 
@@ -99,7 +99,7 @@ def test_invalid_setting_error_names_the_key_and_hides_secrets(
 def test_missing_ca_file_raises_config_error() -> None:
     settings = read(endpoints=["https://a:1"], ca_file="/no/such.pem")
     with pytest.raises(ConfigError, match=r"/no/such\.pem"):
-        opened(settings, "ns")
+        open_etcd(settings, "ns")
 
 
 def test_ca_file_that_is_not_pem_raises_config_error(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ def test_ca_file_that_is_not_pem_raises_config_error(tmp_path: Path) -> None:
     file.write_text("no certificate", encoding="utf-8")
     settings = read(endpoints=["https://127.0.0.1:1"], ca_file=str(file), timeout=0.3)
     with pytest.raises(ConfigError, match=r"etcd\.ca_file.*PEM"):
-        opened(settings, "ns")
+        open_etcd(settings, "ns")
 
 
 def test_each_client_shuffles_the_members() -> None:

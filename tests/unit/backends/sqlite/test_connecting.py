@@ -21,7 +21,7 @@ from distjob.errors import ConfigError
 from distjob.sqlitefile.filesystems import filesystems
 from distjob.store import Store
 from distjob_sqlite import SqliteSettings, backend, database
-from support.mounts import Way, another_way
+from support.mounts import LinkKind, alias_path
 
 Connect = Callable[..., Store]
 
@@ -142,15 +142,15 @@ def test_network_file_system_is_rejected(
 
 
 @pytest.mark.parametrize(
-    ("way", "advice"),
+    ("link_kind", "advice"),
     [("hard link", "it has 2 names"), ("mount", "without its directory: mount the directory")],
 )
 def test_hard_link_or_bind_mount_of_the_file_is_rejected(
-    connect: Connect, path: Path, way: Way, advice: str
+    connect: Connect, path: Path, link_kind: LinkKind, advice: str
 ) -> None:
     """SQLite would use a separate WAL for the second path, so a job could be granted twice."""
     connect()
-    with another_way(path, way) as other, pytest.raises(ConfigError, match=advice):
+    with alias_path(path, link_kind) as other, pytest.raises(ConfigError, match=advice):
         connect(path=other)
 
 

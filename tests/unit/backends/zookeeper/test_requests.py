@@ -42,7 +42,7 @@ from distjob_zookeeper.client.requests import (
     RequestResult,
 )
 from distjob_zookeeper.client.sockets import SocketHandler
-from support.fixtures.concurrency import Play, in_tasks, in_threads
+from support.fixtures.concurrency import RunScenario, in_tasks, in_threads
 
 TIMEOUT = 20.0
 
@@ -114,7 +114,10 @@ def test_callback_runs_even_if_the_handler_was_stopped(
 @pytest.mark.parametrize("before", [0, 1, 2, 3])
 @pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 2, 0)])
 def test_request_waits_for_all_results_in_any_order(
-    play: Play, new_result: Callable[[], RequestResult], before: int, order: tuple[int, ...]
+    run_scenario: RunScenario,
+    new_result: Callable[[], RequestResult],
+    before: int,
+    order: tuple[int, ...],
 ) -> None:
     async def steps(world: World) -> None:
         requester = Requester(client(), world, TIMEOUT)
@@ -133,12 +136,12 @@ def test_request_waits_for_all_results_in_any_order(
             2,
         ]
 
-    play(steps)
+    run_scenario(steps)
 
 
 @pytest.mark.parametrize("change", [False, True])
 def test_timeout_raises_a_fault_and_leaves_only_a_write_in_doubt(
-    play: Play, new_result: Callable[[], RequestResult], change: bool
+    run_scenario: RunScenario, new_result: Callable[[], RequestResult], change: bool
 ) -> None:
     async def steps(world: World) -> None:
         requester = Requester(client(), world, 0.05)
@@ -146,7 +149,7 @@ def test_timeout_raises_a_fault_and_leaves_only_a_write_in_doubt(
             await requester.request(lambda _: new_result(), change=change)
         assert caught.value.made == ("unknown" if change else "no")
 
-    play(steps)
+    run_scenario(steps)
 
 
 def test_failed_multi_reports_the_failing_operation_or_raises(

@@ -26,7 +26,7 @@ from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.client.calls import BlockingCalls
 from distjob_etcd.client.members import ALARM, MEMBERS, STATUS, Member, Metadata
 from distjob_etcd.faults import Failure
-from support.backends.etcd import opened
+from support.backends.etcd import open_etcd
 from support.servers import EtcdCluster, EtcdNode
 from support.servers.plan import NEWER_ETCD
 from support.wait import until
@@ -152,7 +152,7 @@ def test_store_opens_if_only_root_may_list_the_members(
 
     monkeypatch.setattr(BlockingCalls, "call", denying_call)
     settings = EtcdSettings(endpoints=tuple(etcd_cluster.endpoints), timeout=5.0)
-    store = opened(settings, fresh_namespace, 10.0)
+    store = open_etcd(settings, fresh_namespace, 10.0)
     try:
         assert backend.examine is not None
         findings = [

@@ -81,10 +81,10 @@ def test_interrupted_waiter_leaves_the_queue(tmp_path, monkeypatch):
 
 
 def test_backoff_gets_the_session_count_while_another_connection_writes(tmp_path, monkeypatch):
-    file, counted = tmp_path / "jobs.db", []
+    file, count_requests = tmp_path / "jobs.db", []
 
     def paused(_, users, *seconds):
-        counted.append(users)
+        count_requests.append(users)
         writing.close()
 
     with (
@@ -96,4 +96,4 @@ def test_backoff_gets_the_session_count_while_another_connection_writes(tmp_path
         monkeypatch.setattr(backoff, "sleep_before_retry", paused)
         writing.enter_context(other.transaction())
         assert store.keep_alive(session)
-    assert counted == [7]
+    assert count_requests == [7]

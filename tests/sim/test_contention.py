@@ -24,7 +24,7 @@ from distjob.testing.sim.profiles import Profile
 from distjob.testing.sim.workers import Worker
 from distjob.testing.sim.world import RandomSimulation
 
-CROWD = Profile(name="crowd")
+CONTENDERS = Profile(name="crowd")
 VM = "vm0"
 START_TIME = 1.0
 """The virtual time at which all clients make their first request."""
@@ -100,7 +100,7 @@ class Contender(Worker):
 def world(seed: int, speed: str, monkeypatch: pytest.MonkeyPatch) -> RandomSimulation:
     """Return a simulation with a serial server, no queue limit (0) and almost no jitter."""
     monkeypatch.setattr("distjob.testing.sim.scheduler.MAX_STEPS", 3_000_000)
-    world = RandomSimulation(seed, CROWD)
+    world = RandomSimulation(seed, CONTENDERS)
     world.ttl, world.max_queued = 10.0, 0
     world.network = SerialNetwork(world, SPEEDS[speed])
     monkeypatch.setattr(world, "jitter", lambda: world.rng.random() * 0.00002)

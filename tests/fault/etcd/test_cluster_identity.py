@@ -8,7 +8,7 @@ import pytest
 
 from distjob.errors import ConfigError
 from distjob_etcd import EtcdSettings
-from support.backends.etcd import opened
+from support.backends.etcd import open_etcd
 from support.servers import EtcdNode
 
 Spawn = Callable[..., EtcdNode]
@@ -21,7 +21,7 @@ def test_endpoints_of_different_clusters_are_rejected(
     endpoints = (etcd_server.address, spawn_etcd().address)
     for section in (EtcdSettings(endpoints=endpoints), EtcdSettings(endpoints=endpoints[::-1])):
         with pytest.raises(ConfigError, match="not members of the same cluster: list the members"):
-            opened(section, fresh_namespace)
+            open_etcd(section, fresh_namespace)
 
 
 def test_two_names_for_one_server_and_an_unreachable_endpoint_are_accepted(
@@ -29,4 +29,4 @@ def test_two_names_for_one_server_and_an_unreachable_endpoint_are_accepted(
 ) -> None:
     port = etcd_server.port
     endpoints = (f"localhost:{port}", f"127.0.0.1:{port}", "127.0.0.1:1")
-    opened(EtcdSettings(endpoints=endpoints), fresh_namespace).close()
+    open_etcd(EtcdSettings(endpoints=endpoints), fresh_namespace).close()
