@@ -21,6 +21,7 @@ from distjob.protocol.state import ClientState, HeldJob
 from distjob.protocol.status import VMStatus
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job, Slot
+from distjob.rules.labels import decode_labels
 from distjob.rules.messages import job_name
 from distjob.rules.ticket import AbortRequest, Progress
 from distjob.store import Guarantees
@@ -115,6 +116,11 @@ class BaseLease:
     def job(self) -> str:
         """The job's name, such as ``modify``, ``agent query`` or ``async migration out``."""
         return job_name(self._held.ticket)
+
+    @property
+    def labels(self) -> Mapping[str, str]:
+        """The job's labels, as a read-only dict. An adopted job has those of its last owner."""
+        return decode_labels(self._held.ticket.more)
 
     @property
     def token(self) -> int:

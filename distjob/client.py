@@ -107,6 +107,7 @@ class Client(BaseClient):
         *,
         agent: AgentJobLike | None = None,
         api: str = "",
+        labels: Mapping[str, str] | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
@@ -122,6 +123,8 @@ class Client(BaseClient):
             agent: A guest agent job to hold together with the sync job.
             api: A description of your operation, shown to callers that wait for you. The default is
                 the job's name.
+            labels: Texts that describe the job, shown as `JobStatus.labels`: at most 16, with keys
+                of 1 to 63 and values of up to 255 printable characters.
             wait: The timeout for all waiting in this call, in seconds or as a timedelta. None means
                 the client's default, which is 30 s unless configured.
             hold: A time limit, in seconds or as a timedelta, after which the lease is lost even
@@ -144,7 +147,9 @@ class Client(BaseClient):
             ClientClosed: The client is closed.
         """
         lease = Lease(self._router.route(vm).runner, self)
-        return lease._begin(vm, arguments.sync_spec(vm, job, agent, api), wait, hold, cancel)
+        return lease._begin(
+            vm, arguments.sync_spec(vm, job, agent, api, labels=labels), wait, hold, cancel
+        )
 
     def try_begin(
         self,
@@ -153,6 +158,7 @@ class Client(BaseClient):
         *,
         agent: AgentJobLike | None = None,
         api: str = "",
+        labels: Mapping[str, str] | None = None,
         hold: Seconds | None = None,
     ) -> Lease | None:
         """Begin a sync job if it can start now, without waiting.
@@ -164,6 +170,7 @@ class Client(BaseClient):
             job: A `Job` or its string value.
             agent: A guest agent job to hold together with the sync job.
             api: A description of your operation, as for `begin`.
+            labels: Texts that describe the job, as for `begin`.
             hold: The time limit of the lease, as for `begin`.
 
         Returns:
@@ -176,7 +183,9 @@ class Client(BaseClient):
         """
         connection = self._router.route(vm)
         lease = Lease(connection.runner, self)
-        spec = arguments.sync_spec(vm, job, agent, api).with_on_granted(lease._attach)
+        spec = arguments.sync_spec(vm, job, agent, api, labels=labels).with_on_granted(
+            lease._attach
+        )
         lease._acquire(arguments.begin_now(connection.state, vm, spec, hold))
         return lease if lease._granted else None
 
@@ -186,6 +195,7 @@ class Client(BaseClient):
         job: AgentJobLike,
         *,
         api: str = "",
+        labels: Mapping[str, str] | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
@@ -198,6 +208,7 @@ class Client(BaseClient):
             vm: The VM's name.
             job: An `AgentJob` or its string value.
             api: A description of your operation, as for `begin`.
+            labels: Texts that describe the job, as for `begin`.
             wait: The timeout, as for `begin`.
             hold: The time limit of the lease, as for `begin`.
             cancel: An event that cancels the wait, as for `begin`.
@@ -209,7 +220,9 @@ class Client(BaseClient):
             DistjobError: Any error of `begin`. The job is not held.
         """
         lease = Lease(self._router.route(vm).runner, self)
-        return lease._begin(vm, arguments.agent_spec(vm, job, api), wait, hold, cancel)
+        return lease._begin(
+            vm, arguments.agent_spec(vm, job, api, labels=labels), wait, hold, cancel
+        )
 
     def begin_async(
         self,
@@ -219,6 +232,7 @@ class Client(BaseClient):
         mask: Iterable[JobLike] | None = None,
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
         api: str = "",
+        labels: Mapping[str, str] | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
@@ -240,6 +254,7 @@ class Client(BaseClient):
                 "release" ends the job. "orphan" keeps the job and its mask until a controller calls
                 `adopt` or `discard`.
             api: A description of your operation, as for `begin`.
+            labels: Texts that describe the job, as for `begin`.
             wait: The timeout, as for `begin`.
             hold: The time limit of the lease, as for `begin`.
             cancel: An event that cancels the wait, as for `begin`.
@@ -251,7 +266,7 @@ class Client(BaseClient):
             DistjobError: Any error of `begin`. The job is not held.
         """
         lease = AsyncJobLease(self._router.route(vm).runner, self)
-        spec = arguments.async_spec(vm, kind, mask, on_owner_loss, api)
+        spec = arguments.async_spec(vm, kind, mask, on_owner_loss, api, labels=labels)
         return lease._begin(vm, spec, wait, hold, cancel)
 
     def begin_many(
@@ -318,7 +333,7 @@ class Client(BaseClient):
     ) -> AsyncJobLease:
         """Take over an async job that was detached or whose owner has died.
 
-        This does not wait in the queue. The job keeps its phase, progress, mask and
+        This does not wait in the queue. The job keeps its phase, progress, labels, mask and
         ``on_owner_loss``, and gets a new, larger token. If this raises, you do not hold the job. If
         the call is cancelled, the job remains without an owner, possibly with a new ticket. The
         libvirt equivalent is ``qemuDomainObjStartJobPhase``.

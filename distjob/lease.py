@@ -6,6 +6,7 @@ The attributes and checks that need no request to the store are inherited from `
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from types import TracebackType
 from typing import Any, Self
 
@@ -201,6 +202,19 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         """
         phase, state = check_label("phase", phase), self._runner.state
         self._runner.run(async_job_ops.update_job(state, self._held, phase=phase, timeout=GRACE))
+
+    def set_labels(self, labels: Mapping[str, str]) -> None:
+        """Replace the job's labels, for `Client.status` and for a later owner.
+
+        Args:
+            labels: All of the new labels, with the limits of `Client.begin`.
+
+        Raises:
+            BadRequest: ``labels`` is invalid.
+            DistjobError: Any other error of `allow`, with the same meaning.
+        """
+        more, state = arguments.parse_labels(self.vm, labels), self._runner.state
+        self._runner.run(async_job_ops.update_job(state, self._held, more=more, timeout=GRACE))
 
     def set_progress(self, done: float, total: float | None = None, unit: str = "") -> None:
         """Record the job's progress, for `Client.status`.

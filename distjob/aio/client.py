@@ -113,12 +113,13 @@ class AsyncClient(BaseClient):
         *,
         agent: AgentJobLike | None = None,
         api: str = "",
+        labels: Mapping[str, str] | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> Lease:
         """Begin a sync job, waiting until it is granted."""
         connection = await self._router.route(vm)
-        spec = arguments.sync_spec(vm, job, agent, api)
+        spec = arguments.sync_spec(vm, job, agent, api, labels=labels)
         return await Lease(connection.runner, self)._begin(vm, spec, wait, hold)
 
     @copy_doc(blocking.Client.try_begin)
@@ -129,12 +130,15 @@ class AsyncClient(BaseClient):
         *,
         agent: AgentJobLike | None = None,
         api: str = "",
+        labels: Mapping[str, str] | None = None,
         hold: Seconds | None = None,
     ) -> Lease | None:
         """Begin a sync job if it can start now, without waiting."""
         connection = await self._router.route(vm)
         lease = Lease(connection.runner, self)
-        spec = arguments.sync_spec(vm, job, agent, api).with_on_granted(lease._attach)
+        spec = arguments.sync_spec(vm, job, agent, api, labels=labels).with_on_granted(
+            lease._attach
+        )
         await lease._acquire(arguments.begin_now(connection.state, vm, spec, hold))
         return lease if lease._granted else None
 
@@ -146,12 +150,13 @@ class AsyncClient(BaseClient):
         job: AgentJobLike,
         *,
         api: str = "",
+        labels: Mapping[str, str] | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> Lease:
         """Begin a guest agent job, waiting until it is granted."""
         connection = await self._router.route(vm)
-        spec = arguments.agent_spec(vm, job, api)
+        spec = arguments.agent_spec(vm, job, api, labels=labels)
         return await Lease(connection.runner, self)._begin(vm, spec, wait, hold)
 
     @returns_opening
@@ -164,12 +169,13 @@ class AsyncClient(BaseClient):
         mask: Iterable[JobLike] | None = None,
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
         api: str = "",
+        labels: Mapping[str, str] | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> AsyncJobLease:
         """Begin an async job, such as a migration, waiting until it is granted."""
         connection = await self._router.route(vm)
-        spec = arguments.async_spec(vm, kind, mask, on_owner_loss, api)
+        spec = arguments.async_spec(vm, kind, mask, on_owner_loss, api, labels=labels)
         return await AsyncJobLease(connection.runner, self)._begin(vm, spec, wait, hold)
 
     @returns_opening

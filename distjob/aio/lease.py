@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, overload
@@ -157,6 +157,13 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         """Record the job's current phase, for `Client.status` and for a later owner."""
         phase, state = check_label("phase", phase), self._runner.state
         op = async_job_ops.update_job(state, self._held, phase=phase, timeout=GRACE)
+        await self._runner.run(op)
+
+    @copy_doc(blocking.AsyncJobLease.set_labels)
+    async def set_labels(self, labels: Mapping[str, str]) -> None:
+        """Replace the job's labels, for `Client.status` and for a later owner."""
+        more, state = arguments.parse_labels(self.vm, labels), self._runner.state
+        op = async_job_ops.update_job(state, self._held, more=more, timeout=GRACE)
         await self._runner.run(op)
 
     @copy_doc(blocking.AsyncJobLease.set_progress)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from inspect import iscoroutinefunction
 
-from msgspec.structs import replace
+import msgspec
 
 from distjob import clock
 from distjob.enum_arguments import parse_enum
@@ -32,9 +32,13 @@ from distjob.protocol.effects import Op, Signal
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss, mask_of
-from distjob.rules.ticket import Owner, Progress
+from distjob.rules.labels import encode_labels
+from distjob.rules.ticket import NO_EXTENSION, Owner, Progress
 from distjob.store import Guarantees
 from distjob.validation import Seconds, check_hold, check_label, check_ttl, check_vm, check_wait
+
+MAX_LABELS = 16
+MAX_LABEL_KEY = 63
 
 
 def client_state(
@@ -143,7 +147,7 @@ def evict(state: ClientState, vm: str, tickets: Iterable[str], reason: str) -> O
 
 
 def _with_hold(spec: JobSpec, hold: Seconds | None) -> JobSpec:
-    return spec if hold is None else replace(spec, hold=check_hold(hold))
+    return spec if hold is None else msgspec.structs.replace(spec, hold=check_hold(hold))
 
 
 def _timeout(state: ClientState, wait: Seconds | None) -> float:
@@ -153,28 +157,41 @@ def _timeout(state: ClientState, wait: Seconds | None) -> float:
 # -- job specifications ----------------------------------------------------------------------------
 
 
-def sync_spec(vm: str, job: object, agent: object, api: str) -> JobSpec:
+def sync_spec(vm: str, job: object, agent: object, api: str, *, labels: object = None) -> JobSpec:
     """Describe a sync job, combined with an agent job unless ``agent`` is None."""
     sync_job = parse_enum(Job, job, vm)
     agent_job = None if agent is None else parse_enum(AgentJob, agent, vm)
-    return JobSpec(_check_api(api or sync_job), job=sync_job, agent=agent_job)
+    return JobSpec(
+        _check_api(api or sync_job), job=sync_job, agent=agent_job, more=parse_labels(vm, labels)
+    )
 
 
-def agent_spec(vm: str, job: object, api: str) -> JobSpec:
+def agent_spec(vm: str, job: object, api: str, *, labels: object = None) -> JobSpec:
     """Describe a guest agent job."""
     agent_job = parse_enum(AgentJob, job, vm)
-    return JobSpec(_check_api(api or agent_job), agent=agent_job)
+    return JobSpec(_check_api(api or agent_job), agent=agent_job, more=parse_labels(vm, labels))
 
 
 def async_spec(
-    vm: str, kind: object, mask: Iterable[object] | None, on_owner_loss: object, api: str
+    vm: str,
+    kind: object,
+    mask: Iterable[object] | None,
+    on_owner_loss: object,
+    api: str,
+    *,
+    labels: object = None,
 ) -> JobSpec:
     """Describe an async job. If ``mask`` is None, the job gets the default mask."""
     kind = parse_enum(AsyncJob, kind, vm)
     policy = parse_enum(OnOwnerLoss, on_owner_loss, vm)
     allowed = None if mask is None else parse_mask(vm, mask)
     return JobSpec(
-        _check_api(api or kind), job=Job.ASYNC, kind=kind, mask=allowed, on_owner_loss=policy
+        _check_api(api or kind),
+        job=Job.ASYNC,
+        kind=kind,
+        mask=allowed,
+        on_owner_loss=policy,
+        more=parse_labels(vm, labels),
     )
 
 
@@ -229,6 +246,24 @@ def parse_mask(vm: str, jobs: Iterable[object]) -> Mask:
     if isinstance(jobs, str):
         raise BadRequest(f"VM {vm!r}: mask must be a list of jobs, got a str; use mask=[{jobs!r}]")
     return mask_of(parse_enum(Job, job, vm) for job in jobs)
+
+
+def parse_labels(vm: str, labels: object) -> msgspec.Raw:
+    """Convert a job's labels, or None, to the extension data of its ticket."""
+    if labels is None:
+        return NO_EXTENSION
+    if not isinstance(labels, Mapping):
+        raise BadRequest(f"VM {vm!r}: labels must be a dict of str, got {type(labels).__name__}")
+    if len(labels) > MAX_LABELS:
+        raise BadRequest(f"VM {vm!r}: a job has at most {MAX_LABELS} labels, got {len(labels)}")
+    for key, value in labels.items():
+        if not (isinstance(key, str) and 0 < len(key) <= MAX_LABEL_KEY and key.isprintable()):
+            raise BadRequest(
+                f"VM {vm!r}: a label's key must be a str of 1 to {MAX_LABEL_KEY} printable"
+                f" characters, got {key!r:.80}"
+            )
+        check_label(f"VM {vm!r}: the label {key!r}", value)
+    return encode_labels({str(key): str(value) for key, value in labels.items()})
 
 
 def parse_progress(vm: str, done: float, total: float | None, unit: str) -> Progress:

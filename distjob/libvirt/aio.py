@@ -214,6 +214,7 @@ class _CallRunner:
         options = {
             "api": call.api or call.label,
             "wait": self._wait,
+            "labels": {} if self._domain is None else {"name": proxy.as_label(self._domain.name())},
             "on_owner_loss": self._on_owner_loss,
         }
         async with AsyncExitStack() as stack:

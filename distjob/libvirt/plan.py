@@ -54,13 +54,14 @@ class JobRequest(NamedTuple):
     def open(self, jobs: Any, vm: str, held: Held, options: Mapping[str, Any]) -> Any:
         """Request the job, and return a context manager for its lease (an async one on asyncio).
 
-        ``options`` has the keys ``api``, ``wait`` and ``on_owner_loss``.
+        ``options`` has the keys ``api``, ``wait``, ``labels`` and ``on_owner_loss``.
         """
         sync_options = {name: options[name] for name in ("api", "wait")}
         if self.kind is not None:
             return jobs.begin_async(vm, self.kind, mask=self.mask, **options)
         if self.job is Job.ASYNC_NESTED:
             return held.long.nested(**sync_options)
+        sync_options["labels"] = options["labels"]
         if self.job is None:
             return jobs.begin_agent(vm, self.agent, **sync_options)
         return jobs.begin(vm, self.job, agent=self.agent, **sync_options)

@@ -28,7 +28,7 @@ from distjob.libvirt.calls import RequiredJobs, table
 from distjob.libvirt.plan import Held, jobs_for_block
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
-from distjob.validation import Seconds, check_wait
+from distjob.validation import MAX_LABEL, Seconds, check_wait
 
 NOTHING_HELD = Held()
 NO_JOB = RequiredJobs()
@@ -227,6 +227,11 @@ def wrap_result(result: Any, wrap: Callable[[Any], Any]) -> Any:
 
 def _unwrap(value: Any) -> Any:
     return value.raw if isinstance(value, Proxy) else value
+
+
+def as_label(text: str) -> str:
+    """Return ``text`` as a label's value: shortened, and with only printable characters."""
+    return "".join(char if char.isprintable() else "?" for char in text[:MAX_LABEL])
 
 
 def constant(name: str) -> int:

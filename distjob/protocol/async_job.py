@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgspec
+
 from distjob.errors import LeaseLost, NotOwner, RecordError
 from distjob.protocol.effects import KeepAlive, Op, Wait, Within, perform
 from distjob.protocol.lease import check, not_held_error, release, require_held
@@ -29,8 +31,9 @@ def update_job(
     timeout: float,
     mask: Mask | None = None,
     phase: str | None = None,
+    more: msgspec.Raw | None = None,
 ) -> Op[None]:
-    """Write the mask and the phase, where given, and any pending progress, in one commit.
+    """Write the mask, phase and labels (``more``), where given, and any pending progress.
 
     ``timeout`` is the number of seconds to retry while the store is unreachable.
 
@@ -51,7 +54,9 @@ def update_job(
 
     def edit(record: JobRecord) -> tuple[JobRecord, None]:
         wall = state.clock.wall()
-        new = amend(record, held.ticket.id, wall=wall, mask=mask, phase=phase, progress=progress)
+        new = amend(
+            record, held.ticket.id, wall=wall, mask=mask, phase=phase, progress=progress, more=more
+        )
         return new or record, None
 
     deadline = min(state.clock.monotonic() + timeout, held.session.deadline)
@@ -70,6 +75,8 @@ def update_job(
         raise not_held_error(held) from None
     if phase is not None:
         held.phase = phase
+    if more is not None:
+        held.ticket = msgspec.structs.replace(held.ticket, more=more)
     if progress is not None:
         held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
         if held.pending_progress is progress:  # otherwise newer progress was set during the commit

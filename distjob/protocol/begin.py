@@ -67,7 +67,7 @@ from distjob.rules.messages import (
     unadoptable_text,
 )
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import Owner, Ticket, Verdict
+from distjob.rules.ticket import NO_EXTENSION, Owner, Ticket, Verdict
 
 
 class JobSpec(msgspec.Struct, frozen=True):
@@ -83,6 +83,8 @@ class JobSpec(msgspec.Struct, frozen=True):
     """For a step, the ticket id of its async job."""
     mask: Mask | None = None
     on_owner_loss: OnOwnerLoss = OnOwnerLoss.RELEASE
+    more: msgspec.Raw = NO_EXTENSION
+    """The ticket's extension data, which contains the labels."""
     adopts: bool = False
     """Take over an async job that has no owner, instead of beginning a new one."""
     last_ticket: str = ""
@@ -112,6 +114,7 @@ class JobSpec(msgspec.Struct, frozen=True):
             parent=self.parent,
             mask=self.mask,
             on_owner_loss=self.on_owner_loss,
+            more=self.more,
         )
 
 

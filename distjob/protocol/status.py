@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from operator import attrgetter
 
 import msgspec
@@ -13,6 +13,7 @@ from distjob.protocol.state import SWEEPER, ClientState, Snapshot
 from distjob.protocol.update import interrupt_if_needed, with_retries
 from distjob.rules.codec import decode
 from distjob.rules.jobs import Mask, OnOwnerLoss, Slot
+from distjob.rules.labels import NO_LABELS, decode_labels
 from distjob.rules.messages import job_name
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Left, Progress, Ticket
 from distjob.store import ABSENT, Entry, Unreadable, Versioned
@@ -69,6 +70,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     """
     waits_for: tuple[str, ...] = ()
     """Waiters only: the tickets of the holders that block the request."""
+    labels: Mapping[str, str] = NO_LABELS
+    """The labels that were passed to the begin, as a read-only dict."""
 
 
 class VMStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -222,6 +225,7 @@ def _ticket_status(ticket: Ticket, since: float, wall: float, *, alive: bool) ->
         seconds=max(0.0, wall - since),
         alive=alive,
         ticket=ticket.id,
+        labels=decode_labels(ticket.more),
     )
 
 

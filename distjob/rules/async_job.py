@@ -34,12 +34,17 @@ def amend(
     mask: Mask | None = None,
     phase: str | None = None,
     progress: Progress | None = None,
+    more: msgspec.Raw | None = None,
 ) -> JobRecord | None:
-    """Set the mask, phase or progress (those not None), and grant waiters that the mask allows."""
+    """Set the mask, phase or progress (those not None), and grant waiters that the mask allows.
+
+    ``more`` replaces the extension data of the owner's ticket, which contains the labels.
+    """
     running = record.owned(ticket_id)
     if running is None:
         return None
-    values = {"mask": mask, "phase": phase, "progress": progress}
+    ticket = None if more is None else msgspec.structs.replace(running.ticket, more=more)
+    values = {"mask": mask, "phase": phase, "progress": progress, "ticket": ticket}
     new = {name: value for name, value in values.items() if value is not None}
     if all(getattr(running, name) == value for name, value in new.items()):
         return record
@@ -107,9 +112,9 @@ def detach(record: JobRecord, ticket_id: str, *, wall: float) -> JobRecord | Non
 def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, JobRecord]:
     """Make ``ticket`` the owner of an async job that has none.
 
-    The job keeps its phase, progress, mask and abort request. If ``last`` is not empty, it must be
-    the ticket id of the last owner. The record is unchanged after a refusal, and if ``ticket``
-    already owns the job.
+    The job keeps its phase, progress, labels, mask and abort request. If ``last`` is not empty, it
+    must be the ticket id of the last owner. The record is unchanged after a refusal, and if
+    ``ticket`` already owns the job.
     """
     if record.owned(ticket.id):
         return Verdict.GRANTED, record
@@ -121,7 +126,7 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     if record.paused:
         return Verdict.BUSY, record
     policy = running.ticket.on_owner_loss
-    new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy)
+    new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy, more=running.ticket.more)
     # Token 0 marks a new grant: the version of the commit becomes its fencing token.
     adopted = _replace_async(record, running, ticket=new_owner, token=0, owner_gone=None)
     return Verdict.GRANTED, confirm(adopted, new_owner.id)

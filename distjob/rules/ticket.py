@@ -46,7 +46,7 @@ class Request(
     """With `Job.ASYNC`, the requested policy. `AsyncHolder.outlives` says whether it is in force.
     """
     more: msgspec.Raw = NO_EXTENSION
-    """Extension data of newer versions, as JSON. It is preserved but not interpreted."""
+    """Extension data, as JSON: the labels (see labels.py), and data of newer versions."""
 
 
 class Ticket(

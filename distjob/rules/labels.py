@@ -1,0 +1,58 @@
+"""Labels: short texts that describe a job, such as the name of its domain.
+
+They are stored in a ticket's extension data as ``{"labels": {KEY: VALUE}}``, which earlier releases
+preserve without reading it. A ticket without labels has no extension data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NoReturn
+
+import msgspec
+
+from distjob.rules.ticket import NO_EXTENSION
+
+
+class Labels(dict[str, str]):
+    """A read-only and hashable dict, so that the statuses that contain it are hashable too."""
+
+    __slots__ = ()
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        return hash(frozenset(self.items()))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Labels, (dict(self),)
+
+    def _refuse(self, *_args: object, **_kwargs: object) -> NoReturn:
+        raise TypeError("labels are read-only; copy them with dict(labels)")
+
+    __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
+
+
+NO_LABELS = Labels()
+
+
+class _Extension(msgspec.Struct):
+    labels: dict[str, str] = {}
+
+
+_decoder = msgspec.json.Decoder(_Extension)
+
+
+def encode_labels(labels: Mapping[str, str]) -> msgspec.Raw:
+    """Return the extension data of a ticket with these labels."""
+    if not labels:
+        return NO_EXTENSION
+    return msgspec.Raw(msgspec.json.encode(_Extension(dict(labels)), order="sorted"))
+
+
+def decode_labels(more: msgspec.Raw) -> Labels:
+    """Return the labels in a ticket's extension data. Data of any other shape has no labels."""
+    if not more:
+        return NO_LABELS
+    try:
+        return Labels(_decoder.decode(more).labels)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return NO_LABELS
