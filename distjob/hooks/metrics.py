@@ -3,13 +3,19 @@
 Metrics are labelled by job type and never by VM, which keeps the number of series bounded. This
 module needs the ``metrics`` extra: ``pip install "distjob-vm[metrics]"``. No other part of distjob
 imports it.
+
+Some gauges are computed at scrape time. In prometheus_client's multiprocess mode a scrape reads
+only stored values, so these gauges are also stored after each event that affects them.
 """
 
 from __future__ import annotations
 
+import math
+import os
 import threading
 from functools import partial
-from typing import get_args
+from typing import Literal, get_args
+from weakref import WeakSet
 
 try:
     from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram
@@ -61,6 +67,8 @@ _WAIT_BUCKETS = (
 _HOLD_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3600, 14400, 86400)
 _DEPTH_BUCKETS = (1, 2, 3, 5, 10, 20, 50, 100, 200, 500)
 _LATENESS_BUCKETS = (0.005, 0.01, 0.02, 0.05, 0.1, 0.17, 0.25, 0.35, 0.45, 0.57)
+_Mode = Literal["livesum", "livemin", "livemax"]
+"""How multiprocess mode combines the values of a gauge in all live processes."""
 
 
 class Metrics:
@@ -82,8 +90,10 @@ class Metrics:
         def counter(name: str, description: str, *labels: str) -> Counter:
             return Counter(f"distjob_{name}", description, labels, registry=registry)
 
-        def gauge(name: str, description: str, *labels: str) -> Gauge:
-            return Gauge(f"distjob_{name}", description, labels, registry=registry)
+        def gauge(name: str, description: str, *labels: str, mode: _Mode = "livesum") -> Gauge:
+            return Gauge(
+                f"distjob_{name}", description, labels, registry=registry, multiprocess_mode=mode
+            )
 
         def histogram(
             name: str, description: str, *labels: str, buckets: tuple[float, ...]
@@ -93,20 +103,26 @@ class Metrics:
             )
 
         self._known_types = set[str]()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._started_at = dict[str, dict[tuple[str, int], float]]()
         """Start time of each held job, by job type and then by (VM, token), oldest first."""
         self._deadlines = dict[str, float]()
         """The deadline of each open session, on the monotonic clock."""
         self._held = gauge("held", "Jobs currently held.", "type")
-        self._oldest = gauge("longest_held_seconds", "Age of the oldest held job.", "type")
+        self._oldest = gauge(
+            "longest_held_seconds", "Age of the oldest held job.", "type", mode="livemax"
+        )
         self._waiting = gauge("waiting", "Requests currently waiting.", "type")
         self._session_up = gauge("session_up", "Open sessions, at most one per client and shard.")
         self._session_up.set_function(lambda: len(self._deadlines))
-        gauge(
+        self._deadline = gauge(
             "deadline_seconds",
             "Time until leases are lost unless the session is renewed; 0 without a session.",
-        ).set_function(self._seconds_to_deadline)
+            mode="livemin",
+        )
+        # A process that never connects, such as the parent of the workers, must not be the minimum.
+        self._deadline.set(math.inf)
+        self._deadline.set_function(self._seconds_to_deadline)
         self._wait = histogram(
             "wait_seconds",
             "Time from begin to its outcome.",
@@ -142,6 +158,7 @@ class Metrics:
         # A client can find an orphan of a kind that it has never begun itself.
         for kind in AsyncJob:
             self._init_series(f"async {kind}")
+        _INSTANCES.add(self)
 
     def __call__(self, event: Event) -> None:
         match event:
@@ -189,6 +206,12 @@ class Metrics:
             case StoreFailed():
                 outcome = "unanswered" if event.unanswered else "not done"
                 self._errors.labels(event.verb, outcome).inc()
+        with self._lock:
+            self._session_up.set(len(self._deadlines))
+            self._deadline.set(self._seconds_to_deadline())
+            for job, started in tuple(self._started_at.items()):
+                if started:
+                    self._oldest.labels(job).set(self._oldest_age(job))
 
     def _set_deadline(self, session: str, seconds: float) -> None:
         with self._lock:
@@ -233,3 +256,22 @@ class Metrics:
         self._held.labels(event.job).dec()
         with self._lock:
             self._started_at[event.job].pop((event.vm, event.token), None)
+            self._oldest.labels(event.job).set(self._oldest_age(event.job))
+
+    def _forget_parent(self) -> None:
+        """Drop the sessions and jobs that a forked child has inherited, and does not hold."""
+        self._lock = threading.RLock()
+        self._deadlines.clear()
+        for started in self._started_at.values():
+            started.clear()
+
+
+_INSTANCES = WeakSet[Metrics]()
+
+
+def _after_fork() -> None:
+    for metrics in _INSTANCES:
+        metrics._forget_parent()  # noqa: SLF001
+
+
+os.register_at_fork(after_in_child=_after_fork)

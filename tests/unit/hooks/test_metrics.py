@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
 import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 import pytest
 import yaml
@@ -170,3 +173,66 @@ def test_shipped_alerts_and_dashboard_use_only_exported_metrics(
     referenced = set(re.findall(r"\bdistjob_\w+?(?=_total|_bucket|\b)", text))
     assert referenced
     assert referenced <= exported
+
+
+MULTIPROCESS_SCRIPT = """
+import json, os, sys
+from prometheus_client import CollectorRegistry, multiprocess
+import distjob
+from distjob.hooks import RenewalFailed
+from distjob.hooks.metrics import Metrics
+
+def report():
+    families = multiprocess.MultiProcessCollector(CollectorRegistry()).collect()
+    values = {}
+    for sample in (s for f in families if f.type == "gauge" for s in f.samples):
+        if sample.labels.get("type", "modify") == "modify":
+            values.setdefault(sample.name.removeprefix("distjob_"), []).append(sample.value)
+    print(json.dumps(values), flush=True)
+
+def connect():
+    settings = {"sqlite": {"path": sys.argv[1]}, "session": {"ttl": 600}}
+    return distjob.connect(settings, hooks=[metrics])
+
+def in_worker(function):
+    if not (pid := os.fork()):
+        function()
+        os._exit(0)
+    assert os.waitpid(pid, 0)[1] == 0
+    multiprocess.mark_process_dead(pid)
+
+def work():
+    with connect() as jobs:
+        with jobs.begin("vm", "modify"):
+            # Each attempt to renew stores the ages. The next real one is 200 s away.
+            metrics(RenewalFailed(session="", error="", times=1, seconds=1.0))
+            report()
+        report()
+
+metrics = Metrics()
+in_worker(work)
+with connect() as jobs, jobs.begin("other", "modify"):
+    in_worker(work)
+    report()
+report()
+"""
+
+
+@pytest.mark.second_tier
+def test_gauges_cover_all_live_processes_in_multiprocess_mode(tmp_path: Path) -> None:
+    (tmp_path / "metrics").mkdir()
+    result = subprocess.run(
+        [sys.executable, "-c", MULTIPROCESS_SCRIPT, str(tmp_path / "jobs.db")],
+        env=os.environ | {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path / "metrics")},
+        capture_output=True, text=True, check=False, timeout=120,
+    )  # fmt: skip
+    assert result.returncode == 0, result.stderr
+    reports = [json.loads(line) for line in result.stdout.splitlines()]
+    holding, ended, both, _, parent, closed = reports
+    assert [report["session_up"] for report in reports] == [[1], [1], [2], [2], [1], [0]]
+    assert [report["held"] for report in reports] == [[1], [0], [2], [1], [1], [0]]
+    for report in (holding, both, parent):
+        assert 0 < report["deadline_seconds"][0] <= 600
+    assert holding["longest_held_seconds"][0] > 0
+    assert ended["longest_held_seconds"] == closed["longest_held_seconds"] == [0]
+    assert closed["deadline_seconds"] == [0]
