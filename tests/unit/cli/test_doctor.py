@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sqlite3
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,12 @@ from distjob.config import load, open_backend
 
 def doctor(*arguments: object) -> Result:
     return CliRunner().invoke(cli, ["doctor", *map(str, arguments)])
+
+
+@pytest.fixture(autouse=True)
+def recent_sqlite(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the findings independent of the installed SQLite release."""
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 53, 0))
 
 
 @pytest.fixture
@@ -37,6 +44,23 @@ def test_healthy_store_has_only_ok_findings(config: Path) -> None:
     assert all(line.startswith("ok ") for line in lines)
     for expected in ("round trip", "within this host", "began a job", "a waiter got", "SQLite"):
         assert expected in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("version", "affected"),
+    [
+        *((version, True) for version in ("3.40.1", "3.44.5", "3.45.0", "3.50.6", "3.51.2")),
+        *((version, False) for version in ("3.44.6", "3.50.7", "3.51.3", "3.53.0")),
+    ],
+)
+def test_sqlite_with_the_wal_reset_bug_is_a_warning(
+    config: Path, monkeypatch: pytest.MonkeyPatch, version: str, affected: bool
+) -> None:
+    monkeypatch.setattr(sqlite3, "sqlite_version", version)
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", tuple(map(int, version.split("."))))
+    result = doctor("--config", config)
+    assert result.exit_code == 0
+    assert (f"WARNING SQLite {version} has the WAL-reset bug" in result.stdout) == affected
 
 
 def test_doctor_leaves_no_records(config: Path) -> None:

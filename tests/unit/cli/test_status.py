@@ -212,7 +212,10 @@ def test_backend_warnings_are_muted_unless_verbose(verbose: int, count: int) -> 
 # -- JSON ------------------------------------------------------------------------------------------
 
 
-def test_json_output_decodes_with_its_types(config: Path, client: Client) -> None:
+def test_json_output_decodes_with_its_types(
+    config: Path, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlite3.sqlite_version_info", (3, 53, 0))  # doctor warns of older ones
     async_job = client.begin_async("vm-1", "backup", on_owner_loss="orphan")
     async_job.set_progress(3, 12, "GiB")
     client.abort("vm-1", reason="full")
