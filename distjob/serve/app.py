@@ -8,14 +8,17 @@ and idle otherwise.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from importlib.resources import files
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
@@ -96,6 +99,8 @@ def create_app(
             {"error": error.detail}, error.status_code, headers=error.headers
         ),
         DistjobError: lambda _, error: JSONResponse({"error": str(error)}, _status_code(error)),
+        # The connection ended within the request body. Without a handler, uvicorn logs a traceback.
+        ClientDisconnect: lambda *_: Response(status_code=408),
     }
     return SecurityMiddleware(Starlette(routes=routes, exception_handlers=handlers), allowed_hosts)
 
@@ -129,6 +134,13 @@ def _static_route(path: str, content: bytes, kind: str) -> Route:
     return Route(path, endpoint)
 
 
+async def _paced(chunks: Iterable[bytes]) -> AsyncIterator[bytes]:
+    """Yield the chunks, and let the event loop serve others or notice a disconnect between them."""
+    for chunk in chunks:
+        yield chunk
+        await asyncio.sleep(0)
+
+
 class _ReadHandlers:
     """The handlers of the endpoints that need no token."""
 
@@ -142,7 +154,8 @@ class _ReadHandlers:
         if snapshot.error:
             raise HTTPException(503, snapshot.error)
         # Revision 0 gives the full state.
-        return Response(snapshot.changes_since(0, clock.wall()), media_type="application/json")
+        chunks = snapshot.changes_since(0, clock.wall())
+        return StreamingResponse(_paced(chunks), media_type="application/json")
 
     async def vm(self, request: Request) -> Response:
         """Return one VM, even if it is idle, or status 503 if the store cannot be read."""
@@ -167,8 +180,9 @@ class _ReadHandlers:
     async def _event_frames(self) -> AsyncIterator[bytes]:
         hello = {"writable": self._writable, "namespace": self._poller.namespace}
         yield b"event: hello\ndata: " + msgspec.json.encode(hello) + b"\n\n"
-        async for json in self._poller.stream():
-            yield b"data: " + json + b"\n\n"
+        async for update in self._poller.stream():
+            async for chunk in _paced(chain([b"data: "], update, [b"\n\n"])):
+                yield chunk
 
     async def metrics(self, _: Request) -> Response:
         """Return the Prometheus metrics."""

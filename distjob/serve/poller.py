@@ -91,8 +91,8 @@ class Poller:
             await poll_finished.wait()
         return self.snapshot
 
-    async def stream(self) -> AsyncIterator[bytes]:
-        """Yield the full snapshot and then its changes, as JSON, until `close` is called.
+    async def stream(self) -> AsyncIterator[Iterator[bytes]]:
+        """Yield the full snapshot and then its changes, as chunks of JSON, until `close`.
 
         An empty update is sent after `HEARTBEAT_INTERVAL` seconds without a change.
         """
@@ -107,9 +107,9 @@ class Poller:
                     or now - sent_at >= HEARTBEAT_INTERVAL
                     or not revision
                 ):
-                    json = self.snapshot.changes_since(revision, clock.wall())
+                    chunks = self.snapshot.changes_since(revision, clock.wall())
                     revision, sent_at = self.snapshot.revision, now
-                    yield json
+                    yield chunks
                 with suppress(TimeoutError):
                     async with asyncio.timeout(HEARTBEAT_INTERVAL):
                         await poll_finished.wait()

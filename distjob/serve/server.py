@@ -15,10 +15,14 @@ import uvicorn
 from distjob.config import Settings
 from distjob.serve.app import create_app
 from distjob.serve.auth import TokenFile
+from distjob.serve.connections import ACCEPT_BATCH, limited_protocol, raise_descriptor_limit
 from distjob.serve.poller import Poller
 
 _SHUTDOWN_TIMEOUT = 3
 """Seconds that requests in progress get to finish at shutdown."""
+_BACKLOG = 1_024
+_SEND_BUFFER_BYTES = 65_536
+"""The kernel's buffer for each connection. By default it grows to 4 MiB for a stalled reader."""
 
 
 class CannotListen(OSError):
@@ -30,7 +34,7 @@ def listen(host: str, port: int) -> socket.socket:
     address = f"{host} port {port}"
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
-        return socket.create_server((host, port), family=family, backlog=1024)
+        return socket.create_server((host, port), family=family, backlog=_BACKLOG)
     except socket.gaierror as error:
         raise CannotListen(f"{host}: no such host: {error.strerror}") from None
     except OSError as error:
@@ -84,9 +88,12 @@ async def _serve(
     tokens: TokenFile | None,
     allowed_hosts: Collection[str] | None,
 ) -> None:
+    # Accepted sockets inherit this option.
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
     config = uvicorn.Config(
         create_app(poller, tokens, allowed_hosts),
-        http="h11",
+        http=limited_protocol(raise_descriptor_limit()),
+        backlog=ACCEPT_BATCH,
         ws="none",
         lifespan="off",
         log_config=None,
@@ -115,6 +122,13 @@ class _Server(uvicorn.Server):
         super().__init__(config)
         self._poller = poller
         self._loop = asyncio.get_running_loop()
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        """Start to serve, and restore the length of the kernel's queue of new connections."""
+        await super().startup(sockets)
+        # asyncio uses ``backlog`` both for that queue and as the size of a batch of accepts.
+        for listener in sockets or ():
+            listener.listen(_BACKLOG)
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
         """Begin the shutdown and end the streams, which uvicorn would otherwise wait for."""

@@ -1,7 +1,8 @@
 """The last known state of all busy VMs, with revisions so that browsers can receive only changes.
 
 A browser that has fallen too far behind gets the full state, so an update is never larger than
-that. This module does no I/O and knows nothing about HTTP.
+that. Each VM is encoded once, and all updates share that JSON. An update is produced in small
+chunks, so a slow reader holds no copy of it. This module does no I/O and knows nothing about HTTP.
 
 A VM is busy while it has any job or waiter, and idle otherwise.
 """
@@ -9,7 +10,7 @@ A VM is busy while it has any job or waiter, and idle otherwise.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Literal
 
 import msgspec
@@ -22,8 +23,8 @@ MAX_HISTORY_ITEMS = 60
 """The maximum number of state changes in one VM's history. The oldest are dropped."""
 MAX_IDLE_VMS = 5_000
 """The number of newly idle VMs to remember. A browser that missed more gets the full state."""
-UPDATE_CACHE_SECONDS = 0.2
-"""Seconds for which an encoded update is reused. Keep it short: updates contain the time."""
+CHUNK_BYTES = 32_768
+"""The size at which a chunk of an update ends."""
 VMState = Literal["held", "waited", "lost", "unreadable", "idle"]
 """A VM's state in the history. "waited": it has waiters. "lost": a job has no live owner."""
 
@@ -34,6 +35,14 @@ class VMEntry(msgspec.Struct):
     status: VMStatus
     revision: int
     json: bytes
+
+
+class _Changes(msgspec.Struct, frozen=True):
+    """The names of the VMs that have changed or become idle since some revision."""
+
+    whole: bool
+    changed: list[str]
+    gone: list[str]
 
 
 class NamespaceSnapshot:
@@ -53,12 +62,12 @@ class NamespaceSnapshot:
         """The (time, state) changes of each VM. The least recently updated VM comes first."""
         self._became_idle: deque[tuple[int, str]] = deque(maxlen=MAX_IDLE_VMS)
         """The (revision, VM) of the VMs that became idle, oldest first."""
-        self._update_cache: dict[int, tuple[float, bytes]] = {}
-        """The (time, JSON) of recent results of `changes_since`, by revision."""
+        self._changes: dict[int, _Changes] = {}
+        """The changes since each revision that was requested after the last successful poll."""
 
     def update(self, statuses: Sequence[VMStatus], now: float) -> None:
         """Apply a successful poll, which found these busy VMs at wall-clock time ``now``."""
-        self._update_cache.clear()
+        self._changes.clear()
         next_revision = self.revision + 1
         busy = {status.vm: status for status in statuses}
         for vm in [vm for vm in self.vms if vm not in busy]:
@@ -84,7 +93,6 @@ class NamespaceSnapshot:
 
     def record_error(self, message: str, now: float) -> None:
         """Record a failed poll. The VMs from the last successful poll are kept."""
-        self._update_cache.clear()
         if self.error != message:
             self.since = self.since if self.error else now
             self.error = message
@@ -101,30 +109,46 @@ class NamespaceSnapshot:
             "age": None if self.last_read is None else round(max(0.0, now - self.last_read), 3),
         }
 
-    def changes_since(self, revision: int, now: float) -> bytes:
-        """Return the JSON update for a browser that has ``revision``. 0 gives the full state."""
-        encoded_at, json = self._update_cache.get(revision, (0.0, b""))
-        if not 0 <= now - encoded_at < UPDATE_CACHE_SECONDS:
-            json = self._encode_update(revision, now)
-            self._update_cache[revision] = (now, json)
-        return json
+    def changes_since(self, revision: int, now: float) -> Iterator[bytes]:
+        """Return the chunks of the JSON update for a browser that has ``revision``.
 
-    def _encode_update(self, revision: int, now: float) -> bytes:
+        Revision 0 gives the full state. A chunk has the VMs as they are when it is produced, which
+        can be newer than the update's revision. The next update then repeats those VMs.
+        """
+        if revision not in self._changes:
+            self._changes[revision] = self._find_changes(revision)
+        changes = self._changes[revision]
+        head = {
+            "revision": self.revision,
+            "now": now,
+            "whole": changes.whole,
+            "store": self.store_state(now),
+            "span": HISTORY_SECONDS,
+            "gone": changes.gone,
+        }
+        return self._chunks(msgspec.json.encode(head), changes.changed)
+
+    def _find_changes(self, revision: int) -> _Changes:
         may_have_overflowed = len(self._became_idle) == MAX_IDLE_VMS
-        whole = revision == 0 or (may_have_overflowed and revision < self._became_idle[0][0])
-        vms = [entry.json for entry in self.vms.values() if whole or entry.revision > revision]
-        gone = [] if whole else [vm for at, vm in self._became_idle if at > revision]
-        return msgspec.json.encode(
-            {
-                "revision": self.revision,
-                "now": now,
-                "whole": whole,
-                "store": self.store_state(now),
-                "span": HISTORY_SECONDS,
-                "vms": [msgspec.Raw(json) for json in vms],
-                "gone": [vm for vm in gone if vm not in self.vms],
-            }
+        if revision == 0 or (may_have_overflowed and revision < self._became_idle[0][0]):
+            return _Changes(whole=True, changed=list(self.vms), gone=[])
+        return _Changes(
+            whole=False,
+            changed=[vm for vm, entry in self.vms.items() if entry.revision > revision],
+            gone=[vm for at, vm in self._became_idle if at > revision and vm not in self.vms],
         )
+
+    def _chunks(self, head: bytes, vms: Sequence[str]) -> Iterator[bytes]:
+        """Yield the JSON object ``head``, extended by the key ``vms``."""
+        chunk, separator = bytearray(head.removesuffix(b"}") + b',"vms":['), b""
+        for vm in vms:
+            if entry := self.vms.get(vm):
+                chunk += separator + entry.json
+                separator = b","
+            if len(chunk) >= CHUNK_BYTES:
+                yield bytes(chunk)
+                chunk.clear()
+        yield bytes(chunk) + b"]}"
 
     def _record_state(self, vm: str, state: VMState, now: float) -> Sequence[tuple[float, VMState]]:
         """Add ``state`` to the VM's history if it changed, drop old items, and return it."""

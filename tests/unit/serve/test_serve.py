@@ -36,7 +36,7 @@ def vm(name: str, version: int = 1, *holders: JobStatus, waiters: int = 0) -> VM
 
 
 def changes(snapshot: NamespaceSnapshot, revision: int, now: float = NOW) -> Any:
-    return json.loads(snapshot.changes_since(revision, now))
+    return json.loads(b"".join(snapshot.changes_since(revision, now)))
 
 
 def test_first_update_is_the_full_state_and_later_ones_are_changes() -> None:
@@ -95,6 +95,22 @@ def test_browser_that_fell_too_far_behind_gets_the_full_state(monkeypatch: Any) 
     sent = changes(snapshot, revision)
     assert sent["whole"]
     assert [item["vm"] for item in sent["vms"]] == ["stays"]
+
+
+def test_update_that_is_read_slowly_stays_valid_and_the_next_one_completes_it() -> None:
+    snapshot = NamespaceSnapshot()
+    names = [f"vm-{number}" for number in range(1_000)]
+    snapshot.update([vm(name) for name in names], NOW)
+    chunks = snapshot.changes_since(0, NOW)
+    start = next(chunks)
+    assert len(start) < 2 * snapshot_module.CHUNK_BYTES
+    snapshot.update([vm(name, 2) for name in (*names[1:-1], "new")], NOW + 1)
+    first = json.loads(start + b"".join(chunks))
+    second = changes(snapshot, first["revision"])
+    seen = {item["vm"]: item["version"] for item in (*first["vms"], *second["vms"])}
+    for name in second["gone"]:
+        seen.pop(name, None)
+    assert seen == dict.fromkeys((*names[1:-1], "new"), 2)
 
 
 def test_failed_poll_keeps_the_last_known_vms() -> None:
