@@ -38,6 +38,7 @@ from distjob.errors import (
     QueueFull,
     RecordError,
     StaleToken,
+    WrongHost,
     WrongJob,
 )
 
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from distjob.protocol.status import JobStatus, VMStatus
     from distjob.rules.fence import Fence
     from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
+    from distjob.rules.placement import Claim, Placement
     from distjob.rules.ticket import AbortRequest, Holder, Left, Owner, Progress, Ticket
 
     __version__: str
@@ -66,6 +68,8 @@ _LAZY_NAMES = {
     "Job": "distjob.rules.jobs",
     "OnOwnerLoss": "distjob.rules.jobs",
     "Slot": "distjob.rules.jobs",
+    "Claim": "distjob.rules.placement",
+    "Placement": "distjob.rules.placement",
     "AbortRequest": "distjob.rules.ticket",
     "Holder": "distjob.rules.ticket",
     "Left": "distjob.rules.ticket",
@@ -83,6 +87,7 @@ __all__ = [
     "AsyncJobLease",
     "BackendUnavailable",
     "BadRequest",
+    "Claim",
     "Client",
     "ClientClosed",
     "ConfigError",
@@ -102,6 +107,7 @@ __all__ = [
     "OnOwnerLoss",
     "OutcomeUnknown",
     "Owner",
+    "Placement",
     "Progress",
     "QueueFull",
     "RecordError",
@@ -109,6 +115,7 @@ __all__ = [
     "StaleToken",
     "Ticket",
     "VMStatus",
+    "WrongHost",
     "WrongJob",
     "aio",
     "connect",

@@ -23,6 +23,7 @@ from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job, Slot
 from distjob.rules.labels import decode_labels
 from distjob.rules.messages import job_name
+from distjob.rules.placement import Placement
 from distjob.rules.ticket import AbortRequest, Progress
 from distjob.store import Guarantees
 
@@ -433,6 +434,11 @@ class BaseClient:
                 " background. Call close(), or use the client as a context manager"
             )
             warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
+
+
+def merge_placements(per_shard: Iterable[Sequence[Placement]]) -> Sequence[Placement]:
+    """Merge the placements of all shards, sorted by VM name."""
+    return sorted((one for shard in per_shard for one in shard), key=lambda one: one.vm)
 
 
 def merge_statuses(per_shard: Sequence[Sequence[VMStatus]]) -> Sequence[VMStatus]:

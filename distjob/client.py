@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, Never, Self
 
 from distjob import clock
-from distjob._base import BaseClient, drop_unreturned, merge_statuses
+from distjob._base import BaseClient, drop_unreturned, merge_placements, merge_statuses
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
@@ -24,6 +24,7 @@ from distjob.drivers.blocking import Cancellation, Connection, run_plan
 from distjob.errors import DistjobError
 from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease, Leases
+from distjob.protocol import placement as placement_ops
 from distjob.protocol.begin_many import begin_many
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
@@ -37,6 +38,7 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
+from distjob.rules.placement import Placement
 from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import Store
 from distjob.validation import Seconds, check_hold, check_vm, check_wait
@@ -515,6 +517,85 @@ class Client(BaseClient):
             for connection in self._router.open_all()
         ]
         return merge_statuses(results)
+
+    # -- placement ---------------------------------------------------------------------------------
+
+    def placement(self, vm: str) -> Placement:
+        """Read on which hosts a VM runs, as libvirt's hook has recorded it. This needs no job.
+
+        Args:
+            vm: The VM's name, which is the UUID of its libvirt domain.
+
+        Returns:
+            The placement. It has no claims if the VM is stopped, or if its host has no hook.
+
+        Raises:
+            BadRequest: The name is invalid, or longer than 245 bytes.
+            BackendUnavailable: The store is unreachable.
+            RecordError: The placement cannot be read.
+            ClientClosed: The client is closed.
+        """
+        connection = self._router.route(vm)
+        return connection.runner.run(placement_ops.read(connection.state, check_vm(vm)))
+
+    def placements(self) -> Sequence[Placement]:
+        """Read the placement of every VM that a host has claimed.
+
+        Returns:
+            The placements, sorted by VM name. One that cannot be read is included, with the reason
+            in `Placement.unreadable`.
+
+        Raises:
+            DistjobError: Any error of `list`.
+        """
+        return merge_placements(
+            connection.runner.run(placement_ops.scan(connection.state))
+            for connection in self._router.open_all()
+        )
+
+    def release_claim(self, vm: str, host: str, *, powered_off: bool) -> bool:
+        """Remove the claim of a powered-off host on a VM, so that another host can start it.
+
+        Args:
+            vm: The VM's name.
+            host: The host's name, as in `Claim.host`.
+            powered_off: Must be True. It is your statement that the host has been fenced. A host
+                that is only unreachable may still write to the guest's disks.
+
+        Returns:
+            Whether the host had a claim on the VM.
+
+        Raises:
+            BadRequest: ``powered_off`` is not True, or an argument is invalid.
+            BackendUnavailable: The store is unreachable. Nothing has changed.
+            OutcomeUnknown: The store did not reply. It is safe to call this again while the host
+                stays off.
+            RecordError: The placement cannot be read.
+        """
+        host = arguments.check_powered_off(host, powered_off)
+        connection = self._router.route(vm)
+        return connection.runner.run(placement_ops.release(connection.state, check_vm(vm), host))
+
+    def release_claims(self, host: str, *, powered_off: bool) -> Sequence[Placement]:
+        """Remove all claims of a powered-off host, so that other hosts can start its guests.
+
+        Placements that cannot be read are left unchanged.
+
+        Args:
+            host: The host's name, as in `Claim.host`.
+            powered_off: Must be True, as for `release_claim`.
+
+        Returns:
+            The placements from before the removal, sorted by VM name.
+
+        Raises:
+            DistjobError: Any error of `release_claim`. Some claims may have been removed.
+        """
+        host = arguments.check_powered_off(host, powered_off)
+        return merge_placements(
+            connection.runner.run(placement_ops.release_all(connection.state, host))
+            for connection in self._router.open_all()
+        )
 
     # -- closing -----------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ column says whether the caller holds the job after the error::
      +-- JobEvicted          the request was evicted during the wait           not held
      +-- NotOwner            the job has ended, or has another owner           not held
      +-- WrongJob            the expected async job is not running             not held
+     +-- WrongHost           the guest is on another host                      unchanged
      +-- LeaseLost           the session ended, or the job was evicted         no longer held
      +-- OutcomeUnknown      the store did not reply to a change               may be held
      +-- StaleToken          a guard has seen a newer token                    no longer held
@@ -119,6 +120,20 @@ class NotOwner(DistjobError):
 
 class WrongJob(DistjobError):
     """No async job is running on the VM, or its type or ticket is not the requested one."""
+
+
+class WrongHost(DistjobError):
+    """The guest is on another host, according to its placement. The guest was not changed."""
+
+    vm: str
+    """The VM's name."""
+    hosts: tuple[str, ...]
+    """The hosts that have a claim on the VM."""
+
+    def __init__(self, message: str, *, vm: str = "", hosts: tuple[str, ...] = ()) -> None:
+        super().__init__(message)
+        self.vm = vm
+        self.hosts = hosts
 
 
 class LeaseLost(DistjobError):

@@ -10,6 +10,7 @@ pytest_plugins = (
     "support.fixtures.telemetry",
     "support.fixtures.tls",
     "support.servers",
+    "support.fixtures.hosts",
     "support.fixtures.serve",
     "support.fixtures.stores",
     "support.plugins.xdist_groups",

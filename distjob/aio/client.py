@@ -15,7 +15,7 @@ from typing import Any, Never, Self
 
 from distjob import client as blocking
 from distjob import clock
-from distjob._base import BaseClient, drop_unreturned, merge_statuses
+from distjob._base import BaseClient, drop_unreturned, merge_placements, merge_statuses
 from distjob.aio.lease import AsyncJobLease, Lease, Leases
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
@@ -25,6 +25,7 @@ from distjob.drivers import arguments
 from distjob.drivers.aio import AsyncConnection, run_plan
 from distjob.errors import DistjobError
 from distjob.hooks import Hook
+from distjob.protocol import placement as placement_ops
 from distjob.protocol.begin_many import begin_many
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
@@ -38,6 +39,7 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
+from distjob.rules.placement import Placement
 from distjob.store import AsyncStore
 from distjob.validation import Seconds, check_hold, check_vm, check_wait
 
@@ -286,6 +288,41 @@ class AsyncClient(BaseClient):
             for connection in await self._router.open_all()
         ]
         return merge_statuses(results)
+
+    # -- placement ---------------------------------------------------------------------------------
+
+    @copy_doc(blocking.Client.placement)
+    async def placement(self, vm: str) -> Placement:
+        """Read on which hosts a VM runs, as libvirt's hook has recorded it. This needs no job."""
+        connection = await self._router.route(vm)
+        return await connection.runner.run(placement_ops.read(connection.state, check_vm(vm)))
+
+    @copy_doc(blocking.Client.placements)
+    async def placements(self) -> Sequence[Placement]:
+        """Read the placement of every VM that a host has claimed."""
+        results = [
+            await connection.runner.run(placement_ops.scan(connection.state))
+            for connection in await self._router.open_all()
+        ]
+        return merge_placements(results)
+
+    @copy_doc(blocking.Client.release_claim)
+    async def release_claim(self, vm: str, host: str, *, powered_off: bool) -> bool:
+        """Remove the claim of a powered-off host on a VM, so that another host can start it."""
+        host = arguments.check_powered_off(host, powered_off)
+        connection = await self._router.route(vm)
+        operation = placement_ops.release(connection.state, check_vm(vm), host)
+        return await connection.runner.run(operation)
+
+    @copy_doc(blocking.Client.release_claims)
+    async def release_claims(self, host: str, *, powered_off: bool) -> Sequence[Placement]:
+        """Remove all claims of a powered-off host, so that other hosts can start its guests."""
+        host = arguments.check_powered_off(host, powered_off)
+        results = [
+            await connection.runner.run(placement_ops.release_all(connection.state, host))
+            for connection in await self._router.open_all()
+        ]
+        return merge_placements(results)
 
     # -- opening and closing -----------------------------------------------------------------------
 

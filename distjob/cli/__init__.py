@@ -27,6 +27,11 @@ def main() -> None:
 
 
 def _run() -> None:
+    if sys.argv[1:3] == ["libvirt", "hook"]:  # a guest's start waits for this, so skip click
+        from distjob.cli.libvirt_hook import main as run_hook
+
+        sys.exit(run_hook(sys.argv[3:]))
+
     from distjob.cli.app import cli
     from distjob.cli.output import StdoutError, exit_on_stdout_error, prepare_streams
 

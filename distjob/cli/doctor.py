@@ -32,6 +32,7 @@ from distjob.config.backends import find
 from distjob.errors import BackendUnavailable, ConfigError, RecordError
 from distjob.protocol.status import decode_snapshot
 from distjob.rules.jobs import Job
+from distjob.rules.placement import vm_of
 from distjob.store import Guarantees, Store
 
 _ROUND_TRIPS = 20
@@ -128,7 +129,8 @@ def _check_records(store: Store) -> Iterator[Finding]:
     try:
         for vm, stored in store.scan():
             try:
-                decode_snapshot(vm, stored)
+                if vm_of(vm) is None:  # `distjob placement ls` reports unreadable placements
+                    decode_snapshot(vm, stored)
             except RecordError as error:
                 errors.append(str(error))
     except RecordError as error:  # the store itself is damaged

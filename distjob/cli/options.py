@@ -20,7 +20,7 @@ from click.shell_completion import CompletionItem
 
 from distjob.cli.output import log_to_stderr
 from distjob.errors import DistjobError
-from distjob.validation import suggestion
+from distjob.validation import MAX_VM_BYTES, suggestion
 
 Source: TypeAlias = str | Path | None
 """The source of the settings: a store URL, a settings file, or None for the defaults."""
@@ -269,14 +269,13 @@ def complete_vms(ctx: click.Context, _: click.Parameter, incomplete: str) -> lis
     Errors are suppressed because they would garble the shell's prompt.
     """
     from distjob.config import load, open_backend
-    from distjob.protocol.state import SWEEPER
 
     logging.getLogger("distjob").addHandler(logging.NullHandler())  # suppress warnings, too
     try:
         store = open_backend(load(ctx.params.get("source")))
         try:
-            # SWEEPER is not a VM: the holder of its job removes the jobs of dead controllers.
-            names = sorted(vm for vm, _ in store.scan() if vm != SWEEPER)
+            # Longer names are reserved for distjob's own records.
+            names = sorted(vm for vm, _ in store.scan() if len(vm.encode()) <= MAX_VM_BYTES)
         finally:
             store.close()
     except DistjobError:

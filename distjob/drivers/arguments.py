@@ -295,3 +295,20 @@ def _check_ticket(vm: str, ticket: object) -> str:
 
 def _check_api(api: str) -> str:
     return check_label("api", api)
+
+
+def check_host(host: object) -> str:
+    """Return ``host`` if it is a valid name of a host. Raise BadRequest otherwise."""
+    if not (name := check_label("a host's name", host)):
+        raise BadRequest("a host's name must not be empty")
+    return name
+
+
+def check_powered_off(host: object, powered_off: object) -> str:
+    """Return the host's name. Raise BadRequest unless the caller states that it is powered off."""
+    name = check_host(host)
+    if powered_off is not True:
+        raise BadRequest(
+            f"host {name!r} may still run its guests. Power it off, then pass powered_off=True"
+        )
+    return name

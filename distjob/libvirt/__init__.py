@@ -7,7 +7,7 @@ public API, so they work with every hypervisor driver.
 Start with `Domains`, or with `distjob.libvirt.aio.AsyncDomains` on asyncio. The table ``calls.tsv``
 lists the job that each libvirt call needs.
 
-This package needs the ``libvirt`` extra. No other part of distjob imports it.
+This package needs the ``libvirt`` extra. Of the rest, only ``distjob libvirt`` imports it.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from distjob.rules.codec import decode
 from distjob.rules.jobs import Mask, OnOwnerLoss, Slot
 from distjob.rules.labels import NO_LABELS, decode_labels
 from distjob.rules.messages import job_name
+from distjob.rules.placement import vm_of
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Left, Progress, Ticket
 from distjob.store import ABSENT, Entry, Unreadable, Versioned
 
@@ -140,7 +141,9 @@ def scan_statuses(state: ClientState) -> Op[list[VMStatus]]:
 
     def read() -> Op[list[VMStatus]]:
         state.check_open()
-        return (yield from _build_statuses(state, (yield from perform(Scan()))))
+        entries = yield from perform(Scan())
+        jobs = [entry for entry in entries if vm_of(entry[0]) is None]  # not the placements
+        return (yield from _build_statuses(state, jobs))
 
     results = yield from with_retries(state, read)
     return sorted((result for result in results if result.vm != SWEEPER), key=attrgetter("vm"))

@@ -77,6 +77,11 @@ def encode(record: JobRecord) -> bytes | None:
         stored = _StoredRecord(
             record.sync, record.agent, record.async_, queue, record.evicted, record.more
         )
+    return frame(stored)
+
+
+def frame(stored: JobRecord | _StoredRecord) -> bytes:
+    """Return the header and the JSON of a record whose queue, if it has one, is packed."""
     body = _encoder.encode(stored)
     return b"%b %08x %b" % (_HEAD, zlib.crc32(body), body)
 

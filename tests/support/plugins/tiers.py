@@ -18,7 +18,7 @@ TESTS = Path(__file__).parents[2]
 SECOND_TIER_FIXTURES = frozenset(
     {
         *("redis_cluster", "redis_sentinel", "etcd_cluster", "zookeeper_cluster"),
-        *("spawn_newer_etcd", "browser", "libvirtd", "libvirt_pair"),
+        *("spawn_newer_etcd", "browser", "libvirtd", "libvirt_pair", "hooked_hosts"),
     }
 )
 FIRST_TIER_FAULT_TESTS = (

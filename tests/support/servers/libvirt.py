@@ -10,12 +10,13 @@ import importlib
 import importlib.util
 import os
 import pwd
+import shlex
 import shutil
 import signal
 import subprocess
 import tempfile
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -46,10 +47,16 @@ def require_libvirt() -> Any:
 
 
 class Libvirtd:
-    """A libvirt daemon. The path of its ``folder`` must be short enough for a socket."""
+    """A libvirt daemon. The path of its ``folder`` must be short enough for a socket.
 
-    def __init__(self, folder: Path, ports: range, *drivers: Path) -> None:
+    ``mounts`` maps mount points to the folders that only this daemon and its children see there.
+    """
+
+    def __init__(
+        self, folder: Path, ports: range, *drivers: Path, mounts: Mapping[Path, Path] | None = None
+    ) -> None:
         self.folder = folder
+        self._mounts = mounts or {}
         self._log = folder / "log"
         self._ports = ports
         self._drivers = drivers
@@ -70,17 +77,35 @@ class Libvirtd:
             f'log_outputs = "3:stderr"\nhost_uuid = "{uuid.uuid4()}"\n'
         )
         (self.folder / "config/libvirt/qemu.conf").write_text(
-            'security_driver = "none"\n'
+            'security_driver = "none"\nstdio_handler = "file"\n'
             f"migration_port_min = {self._ports[0]}\nmigration_port_max = {self._ports[-1]}\n"
         )
+        _hand_to_nobody(self.folder)
+        self._launch()
+
+    def restart(self, how: signal.Signals = signal.SIGKILL) -> None:
+        """End the daemon with a signal and start it again. Its guests keep running."""
+        assert self._process is not None
+        self._process.send_signal(how)
+        self._process.wait(TIMEOUT)
+        self._launch()
+
+    def _launch(self) -> None:
         home = str(self.folder)
         xdg = {f"XDG_{name.upper()}_HOME": f"{home}/{name}" for name in ("cache", "data")}
         xdg |= {"XDG_CONFIG_HOME": f"{home}/config", "XDG_RUNTIME_DIR": home, "HOME": home}
-        with self._log.open("wb") as log:
+        command = [*_as_nobody(), _daemon(), "-f", f"{home}/libvirtd.conf", "-p", f"{home}/pid"]
+        if self._mounts:
+            binds = [
+                shlex.join(("mount", "-o", "bind,ro", str(source), str(point)))
+                for point, source in self._mounts.items()
+            ]
+            script = " && ".join((*binds, f"exec {shlex.join(command)}"))
+            command = ["unshare", "--mount", "--propagation", "private", "sh", "-c", script]
+        with self._log.open("ab") as log:
             self._process = subprocess.Popen(
-                [_daemon(), "-f", f"{home}/libvirtd.conf", "-p", f"{home}/pid"],
-                env=os.environ | xdg | {"LIBVIRT_DRIVER_DIR": f"{home}/drivers"},
-                cwd=home, stdout=log, stderr=log, **_as_nobody(self.folder),
+                command, env=os.environ | xdg | {"LIBVIRT_DRIVER_DIR": f"{home}/drivers"},
+                cwd=home, stdout=log, stderr=log,
             )  # fmt: skip
         wait_for(self._is_ready, f"libvirtd answers: {self._log}")
 
@@ -114,17 +139,23 @@ def _daemon() -> str:
     )
 
 
-def _as_nobody(folder: Path) -> dict[str, Any]:
-    """If running as root, hand ``folder`` to the user nobody and return Popen's options for it."""
+def _hand_to_nobody(folder: Path) -> None:
+    """If running as root, make the user nobody the owner of ``folder`` and its contents."""
+    if os.geteuid() == 0:
+        nobody = pwd.getpwnam("nobody")
+        for path in (folder, *folder.rglob("*")):
+            os.chown(path, nobody.pw_uid, nobody.pw_gid, follow_symlinks=False)
+
+
+def _as_nobody() -> list[str]:
+    """If running as root, return the prefix that runs a command as the user nobody."""
     if os.geteuid():
-        return {}
+        return []
     nobody = pwd.getpwnam("nobody")
-    for path in (folder, *folder.rglob("*")):
-        os.chown(path, nobody.pw_uid, nobody.pw_gid, follow_symlinks=False)
-    return {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
+    return ["setpriv", f"--reuid={nobody.pw_uid}", f"--regid={nobody.pw_gid}", "--clear-groups"]
 
 
-def _qemu() -> Path:
+def qemu_driver() -> Path:
     """Return the path of libvirt's QEMU driver; skip or fail the test if it or QEMU is missing."""
     if shutil.which("qemu-system-x86_64") is None:
         skip_missing_libvirt("no qemu-system-x86_64: install Debian's qemu-system-x86")
@@ -135,11 +166,14 @@ def _qemu() -> Path:
 
 
 @contextmanager
-def _started(ports: range, *drivers: Path) -> Iterator[Libvirtd]:
+def started_libvirtd(
+    ports: range, *drivers: Path, mounts: Mapping[Path, Path] | None = None
+) -> Iterator[Libvirtd]:
+    """Run a daemon in a temporary folder. The arguments are those of `Libvirtd`."""
     require_libvirt()
     prefix = f"{name_of_this_run()}-libvirt-"  # the reaper finds leftovers by this name
     with tempfile.TemporaryDirectory(prefix=prefix, ignore_cleanup_errors=True) as folder:
-        daemon = Libvirtd(Path(folder), ports, *drivers)
+        daemon = Libvirtd(Path(folder), ports, *drivers, mounts=mounts)
         try:
             daemon.start()
             yield daemon
@@ -150,14 +184,14 @@ def _started(ports: range, *drivers: Path) -> Iterator[Libvirtd]:
 @pytest.fixture(scope="module")
 def libvirtd() -> Iterator[Libvirtd]:
     """Provide a daemon with the test driver. All connections see the same domain, ``test``."""
-    with _started(PORTS) as daemon:
+    with started_libvirtd(PORTS) as daemon:
         yield daemon
 
 
 @pytest.fixture(scope="module")
 def libvirt_pair() -> Iterator[tuple[Libvirtd, Libvirtd]]:
     """Provide two daemons with the QEMU driver, between which guests can be migrated."""
-    driver = _qemu()
+    driver = qemu_driver()
     with ExitStack() as stack:
-        first = stack.enter_context(_started(PORTS, driver))
-        yield first, stack.enter_context(_started(MORE_PORTS, driver))
+        first = stack.enter_context(started_libvirtd(PORTS, driver))
+        yield first, stack.enter_context(started_libvirtd(MORE_PORTS, driver))

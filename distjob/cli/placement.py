@@ -1,0 +1,147 @@
+"""``distjob placement``: show the hosts on which guests run, and release a dead host's claims."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+
+import click
+import msgspec
+
+from distjob.cli.options import Source, group_options, location_suffix, store_options
+from distjob.cli.output import (
+    EX_DATAERR,
+    exit_on_signals,
+    fail,
+    mute_controller_warnings,
+    print_message,
+    print_note,
+    printable,
+)
+from distjob.client import connect
+from distjob.config import load
+from distjob.host import format_time
+from distjob.rules.placement import Placement
+
+_COLUMNS = ("vm", "name", "host", "since", "state")
+_json_option = click.option("--json", "json_", is_flag=True, help="Print a JSON array.")
+
+
+@click.group()
+@group_options
+def placement() -> None:
+    """Show on which host each guest runs.
+
+    libvirt's hook on each host claims a guest before it starts, and refuses the start if another
+    host has a claim. A claim never expires.
+    """
+
+
+@placement.command()
+@click.option("--host", metavar="NAME", help="Only the guests that this host claims.")
+@_json_option
+@store_options
+def ls(host: str | None, json_: bool, source: Source) -> None:
+    """List the claims of all guests.
+
+    The state is "active", "migrating", or "duplicated" if the guest is on several hosts outside a
+    migration. If stdout is not a terminal, the output is tab-separated.
+
+    Exit codes: 0 on success; 65 if a record is unreadable.
+    """
+    mute_controller_warnings()
+    settings = load(source)
+    with connect(settings) as client:
+        found = [one for one in client.placements() if host in (None, *one.hosts) or one.unreadable]
+    _print(found, f"no guest is claimed{location_suffix(source, settings)}", json_=json_)
+
+
+@placement.command()
+@click.argument("vm")
+@_json_option
+@store_options
+def show(vm: str, json_: bool, source: Source) -> None:
+    """Show the claims of one guest."""
+    mute_controller_warnings()
+    settings = load(source)
+    with connect(settings) as client:
+        found = client.placement(vm)
+    _print([found], f"no host claims VM {vm!r}{location_suffix(source, settings)}", json_=json_)
+
+
+@placement.command()
+@click.argument("vm", required=False)
+@click.option("--host", required=True, metavar="NAME", help="The host that has the claim.")
+@click.option("--all", "all_", is_flag=True, help="Release all claims of the host.")
+@click.option("--powered-off", is_flag=True, help="Confirm that the host is powered off.")
+@store_options
+def release(vm: str | None, host: str, all_: bool, powered_off: bool, source: Source) -> None:
+    """Release the claims of a powered-off host.
+
+    \b
+        distjob placement release web-1 --host host-a --powered-off
+        distjob placement release --host host-a --all --powered-off
+
+    Other hosts can then start the guests. Fence the host first: if it is only unreachable, its
+    guests still write to their disks. On a host that is up, use "distjob libvirt sync" instead.
+
+    Exit codes: 0 on success, also if --all finds no claim; 1 if the host has no claim on VM.
+    """
+    if all_ == (vm is not None):
+        raise click.UsageError("give either VM or --all")
+    if not powered_off:
+        raise click.UsageError(
+            f"host {host!r} may still run its guests. Power it off, then add --powered-off"
+        )
+    mute_controller_warnings()
+    with exit_on_signals(), connect(source) as client:
+        if vm is None:
+            released = [one.vm for one in client.release_claims(host, powered_off=True)]
+        else:
+            if not client.release_claim(vm, host, powered_off=True):
+                fail(f"host {host!r} has no claim on VM {vm!r}; see distjob placement ls", 1)
+            released = [vm]
+    for name in released:
+        click.echo(printable(f"VM {name!r}: released the claim of host {host!r}"))
+    if not released:
+        print_note(f"host {host!r} has no claims")
+
+
+def _print(placements: Sequence[Placement], if_empty: str, *, json_: bool) -> None:
+    """Print one line for each claim. Exit with `EX_DATAERR` if a record is unreadable."""
+    rows = [row for one in placements for row in _rows(one)]
+    if json_:
+        documents = [msgspec.structs.asdict(one) | _json_fields(one) for one in placements]
+        click.echo(msgspec.json.format(msgspec.json.encode(documents)))
+    elif not rows:
+        print_note(if_empty)
+    elif sys.stdout.isatty():
+        widths = [max(map(len, column)) for column in zip(_COLUMNS, *rows, strict=True)]
+        for row in (_COLUMNS, *rows):
+            click.echo("  ".join(map(str.ljust, row, widths)).rstrip())
+    else:
+        click.echo("\n".join("\t".join(row) for row in (_COLUMNS, *rows)))
+    errors = [one.unreadable for one in placements if one.unreadable]
+    for error in errors:
+        print_message(error)
+    if errors:
+        sys.exit(EX_DATAERR)
+
+
+def _json_fields(one: Placement) -> dict[str, object]:
+    """Return the derived fields, and the claims with the defaults that the stored form omits."""
+    return {"claims": list(map(msgspec.structs.asdict, one.claims)), "duplicated": one.duplicated}
+
+
+def _rows(one: Placement) -> list[tuple[str, ...]]:
+    if one.unreadable:
+        return [(printable(one.vm), "-", "-", "-", "unreadable")]
+    state = "duplicated" if one.duplicated else "active"
+    return [
+        (
+            *map(printable, (one.vm, one.name, claim.host)),
+            format_time(claim.since),
+            "migrating" if claim.migrating else state,
+        )
+        for claim in one.claims
+    ]

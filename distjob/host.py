@@ -1,0 +1,86 @@
+"""The changes that a host makes to its own claims, for the libvirt hook and for ``sync``.
+
+A *claim* says that a host has a process of a VM; see rules/placement.py. Only the host itself knows
+that, so these operations are not methods of the client.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from shlex import quote
+
+from distjob import clock
+from distjob.client import Client
+from distjob.drivers.arguments import check_host
+from distjob.errors import WrongHost
+from distjob.protocol import placement as ops
+from distjob.rules import placement as rules
+from distjob.rules.placement import Claim, Placement
+from distjob.validation import check_vm
+
+
+class Host:
+    """The claims of one host. Each method raises as `distjob.Client.release_claim` does."""
+
+    def __init__(self, client: Client, name: str) -> None:
+        """Act as the host ``name``. Raise BadRequest if the name is invalid."""
+        self.client = client
+        self.name = check_host(name)
+
+    def start(self, vm: str, name: str, *, incoming: bool = False) -> None:
+        """Claim ``vm`` before its process is started. Start the process only if this returns.
+
+        Args:
+            vm: The VM's name in distjob.
+            name: The guest's name in libvirt.
+            incoming: Whether the process is the target of a live migration.
+
+        Raises:
+            WrongHost: Another host has a claim, and is not the source of this migration.
+        """
+        change = self._update(
+            vm, lambda old: rules.start(old, self.name, name, clock.wall(), incoming=incoming)
+        )
+        if not change.written:
+            raise _refusal(vm, name, change.before.others(self.name))
+
+    def confirm(self, vm: str, name: str) -> None:
+        """Claim ``vm`` for a process that exists, even if other hosts have a claim."""
+        self._update(vm, lambda old: rules.confirm(old, self.name, name, clock.wall()))
+
+    def release(self, vm: str) -> None:
+        """Remove the claim on ``vm``, if there is one, after its process has ended."""
+        self._update(vm, lambda old: rules.release(old, self.name))
+
+    def confirm_if_unchanged(self, seen: Placement, name: str, *, migrating: bool) -> bool:
+        """Claim the VM unless its placement has changed since ``seen``. Return whether it did."""
+        return self._update_if_unchanged(
+            seen, rules.confirm(seen, self.name, name, clock.wall(), migrating=migrating)
+        )
+
+    def release_if_unchanged(self, seen: Placement) -> bool:
+        """Release the VM unless its placement has changed since ``seen``. Return whether it did."""
+        return self._update_if_unchanged(seen, rules.release(seen, self.name))
+
+    def _update_if_unchanged(self, seen: Placement, new: Placement | None) -> bool:
+        return self._update(seen.vm, lambda old: new if old == seen else None).written
+
+    def _update(self, vm: str, edit: ops.Edit) -> ops.Change:
+        connection = self.client._router.route(check_vm(vm))  # noqa: SLF001
+        return connection.runner.run(ops.update(connection.state, vm, edit))
+
+
+def format_time(seconds: float) -> str:
+    """Format the time of a claim, in UTC because hosts may be in different time zones."""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _refusal(vm: str, name: str, others: tuple[Claim, ...]) -> WrongHost:
+    where = " and ".join(f"{claim.host!r} since {format_time(claim.since)}" for claim in others)
+    return WrongHost(
+        f"guest {name!r} is on host {where}. Stop or migrate it there. If it does not run there,"
+        " run distjob libvirt sync on that host. If that host is powered off, run:"
+        f" distjob placement release {quote(vm)} --host {quote(others[0].host)} --powered-off",
+        vm=vm,
+        hosts=tuple(claim.host for claim in others),
+    )

@@ -1,0 +1,110 @@
+"""Make one host's claims agree with its libvirt daemon.
+
+A *claim* says that a host has a process of a guest. The host's hook maintains the claims; `sync`
+repairs them after the hook could not, and runs concurrently with it. Two rules make that safe:
+
+1. The placements are read before libvirt is asked, and a placement is changed only if it is still
+   the one that was read. libvirt counts a domain as active from before its ``prepare`` hook, and
+   that hook always writes the placement. So a start is either seen in libvirt or stops the change.
+2. A guest can stop between libvirt's answer and the addition of its missing claim. So a round that
+   has added a claim is followed by another round, which removes the claim again in that case.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import libvirt
+
+from distjob.host import Host
+from distjob.rules.placement import Placement
+
+MAX_ROUNDS = 4
+"""On a host whose guests start and stop all the time, the next sync does the remaining work."""
+_MIGRATIONS = (
+    libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_IN,
+    libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT,
+)
+_PAUSED_FOR_MIGRATION = (
+    libvirt.VIR_DOMAIN_PAUSED_MIGRATION,
+    libvirt.VIR_DOMAIN_PAUSED_POSTCOPY,
+    libvirt.VIR_DOMAIN_PAUSED_POSTCOPY_FAILED,
+    libvirt.VIR_DOMAIN_PAUSED_STARTING_UP,
+)
+
+
+@dataclass
+class SyncReport:
+    """What `sync` has changed and found."""
+
+    claimed: list[Placement] = field(default_factory=list)
+    """The guests of this host whose claim was missing."""
+    released: list[Placement] = field(default_factory=list)
+    """The guests that this host had claimed without running them."""
+    duplicated: list[Placement] = field(default_factory=list)
+    """The guests of this host that another host also claims, outside a migration."""
+    unreadable: list[Placement] = field(default_factory=list)
+    """The guests of this host whose placement cannot be read."""
+
+
+def sync(host: Host, conn: libvirt.virConnect) -> SyncReport:
+    """Add the missing claims of ``host`` and remove its stale ones. No guest is changed.
+
+    Args:
+        host: The host whose claims are repaired.
+        conn: A connection to that host's libvirt daemon. It may be read-only.
+
+    Returns:
+        The changes, and the guests that need an operator.
+
+    Raises:
+        libvirt.libvirtError: The daemon is unreachable.
+        DistjobError: The store is unreachable. It is safe to call this again.
+    """
+    report = SyncReport()
+    for _ in range(MAX_ROUNDS):
+        if _run_round(host, conn, report):
+            break
+    return report
+
+
+def _run_round(host: Host, conn: libvirt.virConnect, report: SyncReport) -> bool:
+    """Compare the placements with libvirt once. Return whether they agreed."""
+    placements = {placement.vm: placement for placement in host.client.placements()}
+    domains = conn.listAllDomains(libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE)
+    active = {domain.UUIDString(): domain for domain in domains}
+    agreed = True
+    report.duplicated, report.unreadable = [], []
+    for vm, domain in active.items():
+        seen = placements.get(vm) or Placement(vm=vm)
+        own = seen.claim_of(host.name)
+        if seen.unreadable:
+            report.unreadable.append(seen)
+        elif seen.hosts != (host.name,) or (own and own.migrating):
+            migrating = _may_be_migrating(domain)
+            if own is None or own.migrating != migrating:
+                agreed = False
+                if host.confirm_if_unchanged(seen, domain.name(), migrating=migrating) and not own:
+                    report.claimed.append(Placement(vm=vm, name=domain.name()))
+            elif seen.duplicated:
+                report.duplicated.append(seen)
+    for vm, seen in placements.items():
+        if host.name in seen.hosts and vm not in active:
+            agreed = False
+            if host.release_if_unchanged(seen):
+                report.released.append(seen)
+    return agreed
+
+
+def _may_be_migrating(domain: libvirt.virDomain) -> bool:
+    """Return False only if libvirt confirms that the domain is active and in no migration."""
+    try:
+        # The job is read first: a source that has finished its job is already paused or stopped.
+        if domain.jobStats().get(libvirt.VIR_DOMAIN_JOB_OPERATION) in _MIGRATIONS:
+            return True
+        state, reason = domain.state()
+    except libvirt.libvirtError:  # the target of a migration has no statistics
+        return True
+    if state == libvirt.VIR_DOMAIN_PAUSED:
+        return reason in _PAUSED_FOR_MIGRATION
+    return bool(state == libvirt.VIR_DOMAIN_SHUTOFF)

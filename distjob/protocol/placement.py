@@ -1,0 +1,149 @@
+"""Read and change placements: the hosts on which each VM has a process (see rules/placement.py).
+
+A change is a read followed by a compare-and-set commit. Placements are never cached.
+
+A commit whose reply is lost is *settled*, after which the store has either applied it or never
+will. The change is then computed again from a new read. Every change is safe to repeat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+import msgspec
+
+from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
+from distjob.protocol.effects import Commit, Op, Read, Scan, perform
+from distjob.protocol.state import ClientState, Session
+from distjob.protocol.update import (
+    ENDED_BY_STORE,
+    GRACE,
+    live_session,
+    lose_session,
+    settle,
+    with_retries,
+)
+from distjob.rules import placement as rules
+from distjob.rules.placement import Placement
+from distjob.store import Committed, Gone, Marked, Unreadable, Versioned
+
+Edit: TypeAlias = Callable[[Placement], Placement | None]
+"""Maps a placement to the next one, or to None if nothing is to be written."""
+
+
+class Change(msgspec.Struct, frozen=True):
+    """The outcome of `update`."""
+
+    before: Placement
+    """The placement on which the edit ran last."""
+    written: bool
+    """Whether the result of that run was committed."""
+    unanswered: bool
+    """Whether the commit of an earlier run got no reply, so that it may have been applied."""
+
+
+def read(state: ClientState, vm: str) -> Op[Placement]:
+    """Return the placement of ``vm``. Raises `BackendUnavailable` or `RecordError`."""
+    key = rules.key_of(vm)
+
+    def attempt() -> Op[Versioned]:
+        state.check_open()
+        return (yield from perform(Read(key)))
+
+    stored = yield from with_retries(state, attempt)
+    return rules.decode(vm, stored.version, stored.value)
+
+
+def scan(state: ClientState) -> Op[list[Placement]]:
+    """Return all placements, including unreadable ones. Raises `BackendUnavailable`."""
+
+    def attempt() -> Op[list[Placement]]:
+        state.check_open()
+        entries = yield from perform(Scan())
+        return [_decode_entry(vm, stored) for key, stored in entries if (vm := rules.vm_of(key))]
+
+    return (yield from with_retries(state, attempt))
+
+
+def _decode_entry(vm: str, stored: Versioned | Unreadable) -> Placement:
+    if isinstance(stored, Unreadable):
+        return Placement(vm=vm, unreadable=str(rules.unreadable(vm)))
+    try:
+        return rules.decode(vm, stored.version, stored.value)
+    except RecordError as error:
+        return Placement(vm=vm, unreadable=str(error))
+
+
+def update(state: ClientState, vm: str, edit: Edit) -> Op[Change]:
+    """Apply ``edit`` to the placement of ``vm`` atomically. It runs again after each conflict.
+
+    Raises:
+        BackendUnavailable: The store is unreachable. Nothing was changed.
+        ClientClosed: The client is closed. Nothing was changed.
+        OutcomeUnknown: The change may have been applied.
+        RecordError: The record is unreadable.
+    """
+    key, unanswered = rules.key_of(vm), False
+
+    def attempt() -> Op[Change]:
+        nonlocal unanswered
+        while True:
+            session = yield from live_session(state, state.clock.monotonic() + GRACE)
+            if key in session.in_doubt:
+                yield from settle(session)
+            stored = yield from perform(Read(key))
+            old = rules.decode(vm, stored.version, stored.value)
+            if (new := edit(old)) is None:
+                return Change(old, written=False, unanswered=unanswered)
+            commit = Commit(key, stored.version, _encode(state, new), session.id, frozenset())
+            try:
+                if (yield from _send(state, session, commit)):
+                    return Change(old, written=True, unanswered=unanswered)
+            except BackendUnavailable as error:
+                unanswered |= error.unanswered
+                raise
+
+    try:
+        return (yield from with_retries(state, attempt))
+    except (BackendUnavailable, ClientClosed) as error:
+        if unanswered:
+            raise OutcomeUnknown(f"VM {vm!r}: {error}", vm=vm) from error
+        raise
+
+
+def _encode(state: ClientState, placement: Placement) -> bytes | None:
+    """Encode a placement. If the store can lose writes, its replicas must confirm the value."""
+    value = rules.encode(placement)
+    if value is None or not state.pauses:
+        return value
+    marked = Marked(value)
+    marked.replicated = True  # a claim outlives all sessions, so a pause cannot protect it
+    return marked
+
+
+def _send(state: ClientState, session: Session, commit: Commit) -> Op[bool]:
+    """Send ``commit`` and return whether it was applied. Without a reply, mark it as in doubt."""
+    try:
+        reply = yield from perform(commit)
+    except BaseException:  # includes a cancellation while the request is in flight
+        session.mark_in_doubt(commit.vm)
+        raise
+    if isinstance(reply, Gone):
+        yield from lose_session(state, session, ENDED_BY_STORE)
+    return isinstance(reply, Committed)
+
+
+def release(state: ClientState, vm: str, host: str) -> Op[bool]:
+    """Remove the claim of ``host``, and return whether it had one. Raises as `update`."""
+    change = yield from update(state, vm, lambda old: rules.release(old, host))
+    return change.written or change.unanswered
+
+
+def release_all(state: ClientState, host: str) -> Op[list[Placement]]:
+    """Remove all claims of ``host``, and return the former placements. Raises as `update`."""
+    released = []
+    for placement in (yield from scan(state)):
+        if host in placement.hosts and (yield from release(state, placement.vm, host)):
+            released.append(placement)  # noqa: PERF401  a comprehension cannot yield
+    return released

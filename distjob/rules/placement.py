@@ -1,0 +1,177 @@
+"""The placement of a VM: the hosts on which a process of it exists, and the rules that change it.
+
+Each such host has a *claim*. A host claims the VM before it starts the process, and releases the
+claim after the process has ended. A claim belongs to no session and never expires, because a host
+that does not answer may still run the guest.
+
+A placement is stored apart from the VM's jobs, under a reserved name. Its value is a job record
+without jobs that has the placement in its ``more`` field. Releases that do not know placements
+therefore see an idle VM, which they neither list nor change.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from distjob.errors import BadRequest, RecordError
+from distjob.rules import codec
+from distjob.rules.record import JobRecord
+from distjob.store import ABSENT
+
+_PREFIX = "placement:"
+_KEY_BYTES = 256
+"""The length of the names that are reserved for distjob."""
+_MAX_VM_BYTES = _KEY_BYTES - len(_PREFIX) - len(":")
+
+
+class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One host's statement that it has a process of the VM, or is about to start one."""
+
+    host: str
+    """The host's name."""
+    since: float
+    """When the claim was made, in seconds since the epoch, by that host's clock."""
+    migrating: bool = False
+    """Whether the host is the source or the target of a live migration of the VM."""
+
+
+class Placement(msgspec.Struct, frozen=True, kw_only=True):
+    """The hosts on which a process of one VM exists."""
+
+    vm: str
+    """The VM's name in distjob. For a libvirt domain, this is its UUID."""
+    name: str = ""
+    """The guest's name in libvirt; empty if the VM has no claim."""
+    claims: tuple[Claim, ...] = ()
+    """The claims, oldest first: none for a stopped guest, and two during a live migration."""
+    version: int = ABSENT
+    """The record's version, which rises with each change; 0 if the VM has no claim."""
+    unreadable: str = ""
+    """If the record is unreadable, the reason and what to do. Its claims are then unknown."""
+
+    @property
+    def hosts(self) -> tuple[str, ...]:
+        """The names of the hosts that have a claim."""
+        return tuple(claim.host for claim in self.claims)
+
+    @property
+    def duplicated(self) -> bool:
+        """Whether several hosts have a claim that no migration explains."""
+        return sum(not claim.migrating for claim in self.claims) > 1
+
+    def claim_of(self, host: str) -> Claim | None:
+        """Return the claim of ``host``, or None if it has none."""
+        return next((claim for claim in self.claims if claim.host == host), None)
+
+    def others(self, host: str) -> tuple[Claim, ...]:
+        """Return the claims of all hosts except ``host``."""
+        return tuple(claim for claim in self.claims if claim.host != host)
+
+
+# -- changes: each returns the next placement, or None if nothing is to be written -----------------
+
+
+def start(old: Placement, host: str, name: str, wall: float, *, incoming: bool) -> Placement | None:
+    """Claim the VM for a new process on ``host``. Return None if the start must be refused.
+
+    No other host may have a claim, except for the source of an ``incoming`` live migration.
+
+    The claim is written even if ``host`` has one already. The new version stops a concurrent
+    removal that has judged the earlier claim to be stale.
+    """
+    others = old.others(host)
+    if len(others) > (1 if incoming else 0):
+        return None
+    sources = (msgspec.structs.replace(claim, migrating=True) for claim in others)
+    return Placement(vm=old.vm, name=name, claims=(*sources, Claim(host, wall, incoming)))
+
+
+def confirm(
+    old: Placement, host: str, name: str, wall: float, *, migrating: bool | None = None
+) -> Placement:
+    """Record a process that exists on ``host``, whatever the other claims are.
+
+    If ``migrating`` is None, an existing claim keeps its value.
+    """
+    own = old.claim_of(host) or Claim(host, wall)
+    if migrating is not None:
+        own = msgspec.structs.replace(own, migrating=migrating)
+    claims = {claim.host: claim for claim in (*old.claims, own)}
+    return Placement(vm=old.vm, name=name, claims=tuple(claims.values()))
+
+
+def release(old: Placement, host: str) -> Placement | None:
+    """Remove the claim of ``host``. Return None if it has none."""
+    if old.claim_of(host) is None:
+        return None
+    rest = old.others(host)
+    if len(rest) == 1:  # a migration has ended, whether it succeeded or failed
+        rest = (msgspec.structs.replace(rest[0], migrating=False),)
+    return Placement(vm=old.vm, name=old.name if rest else "", claims=rest)
+
+
+# -- the stored form -------------------------------------------------------------------------------
+
+
+class _Stored(msgspec.Struct, frozen=True):
+    name: str
+    claims: tuple[Claim, ...]
+
+
+class _Extension(msgspec.Struct, frozen=True):
+    placement: _Stored
+
+
+def key_of(vm: str) -> str:
+    """Return the reserved name under which the placement of ``vm`` is stored.
+
+    Raises:
+        BadRequest: The VM's name is too long to be part of a reserved name.
+    """
+    size = len(vm.encode())
+    if size > _MAX_VM_BYTES:
+        raise BadRequest(
+            f"VM name {vm[:40]!r}... is {size} bytes in UTF-8, but the limit for a placement is"
+            f" {_MAX_VM_BYTES}; use the VM's UUID"
+        )
+    return f"{_PREFIX}{vm}:{'.' * (_MAX_VM_BYTES - size)}"
+
+
+def vm_of(key: str) -> str | None:
+    """Return the VM whose placement is stored under ``key``, or None for any other name."""
+    if not key.startswith(_PREFIX) or len(key.encode()) != _KEY_BYTES:
+        return None
+    return key.removeprefix(_PREFIX).rpartition(":")[0]
+
+
+def encode(placement: Placement) -> bytes | None:
+    """Return the bytes to store, or None for a VM without claims, whose value is deleted."""
+    if not placement.claims:
+        return None
+    extension = msgspec.json.encode(_Extension(_Stored(placement.name, placement.claims)))
+    return codec.frame(JobRecord(more=msgspec.Raw(extension)))
+
+
+def decode(vm: str, version: int, value: bytes | None) -> Placement:
+    """Decode the placement of ``vm`` that is stored at ``version``.
+
+    Raises:
+        RecordError: The value is corrupt, or was written by a newer release.
+    """
+    if value is None:
+        return Placement(vm=vm)
+    try:
+        more = codec.decode(vm, version, value).more
+        stored = msgspec.json.decode(more, type=_Extension).placement
+    except (RecordError, msgspec.DecodeError) as error:
+        raise unreadable(vm) from error
+    # A backend may use a subclass of int for versions.
+    return Placement(vm=vm, name=stored.name, claims=stored.claims, version=int(version))
+
+
+def unreadable(vm: str) -> RecordError:
+    """Return the error for a placement that cannot be decoded."""
+    return RecordError(
+        f"VM {vm!r}: its placement record is corrupt or from a newer distjob. Upgrade, or delete"
+        f" the record whose name begins with {_PREFIX + vm!r} and run distjob libvirt sync"
+    )

@@ -1,0 +1,204 @@
+"""The hook and ``distjob libvirt sync`` on two real daemons with QEMU guests."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import distjob
+from distjob.host import Host
+from support.fixtures.hosts import HookedHost, guest_xml
+from support.fixtures.stores import settings_of
+from support.servers import require_libvirt
+from support.wait import until
+
+pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(300)]
+
+
+class Lab:
+    """Two hosts whose hooks share the store of ``client``."""
+
+    def __init__(self, hosts: tuple[HookedHost, HookedHost], store: Any, client: Any) -> None:
+        self.a, self.b = hosts
+        self.store = store
+        self.client = client
+        self.libvirt = require_libvirt()
+        self.live = self.libvirt.VIR_MIGRATE_LIVE | self.libvirt.VIR_MIGRATE_UNSAFE
+
+    def define(self, name: str = "web-1", **options: Any) -> tuple[Any, Any]:
+        """Define one guest on both hosts."""
+        xml = guest_xml(name, **options)
+        return self.a.conn.defineXML(xml), self.b.conn.defineXML(xml)
+
+    def hosts_of(self, guest: Any) -> tuple[str, ...]:
+        return self.client.placement(guest.UUIDString()).hosts
+
+    def refusal(self, guest: Any) -> str:
+        """Assert that the hook refuses to start ``guest``, and return libvirt's message."""
+        with pytest.raises(self.libvirt.libvirtError, match="Hook script") as caught:
+            guest.create()
+        assert not guest.isActive()
+        return str(caught.value)
+
+    @contextmanager
+    def without_store(self, host: HookedHost, **variables: str) -> Iterator[None]:
+        missing = f"unix://{host.daemon.folder}/missing.sock"
+        host.configure({"backend": "redis", "redis": {"url": missing}}, **variables)
+        yield
+        host.configure(self.store)
+
+
+@pytest.fixture
+def lab(hooked_hosts, request, tmp_path, fresh_namespace) -> Iterator[Lab]:
+    store = settings_of("redis", request, tmp_path, fresh_namespace) | {"session": {"ttl": 60}}
+    for host in hooked_hosts:
+        host.configure(store)
+    with distjob.connect(store) as client:
+        yield Lab(hooked_hosts, store, client)
+    for host in hooked_hosts:
+        host.remove_guests()
+
+
+def test_a_guest_starts_on_another_host_only_after_it_has_stopped(lab: Lab) -> None:
+    on_a, on_b = lab.define("web $(date)")
+    on_a.create()
+    with lab.client.begin(on_a.UUIDString(), "modify"):
+        message = lab.refusal(on_b)
+    assert re.search(r"guest 'web \$\(date\)' is on host 'host-a' since \d{4}-", message)
+    assert f"distjob placement release {on_a.UUIDString()} --host host-a --powered-off" in message
+    assert lab.hosts_of(on_a) == ("host-a",)  # the refused start has called "release" on host B
+    on_a.destroy()
+    assert lab.client.placements() == []
+    on_b.create()
+    assert lab.hosts_of(on_a) == ("host-b",)
+
+
+def test_live_migrations_of_both_kinds_move_the_claim(lab: Lab) -> None:
+    on_a, on_b = lab.define()
+    on_a.create()
+    on_a.migrate3(lab.b.conn, {"migrate_uri": lab.b.migration_uri()}, lab.live)
+    assert lab.hosts_of(on_a) == ("host-b",)
+    assert "'host-b'" in lab.refusal(on_a)
+    flags = lab.live | lab.libvirt.VIR_MIGRATE_PEER2PEER
+    on_b.migrateToURI3(lab.a.uri, {"migrate_uri": lab.a.migration_uri()}, flags)
+    [claim] = lab.client.placement(on_a.UUIDString()).claims
+    assert (claim.host, claim.migrating) == ("host-a", False)
+
+
+def test_a_start_after_an_offline_migration_is_refused(lab: Lab) -> None:
+    """The daemon's five workers take turns, so the requests in between vary the thread."""
+    guest = lab.a.conn.defineXML(guest_xml("web-1"))
+    guest.create()
+    flags = lab.libvirt.VIR_MIGRATE_OFFLINE | lab.libvirt.VIR_MIGRATE_PERSIST_DEST
+    for requests in range(5):
+        copy = guest.migrate3(lab.b.conn, {}, flags)
+        assert lab.hosts_of(guest) == ("host-a",)
+        for _ in range(requests):
+            copy.isActive()
+        assert "'host-a'" in lab.refusal(copy)
+
+
+def test_sync_during_a_migration_changes_and_reports_nothing(lab: Lab) -> None:
+    guest, _ = lab.define(ballast=lab.a.ballast(200))
+    guest.create()
+    parameters = {"migrate_uri": lab.b.migration_uri(), "bandwidth": 1}  # MiB/s
+    with ThreadPoolExecutor() as pool:
+        migration = pool.submit(guest.migrate3, lab.b.conn, parameters, lab.live)
+        try:
+            until(lambda: migration.done() or guest.jobStats().get("data_processed"), 120)
+            before = lab.client.placement(guest.UUIDString())
+            assert before.hosts == ("host-a", "host-b")
+            for host in (lab.a, lab.b):
+                result = host.sync()
+                assert (result.returncode, result.stdout) == (0, ""), result.stderr
+            assert lab.client.placement(guest.UUIDString()) == before
+        finally:
+            guest.abortJob()
+        with pytest.raises(lab.libvirt.libvirtError, match="canceled"):
+            migration.result()
+    until(lambda: lab.hosts_of(guest) == ("host-a",), 60)
+
+
+def test_a_restarted_daemon_claims_its_guests_even_if_another_host_has_a_claim(lab: Lab) -> None:
+    guest, _ = lab.define()
+    vm = guest.UUIDString()
+    guest.create()
+    lab.client.release_claim(vm, "host-a", powered_off=True)
+    Host(lab.client, "host-c").start(vm, "web-1")
+    lab.a.restart()
+    until(lambda: lab.client.placement(vm).hosts == ("host-c", "host-a"), 120)
+    assert lab.a.conn.lookupByUUIDString(vm).state()[0] == lab.libvirt.VIR_DOMAIN_RUNNING
+
+
+def test_sync_repairs_a_start_and_a_stop_that_the_store_has_missed(lab: Lab) -> None:
+    (stopped, stopped_on_b), (started, _) = lab.define("stopped"), lab.define("started")
+    stopped.create()
+    with lab.without_store(lab.a, DISTJOB_HOOK_NO_STORE="allow"):
+        stopped.destroy()
+        started.create()
+    assert "'host-a'" in lab.refusal(stopped_on_b)
+    assert lab.b.sync().stdout == ""
+    result = lab.a.sync()
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.splitlines() == [
+        f"claimed 'started' ({started.UUIDString()})",
+        f"released 'stopped' ({stopped.UUIDString()})",
+    ]
+    assert (lab.hosts_of(stopped), lab.hosts_of(started)) == ((), ("host-a",))
+
+
+def test_sync_reports_a_guest_on_two_hosts_and_stops_neither(lab: Lab, tmp_path: Path) -> None:
+    on_a, on_b = lab.define()
+    on_a.create()
+    with lab.without_store(lab.b, DISTJOB_HOOK_NO_STORE="allow"):
+        on_b.create()
+    metrics = tmp_path / "distjob.prom"
+    for host in (lab.b, lab.a):
+        result = host.sync("--metrics-file", metrics)
+        assert result.returncode == 3
+        assert "is on the hosts 'host-a' and 'host-b'" in result.stderr
+        assert "\ndistjob_placement_duplicated_guests 1\n" in metrics.read_text()
+    assert (on_a.isActive(), on_b.isActive()) == (1, 1)
+    on_b.destroy()
+    assert lab.a.sync("--metrics-file", metrics).returncode == 0
+    assert "\ndistjob_placement_duplicated_guests 0\n" in metrics.read_text()
+
+
+class Interleaved:
+    """A connection that runs ``action`` once, after libvirt has listed the domains."""
+
+    def __init__(self, conn: Any, action: Any) -> None:
+        self._conn = conn
+        self._actions = [action]
+
+    def listAllDomains(self, flags: int) -> Any:  # noqa: N802  libvirt's name
+        domains = self._conn.listAllDomains(flags)
+        while self._actions:
+            self._actions.pop()()
+        return domains
+
+
+def test_sync_keeps_a_stale_claim_that_a_concurrent_start_has_renewed(lab: Lab) -> None:
+    guest, _ = lab.define()
+    host = Host(lab.client, "host-a")
+    host.start(guest.UUIDString(), "web-1")
+    sync = import_module("distjob.libvirt.placement").sync
+    report = sync(host, Interleaved(lab.a.conn, guest.create))
+    assert (report.released, report.claimed) == ([], [])
+    assert lab.hosts_of(guest) == ("host-a",)
+
+
+def test_sync_leaves_no_claim_for_a_guest_that_stops_meanwhile(lab: Lab) -> None:
+    guest, _ = lab.define()
+    guest.create()
+    host = Host(lab.client, "host-a")
+    host.release(guest.UUIDString())
+    import_module("distjob.libvirt.placement").sync(host, Interleaved(lab.a.conn, guest.destroy))
+    assert lab.client.placements() == []
