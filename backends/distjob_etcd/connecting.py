@@ -86,7 +86,7 @@ async def connected(
             guarantees.shortest_ttl,
             ttl,
         )
-    return EtcdSource(cluster, layout, guarantees, identity)
+    return EtcdSource(cluster, layout, guarantees, identity, proxied=voters == 0)
 
 
 async def _handshake(cluster: Cluster, layout: Layout, identity: Identity, deadline: float) -> None:
@@ -114,17 +114,23 @@ async def _handshake(cluster: Cluster, layout: Layout, identity: Identity, deadl
 
 
 async def _count_voters(cluster: Cluster, deadline: float) -> int:
-    """Return the number of voting members, or 1 if the user may not list them."""
+    """Return the number of voting members, or 1 if the user may not list them. See `voters_of`."""
     try:
-        members = (
-            await cluster.request(MEMBERS, rpc.MemberListRequest(), deadline=deadline)
-        ).members
+        response = await cluster.request(MEMBERS, rpc.MemberListRequest(), deadline=deadline)
     except EtcdFault as fault:
         if not fault.failure.forbidden:
             raise
         # Releases from 3.4.42, 3.5.28 and 3.6.9 can require root. Assume the weakest guarantees.
         return 1
-    return sum(not member.isLearner for member in members)
+    return voters_of(response)
+
+
+def voters_of(response: rpc.MemberListResponse) -> int:
+    """Count the voting members. The result is 0 for ``etcd grpc-proxy``.
+
+    A proxy lists itself and other proxies instead of the members, and gives them no ids.
+    """
+    return sum(member.ID != 0 and not member.isLearner for member in response.members)
 
 
 async def _detect_guarantees(cluster: Cluster, voters: int, deadline: float) -> Guarantees:

@@ -15,7 +15,7 @@ from distjob.backend.world import now
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import ALARM, AUTHENTICATE, MEMBERS, Member
-from distjob_etcd.connecting import parse_version
+from distjob_etcd.connecting import parse_version, voters_of
 from distjob_etcd.faults import EtcdFault, Failure
 from distjob_etcd.source import EtcdSource
 
@@ -142,8 +142,13 @@ def _check_cluster_size(cluster: Cluster) -> Iterator[Finding]:
     if isinstance(response, Finding):
         yield response
         return
-    voters = sum(not member.isLearner for member in response.members)
-    if voters == 1:
+    voters = voters_of(response)
+    if voters == 0:
+        yield warning(
+            f"{cluster.name} is a gRPC proxy: the members behind it cannot be checked",
+            "run doctor once with the members in etcd.endpoints",
+        )
+    elif voters == 1:
         yield warning(
             "the cluster has one member: while it is down no job can begin or end, and its disk "
             "holds the only copy of the data",

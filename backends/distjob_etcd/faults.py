@@ -64,6 +64,19 @@ _REJECTION_CODES = frozenset(
         Code.RESOURCE_EXHAUSTED,
     }
 )
+_CODES_LOST_BY_PROXY = {
+    "etcdserver: requested lease not found": Code.NOT_FOUND,
+    "etcdserver: permission denied": Code.PERMISSION_DENIED,
+    "etcdserver: invalid auth token": Code.UNAUTHENTICATED,
+    "etcdserver: user name is empty": Code.INVALID_ARGUMENT,
+    "etcdserver: revision of auth store is old": Code.INVALID_ARGUMENT,
+    "etcdserver: authentication failed, invalid user ID or password": Code.INVALID_ARGUMENT,
+    "etcdserver: authentication is not enabled": Code.FAILED_PRECONDITION,
+    "etcdserver: request is too large": Code.INVALID_ARGUMENT,
+    "etcdserver: too many operations in txn request": Code.INVALID_ARGUMENT,
+    f"etcdserver: mvcc: {_NO_SPACE}": Code.RESOURCE_EXHAUSTED,
+}
+"""The codes of etcd's rejections. ``etcd grpc-proxy`` forwards their text with the code UNKNOWN."""
 
 
 class Failure(NamedTuple):
@@ -81,7 +94,12 @@ class Failure(NamedTuple):
         code, text = getattr(call, "code", None), getattr(call, "details", None)
         if code is None or text is None:
             return cls(Code.UNKNOWN, str(error))
-        return cls(code() or Code.UNKNOWN, text() or "")
+        return cls.from_status(code() or Code.UNKNOWN, text() or "")
+
+    @classmethod
+    def from_status(cls, code: Code, text: str) -> Failure:
+        """Return the failure for a gRPC status, with the code that etcd itself has sent."""
+        return cls(_CODES_LOST_BY_PROXY.get(text, code) if code is Code.UNKNOWN else code, text)
 
     @property
     def rejected(self) -> bool:

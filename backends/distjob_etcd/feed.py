@@ -21,8 +21,6 @@ from distjob_etcd.faults import CANCELLED, Failure, watch_refused
 from distjob_etcd.layout import Layout
 from distjob_etcd.watches import Requests, Watches, WatchRejected
 
-_PROGRESS_REQUEST = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
-
 
 class EtcdFeed(Feed):
     """Watches wake-ups and session ends, and resumes after a disconnect without losing any."""
@@ -103,9 +101,9 @@ class EtcdFeed(Feed):
         return events if events or received else None
 
     async def prod(self) -> None:
-        """Ping the server with a progress request."""
+        """Ping the server on the stream."""
         with self._lock:
-            self._send([_PROGRESS_REQUEST])
+            self._send([self._watches.ping()])
 
     async def close(self) -> None:
         """Cancel the stream and wait for its reader to finish."""

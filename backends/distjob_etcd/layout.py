@@ -52,6 +52,8 @@ _MAX_WAKEUP_TOTAL_BYTES = 256 * 1024
 """Bytes of all wake-ups of one commit. With the value, they must fit into one etcd request."""
 MAX_SESSIONS_PER_TXN = 100
 """etcd allows 128 operations in a transaction by default."""
+MAX_SESSIONS_PER_READ = 50
+"""This many session keys with the largest wake-ups fit into gRPC's default limit of 4 MiB."""
 _REVISION_AND_VALUE = attrgetter("create_revision", "value")
 _SESSION_ID = re.compile(r"[0-9a-f]{16}\.(?P<lease>[0-7][0-9a-f]{15})\.(?P<ttl_ms>[0-9]{1,12})")
 
@@ -231,8 +233,11 @@ class Layout:
         return rpc.RangeRequest(key=self.format_key, count_only=True)
 
     def session_request(self, session: str) -> rpc.RangeRequest:
-        """Build a request that shows whether the session's key exists, and on which lease."""
-        return rpc.RangeRequest(key=self.session_key(session), keys_only=True)
+        """Build a request that shows whether the session's key exists, and on which lease.
+
+        It reads the value too, because etcd 3.7 omits the lease from keys-only reads (issue 22209).
+        """
+        return rpc.RangeRequest(key=self.session_key(session))
 
     def vm_request(self, vm: str) -> rpc.RangeRequest:
         """Build a request that reads a VM's record and log entries, for `decode_record`."""
@@ -324,6 +329,12 @@ def lease_of(session: str) -> int:
     return int(match["lease"], 16) if match else 0
 
 
+def ttl_of(session: str) -> float:
+    """Return the TTL that is encoded in a session id; infinity if the id has another format."""
+    match = _SESSION_ID.fullmatch(session)
+    return int(match["ttl_ms"]) / 1000 if match else math.inf
+
+
 def seconds_left(session: str, response: rpc.RangeResponse) -> float:
     """Return an upper bound on the session's remaining time: its TTL if it is alive, otherwise 0.
 
@@ -331,10 +342,9 @@ def seconds_left(session: str, response: rpc.RangeResponse) -> float:
     """
     if not response.kvs:
         return 0.0
-    match = _SESSION_ID.fullmatch(session)
-    if match is None or not response.kvs[0].lease:
-        return math.inf  # another program wrote this key, and it may never expire
-    return int(match["ttl_ms"]) / 1000
+    if not response.kvs[0].lease:
+        return math.inf  # another program wrote this key, and it never expires
+    return ttl_of(session)
 
 
 # -- Parts of a transaction -----------------------------------------------------------------------

@@ -100,7 +100,8 @@ async def infer_format(cluster: Cluster, layout: Layout) -> bytes:
     """
     base, has_old_keys = round(wall() * 1e6), False
     # Read sessions first: one that ends meanwhile has written its records by then.
-    async for kv in _scan(cluster, (layout.sessions, layout.sessions_end), keys_only=True):
+    # etcd 3.7 omits the lease from keys-only reads.
+    async for kv in _scan(cluster, (layout.sessions, layout.sessions_end), keys_only=False):
         # A session id of 0.1.0 starts with its lease. A newer one starts with the client's id.
         has_old_keys |= kv.key.startswith(b"%b%016x." % (layout.sessions, kv.lease))
     async for kv in _scan(cluster, layout.old_keys_range(), keys_only=False):

@@ -34,7 +34,7 @@ from distjob.store import Ended, Entry, Gone, Guarantees, Reply, Settled, Stale,
 from distjob_etcd import quota
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
-from distjob_etcd.client.members import GRANT, KEEP_ALIVE, RANGE, REVOKE, TXN
+from distjob_etcd.client.members import GRANT, KEEP_ALIVE, RANGE, REVOKE, TIME_TO_LIVE, TXN
 from distjob_etcd.commit import (
     Append,
     Commit,
@@ -48,13 +48,14 @@ from distjob_etcd.feed import EtcdFeed
 from distjob_etcd.layout import (
     FORMAT,
     LAYOUT_1,
-    MAX_SESSIONS_PER_TXN,
+    MAX_SESSIONS_PER_READ,
     MIGRATING,
     Layout,
     lease_of,
     new_lease,
     seconds_left,
     session_id,
+    ttl_of,
 )
 from distjob_etcd.migration import infer_format, move_record
 
@@ -65,11 +66,21 @@ _PAGE_SIZE = 500
 
 
 class EtcdSource:
-    """The store operations of one client. `let_go` closes ``cluster``."""
+    """The store operations of one client. `let_go` closes ``cluster``.
+
+    ``proxied`` says whether the endpoints are instances of ``etcd grpc-proxy``.
+    """
 
     def __init__(
-        self, cluster: Cluster, layout: Layout, guarantees: Guarantees, identity: Identity
+        self,
+        cluster: Cluster,
+        layout: Layout,
+        guarantees: Guarantees,
+        identity: Identity,
+        *,
+        proxied: bool = False,
     ) -> None:
+        self._proxied = proxied
         self._identity = identity
         self.cluster = cluster
         self.guarantees = guarantees
@@ -95,7 +106,9 @@ class EtcdSource:
             await self._rebase()
         # If either response is lost, the lease is never renewed and expires.
         lease = new_lease()
-        grant = rpc.LeaseGrantRequest(ID=lease, TTL=max(1, math.ceil(ttl)))
+        # etcd rounds down the remaining time, so `_lasts_full_ttl` needs one more second.
+        seconds = max(1, math.ceil(ttl)) + (1 if self._proxied else 0)
+        grant = rpc.LeaseGrantRequest(ID=lease, TTL=seconds)
         await self.cluster.request(GRANT, grant, change=True)
         session = session_id(self._client_id, lease, ttl)
         request = self._layout.create_session_request(session, owner)
@@ -138,6 +151,8 @@ class EtcdSource:
                 idempotent=True,
                 deadline=deadline,
             )
+            # A TTL of 0 comes from a lagging leader, or the lease has expired.
+            extended = renewed.TTL > 0 and await self._lasts_full_ttl(session, deadline)
             response = await self.cluster.request(
                 RANGE, self._layout.session_request(session), deadline=deadline
             )
@@ -147,10 +162,10 @@ class EtcdSource:
             if not response.kvs or response.kvs[0].lease != lease:
                 self._forget(session)
                 return False
-            # The key exists, so its lease has not expired. A TTL of 0 comes from a lagging leader.
-            if renewed.TTL > 0 and renewed.header.raft_term == response.header.raft_term:
+            if extended and renewed.header.raft_term == response.header.raft_term:
                 return True
-        msg = f"etcd at {self.cluster.name}: the leader keeps changing"
+        cause = "the leader keeps changing" if extended else "the keep-alive had no effect"
+        msg = f"etcd at {self.cluster.name}: {cause}"
         # made="unknown": the request may have been applied.
         raise Fault(msg, "the session may not have been renewed", made="unknown")
 
@@ -225,8 +240,8 @@ class EtcdSource:
         self._feed.watch(sessions)
         remaining: dict[str, float] = {}
         unique = list(dict.fromkeys(sessions))
-        for start in range(0, len(unique), MAX_SESSIONS_PER_TXN):
-            batch = unique[start : start + MAX_SESSIONS_PER_TXN]
+        for start in range(0, len(unique), MAX_SESSIONS_PER_READ):
+            batch = unique[start : start + MAX_SESSIONS_PER_READ]
             responses = await self._read(*map(self._layout.session_request, batch))
             for session, response in zip(batch, responses, strict=True):
                 remaining[session] = seconds_left(session, response)
@@ -265,6 +280,18 @@ class EtcdSource:
     async def let_go(self) -> None:
         """Close the connections. Sessions are not ended."""
         await self.cluster.close()
+
+    async def _lasts_full_ttl(self, session: str, deadline: float) -> bool:
+        """Return whether the session's lease has a full TTL left after a successful keep-alive.
+
+        Only a proxy can break this. It may answer a keep-alive with etcd's delayed response to an
+        earlier one, and the client would then rely on the lease for longer than etcd keeps it.
+        """
+        if not self._proxied:
+            return True
+        request = rpc.LeaseTimeToLiveRequest(ID=lease_of(session))
+        response = await self.cluster.request(TIME_TO_LIVE, request, deadline=deadline)
+        return bool(ttl_of(session) <= response.TTL)
 
     async def _read(self, *ranges: rpc.RangeRequest) -> list[rpc.RangeResponse]:
         """Read ``ranges`` atomically. Raises `Fault`, also if a different store responded."""

@@ -9,6 +9,10 @@ On a new stream, each watch resumes after the last revision that it saw, and no 
 etcd has compacted that part of its history, this module queues a `Missed` event. If etcd has lost
 it, `Watches.begin` tells its caller.
 
+``etcd grpc-proxy`` supports only a part of the watch protocol. Most releases ignore the ids that a
+client chooses, and none answers a progress request: those of 3.4 crash on it. So watches get the
+ids that the proxy would assign, and the ping is a request that the proxy and etcd both reject.
+
 This module does no I/O and is not thread-safe. `distjob_etcd.feed` locks it and sends its requests.
 """
 
@@ -28,6 +32,8 @@ from distjob_etcd.layout import Layout
 Requests: TypeAlias = list[rpc.WatchRequest]
 Positions: TypeAlias = "Sequence[tuple[_Watch, int]]"
 """Each watch with its next revision, captured before etcd is asked for its current revision."""
+_NO_WATCH = -1
+"""The watch id in a response that refuses to create a watch."""
 
 
 class _Watch(msgspec.Struct, eq=False):
@@ -48,7 +54,9 @@ class Watches:
     def __init__(self, layout: Layout, client: str, revision: int) -> None:
         self._layout = layout
         self._client = client
-        self._watch_ids = itertools.count(1)
+        self._watch_ids = itertools.count()
+        self._pings = 0
+        """The number of unanswered pings on the current stream."""
         # Request fragmented responses: a channel supplied by the user accepts only 4 MiB per
         # message.
         create = rpc.WatchCreateRequest(fragment=True, filters=[rpc.WatchCreateRequest.NODELETE])
@@ -109,8 +117,9 @@ class Watches:
             watch.next = latest + 1
         if self._session_ends in ahead:
             self._report_all_ended()
-        # Start at the last revision seen, not the next one. Releases 3.5.8 to 3.5.12 do not answer
-        # progress requests for a watch that starts in the future and has had no event.
+        self._watch_ids, self._pings = itertools.count(), 0
+        # Start at the last revision seen, not the next one. Older releases silently drop a deletion
+        # if a watch starts at the revision of a compaction (etcd issue 18089).
         requests = [self._create(watch, watch.next - 1) for watch in self._watches]
         for watch in self._watches:
             watch.confirmed = False
@@ -120,6 +129,13 @@ class Watches:
     def confirmed(self) -> bool:
         """Whether etcd has responded to both watches on the current stream."""
         return all(watch.confirmed for watch in self._watches)
+
+    def ping(self) -> rpc.WatchRequest:
+        """Return a request to watch an empty range. Its rejection shows that the stream works."""
+        self._pings += 1
+        key = self._layout.sessions
+        create = rpc.WatchCreateRequest(key=key, range_end=key, watch_id=_NO_WATCH)
+        return rpc.WatchRequest(create_request=create)
 
     def handle_response(self, response: rpc.WatchResponse) -> Requests:
         """Queue the events of a response, and return the requests to send next.
@@ -131,8 +147,11 @@ class Watches:
         watch = next((watch for watch in self._watches if watch.create.watch_id == watch_id), None)
         if response.canceled and response.compact_revision and watch is not None:
             return [self._skip_compacted(watch, response.compact_revision)]
-        # etcd uses the id -1 when it refuses to create a watch.
-        if response.canceled and (watch is not None or watch_id < 0):
+        if response.canceled and watch_id == _NO_WATCH and self._pings:
+            # If this is the rejection of a real watch, the answer to the ping raises instead.
+            self._pings -= 1
+            return []
+        if response.canceled and (watch is not None or watch_id == _NO_WATCH):
             raise WatchRejected(response.cancel_reason or "a watch was refused")
         if watch is None:
             return []
@@ -175,7 +194,7 @@ class Watches:
         self._watched.clear()
 
     def _create(self, watch: _Watch, start: int) -> rpc.WatchRequest:
-        """Build the request that creates ``watch``, with a new id: etcd rejects a reused one."""
+        """Build the request that creates ``watch``, with the stream's next id, counted from 0."""
         watch.create.watch_id, watch.create.start_revision = next(self._watch_ids), max(start, 1)
         return rpc.WatchRequest(create_request=watch.create)
 

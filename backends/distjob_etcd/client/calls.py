@@ -3,6 +3,9 @@
 Each call is sent once. A gRPC error is returned as a `Failure`, not raised, so that the caller can
 decide whether to retry.
 
+A keep-alive is a stream with one request and one response. The request side must stay open until
+the response has arrived, because ``etcd grpc-proxy`` cancels the stream as soon as that side ends.
+
 The limits of `grpc.aio` apply to `AioCalls`. A channel belongs to the event loop that created it.
 In a child forked after the parent used `grpc.aio`, calls fail or crash the process. If several
 loops in one process use it, older gRPC releases occasionally log a harmless BlockingIOError (grpc
@@ -14,8 +17,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from queue import SimpleQueue
 from typing import Any, TypeAlias
 
 import grpc
@@ -23,11 +27,12 @@ import grpc.aio
 
 from distjob.backend.source import Fault
 from distjob_etcd import rpc_pb2 as rpc
-from distjob_etcd.client.members import STATUS, Member, Metadata
+from distjob_etcd.client.members import KEEP_ALIVE, STATUS, Member, Metadata
 from distjob_etcd.faults import CANCELLED, Failure, channel_closed
 
 _AIO_PIDS: set[int] = set()
 """PIDs that have used `grpc.aio`: this process and those that it was forked from."""
+_NO_RESPONSE = Failure(grpc.StatusCode.UNAVAILABLE, "the stream ended without a response")
 _CANCEL_TIMEOUT = 1.0
 """Seconds to wait for gRPC to finish cancelled calls."""
 
@@ -49,8 +54,9 @@ class BlockingCalls:
         Raises:
             Fault: The channel is closed.
         """
+        send = partial(member.calls[method], timeout=timeout, metadata=metadata)
         try:
-            return member.calls[method](request, timeout=timeout, metadata=metadata)
+            return _exchange(send, request) if method == KEEP_ALIVE else send(request)
         except grpc.RpcError as error:
             return Failure.from_error(error)
         except ValueError as error:
@@ -85,7 +91,11 @@ class AioCalls:
             Fault: The channel is closed.
         """
         try:
-            call = member.calls[method](request, timeout=timeout, metadata=metadata)
+            send = partial(member.calls[method], timeout=timeout, metadata=metadata)
+            if method == KEEP_ALIVE:
+                call: Any = asyncio.ensure_future(_exchange_async(send, request))
+            else:
+                call = send(request)
             return await self._await_call(call)
         except grpc.aio.UsageError as error:
             raise channel_closed(member.name, error) from error
@@ -128,6 +138,35 @@ class AioCalls:
             task.exception()
         if not finished.done():
             finished.set_result(None)
+
+
+def _exchange(start: Callable[..., Any], request: Any) -> Any:
+    """Send ``request`` on a new stream, and end the stream after its first response."""
+    requests: SimpleQueue[Any] = SimpleQueue()
+    requests.put(request)
+    call = start(iter(requests.get, None))
+    try:
+        response = next(call, _NO_RESPONSE)
+        requests.put(None)
+        call.code()  # waits for the end: etcd would count a cancelled call as a failure
+        return response
+    finally:
+        requests.put(None)
+        call.cancel()
+
+
+async def _exchange_async(start: Callable[..., Any], request: Any) -> Any:
+    """Do the same as `_exchange` on a `grpc.aio` channel."""
+    call = start()
+    try:
+        with contextlib.suppress(asyncio.InvalidStateError):  # the call has failed; `read` raises
+            await call.write(request)
+        response = await call.read()
+        await call.done_writing()
+        await call.code()
+        return _NO_RESPONSE if response is grpc.aio.EOF else response
+    finally:
+        call.cancel()
 
 
 async def drain(member: Member) -> None:

@@ -39,7 +39,7 @@ _METHODS: dict[str, tuple[Any, Any]] = {
     "/etcdserverpb.KV/Txn": (rpc.TxnRequest, rpc.TxnResponse),
     "/etcdserverpb.Lease/LeaseGrant": (rpc.LeaseGrantRequest, rpc.LeaseGrantResponse),
     "/etcdserverpb.Lease/LeaseRevoke": (rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse),
-    # A streaming method. With one request and one response it is identical to a unary call.
+    # A streaming method; see `distjob_etcd.client.calls`.
     "/etcdserverpb.Lease/LeaseKeepAlive": (rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse),
     "/etcdserverpb.Auth/Authenticate": (rpc.AuthenticateRequest, rpc.AuthenticateResponse),
     "/etcdserverpb.Cluster/MemberList": (rpc.MemberListRequest, rpc.MemberListResponse),
@@ -65,7 +65,7 @@ class Member:
         self.responsive = False
         """Whether the member has responded and has not failed since."""
         self.calls: dict[str, Any] = {
-            path: channel.unary_unary(
+            path: (channel.stream_stream if path == KEEP_ALIVE else channel.unary_unary)(
                 path,
                 request_serializer=request_type.SerializeToString,
                 response_deserializer=response_type.FromString,

@@ -10,21 +10,18 @@ lost wake-ups.
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Callable
 
 import pytest
 
-from distjob.backend.tasks import Tasks
-from distjob.backend.world import now
 from distjob.store import Ended, Missed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd.layout import lease_of
 from support.backends.data_loss import open_after_data_loss
-from support.backends.etcd import TTL, commit_waking, feed_of, received, source_of
+from support.backends.etcd import TTL, commit_waking, feed_of, ping, received, source_of
 from support.servers import EtcdNode, wait_for
 
 Connect = Callable[..., Store]
@@ -62,7 +59,7 @@ def test_event_buffered_before_a_disconnect_is_delivered(
     proxy.accept()
 
 
-@pytest.mark.parametrize("notification", ["progress response", "event for another session"])
+@pytest.mark.parametrize("notification", ["ping response", "event for another session"])
 def test_disconnect_right_after_another_notification_is_noticed_immediately(
     connect: Connect, proxy: Proxy, notification: str
 ) -> None:
@@ -71,13 +68,9 @@ def test_disconnect_right_after_another_notification_is_noticed_immediately(
     session, other = store.open_session(TTL, "me"), direct.open_session(TTL, "other")
     assert list(store.receive(session, 0.0)) == []
     feed = feed_of(store)
-    if notification == "progress response":
-        # `prod` sends a progress request, and `now` runs a coroutine synchronously.
-        if isinstance(feed._world, Tasks):
-            asyncio.run_coroutine_threadsafe(feed.prod(), feed._world._loop).result()
-        else:
-            now(feed.prod())
-        wait_for(lambda: feed._received, "the progress response to arrive")
+    if notification == "ping response":
+        ping(feed)
+        wait_for(lambda: feed._received, "the ping response to arrive")
     else:
         with feed._lock:
             feed._watches._events.append(("nobody", Ended("x")))

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, cast
 
 from distjob import clock
 from distjob.backend.opened import Blocking
+from distjob.backend.tasks import Tasks
+from distjob.backend.world import now
 from distjob.config import backends
 from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore, Committed, Event, Store
@@ -38,6 +41,14 @@ def source_of(store: Any) -> EtcdSource:
 def feed_of(store: Any) -> EtcdFeed:
     """Return the store's `EtcdFeed`, which owns the watch stream."""
     return source_of(store)._feed
+
+
+def ping(feed: EtcdFeed) -> None:
+    """Send a ping on the watch stream of a blocking or asyncio store."""
+    if isinstance(feed._world, Tasks):
+        asyncio.run_coroutine_threadsafe(feed.prod(), feed._world._loop).result()
+    else:
+        now(feed.prod())
 
 
 def commit_waking(store: Store, author: str, *wake: str, value: bytes = b"woken") -> int:

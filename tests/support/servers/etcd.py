@@ -87,6 +87,14 @@ class EtcdNode(Node):
             connection.close()
 
 
+class GrpcProxyNode(EtcdNode):
+    """A running ``etcd grpc-proxy``."""
+
+    def answers(self) -> bool:
+        # The result of /health is "false" if etcd requires a login, so any response counts.
+        return self._request("GET", "/health") is not None
+
+
 class EtcdCluster(Group):
     """A cluster of three nodes, of which two form a quorum."""
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from support.servers.containers import composed, contained
-from support.servers.etcd import EtcdCluster, EtcdNode
+from support.servers.etcd import EtcdCluster, EtcdNode, GrpcProxyNode
 from support.servers.machine import Process, free_port
 from support.servers.node import running
 from support.servers.plan import Plan, prepared, prepared_newer_etcd, required
@@ -114,6 +114,20 @@ def _spawning(plan: Plan, folders: pytest.TempPathFactory) -> Iterator[Spawn]:
             return node
 
         yield spawn
+
+
+@contextmanager
+def grpc_proxy(plan: Plan, upstream: str, folder: Path) -> Iterator[EtcdNode]:
+    """Run ``etcd grpc-proxy`` as a process, in front of the address ``upstream``."""
+    port = free_port()
+    argv = [plan.target, "grpc-proxy", "start", f"--endpoints={upstream}"]
+    argv += [f"--{flag}=127.0.0.1:{port}" for flag in ("listen-addr", "advertise-client-url")]
+    node = GrpcProxyNode(Process(plan, argv, folder), "127.0.0.1", port)
+    try:
+        node.start()
+        yield node
+    finally:
+        node.kill()
 
 
 # -- cluster --------------------------------------------------------------------------------------

@@ -80,7 +80,7 @@ def test_each_watch_resumes_at_its_last_seen_revision() -> None:
     assert stream.take() == for_session(Woken("vm", 105, b"x"), Woken("vm", 107, b"x"))
     assert stream.take() == []
     assert not stream.open(200)
-    # Not 108: some etcd releases stay silent if a watch starts at a later revision.
+    # Not 108: some etcd releases drop a deletion if a watch starts at a compacted revision.
     assert stream.start(WAKEUPS) == 107
     assert stream.start(DELETIONS) == 106
     stream.respond(WAKEUPS, wakeup(SESSION, 107), wakeup(SESSION, 108))
@@ -188,6 +188,15 @@ def test_rejected_watch_raises_watch_rejected(id_kind: str) -> None:
     refusal = rpc.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason="permission denied")
     with pytest.raises(WatchRejected, match="permission denied"):
         stream.watches.handle_response(refusal)
+
+
+def test_each_ping_accounts_for_one_rejection() -> None:
+    watches = opened_stream().watches
+    rejection = rpc.WatchResponse(watch_id=-1, canceled=True)
+    watches.ping()
+    assert watches.handle_response(rejection) == []
+    with pytest.raises(WatchRejected):
+        watches.handle_response(rejection)
 
 
 def test_responses_for_replaced_watches_are_ignored() -> None:
