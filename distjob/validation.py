@@ -35,6 +35,24 @@ _UUID = re.compile(
     r"(?<![0-9a-z])(?:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32})(?![0-9a-z])",
     re.ASCII | re.IGNORECASE,
 )
+NOT_IN_LABEL = r"\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069"
+"""A regex class: control characters, line breaks, and controls that reorder the following text."""
+_NOT_A_LABEL = re.compile(rf"[{NOT_IN_LABEL}\ud800-\udfff]")
+_UNITS = {
+    name: seconds
+    for seconds, names in (
+        (0.001, "ms msec millisecond milliseconds"),
+        (1.0, "s sec secs second seconds"),
+        (60.0, "m min mins minute minutes"),
+        (3600.0, "h hr hrs hour hours"),
+        (86_400.0, "d day days"),
+    )
+    for name in names.split()
+}
+_NUMBER = r"[-+]?(\d+(_\d+)*(\.\d*)?|\.\d+)(e[-+]?\d{1,3})?"
+_NUMBER_WITH_UNIT = rf"(\d+(?:\.\d+)?|\.\d+)\s*({'|'.join(sorted(_UNITS, reverse=True))})"
+DURATION_PATTERN = rf"^\s*({_NUMBER}\s*|({_NUMBER_WITH_UNIT}\s*)+)$"
+"""Matches the text, in lower case, that `parse_duration` accepts."""
 _warned: dict[str, object] = {}
 
 
@@ -97,17 +115,40 @@ def _warn_about_spelling(vm: str) -> None:
     )
 
 
+def is_label(text: str) -> bool:
+    """Return whether ``text`` has at most 255 characters, and no control character or line break.
+
+    `str.isprintable` would be too strict: it rejects no-break spaces, the joiners that Persian and
+    emoji need, and characters that are newer than the interpreter.
+    """
+    return len(text) <= MAX_LABEL and (text.isprintable() or not _NOT_A_LABEL.search(text))
+
+
 def check_label(name: str, label: object) -> str:
-    """Return ``label`` if it can be displayed on one line: at most 255 printable characters.
+    """Return ``label`` if it is text that `is_label` accepts.
 
     Raises:
         BadRequest: The label is not valid. The message calls it ``name``.
     """
-    if isinstance(label, str) and len(label) <= MAX_LABEL and label.isprintable():
+    if isinstance(label, str) and is_label(label):
         return label
     raise BadRequest(
         f"{name} must be a str of at most {MAX_LABEL} printable characters, got {label!r:.80}"
     )
+
+
+def parse_duration(text: str) -> float:
+    """Convert a duration such as ``5``, ``500ms``, ``30 s`` or ``1h30m`` to seconds.
+
+    Raises:
+        ValueError: ``text`` is not a duration. The message does not include it.
+    """
+    text = text.strip().lower()
+    if re.fullmatch(_NUMBER, text):
+        return float(text)
+    if not re.fullmatch(DURATION_PATTERN, text):
+        raise ValueError("is not a duration; use for example 5, 5s, 2m or 1h30m")
+    return sum(float(number) * _UNITS[unit] for number, unit in re.findall(_NUMBER_WITH_UNIT, text))
 
 
 def check_wait(seconds: object) -> float:

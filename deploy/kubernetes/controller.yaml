@@ -30,6 +30,8 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: controller, app.kubernetes.io/part-of: distjob}
     spec:
+      # Otherwise a Service named distjob-serve sets DISTJOB_SERVE_PORT=tcp://...
+      enableServiceLinks: false
       # Lets a non-root user read the secret.
       securityContext: {fsGroup: 65532}
       # Time until SIGKILL. Set it to the longest step that must not be interrupted.

@@ -40,6 +40,8 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "8642"
     spec:
+      # Otherwise a Service named distjob-serve sets DISTJOB_SERVE_PORT=tcp://...
+      enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true

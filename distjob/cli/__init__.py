@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import sys
 
+from distjob.extras import missing_extra
+
 _OPTIONAL_PACKAGES = ("click", "rich")
 
 
@@ -19,10 +21,7 @@ def main() -> None:
         missing = (error.name or "").partition(".")[0]
         if missing not in _OPTIONAL_PACKAGES:
             raise
-        sys.stderr.write(
-            f"distjob: the command needs the package {missing!r}, which is not installed:"
-            ' pip install "distjob-vm[cli]"\n'
-        )
+        sys.stderr.write(f"distjob: {missing_extra('the command', 'cli')}\n")
         sys.exit(1)
 
 

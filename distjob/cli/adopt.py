@@ -29,6 +29,7 @@ from distjob.cli.output import (
     mute_evictions,
     print_message,
     printable,
+    quiet_on_success,
 )
 from distjob.cli.rows import describe_job
 from distjob.cli.run.execute import (
@@ -80,7 +81,7 @@ def adopt(
     require_linux()
     descriptors = inherited_descriptors()
     settings = load(source)
-    with exit_on_signals(), open_client(settings) as client:
+    with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
         lease = client.adopt(vm, AsyncJob(kind), ticket=ticket, api=api)
         with _detach_on_exit(lease):
             progress, abort = lease.progress, lease.abort_requested
@@ -96,7 +97,7 @@ def adopt(
                 DISTJOB_PROGRESS="" if progress is None else f"{progress.done:.12g}",
                 DISTJOB_ABORT="" if abort is None else abort.reason or "no reason given",
             )
-    sys.exit(code)
+        sys.exit(code)
 
 
 def _finish(lease: AsyncJobLease, code: int) -> None:

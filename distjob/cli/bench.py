@@ -29,6 +29,7 @@ from distjob.cli.output import (
     printable,
 )
 from distjob.config import load
+from distjob.extras import missing_extra
 
 _File = click.Path(path_type=Path)
 _TITLES = {name: measure.description for name, measure in MEASURES.items()}
@@ -109,7 +110,7 @@ def bench(
         click.echo("\n".join(markdown(_read_report(report_file), _TITLES)))
         return
     if plot_dir is not None and find_spec("matplotlib") is None:  # Fail now, not after the run.
-        fail('--plot needs matplotlib: pip install "distjob-vm[bench]"', 1)
+        fail(missing_extra("--plot", "bench"), 1)
     if json_file is not None and not json_file.parent.is_dir():
         fail(f"--json: directory {json_file.parent} does not exist; create it first", EX_USAGE)
     mute_controller_warnings()

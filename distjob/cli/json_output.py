@@ -8,12 +8,15 @@ A holder is a controller that holds a job; the holder of an async job is called 
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Any
 
 import msgspec
 
 from distjob.backend.findings import Finding
+from distjob.cli.output import stdout_encoding
 from distjob.protocol.status import JobStatus, VMStatus
 from distjob.rules.jobs import Job, OnOwnerLoss, Slot
 from distjob.rules.ticket import AbortRequest, Left, Progress
@@ -142,4 +145,11 @@ def _job_data(job: JobStatus, place: int | None) -> JobData:
 def _encode(data: msgspec.Struct, indent: int | None) -> str:
     encoded = msgspec.json.encode(data)
     # A negative indent puts everything on one line, without spaces.
-    return msgspec.json.format(encoded, indent=indent or -1).decode()
+    text = msgspec.json.format(encoded, indent=indent or -1).decode()
+    # Escapes keep the output valid JSON in any locale, and keep control characters off a terminal.
+    utf8 = stdout_encoding() == "utf-8"
+    return re.sub(
+        r"[^\x00-\x7e]+",
+        lambda run: run[0] if utf8 and run[0].isprintable() else json.dumps(run[0])[1:-1],
+        text,
+    )

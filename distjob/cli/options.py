@@ -20,7 +20,7 @@ from click.shell_completion import CompletionItem
 
 from distjob.cli.output import log_to_stderr
 from distjob.errors import DistjobError
-from distjob.validation import MAX_VM_BYTES, suggestion
+from distjob.validation import MAX_VM_BYTES, parse_duration, suggestion
 
 Source: TypeAlias = str | Path | None
 """The source of the settings: a store URL, a settings file, or None for the defaults."""
@@ -191,14 +191,14 @@ def location_suffix(source: Source, settings: Settings) -> str:
 
 # -- types ----------------------------------------------------------------------------------------
 
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
-_DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
-
 
 class Seconds(ParamType):
     """A duration: ``5``, ``5s``, ``2m``, ``1h30m``."""
 
     name = "duration"
+
+    def __init__(self, within: click.FloatRange | None = None) -> None:
+        self._within = within
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -206,14 +206,33 @@ class Seconds(ParamType):
         """Parse the duration and return it in seconds."""
         if isinstance(value, float):  # a default
             return value
-        text = str(value).strip().lower()
-        if re.fullmatch(r"[-+]?(\d+(_\d+)*\.?\d*|\.\d+)(e[-+]?\d{1,3})?", text):
-            return float(text)
-        if not re.fullmatch(rf"({_DURATION_PART.pattern})+", text):
-            self.fail(
-                f"{value!r} is not a duration; use for example 5, 5s, 2m or 1h30m", param, ctx
-            )
-        return sum(float(number) * _UNITS[unit] for number, unit in _DURATION_PART.findall(text))
+        try:
+            seconds = parse_duration(str(value))
+        except ValueError as error:
+            self.fail(f"{value!r} {error}", param, ctx)
+        return float(self._within.convert(seconds, param, ctx)) if self._within else seconds
+
+
+class PortOption(click.Option):
+    """An option for a port, which ignores its environment variable if that is a service link.
+
+    For a Service named distjob-serve, Kubernetes sets ``DISTJOB_SERVE_PORT=tcp://IP:PORT`` in all
+    pods of the namespace. That is the Service's address, which need not have the container's port.
+    """
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        """Return the value of the environment variable, or None for a service link."""
+        value = super().resolve_envvar_value(ctx)
+        return None if value and value.startswith(("tcp://", "udp://", "sctp://")) else value
+
+
+class ListOption(click.Option):
+    """A repeatable option whose environment variable separates values by commas or spaces."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        """Return the value of the environment variable, with the spaces at which click splits."""
+        value = super().resolve_envvar_value(ctx)
+        return value and value.replace(",", " ")
 
 
 class EnumChoice(ParamType):

@@ -6,10 +6,12 @@ control characters never reach a terminal.
 
 from __future__ import annotations
 
+import codecs
 import logging
 import os
 import signal
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from importlib import import_module
@@ -49,6 +51,8 @@ EX_CONFIG = 78
 _PREFIX = "distjob: "
 _VERBOSE_FORMAT = "%(asctime)s %(name)s %(levelname)s %(message)s"
 _handler: logging.Handler = logging.NullHandler()
+_deferred: deque[str] = deque(maxlen=100)
+"""The latest lines that `quiet_on_success` has kept from stderr."""
 _EXIT_CODES: tuple[tuple[type[DistjobError], int], ...] = (
     (BadRequest, EX_USAGE),
     (RecordError, EX_DATAERR),
@@ -131,6 +135,7 @@ def fail(text: str, code: int) -> NoReturn:
 
 def print_message(text: str) -> None:
     """Print one escaped line on stderr, prefixed with ``distjob:``."""
+    _print_deferred()
     click.echo(f"{_PREFIX}{printable(text)}", err=True)
 
 
@@ -176,7 +181,8 @@ def _rewrap(stream: TextIO, file_class: type[FileIO]) -> TextIO:
     if not isinstance(stream, TextIOWrapper):  # None if the stream was closed at startup
         return stream
     file = BufferedWriter(file_class(stream.fileno(), "w", closefd=False))
-    return TextIOWrapper(file, stream.encoding, stream.errors, line_buffering=stream.line_buffering)
+    errors = "backslashreplace"  # The locale's encoding may lack some characters.
+    return TextIOWrapper(file, stream.encoding, errors, line_buffering=stream.line_buffering)
 
 
 def exit_on_stdout_error(error: StdoutError) -> NoReturn:
@@ -188,11 +194,21 @@ def exit_on_stdout_error(error: StdoutError) -> NoReturn:
 
 
 def printable(text: str) -> str:
-    """Return ``text`` with non-printable characters replaced by Python escape sequences."""
-    return "".join(
+    """Return ``text`` with Python escape sequences for the characters that stdout cannot show.
+
+    Those are the non-printable characters, and the ones that its encoding lacks.
+    """
+    escaped = "".join(
         char if char.isprintable() else char.encode("unicode_escape", "surrogatepass").decode()
         for char in text
     )
+    encoding = stdout_encoding()
+    return escaped.encode(encoding, "backslashreplace").decode(encoding)
+
+
+def stdout_encoding() -> str:
+    """Return the normalized name of stdout's encoding, such as ``utf-8``."""
+    return codecs.lookup(getattr(sys.stdout, "encoding", None) or "utf-8").name
 
 
 def log_to_stderr(verbose: int) -> None:
@@ -212,6 +228,41 @@ def mute(matches: Callable[[logging.LogRecord], bool]) -> None:
     """Suppress the log records for which ``matches`` returns True, unless ``-v`` was given."""
     if logging.getLogger().level >= logging.WARNING:
         _handler.addFilter(lambda record: not matches(record))
+
+
+@contextmanager
+def quiet_on_success() -> Iterator[None]:
+    """Defer the logged warnings, and drop them if the block succeeds or exits with 0.
+
+    cron mails any output of a job. Nothing is deferred on a terminal or with ``-v``.
+    """
+    if logging.getLogger().level < logging.WARNING or os.isatty(2):
+        yield
+        return
+
+    def defer(record: logging.LogRecord) -> bool:
+        if record.levelno > logging.WARNING:
+            return True
+        _deferred.append(handler.format(record))
+        return False
+
+    handler = _handler
+    handler.addFilter(defer)
+    try:
+        yield
+    except BaseException as error:
+        if not isinstance(error, SystemExit) or error.code:
+            _print_deferred()
+        raise
+    finally:
+        handler.removeFilter(defer)
+        _deferred.clear()
+
+
+def _print_deferred() -> None:
+    with suppress(IndexError):  # Another thread may take the last line.
+        while True:
+            click.echo(_deferred.popleft(), err=True)
 
 
 def mute_evictions() -> None:

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import click
 
-from distjob.cli.options import Source, store_options
+from distjob.cli.options import ListOption, PortOption, Seconds, Source, store_options
 from distjob.cli.output import EX_OSERR, fail, print_message
 from distjob.config import load
+from distjob.extras import missing_extra
 
 _WEB_EXTRA_MODULES = ("starlette", "uvicorn", "anyio", "h11", "prometheus_client")
 _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never bound
@@ -29,6 +30,7 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
 )
 @click.option(
     "--port",
+    cls=PortOption,
     type=click.IntRange(0, 65_535),
     default=8642,
     show_default=True,
@@ -45,6 +47,7 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
 @click.option(
     "--allow-host",
     "names",
+    cls=ListOption,
     multiple=True,
     envvar="DISTJOB_SERVE_ALLOW_HOST",
     metavar="NAME",
@@ -52,7 +55,7 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
 )
 @click.option(
     "--every",
-    type=click.FloatRange(0.1, 60.0),
+    type=Seconds(within=click.FloatRange(0.1, 60.0)),
     default=0.5,
     show_default=True,
     envvar="DISTJOB_SERVE_EVERY",
@@ -97,7 +100,7 @@ def serve(
         missing = (error.name or "").partition(".")[0]
         if missing not in _WEB_EXTRA_MODULES:
             raise
-        fail(f'serve needs the package {missing!r}: pip install "distjob-vm[web]"', 1)
+        fail(missing_extra("serve", "web"), 1)
     settings = load(source)
     token_file = TokenFile(tokens) if tokens else None
     try:

@@ -27,7 +27,15 @@ from distjob.config.tree import Node, Source, read_python
 from distjob.errors import ConfigError
 from distjob.redact import redacted_repr
 from distjob.store import AsyncStore, Store
-from distjob.validation import MAX_TTL, MAX_WAIT, MIN_TTL, check_ttl, check_wait
+from distjob.validation import (
+    MAX_LABEL,
+    MAX_TTL,
+    MAX_WAIT,
+    MIN_TTL,
+    NOT_IN_LABEL,
+    check_ttl,
+    check_wait,
+)
 
 __all__ = [
     "JobSettings",
@@ -112,7 +120,7 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     controller: Annotated[
         str,
         msgspec.Meta(
-            pattern=r"^[^\x00-\x1f\x7f]{1,255}\Z",
+            pattern=rf"^[^{NOT_IN_LABEL}]{{1,{MAX_LABEL}}}\Z",
             extra={"right": "text of 1 to 255 characters on one line"},
             description="The name of this controller, shown with its pid in status and errors. "
             "1 to 255 characters on one line. Default: the host name.",

@@ -21,6 +21,7 @@ from distjob.backend.sections import Mistake, check_timeout
 from distjob.backend.threads import Threads
 from distjob.backend.world import now
 from distjob.errors import ConfigError
+from distjob.extras import missing_extra
 from distjob.store import AsyncStore, Backend, Store
 from distjob.validation import suggestion
 
@@ -294,10 +295,7 @@ def _explain_missing_library(name: str, backend: Backend) -> Iterator[None]:
         missing = (error.name or "").partition(".")[0]
         if not backend.extra or missing in ("", backend_package, "distjob"):
             raise
-        raise ConfigError(
-            f"backend {name!r} needs the package {missing!r}, which is not installed:"
-            f' pip install "distjob-vm[{backend.extra}]"'
-        ) from error
+        raise ConfigError(missing_extra(f"backend {name!r}", backend.extra)) from error
 
 
 def unknown_backend_message(name: str, known: Collection[str]) -> str:

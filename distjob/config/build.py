@@ -11,6 +11,8 @@ import math
 import os
 import re
 from collections.abc import Collection, Mapping
+from contextlib import suppress
+from datetime import timedelta
 from typing import Any, NoReturn, TypeVar
 
 import msgspec
@@ -23,7 +25,9 @@ from distjob.config.field_types import (
     describe,
     describe_value,
     find_struct,
+    is_duration,
     is_relative_to_settings,
+    is_text_list,
     item_type,
     list_separator,
     mismatch_message,
@@ -32,7 +36,7 @@ from distjob.config.field_types import (
 from distjob.config.tree import Node, Source, child_path
 from distjob.errors import ConfigError
 from distjob.redact import HIDDEN, is_secret, redacted
-from distjob.validation import suggestion
+from distjob.validation import parse_duration, suggestion
 
 log = logging.getLogger("distjob")
 FILE_SUFFIX = "_file"
@@ -95,9 +99,15 @@ class Builder:
             ConfigError: The value does not match the type.
         """
         value, allowed = node.value, union_members(annotation)
-        if isinstance(value, list) and (separator := list_separator(annotation)):
-            texts = [self.build(v, str, f"{path}[{i}]") for i, v in enumerate(value)]
-            return self._convert(node, separator.join(texts), annotation, path)
+        if isinstance(value, list | str) and (separator := list_separator(annotation)):
+            items = value if isinstance(value, list) else [node]
+            texts = [self.build(v, str, f"{path}[{i}]") for i, v in enumerate(items)]
+            text = re.sub(f"{re.escape(separator)} +", separator, separator.join(texts))
+            return self._convert(node, text, annotation, path)
+        if is_text_list(annotation):
+            value = self._split_at_commas(node, item_type(allowed, list, 0), path)
+        elif is_duration(annotation):
+            value = _seconds(value)
         if (struct := find_struct(allowed)) and (
             isinstance(value, dict) or (value is None and type(None) not in allowed)
         ):
@@ -153,6 +163,30 @@ class Builder:
             message = self._scrub(str(error))
         raise self._source.error(path, line, message)
 
+    def _split_at_commas(self, node: Node, item: Any, path: str) -> Any:
+        """Return the value of a list of text, with ``a,b`` read as two items.
+
+        Within brackets, only items with a format, such as addresses, are split: free text may
+        contain a comma.
+        """
+        if isinstance(node.value, str):
+            items = [node]
+        elif isinstance(node.value, list) and item is not str:
+            items = node.value
+            texts = [each.value for each in items]
+            if not all(isinstance(text, str) for text in texts) or "," not in "".join(texts):
+                return items
+            if any(each.template for each in items):  # The indexes in `templates` become wrong.
+                self.templates[path] = ",".join(each.template or each.value for each in items)
+        else:
+            return node.value
+        return [
+            Node(part.strip(), each.line, template=each.template)
+            for each in items
+            for part in each.value.split(",")
+            if part.strip()
+        ]
+
     def _resolve_paths(self, instance: T) -> T:
         """Return ``instance`` with relative paths resolved against the settings file's directory.
 
@@ -169,6 +203,10 @@ class Builder:
     def _build_field(self, node: Node, field: msgspec.structs.FieldInfo, path: str) -> Any:
         if is_secret(field) and isinstance(node.value, str):
             self._secrets.add(node.value)
+            if node.value.endswith(("\n", "\r")):
+                # It is kept, because the server may have got its password from the same variable.
+                message = "ends with a line break, which is used as part of the value"
+                log.warning("%s", self._source.error(path, node.line, message))
         value = self.build(node, field.type, path)
         # msgspec may have converted a FileText to a plain str.
         return node.value if isinstance(node.value, FileText) and value == node.value else value
@@ -187,6 +225,8 @@ class Builder:
         if isinstance(value, str) and not _is_unicode(value):
             message = "is not valid Unicode: it contains a lone surrogate"
             raise self._source.error(path, node.line, message)
+        if substituted and isinstance(value, str):
+            value = value.strip()  # An environment file from Windows leaves a CR.
         try:
             result = msgspec.convert(value, annotation, strict=not substituted)
         except msgspec.ValidationError:
@@ -248,6 +288,14 @@ class Builder:
             for form in (secret, repr(secret)[1:-1]):
                 text = text.replace(form, HIDDEN)
         return text
+
+
+def _seconds(value: Any) -> Any:
+    """Convert a duration to seconds. Return any other value unchanged, for the type check."""
+    if isinstance(value, str):
+        with suppress(ValueError):
+            return parse_duration(value)
+    return value.total_seconds() if isinstance(value, timedelta) else value
 
 
 def _is_unicode(text: str) -> bool:

@@ -66,6 +66,17 @@ def item_type(allowed: Collection[Any], container: type, index: int) -> Any:
     return Any
 
 
+def is_duration(annotation: Any) -> bool:
+    """Return whether the type is a duration. Every float in the settings is a number of seconds."""
+    return float in union_members(annotation) and not accepts_text(annotation)
+
+
+def is_text_list(annotation: Any) -> bool:
+    """Return whether the type is a list of text, which may also be written with commas."""
+    item = item_type(union_members(annotation), list, 0)
+    return union_members(item) == (str,) and not accepts_text(annotation)
+
+
 def list_separator(annotation: Any) -> str:
     """Return the separator that joins a list given for a text field; empty if lists are invalid.
 
@@ -147,6 +158,8 @@ def mismatch_message(value: object, annotation: Any, hint: str) -> str:
         return text
     if isinstance(value, bool | int | float) and accepts_text(annotation):
         hint += "; put it in quotes to make it text"
+    elif isinstance(value, str) and is_duration(annotation):
+        hint = " (write seconds, such as 2.5, or add a unit: 500ms, 30s, 2m, 1h)"
     elif isinstance(value, str) and "number" in expected:
         hint = " (numbers are written like 10 or 2.5, without quotes and units)"
     elif isinstance(value, str) and expected == "a list":

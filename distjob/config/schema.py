@@ -13,11 +13,19 @@ import msgspec
 
 from distjob.config import backends
 from distjob.config.build import FILE_SUFFIX
-from distjob.config.field_types import accepts_text, list_separator, union_members
+from distjob.config.field_types import (
+    accepts_text,
+    is_duration,
+    is_text_list,
+    list_separator,
+    union_members,
+)
 from distjob.errors import ConfigError
+from distjob.validation import DURATION_PATTERN
 
 Schema = dict[str, Any]
 _VARIABLE = "variable"
+_DURATION = "duration"
 _ANNOTATION_KEYS = ("description", "default")
 _STRING_CONSTRAINTS = ("pattern", "minLength", "maxLength", "format")
 
@@ -43,6 +51,11 @@ def file_schema(common: type[msgspec.Struct]) -> Schema:
         "description": "Text in which ${NAME} is replaced by an environment variable.",
         "type": "string",
         "pattern": r"\$\{[A-Za-z_][A-Za-z0-9_]*\}",
+    }
+    defs[_DURATION] = {
+        "description": "A duration with units, such as 500ms, 30s or 1h30m.",
+        "type": "string",
+        "pattern": DURATION_PATTERN,
     }
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
@@ -97,18 +110,17 @@ def _with_variables(schema: Any) -> Any:
 def _with_file_keys(schema: Schema, struct: type[msgspec.Struct]) -> Schema:
     """Allow ``K_file`` instead of each text key ``K``, and forbid unknown keys.
 
-    Also allow a list for each text field that joins lists.
+    Also allow the other spellings of lists and durations.
     """
     properties, required = schema["properties"], set(schema.get("required", ()))
     rules: list[Schema] = []
     for field in msgspec.structs.fields(struct):
         name, file_key = field.encode_name, field.encode_name + FILE_SUFFIX
-        if list_separator(field.type):
-            array = {"type": "array", "items": {"type": "string"}, "minItems": 1}
+        if other := _other_spelling(field.type):
             annotations = {
                 k: properties[name].pop(k) for k in _ANNOTATION_KEYS if k in properties[name]
             }
-            properties[name] = {"anyOf": [properties[name], array], **annotations}
+            properties[name] = {"anyOf": [properties[name], other], **annotations}
         if not accepts_text(field.type) or file_key in properties:
             continue
         properties[file_key] = {
@@ -125,6 +137,15 @@ def _with_file_keys(schema: Schema, struct: type[msgspec.Struct]) -> Schema:
     if rules:
         schema["allOf"] = rules
     return schema
+
+
+def _other_spelling(annotation: Any) -> Schema | None:
+    """Return the schema of the second form in which a field of this type can be written, if any."""
+    if list_separator(annotation):
+        return {"type": "array", "items": {"type": "string"}, "minItems": 1}
+    if is_text_list(annotation):
+        return {"description": "The items, separated by commas.", "type": "string", "minLength": 1}
+    return {"$ref": f"#/$defs/{_DURATION}"} if is_duration(annotation) else None
 
 
 def _or_null(schema: Schema, defs: dict[str, Schema]) -> Schema:

@@ -45,7 +45,7 @@ class TokenFile:
 
     def _read(self) -> list[tuple[str, str]]:
         try:
-            lines = self._file.read_text(encoding="utf-8").splitlines()
+            lines = self._file.read_text(encoding="utf-8-sig").splitlines()
         except (OSError, UnicodeDecodeError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
             raise ConfigError(f"{self._file}: cannot read the token file: {reason}") from None

@@ -12,6 +12,7 @@ from distjob.bench.locks import jobs, on_etcd, on_files, on_redis, on_zookeeper
 from distjob.bench.locks.lock import AsyncLockFactory, LockFactory
 from distjob.bench.locks.programs import GO, JAVA, Program
 from distjob.config import Settings
+from distjob.extras import install_command
 
 DISTJOB = "distjob"
 
@@ -65,7 +66,7 @@ def find_lock(name: str, settings: Settings) -> LockSpec:
     """Return the lock called ``name``. Raise `MeasurementFailed` if its library is missing."""
     spec = {**DISTJOB_LOCKS, **PEERS[settings.backend]}[name]
     if spec.module and find_spec(spec.module.partition(".")[0]) is None:
-        raise MeasurementFailed('not installed: pip install "distjob-vm[bench]"')
+        raise MeasurementFailed(f"not installed: {install_command('bench')}")
     return spec
 
 

@@ -22,7 +22,7 @@ from distjob.cli.options import (
     store_options,
     vms_argument,
 )
-from distjob.cli.output import exit_on_signals
+from distjob.cli.output import exit_on_signals, quiet_on_success
 from distjob.cli.run.execute import (
     inherited_descriptors,
     open_client,
@@ -33,6 +33,7 @@ from distjob.cli.run.watchdog import Policy
 from distjob.config import load
 from distjob.lease import Leases
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AnyJobLike, AsyncJob, Job
+from distjob.validation import check_vm
 
 
 @click.command(cls=WrapperCommand)
@@ -107,7 +108,9 @@ def run(
     require_linux()
     descriptors = inherited_descriptors()
     settings = load(source)
-    with exit_on_signals(), open_client(settings) as client:
+    for vm in vms:
+        check_vm(vm)  # Its warning must not be deferred: another spelling is another lock.
+    with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
         if kind and mask:
             allowed, [vm] = [Job(name) for name in mask], vms
             lease = client.begin_async(vm, AsyncJob(kind), mask=allowed, api=api, wait=wait)
@@ -125,7 +128,7 @@ def run(
             policy=policy,
             descriptors=descriptors,
         )
-    sys.exit(code)
+        sys.exit(code)
 
 
 def _job_type(job: str | None, agent: str | None, kind: str | None) -> AnyJobLike:

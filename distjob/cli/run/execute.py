@@ -93,7 +93,7 @@ def run_under_lease(
             lease,
             ttl,
             command,
-            _environment(leases) | extra_env,
+            {name: _encodable(text) for name, text in (_environment(leases) | extra_env).items()},
             print_message,
             name=_describe_leases(leases),
             policy=policy,
@@ -139,6 +139,15 @@ def _environment(leases: Sequence[Lease]) -> dict[str, str]:
             job_variables[f"DISTJOB_FENCE{suffix}"] = str(lease.fence)
     restore_locale(inherited)
     return inherited | job_variables
+
+
+def _encodable(text: str) -> str:
+    """Return ``text`` in a form that a child receives as UTF-8 if the locale cannot encode it."""
+    try:
+        os.fsencode(text)
+    except UnicodeEncodeError:
+        return os.fsdecode(text.encode())
+    return text
 
 
 def _describe_leases(leases: Sequence[Lease]) -> str:

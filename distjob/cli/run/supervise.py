@@ -10,6 +10,7 @@ time at which the job counts as lost unless the session has been renewed.
 
 from __future__ import annotations
 
+import logging
 import os
 import selectors
 import signal
@@ -26,6 +27,8 @@ from distjob.cli.run import watchdog
 from distjob.errors import LeaseLost
 from distjob.lease import AsyncJobLease, Lease, Leases
 from distjob.rules.messages import owner_name
+
+log = logging.getLogger("distjob")
 
 FORWARDED_SIGNALS = (
     signal.SIGHUP,
@@ -229,9 +232,10 @@ class _Supervision:
                 self.outcome = self.outcome._replace(aborted=True)
                 self._report(f"{self._abort_message}: stopping the command")
             case "waiting":
-                self._report(
-                    f"the command has exited; holding the job until its {number} background"
-                    " processes exit. To start a daemon, use --leave-running"
+                log.warning(
+                    "the command has exited; holding the job until its %s background processes"
+                    " exit. To start a daemon, use --leave-running",
+                    number,
                 )
             case "left":
                 self.outcome = self.outcome._replace(background_stopped=True)

@@ -14,6 +14,7 @@ from contextlib import closing
 import pytest
 
 from distjob import clock
+from support.cli import process
 from support.run_command import DISTJOB, TIMEOUT, RunHarness, wait_for_exit
 
 CLEANS_UP_ON_SIGTERM = (
@@ -104,11 +105,11 @@ def test_adopt_is_stopped_only_by_a_new_abort(harness: RunHarness, when: str, co
 @pytest.mark.parametrize("detach", ["", "setsid"])
 def test_job_is_held_until_background_work_is_done(harness: RunHarness, detach: str) -> None:
     script = f"exec 3<&0; {detach} sh -c 'cat <&3; echo written' & echo ready"
-    run = start_script(harness, script, "--job", "modify")
-    assert "--leave-running" in run.stderr.readline()
+    run = start_script(harness, script, "--job", "modify", "-v")
+    assert any("--leave-running" in line for line in run.stderr)
     with harness.client() as other:
         assert other.try_begin("vm", "modify") is None
-    assert wait_for_exit(run) == (0, "written\n", "")
+    assert wait_for_exit(run)[:2] == (0, "written\n")
 
 
 @pytest.mark.parametrize("own_session", [True, False])
@@ -117,21 +118,28 @@ def test_process_without_inherited_files_is_awaited_unless_it_left_the_session(
 ):
     child = f"['sh', '-c', 'cat; echo done'], close_fds=True, start_new_session={own_session}"
     program = f"import subprocess; subprocess.Popen({child}); print('ready')"
-    run = start_script(harness, shlex.join([sys.executable, "-c", program]), "--job", "modify")
+    script = shlex.join([sys.executable, "-c", program])
+    run = start_script(harness, script, "--job", "modify", *(() if own_session else ("-v",)))
     if own_session:
         assert run.wait(TIMEOUT) == 0
     else:
-        assert "--leave-running" in run.stderr.readline()
+        assert any("--leave-running" in line for line in run.stderr)
     with harness.client() as other:
         assert other.status("vm").idle == own_session
-    assert wait_for_exit(run) == (0, "done\n", "")
+    code, output, errors = wait_for_exit(run)
+    assert (code, output) == (0, "done\n")
+    assert not (own_session and errors)
 
 
 def test_sigterm_during_background_work_exits_with_70(harness: RunHarness) -> None:
-    run = start_script(harness, "sleep 600 & echo ready", "--job", "modify")
-    assert "background" in run.stderr.readline()
+    run = start_script(harness, "sleep 600 & echo ready", "--job", "modify", "-v")
+    assert any("background" in line for line in run.stderr)
     run.send_signal(signal.SIGTERM)
     assert wait_for_exit(run)[0] == 70
+
+
+def test_successful_run_prints_nothing_about_background_work(harness: RunHarness) -> None:
+    assert wait_for_exit(harness.run("sh", "-c", "sleep 2 &")) == (0, "", "")
 
 
 def test_hold_also_limits_background_work(harness: RunHarness) -> None:
@@ -202,3 +210,22 @@ def test_unconfirmed_end_exits_with_70(harness: RunHarness) -> None:
     run = start_script(harness, "echo ready; cat", "--job", "modify")
     harness.database.rename(harness.folder / "away")
     assert wait_for_exit(run)[0] == 70
+
+
+# -- cron -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("options", "program", "warns"),
+    [((), "true", False), ((), "false", True), (("-v",), "true", True)],
+)
+def test_warning_about_the_store_is_printed_only_on_failure_or_with_v(
+    redis_server, fresh_namespace, tmp_path, options, program, warns
+):
+    """The test server does not write each change to disk, which controllers warn about."""
+    config = tmp_path / "distjob.yaml"
+    config.write_text(f"namespace: {fresh_namespace}\nredis: {{url: '{redis_server.url}'}}\n")
+    args = ("run", "vm", "--job", "modify", "--config", config, *options, "--", program)
+    result = process(*args, capture_output=True)
+    assert (result.returncode, result.stdout) == (program == "false", "")
+    assert "append" in result.stderr if warns else result.stderr == ""

@@ -56,7 +56,7 @@ def test_missing_cli_extra_prints_install_hint(missing: str, argument: str) -> N
     completed = python(script)
     assert (completed.returncode, completed.stdout) == (1, "")
     assert completed.stderr.count("\n") == 1
-    assert missing in completed.stderr
+    assert "needs the extra distjob-vm[cli]" in completed.stderr
     assert 'pip install "distjob-vm[cli]"' in completed.stderr
 
 

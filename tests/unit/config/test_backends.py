@@ -71,7 +71,7 @@ def test_missing_client_library_error_names_the_extra_to_install() -> None:
     settings = load({"backend": "bare", "bare": {"address": "x"}})
     with pytest.raises(ConfigError, match=r'pip install "distjob-vm\[bare\]"') as caught:
         open_backend(settings)
-    assert "library_that_nobody_has" in str(caught.value)
+    assert "library_that_nobody_has" in str(caught.value.__cause__)
 
 
 def test_missing_module_of_the_backend_itself_is_not_a_config_error(

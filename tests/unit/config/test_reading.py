@@ -92,7 +92,7 @@ test:
         ("session: {ttl: 0.01}", "session.ttl: must be a number from 0.1 to 86400"),
         ("session: {ttl: 86401}", "session.ttl: must be a number from 0.1 to 86400"),
         (
-            "session: {ttl: '3'}",
+            "job: {max_queued: '3'}",
             "got text (numbers are written like 10 or 2.5, without quotes and units)",
         ),
         ("session: {ttl: 12:30}", "base 60"),
@@ -366,7 +366,7 @@ def test_settings_constructed_in_code_are_validated() -> None:
         ("backend = 'redis'\n[redis]\nurl = 'redis://h'\n", "'namespace: prod'; this is not YAML"),
         ("redis: redis://h\n", "redis: must be a mapping, got text; write {url: ...}"),
         ("sqlite: /jobs.db\n", "sqlite: must be a mapping, got text; write {path: ...}"),
-        ("etcd: {endpoints: h:2379}\n", "must be a list, got text; write it in brackets: [...]"),
+        ("etcd: {endpoints: h}\n", "endpoints[0]: must be host:port"),
         ("backend:redis\n", "such as 'namespace: prod'; is a space missing after the ':'?"),
         (
             "redis:\nurl: redis://h\nbackend: redis\n",

@@ -1,0 +1,102 @@
+"""Durations and lists are accepted in the forms in which people and deployment tools write them."""
+
+from datetime import timedelta
+
+import jsonschema
+import pytest
+import yaml
+
+from distjob import ConfigError
+from distjob.config import json_schema, load
+from distjob.config.dump import as_yaml
+
+
+def nested(path, value):
+    for key in reversed(path.split(".")):
+        value = {key: value}
+    return value
+
+
+def value_at(settings, path):
+    first, *keys = path.split(".")
+    value = settings.section if first == settings.backend else getattr(settings, first)
+    for key in keys:
+        value = getattr(value, key)
+    return value
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "job.wait",
+        "session.ttl",
+        "sqlite.busy_timeout",
+        "redis.timeout",
+        "etcd.timeout",
+        "zookeeper.timeout",
+    ],
+)
+def test_every_duration_takes_a_unit_also_from_a_variable(path, monkeypatch):
+    monkeypatch.setenv("DURATION", "1500ms\r")
+    for value in ("1500ms", "${DURATION}", timedelta(seconds=1.5)):
+        assert value_at(load(nested(path, value)), path) == 1.5
+    jsonschema.validate(nested(path, "1500ms"), json_schema())
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [("30", 30), ("30 s", 30), ("1M", 60), ("1h30m", 5400), ("1min 30sec", 90), ("2 days", 172800)],
+)
+def test_duration_is_converted_to_seconds(text, seconds):
+    assert load({"job": {"wait": text}}).job.wait == seconds
+
+
+@pytest.mark.parametrize("text", ["", "s", "soon", "1m30", "1,5s", "-1s", "1 month", "nan"])
+def test_other_text_is_not_a_duration(text):
+    with pytest.raises(ConfigError, match=r"job\.wait: must be a number .* add a unit"):
+        load({"job": {"wait": text}})
+    with pytest.raises(jsonschema.ValidationError):
+        jsonschema.validate({"job": {"wait": text}}, json_schema())
+
+
+def test_duration_with_a_unit_has_the_same_limits():
+    with pytest.raises(ConfigError, match=r"session\.ttl: must be a number from 0\.1 to 86400"):
+        load({"session": {"ttl": "2d"}})
+
+
+@pytest.mark.parametrize(
+    "path", ["etcd.endpoints", "redis.sentinel.hosts", "redis.cluster.hosts", "zookeeper.hosts"]
+)
+@pytest.mark.parametrize(
+    "value", ["${HOSTS}", ["${HOSTS}"], "a:1,b:2", "a:1, b:2", ["a:1,b:2"], ["a:1", "b:2"]]
+)
+def test_every_list_of_hosts_may_be_written_with_commas(path, value, monkeypatch):
+    monkeypatch.setenv("HOSTS", "a:1, b:2")
+    settings = load(nested(path, value))
+    assert value_at(settings, path) in (("a:1", "b:2"), "a:1,b:2")
+    assert load(yaml.safe_load(as_yaml(settings))).section == settings.section
+
+
+def test_list_with_commas_matches_the_schema():
+    jsonschema.validate({"etcd": {"endpoints": "a:1,b:2"}}, json_schema())
+
+
+@pytest.mark.parametrize(("text", "key"), [("", "endpoints:"), ("a:1,b", r"endpoints\[1\]:")])
+def test_invalid_list_from_a_variable_is_refused(text, key, monkeypatch):
+    monkeypatch.setenv("HOSTS", text)
+    with pytest.raises(ConfigError, match=key):
+        load({"etcd": {"endpoints": "${HOSTS}"}})
+
+
+def test_number_and_boolean_from_a_variable_may_end_with_a_line_break(monkeypatch):
+    monkeypatch.setenv("COUNT", "3\r")
+    monkeypatch.setenv("TLS", "true\n")
+    settings = load({"job": {"max_queued": "${COUNT}"}, "zookeeper": {"tls": "${TLS}"}})
+    assert (settings.job.max_queued, settings.section.tls) == (3, True)
+
+
+def test_password_variable_with_a_line_break_is_kept_with_a_warning(monkeypatch, caplog):
+    monkeypatch.setenv("PASSWORD", "s3cret\n")
+    assert load({"etcd": {"user": "u", "password": "${PASSWORD}"}}).section.password == "s3cret\n"
+    assert "etcd.password: ends with a line break" in caplog.text
+    assert "s3cret" not in caplog.text
