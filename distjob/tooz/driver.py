@@ -10,6 +10,8 @@ expires.
 from __future__ import annotations
 
 import logging
+import os
+import threading
 from typing import Any, NoReturn
 
 import tooz
@@ -17,6 +19,7 @@ from tooz import coordination, utils
 from tooz.coordination import Characteristics
 
 from distjob.client import Client, connect
+from distjob.config import Settings
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.hooks.logs import LogHook
 from distjob.tooz.lock import Lock, tooz_errors
@@ -36,6 +39,9 @@ class Driver(coordination.CoordinationDriver):
 
     The session is renewed in the background, so ``heartbeat()`` need not be called. The coordinator
     and its locks are thread-safe.
+
+    A coordinator may be started before a fork, as in a preloading WSGI server. Each child then
+    connects on first use, has its own session, and does not hold its parent's locks.
     """
 
     def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:
@@ -43,7 +49,10 @@ class Driver(coordination.CoordinationDriver):
         super().__init__(utils.to_binary(member_id), parsed_url, options)
         self._url = parsed_url
         self._options = options
-        self._client: Client | None = None
+        self._settings: Settings | None = None
+        # These are keyed by process id, because servers that fork in C skip Python's fork hooks.
+        self._clients: dict[int, Client] = {}
+        self._connecting: dict[int, threading.Lock] = {}
         self._acquired: set[Lock] = set()
 
     def get_lock(self, name: bytes) -> Lock:
@@ -60,10 +69,12 @@ class Driver(coordination.CoordinationDriver):
     def _start(self) -> None:
         with tooz_errors():
             settings = settings_from_url(self._url, self._options, self._member_id)
-            self._client = connect(settings, hooks=[LogHook()])
+            self._clients[os.getpid()] = connect(settings, hooks=[LogHook()])
+        self._settings = settings
 
     def _stop(self) -> None:
-        client, self._client = self._client, None
+        with self._connect_mutex():
+            self._settings, client = None, self._clients.pop(os.getpid(), None)
         if client is None:
             return
         with tooz_errors():
@@ -76,9 +87,16 @@ class Driver(coordination.CoordinationDriver):
                 self._acquired.clear()
 
     def _started_client(self) -> Client:
-        if self._client is None:
-            raise tooz.ToozError("this coordinator is not started; call start() first")
-        return self._client
+        """Return this process's client, and connect first in a forked child."""
+        with self._connect_mutex():
+            if self._settings is None:
+                raise tooz.ToozError("this coordinator is not started; call start() first")
+            if os.getpid() not in self._clients:
+                self._clients[os.getpid()] = connect(self._settings, hooks=[LogHook()])
+            return self._clients[os.getpid()]
+
+    def _connect_mutex(self) -> threading.Lock:
+        return self._connecting.setdefault(os.getpid(), threading.Lock())
 
     def watch_join_group(self, group_id: bytes, callback: object) -> NoReturn:  # noqa: ARG002
         """Raise tooz.NotImplemented: groups are not supported."""
@@ -89,13 +107,13 @@ class Driver(coordination.CoordinationDriver):
 
 
 class SqliteDriver(Driver):
-    """The coordinator for ``distjob+sqlite:///var/lib/app/locks.db``."""
+    """The coordinator for ``distjob+sqlite:///var/lib/app/locks.db`` and ``distjob+file://``."""
 
     CHARACTERISTICS = (*_SINGLE_HOST, Characteristics.LINEARIZABLE, Characteristics.SERIALIZABLE)
 
 
 class EtcdDriver(Driver):
-    """The coordinator for ``distjob+etcd://host1,host2,host3``."""
+    """The coordinator for ``distjob+etcd://host1,host2,host3`` and ``distjob+etcd3+http://``."""
 
     CHARACTERISTICS = (
         *_MULTI_HOST,
@@ -115,7 +133,7 @@ class RedisDriver(Driver):
 
 
 class ZooKeeperDriver(Driver):
-    """The coordinator for ``distjob+zookeeper://host1,host2,host3``."""
+    """The coordinator for ``distjob+zookeeper://host1,host2,host3`` and ``distjob+kazoo://``."""
 
     CHARACTERISTICS = (
         *_MULTI_HOST,

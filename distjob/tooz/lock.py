@@ -9,6 +9,7 @@ for example because the session has expired or the lock was broken.
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -75,10 +76,20 @@ class Lock(locking.Lock):
         super().__init__(name)
         self._client = client
         self._vm = vm_name(name)
-        self._leases: dict[int, Lease] = {}
-        """Leases by the id of the acquiring thread, oldest first. All but the newest are lost."""
         self._acquired = acquired
-        self._mutex = threading.Lock()
+        # These are keyed by process id: a forked child does not hold its parent's leases, and may
+        # have inherited a locked mutex.
+        self._leases_by_pid: dict[int, dict[int, Lease]] = {}
+        self._mutexes: dict[int, threading.Lock] = {}
+
+    @property
+    def _leases(self) -> dict[int, Lease]:
+        """Leases by the id of the acquiring thread, oldest first. All but the newest are lost."""
+        return self._leases_by_pid.setdefault(os.getpid(), {})
+
+    @property
+    def _mutex(self) -> threading.Lock:
+        return self._mutexes.setdefault(os.getpid(), threading.Lock())
 
     def acquire(
         self,

@@ -5,19 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from hashlib import sha256
 from typing import Any
-from urllib.parse import SplitResult, parse_qsl, urlencode
+from urllib.parse import SplitResult
 
 import msgspec
 
 from distjob.config import Settings, has_key, load
-from distjob.config.backends import url_to_mapping
 from distjob.errors import ConfigError
-from distjob.validation import MAX_LABEL, MAX_VM_BYTES
+from distjob.redact import printable_key
+from distjob.tooz.stores import SCHEMES, TUNING, last
+from distjob.validation import MAX_LABEL, MAX_VM_BYTES, is_label, parse_duration
 
 PREFIX = "distjob+"
 NAMESPACE = "tooz"
 """The default namespace. It differs from distjob's, so that locks and VMs cannot collide."""
-OPTIONS = ("config", "namespace", "timeout")
+OPTIONS = ("config", "namespace", "timeout", "lock_timeout")
 
 
 def vm_name(name: bytes) -> str:
@@ -36,7 +37,7 @@ def controller_name(member: bytes) -> str:
         text = member.decode()
     except UnicodeDecodeError:
         text = "\n"  # not printable, so the escaped form is used
-    return (text if text.isprintable() else repr(member)[2:-1])[:MAX_LABEL] or "unknown"
+    return (text if is_label(text[:MAX_LABEL]) else repr(member)[2:-1])[:MAX_LABEL] or "unknown"
 
 
 def settings_from_url(parsed: SplitResult, options: Mapping[str, Any], member: bytes) -> Settings:
@@ -45,7 +46,8 @@ def settings_from_url(parsed: SplitResult, options: Mapping[str, Any], member: b
     The option ``config`` names a settings file. That file must set the namespace, and the URL must
     then contain nothing else. Without ``config``, the URL gives the store's address, the option
     ``namespace`` gives the namespace, and ``timeout`` gives the seconds after which the locks of a
-    dead member are released. Other query parameters stay in the store's URL.
+    dead member are released. On Redis and etcd, ``lock_timeout`` overrides it.
+    `distjob.tooz.stores` reads the options that belong to a store.
 
     Args:
         parsed: The coordinator's URL.
@@ -56,16 +58,14 @@ def settings_from_url(parsed: SplitResult, options: Mapping[str, Any], member: b
     Raises:
         ConfigError: An option is unknown or invalid.
     """
-    backend = parsed.scheme.removeprefix(PREFIX)
-    query = dict(parse_qsl(parsed.query))
-    driver_options = {name: options[name][-1] for name in OPTIONS if name in options}
-    for name in options:
-        if name not in driver_options and name not in query:
-            known = ", ".join(OPTIONS)
-            raise ConfigError(f"{parsed.scheme}: unknown option {name!r} (known: {known})")
-    if "config" in driver_options:
-        settings = load(file := driver_options.pop("config"))
-        if driver_options or parsed.netloc or settings.backend != backend:
+    scheme = parsed.scheme.removeprefix(PREFIX)
+    backend, translate = SCHEMES[scheme]
+    unread = {name: values for name, values in options.items() if name not in TUNING}
+    # A program may pass lock_timeout itself, so it is no error beside a file, whose TTL applies.
+    lock_timeout = last(unread, "lock_timeout")
+    if "config" in unread:
+        settings = load(file := last(unread, "config"))
+        if unread or parsed.netloc or settings.backend != backend:
             raise ConfigError(
                 f"{parsed.scheme}: config= cannot be combined with a host, other options or another"
                 f" store's scheme. Use {PREFIX}{settings.backend}://?config=FILE"
@@ -79,24 +79,26 @@ def settings_from_url(parsed: SplitResult, options: Mapping[str, Any], member: b
                 " with members that use a plain URL"
             )
     else:
-        store_query = urlencode(
-            [(name, text) for name, text in query.items() if name not in OPTIONS]
+        namespace, timeout = last(unread, "namespace", NAMESPACE), last(unread, "timeout")
+        # tooz's other drivers ignore lock_timeout, and ZooKeeper limits the length of a session.
+        ttl = (lock_timeout if backend in ("redis", "etcd") else "") or timeout
+        session = {"ttl": _parse_timeout(ttl)} if ttl else {}
+        section = translate(scheme, parsed, unread)
+        for name in unread:
+            raise ConfigError(
+                f"{parsed.scheme}: unknown option {printable_key(name)!r}"
+                f" (known: {', '.join(OPTIONS)}, and those of tooz's driver for the store)"
+            )
+        settings = load(
+            {"backend": backend, backend: section, "namespace": namespace, "session": session}
         )
-        url = f"{backend}://{parsed.netloc}{parsed.path}" + (
-            f"?{store_query}" if store_query else ""
-        )
-        session = (
-            {"ttl": _parse_timeout(driver_options["timeout"])}
-            if "timeout" in driver_options
-            else {}
-        )
-        namespace = driver_options.get("namespace", NAMESPACE)
-        settings = load({**url_to_mapping(url), "namespace": namespace, "session": session})
     return msgspec.structs.replace(settings, controller=controller_name(member))
 
 
-def _parse_timeout(text: object) -> float:
+def _parse_timeout(text: str) -> float:
     try:
-        return float(str(text))
+        return parse_duration(text)
     except ValueError:
-        raise ConfigError(f"timeout must be a number of seconds, got {text!r}") from None
+        raise ConfigError(
+            f"timeout must be a number of seconds, or a duration such as 30s, got {text!r}"
+        ) from None

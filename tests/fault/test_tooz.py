@@ -1,4 +1,4 @@
-"""Run tooz's own lock tests against the distjob driver for each store."""
+"""Run tooz's own lock tests against the distjob driver, and use it as deployed services do."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from support.fixtures.stores import section_of
+import distjob
+from support.fixtures.stores import section_of, settings_of
 
 SCRIPT = Path(__file__).parent.parent / "scripts" / "run_tooz_suite.py"
 SHARED_LOCK_TESTS = {
@@ -62,3 +63,77 @@ def test_tooz_lock_suite_passes(
     assert set(report["skipped"]) == SHARED_LOCK_TESTS | HEARTBEAT_TESTS | (
         NETWORK_TESTS if kind == "sqlite" else set()
     )
+
+
+def deployed_url(kind: str, request: pytest.FixtureRequest, folder: Path) -> str:
+    """Return the URL that a deployment tool writes for tooz's own driver."""
+    section = section_of(kind, request, folder)
+    tuning = "db=0&socket_timeout=60&retry_on_timeout=yes"
+    match kind:
+        case "sqlite":
+            return f"file://{folder}/locks?timeout=60"
+        case "redis":
+            return f"{section['url']}?{tuning}&ssl=false"
+        case "redis-sentinel":
+            first, *others = section["sentinel"]["hosts"]
+            fallbacks = "".join(f"&sentinel_fallback={host}" for host in others)
+            return f"redis://{first}?sentinel={section['sentinel']['name']}{fallbacks}&{tuning}"
+        case "etcd":
+            return f"etcd3+http://{section['endpoints'][0].rpartition('/')[2]}?api_version=v3"
+    return f"kazoo://?hosts={section['hosts']}&randomize_hosts=false"
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "redis", "redis-sentinel", "etcd", "zookeeper"])
+def test_url_of_a_tooz_driver_takes_locks_in_the_same_store(
+    kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
+) -> None:
+    coordination = pytest.importorskip("tooz.coordination")
+    url = f"distjob+{deployed_url(kind, request, tmp_path)}&namespace={fresh_namespace}"
+    settings = settings_of(kind, request, tmp_path, fresh_namespace)
+    if kind == "sqlite":
+        settings["sqlite"]["path"] = tmp_path / "locks" / "distjob.db"
+    coordinator = coordination.get_coordinator(url, b"host-1", lock_timeout=60)
+    coordinator.start(start_heart=True)
+    try:
+        with coordinator.get_lock(b"volume"), distjob.connect(settings) as jobs:
+            assert jobs.try_begin("volume", "modify") is None
+    finally:
+        coordinator.stop()
+
+
+WORKER = """
+import multiprocessing, sys
+from tooz import coordination
+
+coordinator = coordination.get_coordinator(sys.argv[1], b"host-1", timeout=30)
+coordinator.start()
+parents, workers = coordinator.get_lock(b"a"), coordinator.get_lock(b"b")
+assert parents.acquire()
+
+def work():
+    assert not parents.acquired
+    assert not parents.release()
+    assert not parents.acquire(blocking=False)
+    assert workers.acquire()
+    assert workers.is_still_owner()
+    coordinator.stop()
+
+worker = multiprocessing.get_context("fork").Process(target=work)
+worker.start()
+worker.join()
+assert worker.exitcode == 0
+assert parents.is_still_owner()
+assert workers.acquire(blocking=False)
+coordinator.stop()
+"""
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "redis", "etcd", "zookeeper"])
+def test_forked_worker_takes_its_own_locks_and_leaves_those_of_the_parent(
+    kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
+) -> None:
+    pytest.importorskip("tooz")
+    url = f"{coordinator_url(kind, request, tmp_path)}?namespace={fresh_namespace}"
+    command = [sys.executable, "-c", WORKER, url]
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
+    assert result.returncode == 0, result.stderr

@@ -16,6 +16,8 @@ import pytest
 from distjob import clock
 from support.cli import process
 from support.run_command import DISTJOB, TIMEOUT, RunHarness, wait_for_exit
+from support.servers.plan import process_plan
+from support.servers.redis_one import redis_process
 
 CLEANS_UP_ON_SIGTERM = (
     "trap 'echo cleaned; exit 0' TERM; echo ready; while :; do sleep 0.01; done 2> /dev/null"
@@ -215,17 +217,25 @@ def test_unconfirmed_end_exits_with_70(harness: RunHarness) -> None:
 # -- cron -----------------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def volatile_redis(tmp_path):
+    """Provide a server without an append-only file, which controllers warn about."""
+    server = redis_process(process_plan("redis"), tmp_path, "--appendonly", "no")
+    try:
+        server.wait_until_ready()
+        yield server
+    finally:
+        server.kill()
+
+
 @pytest.mark.parametrize(
     ("options", "program", "warns"),
     [((), "true", False), ((), "false", True), (("-v",), "true", True)],
 )
 def test_warning_about_the_store_is_printed_only_on_failure_or_with_v(
-    redis_server, fresh_namespace, tmp_path, options, program, warns
+    volatile_redis, options, program, warns
 ):
-    """The test server does not write each change to disk, which controllers warn about."""
-    config = tmp_path / "distjob.yaml"
-    config.write_text(f"namespace: {fresh_namespace}\nredis: {{url: '{redis_server.url}'}}\n")
-    args = ("run", "vm", "--job", "modify", "--config", config, *options, "--", program)
+    args = ("run", "vm", "--job", "modify", "--store", volatile_redis.url, *options, "--", program)
     result = process(*args, capture_output=True)
     assert (result.returncode, result.stdout) == (program == "false", "")
-    assert "append" in result.stderr if warns else result.stderr == ""
+    assert "append-only" in result.stderr if warns else result.stderr == ""

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import distjob
+import distjob.config
 from distjob import AsyncJob, Job
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from support.wait import until
@@ -246,7 +247,7 @@ def test_distjob_errors_are_translated_to_tooz_errors(
         raise error
 
     for name in ("begin", "try_begin", "status"):
-        monkeypatch.setattr(coordinator._client, name, fails)
+        monkeypatch.setattr(coordinator._started_client(), name, fails)
     for call in (lock.acquire, lambda: lock.acquire(blocking=False), lock.break_):
         with pytest.raises(tooz.ToozError, match=str(error)) as caught:
             call()
@@ -279,7 +280,7 @@ def test_url_and_options_are_translated_to_settings(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("distjob+sqlite:///x?colour=red", "must be sqlite:///"),
+        ("distjob+sqlite:///x?colour=red", "unknown option 'colour'"),
         ("distjob+sqlite:///x?timeout=soon", "timeout must be a number"),
         ("distjob+sqlite:///x?timeout=0", "ttl"),
         ("distjob+sqlite:///x?namespace=/", "namespace"),
@@ -294,6 +295,84 @@ def test_invalid_url_fails_at_start(url: str, message: str) -> None:
     with pytest.raises(coordination.ToozConnectionError, match=message):
         coordinator.start()
     assert not coordinator.is_started
+
+
+@pytest.mark.parametrize(
+    ("url", "section"),
+    [
+        ("redis://:pw@h:1?db=2&socket_timeout=60", {"redis": {"url": "redis://:pw@h:1?db=2"}}),
+        ("redis://:pw@/run/redis.sock", {"redis": {"url": "unix://:pw@/run/redis.sock"}}),
+        (
+            (
+                "redis://u:pw@a:1?sentinel=m&sentinel_fallback=a:1&sentinel_fallback=[::1]:2&db=3"
+                "&ssl=True&sentinel_ssl=yes&ssl_ca_certs=/ca&sentinel_username=s&sentinel_password=t"
+            ),
+            {
+                "redis": {
+                    "sentinel": {"hosts": "a:1,[::1]:2", "name": "m", "user": "s", "password": "t"},
+                    "user": "u",
+                    "password": "pw",
+                    "db": 3,
+                    "tls": True,
+                    "ca_file": "/ca",
+                }
+            },
+        ),
+        ("etcd3+http://?api_version=v3&ca_cert=/ca", {"etcd": {}}),
+        (
+            "etcd3+https://h:1?ca_cert=/ca&cert_cert=/crt&cert_key=/key",
+            {
+                "etcd": {
+                    "endpoints": "https://h:1",
+                    "ca_file": "/ca",
+                    "cert_file": "/crt",
+                    "key_file": "/key",
+                }
+            },
+        ),
+        (
+            "kazoo://u:pw@a:1?hosts=b:2&hosts=c:3&use_ssl=True&ca=/ca&randomize_hosts=false",
+            {
+                "zookeeper": {
+                    "hosts": "a:1,b:2,c:3",
+                    "user": "u",
+                    "password": "pw",
+                    "tls": True,
+                    "ca_file": "/ca",
+                }
+            },
+        ),
+    ],
+)
+def test_url_of_a_tooz_driver_is_translated_to_the_same_store(url: str, section: Any) -> None:
+    assert settings(f"distjob+{url}").section == distjob.config.load(section).section
+
+
+@pytest.mark.parametrize(
+    ("url", "message"),
+    [
+        ("redis://:s3cret@a:1?sentinel=m&ssl=true", "ssl and sentinel_ssl differ"),
+        ("redis://:s3cret@a:1?sentinel=m&db=one", "redis.db"),
+        ("redis://:s3cret@a:1?sentinel=m&colour=red", "unknown option 'colour'"),
+        ("redis://:s3cret@a:1?sentinel_fallback=b:2", "requires the option 'sentinel'"),
+        ("etcd://u:s3cret@a?ca_cert=/ca", "unknown option 'ca_cert'"),
+        ("zookeeper://a?use_ssl=true&verify_certs=false", "verify_certs must be true"),
+        ("zookeeper://a?use_ssl=true&keyfile_password=s3cret", "keyfile_password is not"),
+        ("file:///dev/null/locks", "cannot create the directory"),
+    ],
+)
+def test_option_that_cannot_be_honoured_is_refused(url: str, message: str) -> None:
+    with pytest.raises(distjob.ConfigError, match=message) as caught:
+        settings(f"distjob+{url}")
+    assert "s3cret" not in str(caught.value)
+
+
+def test_lock_timeout_is_the_ttl_unless_a_file_is_used(tmp_path: Path) -> None:
+    assert settings("distjob+redis://h?timeout=5", lock_timeout=60).session.ttl == 60
+    assert settings("distjob+redis://h?timeout=1m", membership_timeout=5).session.ttl == 60
+    file = tmp_path / "distjob.yaml"
+    file.write_text("namespace: tooz\nsession: {ttl: 7}\n")
+    assert settings(f"distjob+sqlite://?config={file}", lock_timeout=60).session.ttl == 7
 
 
 def test_unknown_option_is_refused(start: Any) -> None:
