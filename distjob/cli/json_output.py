@@ -55,6 +55,7 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     on_owner_loss: OnOwnerLoss | None
     # "detached": the owner gave the job up. "orphaned": the owner's session ended.
     left: Annotated[Left | None, msgspec.Meta(description="Why an async job has no owner.")]
+    labels: dict[str, str] = {}
 
 
 class VMData(msgspec.Struct, frozen=True, kw_only=True):
@@ -137,6 +138,7 @@ def _job_data(job: JobStatus, place: int | None) -> JobData:
         seconds=round(job.seconds, 3),
         phase=job.phase or None,
         place=place,
+        labels=dict(job.labels),
         waits_for=None if place is None else list(job.waits_for),
     )
     return JobData(**fields)
