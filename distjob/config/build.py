@@ -203,10 +203,8 @@ class Builder:
     def _build_field(self, node: Node, field: msgspec.structs.FieldInfo, path: str) -> Any:
         if is_secret(field) and isinstance(node.value, str):
             self._secrets.add(node.value)
-            if node.value.endswith(("\n", "\r")):
-                # It is kept, because the server may have got its password from the same variable.
-                message = "ends with a line break, which is used as part of the value"
-                log.warning("%s", self._source.error(path, node.line, message))
+            if node.template is not None and (problem := _secret_problem(node.value)):
+                log.warning("%s", self._source.error(path, node.line, problem))
         value = self.build(node, field.type, path)
         # msgspec may have converted a FileText to a plain str.
         return node.value if isinstance(node.value, FileText) and value == node.value else value
@@ -288,6 +286,18 @@ class Builder:
             for form in (secret, repr(secret)[1:-1]):
                 text = text.replace(form, HIDDEN)
         return text
+
+
+def _secret_problem(text: str) -> str:
+    """Return a warning for a secret from a variable or a file that is probably wrong, or "".
+
+    The secret is not changed, because the server may have got its password from the same source.
+    """
+    if not text:
+        return "is empty"
+    if text != text.strip():
+        return "begins or ends with white space or a line break, which is used as part of the value"
+    return ""
 
 
 def _seconds(value: Any) -> Any:

@@ -57,6 +57,8 @@ def _advice(lines: list[str], column: int, message: str) -> str:
     *above, current = lines
     if current[column : column + 1] == "\t":
         return "found a tab: indent with spaces"
+    if space := re.search(r"(?:^ *|:)([\xa0\u3000])", "\n".join(lines[-2:]), re.MULTILINE):
+        return f"found the character U+{ord(space[1]):04X}: replace it with an ordinary space"
     if "single document" in message:
         return "the file must contain one document: remove the line '---'"
     if any(re.match(r"\s*(\[[\w.]+\]\s*$|[\w.-]+\s*=)", line) for line in lines):

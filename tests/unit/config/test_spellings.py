@@ -98,5 +98,20 @@ def test_number_and_boolean_from_a_variable_may_end_with_a_line_break(monkeypatc
 def test_password_variable_with_a_line_break_is_kept_with_a_warning(monkeypatch, caplog):
     monkeypatch.setenv("PASSWORD", "s3cret\n")
     assert load({"etcd": {"user": "u", "password": "${PASSWORD}"}}).section.password == "s3cret\n"
-    assert "etcd.password: ends with a line break" in caplog.text
+    assert "etcd.password: begins or ends with white space or a line break" in caplog.text
     assert "s3cret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("content", "warning"), [("s3cret \n", "white space"), ("\n", "is empty"), ("s3cret\n\n", "")]
+)
+def test_password_file_that_is_probably_wrong_causes_a_warning(tmp_path, caplog, content, warning):
+    (tmp_path / "password").write_text(content)
+    load({"etcd": {"user": "u", "password_file": tmp_path / "password"}})
+    assert warning in caplog.text if warning else not caplog.text
+    assert "s3cret" not in caplog.text
+
+
+def test_no_break_space_after_a_key_is_named_in_the_error(write):
+    with pytest.raises(ConfigError, match=r"U\+00A0: replace it"):
+        load(write("namespace:\xa0prod\ncontroller: a\n"))
