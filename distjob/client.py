@@ -485,7 +485,8 @@ class Client(BaseClient):
         """Find the VMs whose async job has no owner, and can be adopted or discarded.
 
         Returns:
-            The status of each such VM. VMs whose records cannot be read are omitted.
+            The status of each such VM. Manual holds (``distjob hold``) and VMs whose records cannot
+            be read are omitted.
 
         Raises:
             DistjobError: Any error of `list`.

@@ -14,14 +14,14 @@ from typing import Any, TypeVar
 import click
 
 from distjob.cli.options import Seconds
-from distjob.cli.rows import COLUMNS, is_hold
+from distjob.cli.rows import COLUMNS, EXTRA_COLUMNS, domain_name
 from distjob.client import Client
 from distjob.errors import RecordError
-from distjob.protocol.status import JobStatus, VMStatus, unreadable_status
+from distjob.protocol.status import VMStatus, unreadable_status
 from distjob.validation import suggestion
 
 F = TypeVar("F", bound=Callable[..., Any])
-SORT_ORDERS = ("vm", "age", "waiting", "controller")
+SORT_ORDERS = ("vm", "name", "age", "waiting", "controller")
 
 
 def column_options(command: F) -> F:
@@ -55,7 +55,7 @@ def filter_options(command: F) -> F:
             "--sort",
             type=click.Choice(SORT_ORDERS),
             default="vm",
-            help="Sort by name, oldest job, longest queue, or controller.",
+            help="Sort by VM, domain name, oldest job, longest queue, or controller.",
         ),
     )
     for option in reversed(options):
@@ -69,9 +69,10 @@ def _parse_columns(
     if text is None:
         return COLUMNS
     names = [name.strip() for name in text.split(",")]
+    known = (*COLUMNS, *EXTRA_COLUMNS)
     for name in names:
-        if name not in COLUMNS:
-            hint = f"{suggestion(name, COLUMNS)} (known: {', '.join(COLUMNS)})"
+        if name not in known:
+            hint = f"{suggestion(name, known)} (known: {', '.join(known)})"
             raise click.BadParameter(f"unknown column {name!r}{hint}", context, param)
     return names
 
@@ -110,17 +111,11 @@ def filter_and_sort(
             (controller is None or any(job.controller == controller for job in jobs))
             and (older_than is None or any(job.seconds >= older_than for job in jobs))
             and (not waiting or bool(vm.waiters))
-            # ``long`` is the VM's async job, if it has one.
-            and (not orphans or _is_orphan(vm.long))
-            and (not held or (vm.long is not None and is_hold(vm.long)))
+            and (not orphans or any(job.needs_owner for job in jobs))
+            and (not held or any(job.on_hold for job in jobs))
         )
 
     return sorted(filter(matches, statuses), key=_SORT_KEYS[sort])
-
-
-def _is_orphan(async_job: JobStatus | None) -> bool:
-    # ``left`` is set if the job has no owner. A manual hold has none on purpose.
-    return async_job is not None and bool(async_job.left) and not is_hold(async_job)
 
 
 def _age(vm: VMStatus) -> float:
@@ -134,6 +129,7 @@ def _first_controller(vm: VMStatus) -> str:
 
 _SORT_KEYS: dict[str, Callable[[VMStatus], Any]] = {
     "vm": lambda vm: vm.vm,
+    "name": lambda vm: (domain_name(vm) or vm.vm, vm.vm),
     "age": lambda vm: (-_age(vm), vm.vm),
     "waiting": lambda vm: (-len(vm.waiters), vm.vm),
     "controller": lambda vm: (_first_controller(vm), vm.vm),

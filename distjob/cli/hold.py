@@ -23,7 +23,6 @@ import click
 from distjob import clock
 from distjob.cli.options import ParamType, Seconds, Source, store_options, vm_argument
 from distjob.cli.output import exit_on_signals, fail, print_message, printable
-from distjob.cli.rows import is_hold
 from distjob.cli.run.execute import open_client
 from distjob.config import load
 from distjob.errors import DistjobError
@@ -99,7 +98,7 @@ def hold(vm: str, reason: str, until: datetime | None, wait: float | None, sourc
     with exit_on_signals(), open_client(load(source)) as client:
         # ``long`` is the VM's async job, if it has one.
         running = client.status(vm).long
-        if running is not None and is_hold(running):
+        if running is not None and running.on_hold:
             user = running.api.removeprefix(HOLD_API_PREFIX)
             fail(f'VM {vm!r} is already on hold by {user}: "{running.phase}"', 1)
         lease = client.begin_async(

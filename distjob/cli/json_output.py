@@ -51,6 +51,10 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     ]
     phase: str | None
     progress: Progress | None
+    progress_seconds: Annotated[
+        float | None, msgspec.Meta(description="Time since the progress last changed.")
+    ] = None
+    on_hold: Annotated[bool, msgspec.Meta(description="Whether this is a manual hold.")] = False
     abort: AbortRequest | None
     on_owner_loss: OnOwnerLoss | None
     # "detached": the owner gave the job up. "orphaned": the owner's session ended.
@@ -136,6 +140,8 @@ def _job_data(job: JobStatus, place: int | None) -> JobData:
     fields.update(
         token=job.token or None,
         seconds=round(job.seconds, 3),
+        progress_seconds=job.progress_seconds and round(job.progress_seconds, 3),
+        on_hold=job.on_hold,
         phase=job.phase or None,
         place=place,
         labels=dict(job.labels),

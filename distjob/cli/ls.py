@@ -26,7 +26,7 @@ from distjob.cli.output import (
     print_note,
     printable,
 )
-from distjob.cli.rows import exit_if_unreadable, job_rows, print_jobs
+from distjob.cli.rows import exit_if_unreadable, job_rows, print_jobs, shows_table
 from distjob.cli.run.execute import open_client
 from distjob.config import load
 from distjob.errors import BackendUnavailable, DistjobError
@@ -65,7 +65,8 @@ def ls(
 ) -> None:
     """List the jobs of all busy VMs, or of the given VMs.
 
-    The columns are those of "distjob status". Without VM names, it reads the whole namespace.
+    On a terminal each job takes one line, and "distjob status VM" shows the rest. Other output is
+    that of "distjob status". Without VM names, it reads the whole namespace.
 
     --watch refreshes the list until Ctrl-C. On a terminal it shows as many jobs as fit, and the
     number of remaining ones. While the store is unreachable, it shows the error and retries.
@@ -77,8 +78,10 @@ def ls(
         )
 
     def print_list(result: Sequence[VMStatus]) -> bool:
-        return print_jobs(result, columns, header=not no_header)
+        return print_jobs(result, columns, header=not no_header, brief=True)
 
+    if filters["sort"] == "vm" and not json_ and shows_table(columns, header=not no_header):
+        filters["sort"] = "name"  # The table shows the domain's name in place of the VM.
     mute_controller_warnings()
     settings = load(source)
     empty_message = _empty_message(vms=vms, **filters) + location_suffix(source, settings)

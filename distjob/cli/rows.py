@@ -1,6 +1,6 @@
 """Convert VM statuses to rows of text, and print them as a table or as tab-separated lines.
 
-Scripts parse the tab-separated lines: existing columns must not change, and new ones go at the end.
+Scripts parse the tab-separated lines: the default columns and their values must not change.
 All values are escaped here, because other processes wrote them.
 
 Two column names need a hint. ``lets_in`` is the async job's mask: the job types that it allows.
@@ -10,19 +10,23 @@ Two column names need a hint. ``lets_in`` is the async job's mask: the job types
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 
 import click
 
+from distjob import clock
 from distjob.cli.output import EX_DATAERR, fail, printable
 from distjob.protocol.status import JobStatus, VMStatus
-from distjob.rules.jobs import AsyncJob, Slot
+from distjob.rules.jobs import Slot
 from distjob.rules.messages import owner_name
-from distjob.rules.ticket import Left, Progress
+from distjob.rules.ticket import Progress
 
-if TYPE_CHECKING:
-    from distjob.cli.table import Row
+Row = Mapping[str, str]
+"""One job as text, keyed by column name. An empty value is ``-``.
+
+The keys ``amount`` and ``percent`` are no columns: they have the progress for the tables.
+"""
 
 COLUMNS = (
     "vm",
@@ -47,20 +51,38 @@ COLUMNS = (
     "waits_for",
     "unreadable",
 )
+EXTRA_COLUMNS = ("name", "source", "target", "started", "progress_seconds")
+"""The columns that tab-separated output has only if ``--columns`` names them."""
+ON_HOLD = "held by a person"
+"""The value of ``left`` for a manual hold."""
+STALE_PROGRESS = 10.0
+"""Seconds without a change after which a table shows the age of the progress, as the page does."""
+_EMPTY_ROW = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, "amount", "percent"), "-")
+_SIZE_UNITS = (("TiB", 2**40), ("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10))
+_TIME_UNITS = (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1))
+
+
+def shows_table(columns: Sequence[str], *, header: bool) -> bool:
+    """Return whether the output is a table: on a terminal, with the default columns and header."""
+    return sys.stdout.isatty() and header and columns is COLUMNS
 
 
 def print_jobs(
-    statuses: Sequence[VMStatus], columns: Sequence[str] = COLUMNS, *, header: bool = True
+    statuses: Sequence[VMStatus],
+    columns: Sequence[str] = COLUMNS,
+    *,
+    header: bool = True,
+    brief: bool = False,
 ) -> bool:
     """Print all jobs on stdout. If there are none, print nothing and return False.
 
-    On a terminal the output is a table, unless ``columns`` or ``header`` differs from its default.
+    With ``brief``, a table has one line for each job.
     """
     rows = job_rows(statuses)
-    if rows and sys.stdout.isatty() and header and columns is COLUMNS:
+    if rows and shows_table(columns, header=header):
         from distjob.cli.table import print_table  # rich is slow to import
 
-        print_table(rows)
+        print_table(rows, brief=brief)
     elif rows:
         lines = [[row[name] for name in columns] for row in rows]
         # The slice drops the first line, the column names, if ``header`` is false.
@@ -79,9 +101,10 @@ def job_rows(statuses: Iterable[VMStatus]) -> list[Row]:
     return [row for status in statuses for row in _vm_rows(status)]
 
 
-def is_hold(job: JobStatus) -> bool:
-    """Return whether the job is a manual hold from ``distjob hold``, which needs no owner."""
-    return job.job == f"async {AsyncJob.MAINTENANCE}" and job.left is Left.DETACHED
+def domain_name(status: VMStatus) -> str:
+    """Return the ``name`` label of the VM's first job that has one, or ""."""
+    names = (job.labels.get("name") for job in (*status.holders, *status.waiters))
+    return next(filter(None, names), "")
 
 
 def describe_job(job: JobStatus) -> str:
@@ -97,14 +120,14 @@ def describe_job(job: JobStatus) -> str:
 def _vm_rows(status: VMStatus) -> list[Row]:
     if status.unreadable:
         values = {"vm": status.vm, "state": "unreadable", "unreadable": status.unreadable}
-        return [{name: printable(values.get(name, "-")) for name in COLUMNS}]
+        return [_EMPTY_ROW | {name: printable(value) for name, value in values.items()}]
     mask = ", ".join(status.mask) if status.mask is not None else ""
     names = {job.ticket: f"{job.controller}'s {job.job}" for job in status.holders}
     return [
-        *(_job_row(status.vm, job, lets_in=mask) for job in status.holders),
+        *(_job_row(status, job, lets_in=mask) for job in status.holders),
         *(
             _job_row(
-                status.vm,
+                status,
                 job,
                 place=str(place),
                 waits_for=", ".join(names[ticket] for ticket in job.waits_for),
@@ -115,10 +138,12 @@ def _vm_rows(status: VMStatus) -> list[Row]:
 
 
 def _job_row(
-    vm: str, job: JobStatus, *, lets_in: str = "", place: str = "", waits_for: str = ""
+    status: VMStatus, job: JobStatus, *, lets_in: str = "", place: str = "", waits_for: str = ""
 ) -> Row:
+    started = datetime.fromtimestamp(max(0.0, clock.wall() - job.seconds)).astimezone()
+    progress = job.progress
     values = {
-        "vm": vm,
+        "vm": status.vm,
         "state": "waits" if place else "holds",
         "slot": job.slot or "",
         "job": job.job,
@@ -131,30 +156,70 @@ def _job_row(
         "lets_in": lets_in if job.slot is Slot.ASYNC else "",
         "api": job.api,
         "phase": job.phase,
-        "progress": _format_progress(job.progress),
+        "progress": _format_progress(progress),
         "abort": _format_abort(job),
-        "left": "held by a person" if is_hold(job) else job.left or "",
+        "left": ON_HOLD if job.on_hold else job.left or "",
         "on_owner_loss": job.on_owner_loss or "",
         "ticket": job.ticket,
         "place": place,
         "waits_for": waits_for,
         "unreadable": "",
+        "name": domain_name(status),
+        "source": job.labels.get("source", ""),
+        "target": job.labels.get("target", ""),
+        "started": started.isoformat(timespec="seconds"),
+        "progress_seconds": "" if job.progress_seconds is None else f"{job.progress_seconds:.1f}",
+        "amount": _format_amount(progress) + _format_age(job.progress_seconds) if progress else "",
+        "percent": _format_percent(progress),
     }
     return {name: printable(value) or "-" for name, value in values.items()}
 
 
 def _format_progress(progress: Progress | None) -> str:
-    """Format progress, for example as ``12/40 GiB, 30%``."""
+    """Format progress in its own unit, for example as ``12/40 GiB, 30%``."""
     if progress is None:
         return ""
-    text = f"{progress.done:.12g}"
-    if progress.total is not None:
-        text += f"/{progress.total:.12g}"
-    text += f" {progress.unit}" if progress.unit else ""
-    return f"{text}, {progress.done / progress.total:.0%}" if progress.total else text
+    amount = _format_numbers(progress, progress.unit, 1, ".12g")
+    return f"{amount}, {_format_percent(progress)}" if progress.total else amount
+
+
+def _format_amount(progress: Progress) -> str:
+    """Format progress as ``12/40 pages``, and convert bytes to a unit such as ``1.2/4.0 GiB``."""
+    if progress.unit in ("B", "bytes"):
+        for unit, size in _SIZE_UNITS:
+            if max(progress.done, progress.total or 0) >= size:
+                return _format_numbers(progress, unit, size, ".1f")
+    return _format_numbers(progress, progress.unit, 1, ".12g")
+
+
+def _format_numbers(progress: Progress, unit: str, divisor: int, spec: str) -> str:
+    numbers = (number for number in (progress.done, progress.total) if number is not None)
+    return "/".join(format(number / divisor, spec) for number in numbers) + f" {unit}" * bool(unit)
+
+
+def _format_percent(progress: Progress | None) -> str:
+    return f"{progress.done / progress.total:.0%}" if progress and progress.total else ""
+
+
+def _format_age(seconds: float | None) -> str:
+    """Return a suffix such as `` (3m ago)`` for stale progress, and otherwise ""."""
+    if seconds is None or seconds < STALE_PROGRESS:
+        return ""
+    return next(
+        f" ({seconds // size:.0f}{unit} ago)" for unit, size in _TIME_UNITS if seconds >= size
+    )
 
 
 def _format_abort(job: JobStatus) -> str:
     if job.abort is None:
         return ""
     return f"by {owner_name(job.abort.by)}" + (f": {job.abort.reason}" if job.abort.reason else "")
+
+
+def row_color(row: Row) -> str:
+    """Return red for a job without a live owner, yellow for a manual hold, and dim for a waiter."""
+    if row["left"] == ON_HOLD:
+        return "yellow"
+    if row["unreadable"] != "-" or row["left"] != "-" or row["session"] == "ended":
+        return "red"
+    return "dim" if row["place"] != "-" else ""

@@ -1,8 +1,9 @@
 """Render tables that fit the width of the terminal.
 
-Below 110 columns, the job table omits the token, host and pid. Text that is still too wide is
-wrapped, never truncated. Values without a column are printed as notes below the job, as is the API
-name if its column does not fit.
+`JobTable` is the table of ``distjob status``; job_list.py has that of ``distjob ls``. Below 110
+columns, it omits the token, host and pid. Text that is still too wide is wrapped, never truncated.
+Values without a column are printed as notes below the job, as is the API name if its column does
+not fit.
 
 rows.py builds the rows. Their ``left`` value says why an async job has no owner ("held by a person"
 for a manual hold), and ``place`` is a waiter's position in the queue.
@@ -11,7 +12,7 @@ for a manual hold), and ``place`` is a waiter's position in the queue.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -22,17 +23,19 @@ from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
+from distjob.cli.job_list import JobList, distinct_jobs
+from distjob.cli.rows import ON_HOLD, Row, row_color
 from distjob.rules.jobs import OnOwnerLoss, Slot
 
-Row = Mapping[str, str]
-"""One job as text, keyed by column name. An empty value is ``-``."""
-
 _NOTES = (  # the label and the column of each note
+    ("name ", "name"),
+    ("source ", "source"),
+    ("target ", "target"),
     ("api ", "api"),
     ("waits for ", "waits_for"),
     ("allows ", "lets_in"),
     ("phase ", "phase"),
-    ("progress ", "progress"),
+    ("progress ", "amount"),
     ("asked to abort ", "abort"),
     ("on owner loss: ", "on_owner_loss"),
     ("ticket ", "ticket"),
@@ -41,15 +44,15 @@ _WIDE_TERMINAL = 110
 _UNLIMITED_WIDTH = 1 << 16
 
 
-def print_table(rows: Sequence[Row]) -> None:
-    """Print all rows as a table, regardless of the terminal's height."""
-    Console().print(JobTable(rows))
+def print_table(rows: Sequence[Row], *, brief: bool) -> None:
+    """Print all rows as a table. With ``brief``, it has one line for each job."""
+    Console().print(JobList(distinct_jobs(rows)) if brief else JobTable(rows))
 
 
 class WatchScreen:
     """The screen of ``ls --watch``: the current error, if any, and as many jobs as fit.
 
-    A job is shown completely or not at all. The last line gives the number of omitted jobs.
+    The last line gives the number of omitted jobs.
     """
 
     def __init__(self) -> None:
@@ -69,17 +72,19 @@ class WatchScreen:
             yield Text(self.empty_message)
             return
 
+        rows = distinct_jobs(self.rows)
+
         def render(count: int) -> list[list[Segment]]:
-            return console.render_lines(JobTable(self.rows[:count]), unlimited, pad=False)
+            return console.render_lines(JobList(rows[:count]), unlimited, pad=False)
 
         # The header and each job take at least one line. The height grows with the number of jobs,
         # so a binary search finds the largest number that fits.
-        limit = min(len(self.rows), max(0, height - 1))
+        limit = min(len(rows), max(0, height - 1))
         visible = bisect_right(
-            range(1, limit + 1), height, key=lambda n: len(render(n)) + (n < len(self.rows))
+            range(1, limit + 1), height, key=lambda n: len(render(n)) + (n < len(rows))
         )
         yield from _join_lines(render(visible))
-        if omitted := len(self.rows) - visible:
+        if omitted := len(rows) - visible:
             footer = f"{omitted} more: filter with --controller, --older-than or --waiting"
             yield Text(footer, "bold", no_wrap=True, overflow="ellipsis")
 
@@ -109,7 +114,7 @@ class JobTable:
             yield from _join_lines(list(lines))
             row = None if index is None else self._rows[index]
             if row and (notes := "; ".join(_notes(row, api=not fits))):
-                yield Padding(Text(notes, _color(row)), (0, 0, 0, 4))
+                yield Padding(Text(notes, row_color(row)), (0, 0, 0, 4))
 
     def _table(self, width: int, *, api: bool) -> Table:
         table = Table(box=None, pad_edge=False)
@@ -128,7 +133,7 @@ class JobTable:
             table.add_column("api", overflow="fold")
         for index, row in enumerate(self._rows):
             cells = _cells(row, wide=wide, api=api)
-            texts = (Text(cell, _color(row), overflow="fold") for cell in cells)
+            texts = (Text(cell, row_color(row), overflow="fold") for cell in cells)
             table.add_row(*texts, style=Style(meta={"row": index}))
         return table
 
@@ -159,14 +164,6 @@ def print_transposed(rows: Sequence[Sequence[str]]) -> None:
         console.print(table, "")
 
 
-def _color(row: Row) -> str:
-    if row["unreadable"] != "-":
-        return "red"
-    if row["left"] != "-":
-        return "yellow" if row["left"].startswith("held") else "red"
-    return "red" if row["session"] == "ended" else "dim" if row["place"] != "-" else ""
-
-
 def _cells(row: Row, *, wide: bool, api: bool) -> list[str]:
     if row["unreadable"] != "-":
         return [row["vm"], "?", "unreadable"]
@@ -181,7 +178,7 @@ def _notes(row: Row, *, api: bool) -> Iterator[str]:
     if row["unreadable"] != "-":
         yield row["unreadable"]
         return
-    is_hold = row["left"].startswith("held")
+    is_hold = row["left"] == ON_HOLD
     if row["left"] != "-":
         yield row["left"] if is_hold else f"{row['left']}: last owned by {row['controller']}"
     if row["session"] == "ended":
@@ -195,4 +192,5 @@ def _notes(row: Row, *, api: bool) -> Iterator[str]:
         hidden.add("ticket")
     for label, name in _NOTES:
         if row[name] != "-" and name not in hidden:
-            yield f"{label}{row[name]}"
+            percent = f", {row['percent']}" if name == "amount" and row["percent"] != "-" else ""
+            yield f"{label}{row[name]}{percent}"

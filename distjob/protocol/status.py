@@ -12,10 +12,11 @@ from distjob.protocol.effects import Op, Read, Remaining, Scan, Wait, perform
 from distjob.protocol.state import SWEEPER, ClientState, Snapshot
 from distjob.protocol.update import interrupt_if_needed, with_retries
 from distjob.rules.codec import decode
-from distjob.rules.jobs import Mask, OnOwnerLoss, Slot
+from distjob.rules.jobs import AsyncJob, Mask, OnOwnerLoss, Slot
 from distjob.rules.labels import NO_LABELS, decode_labels
 from distjob.rules.messages import job_name
 from distjob.rules.placement import vm_of
+from distjob.rules.progress_time import progress_time
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Left, Progress, Ticket
 from distjob.store import ABSENT, Entry, Unreadable, Versioned
 
@@ -73,6 +74,22 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Waiters only: the tickets of the holders that block the request."""
     labels: Mapping[str, str] = NO_LABELS
     """The labels that were passed to the begin, as a read-only dict."""
+    progress_seconds: float | None = None
+    """Seconds since the progress last changed; None if unknown. Subject to wall-clock skew."""
+
+    @property
+    def on_hold(self) -> bool:
+        """Whether this is a manual hold (``distjob hold``), which has no owner on purpose."""
+        return (
+            self.job == f"async {AsyncJob.MAINTENANCE}"
+            and self.left is Left.DETACHED
+            and "_source" not in self.labels  # The libvirt wrapper sets this on its own jobs.
+        )
+
+    @property
+    def needs_owner(self) -> bool:
+        """Whether this async job is detached or orphaned, and is not a manual hold."""
+        return self.left is not None and not self.on_hold
 
 
 class VMStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -122,10 +139,9 @@ def statuses(state: ClientState) -> Op[list[VMStatus]]:
 
 
 def orphans(state: ClientState) -> Op[list[VMStatus]]:
-    """Return the status of every VM whose async job has no owner. Raises as `scan_statuses`."""
+    """Return the status of every VM whose async job needs an owner. Raises as `scan_statuses`."""
     results = yield from statuses(state)
-    # `long` is the async job; `left` is set if that job has no owner.
-    return [result for result in results if result.long is not None and result.long.left]
+    return [result for result in results if any(job.needs_owner for job in result.holders)]
 
 
 def scan_statuses(state: ClientState) -> Op[list[VMStatus]]:
@@ -196,11 +212,13 @@ def job_status(holder: Holder, slot: Slot, wall: float, *, alive: bool) -> JobSt
         return status
     # Why the job has no owner. The record may not show yet that the owner's session has ended.
     left = holder.owner_gone or (Left.ORPHANED if holder.outlives and not alive else None)
+    changed = progress_time(holder)
     return msgspec.structs.replace(
         status,
         alive=alive and not left,
         phase=holder.phase,
         progress=holder.progress,
+        progress_seconds=None if changed is None else max(0.0, wall - changed),
         abort=holder.abort,
         on_owner_loss=holder.ticket.on_owner_loss,
         left=left,

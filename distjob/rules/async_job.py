@@ -22,6 +22,7 @@ import msgspec
 
 from distjob.rules.eviction import acknowledge_eviction, eviction_of
 from distjob.rules.jobs import Job, Mask
+from distjob.rules.progress_time import with_progress_time
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Left, Progress, Ticket, Verdict
 
@@ -48,6 +49,8 @@ def amend(
     new = {name: value for name, value in values.items() if value is not None}
     if all(getattr(running, name) == value for name, value in new.items()):
         return record
+    if progress is not None and progress != running.progress:
+        new["more"] = with_progress_time(running.more, progress, wall)
     return _replace_async(record, running, **new).promote(wall)
 
 

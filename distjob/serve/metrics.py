@@ -51,12 +51,12 @@ class _PollerCollector(Collector):
         held = [job for vm in vms for job in {job.ticket: job for job in vm.holders}.values()]
         waiting = [job for vm in vms for job in vm.waiters]
         unreadable = sum(bool(vm.unreadable) for vm in vms)
-        # ``left`` says why an async job has no owner; it is None if the job has one.
-        unowned = sum(bool(job.left) for job in held)
+        unowned = sum(job.needs_owner for job in held)
         aborting = sum(bool(job.abort) for job in held)
         yield _gauge("vms", "Busy VMs.", len(vms))
         yield _gauge("unreadable", "VMs whose record cannot be read.", unreadable)
-        yield _gauge("unowned", "Async jobs without an owner.", unowned)
+        yield _gauge("unowned", "Async jobs without an owner, except manual holds.", unowned)
+        yield _gauge("holds", "Manual holds.", sum(job.on_hold for job in held))
         yield _gauge("abort_requests", "Async jobs with an abort request.", aborting)
         yield from _job_gauges(held, waiting)
 

@@ -175,8 +175,8 @@ def vm_state(status: VMStatus) -> VMState:
     """Return the most severe state that applies to a busy VM."""
     if status.unreadable:
         return "unreadable"
-    # job.left is set if an async job was detached or orphaned.
-    if any(job.left or not job.alive for job in status.holders):
+    # A job without an owner is not alive.
+    if any(not job.alive and not job.on_hold for job in status.holders):
         return "lost"
     return "waited" if status.waiters else "held"
 
@@ -184,15 +184,20 @@ def vm_state(status: VMStatus) -> VMState:
 def status_to_dict(status: VMStatus, now: float) -> dict[str, Any]:
     """Convert a status to the format of ``distjob status --json``, with one difference.
 
-    Each job has its start time ``since`` instead of its age ``seconds``, so the JSON stays valid as
-    time passes.
+    Each job has the times ``since`` and ``progress_since`` instead of the ages ``seconds`` and
+    ``progress_seconds``, so the JSON stays valid as time passes.
     """
     data: dict[str, Any] = msgspec.to_builtins(status)
+    jobs = (*status.holders, *status.waiters)
     data["unreadable"] = status.unreadable or None
     for place, job in [*((None, job) for job in data["holders"]), *enumerate(data["waiters"], 1)]:
         job["since"] = round(now - job.pop("seconds"), 1)
         job["token"], job["phase"] = job["token"] or None, job["phase"] or None
         job["place"], job["waits_for"] = place, job["waits_for"] if place else None
+        age = job.pop("progress_seconds")
+        job["progress_since"] = None if age is None else round(now - age, 1)
+    for job, source in zip((*data["holders"], *data["waiters"]), jobs, strict=True):
+        job["on_hold"] = source.on_hold
     return data
 
 

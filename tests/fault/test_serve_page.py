@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import re
+import socket
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -18,6 +21,7 @@ from selenium.webdriver.common.by import By
 from distjob import AsyncJob, Client, Job, aio, clock, connect
 from distjob.config import load, open_backend
 from distjob.store import ABSENT, Committed
+from support.cli import invoke
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
 from support.leases import keep
 from support.wait import until
@@ -75,9 +79,14 @@ async def begin(client: aio.AsyncClient, number: int) -> None:
         keep(await client.begin(name, Job.MODIFY, api=APIS[number % len(APIS)]))
         return
     kind = KINDS[number // 5 % len(KINDS)]
-    lease = keep(await client.begin_async(name, kind, on_owner_loss="orphan", api="nightly"))
+    labels = {"source": f"hv{1 + number % 4}"}
+    if kind is AsyncJob.MIGRATION_OUT:
+        labels["target"] = "hv7"
+    lease = keep(
+        await client.begin_async(name, kind, on_owner_loss="orphan", api="nightly", labels=labels)
+    )
     await lease.set_phase("copy disks")
-    await lease.set_progress(1 + number % 39, 40, "GiB")
+    await lease.set_progress((12 + number % 29) * 2**30, 40 * 2**30, "bytes")
     if number % 20 == 5:
         await lease.detach()
 
@@ -228,6 +237,61 @@ def test_page_shows_waiters_phase_and_progress(page: Any, env: PageEnv) -> None:
     until(lambda: not row_count(page))
 
 
+@pytest.mark.parametrize(("width", "height"), [(1400, 900), (390, 844)])
+def test_migration_shows_its_name_hosts_size_and_the_age_of_stale_progress(
+    page: Any, env: PageEnv, width: int, height: int
+) -> None:
+    vm = "0b5c2a1e-7d43-4f0a-9c11-5e8f3a6d2b90"
+    labels = {"name": "web-1", "source": "hv1.example.org", "target": "hv2.example.org"}
+    set_screen(page, width, height)
+    sign_in(page, TOKEN)
+    until(lambda: text(page, "#account") == "Sign out anna")
+    with env.jobs.begin_async(vm, "migration out", api="migrateToURI3", labels=labels) as lease:
+        lease.set_progress(1.2 * 2**30, 4 * 2**30, "bytes")
+        filter_rows(page, "web-1 hv2.example")
+        until(lambda: "30 %, 1.2 of 4.0 GiB" in text(page, ".progress"))
+        assert (text(page, "#vms h2"), text(page, ".id")) == ("web-1", vm)
+        assert text(page, ".hosts") == "hv1.example.org → hv2.example.org"
+        assert re.search(r"started \d+:\d\d:\d\d", text(page, ".job-title"))
+        until(lambda: text(page, ".stalled:not([hidden])").startswith("unchanged for "), 60.0)
+        assert page.execute_script("return document.documentElement.scrollWidth") <= width
+        assert page.execute_script(FIND_LOW_CONTRAST) == []
+        save_screenshot(page, f"serve-migration-{width}")
+    until(lambda: not row_count(page))
+
+
+def test_manual_hold_is_not_shown_as_lost(page: Any, env: PageEnv) -> None:
+    config = env.server.log.with_name("serve.json")
+    assert invoke("hold", "vm-hold", "--reason", "new disk", "--config", config).exit_code == 0
+    filter_rows(page, "vm-hold new disk")
+    until(lambda: text(page, ".name .badge") == "on hold")
+    assert page.find_elements(By.CSS_SELECTOR, "#vms > .lost, .ownerless") == []
+    save_screenshot(page, "serve-hold")
+    env.jobs.discard("vm-hold")
+    until(lambda: not row_count(page))
+
+
+@pytest.mark.parametrize(("width", "height"), [(1400, 900), (390, 844)])
+def test_click_on_abort_survives_an_update_between_press_and_release(
+    page: Any, env: PageEnv, width: int, height: int
+) -> None:
+    """On the narrow screen the update also moves the button."""
+    set_screen(page, width, height)
+    sign_in(page, TOKEN)
+    until(lambda: text(page, "#account") == "Sign out anna")
+    with env.jobs.begin_async("vm-click", "migration out") as lease:
+        filter_rows(page, "vm-click")
+        until(lambda: page.find_elements(By.CSS_SELECTOR, "[data-key=abort]"))
+        ActionChains(page).click_and_hold(find(page, "[data-key=abort]")).perform()
+        lease.set_phase("copy")
+        lease.set_progress(22, 100, "GiB")
+        until(lambda: "22 of 100 GiB" in text(page, ".holders"))
+        ActionChains(page).release().perform()
+        until(lambda: find(page, "#dialog").get_property("open"))
+        assert text(page, "#title") == "Abort on vm-click"
+    until(lambda: not row_count(page))
+
+
 def begin_and_end(client: Client, name: str) -> None:
     client.begin(name, Job.MODIFY).end()
 
@@ -346,6 +410,20 @@ def test_page_cannot_load_resources_from_other_origins(browser: Any, env: PageEn
     with pytest.raises(Exception, match="TrustedScriptURL"):
         browser.execute_script("document.createElement('script').src = 'https://elsewhere.invalid'")
     browser.get_log("browser")
+
+
+def test_page_shows_connecting_until_the_first_read_ends(browser: Any, tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        redis = {"url": f"redis://127.0.0.1:{silent.getsockname()[1]}/0", "timeout": 60}
+        settings = {"backend": "redis", "redis": redis, "session": {"ttl": 600}}
+        with run_serve(settings, tmp_path) as server:
+            browser.get(server.url)
+            # This timer fires after the page's own, which checks the stream every 3 s.
+            browser.execute_async_script("setTimeout(arguments[0], 3100)")
+            assert text(browser, "#state") == "connecting"
+            entries = browser.get_log("browser")
+            browser.get("about:blank")
+    assert [entry for entry in entries if entry["source"] == "javascript"] == []
 
 
 def test_store_outage_is_shown_with_the_last_known_state(page: Any, env: PageEnv) -> None:

@@ -1,7 +1,7 @@
 // Sign-in, and the dialogs for abort, discard and evict. The token is kept until the tab is closed.
 
 import { element } from "./dom.js";
-import { asyncJob, uniqueJobs } from "./row.js";
+import { asyncJob, displayName, uniqueJobs } from "./row.js";
 
 const $ = (id) => document.getElementById(id);
 const TOKEN_KEY = "distjob token";
@@ -88,14 +88,16 @@ async function runAction(path, body, resultPrefix) {
 function abort(vm, job) {
   const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
   const text = `${job.job} of ${job.controller} will be asked to stop. Its owner sees that ${userName} sent the request, and decides whether to stop.`;
-  showDialog(`Abort on ${vm.vm}`, "Ask to abort", [element("p", {}, text), element("label", {}, "Reason ", reason)], () =>
+  showDialog(`Abort on ${displayName(vm)}`, "Ask to abort", [element("p", {}, text), element("label", {}, "Reason ", reason)], () =>
     runAction("v1/abort", { vm: vm.vm, ticket: job.ticket, reason: reason.value }, "asked to abort:"),
   );
 }
 
 function discard(vm, job) {
-  const text = `${job.job} has no owner; its last owner was ${job.controller}. Discarding ends the job. It does not undo the job's changes.`;
-  showDialog(`Discard on ${vm.vm}`, "Discard", [element("p", {}, text)], () => runAction("v1/discard", { vm: vm.vm, ticket: job.ticket }, "discarded:"));
+  const text = job.on_hold
+    ? `The VM is on hold${job.phase ? `: "${job.phase}"` : ""}. Discarding releases the hold.`
+    : `${job.job} has no owner; its last owner was ${job.controller}. Discarding ends the job. It does not undo the job's changes.`;
+  showDialog(`Discard on ${displayName(vm)}`, "Discard", [element("p", {}, text)], () => runAction("v1/discard", { vm: vm.vm, ticket: job.ticket }, "discarded:"));
 }
 
 function evict(vm) {
@@ -106,7 +108,7 @@ function evict(vm) {
   );
   const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
   const text = "Stop the holder first if you can. It may still be changing the VM, and only a guard at the resource can refuse it.";
-  showDialog(`Evict jobs on ${vm.vm}`, "Evict by force", [element("p", {}, text), ...labels, element("label", {}, "Reason (shown to evicted waiters) ", reason)], async () => {
+  showDialog(`Evict jobs on ${displayName(vm)}`, "Evict by force", [element("p", {}, text), ...labels, element("label", {}, "Reason (shown to evicted waiters) ", reason)], async () => {
     const tickets = boxes.filter((box) => box.checked).map((box) => box.value);
     if (!tickets.length) throw new Error("Choose at least one job.");
     const waiting = vm.waiters.map((job) => job.ticket).filter((ticket) => tickets.includes(ticket));
@@ -118,9 +120,9 @@ function evict(vm) {
 export function actionButtons(vm) {
   if (!signedIn() || vm.unreadable) return [];
   const job = asyncJob(vm);
-  const button = (text, key, onclick) => element("button", { type: "button", "data-key": key, "aria-label": `${text} on ${vm.vm}`, onclick }, text);
+  const button = (text, key, onclick) => element("button", { type: "button", "data-key": key, "aria-label": `${text} on ${displayName(vm)}`, onclick }, text);
   return [
-    job && !job.abort && button("Abort", "abort", () => abort(vm, job)),
+    job && !job.abort && !job.on_hold && button("Abort", "abort", () => abort(vm, job)),
     job?.left && button("Discard", "discard", () => discard(vm, job)),
     button("Evict", "evict", () => evict(vm)),
   ].filter(Boolean);

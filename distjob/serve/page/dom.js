@@ -5,12 +5,31 @@
 export function element(tag, attributes = {}, ...children) {
   const node = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
-    if (name === "onclick") node.addEventListener("click", value);
+    if (name === "onclick") node.onclick = value;
     else if (value === true) node.setAttribute(name, "");
     else if (value !== false && value != null) node.setAttribute(name, value);
   }
   node.append(...children.filter((child) => child !== "" && child != null && child !== false));
   return node;
+}
+
+// Make the children of `parent` equal to `wanted`, and keep the nodes that are already there. A
+// browser drops a click if its target is replaced between the press and the release.
+export function updateChildren(parent, wanted) {
+  wanted.forEach((next, index) => {
+    const node = parent.childNodes[index];
+    if (!node) parent.append(next);
+    else if (node.nodeName !== next.nodeName || node.dataset?.key !== next.dataset?.key) node.replaceWith(next);
+    else if (node.nodeType === Node.TEXT_NODE) {
+      if (node.data !== next.data) node.data = next.data;
+    } else {
+      for (const name of node.getAttributeNames()) if (!next.hasAttribute(name)) node.removeAttribute(name);
+      for (const { name, value } of next.attributes) if (node.getAttribute(name) !== value) node.setAttribute(name, value);
+      node.onclick = next.onclick;
+      updateChildren(node, [...next.childNodes]);
+    }
+  });
+  while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
 }
 
 const UNITS = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
@@ -39,12 +58,25 @@ export const now = () => Date.now() / 1000 + clockOffset;
 // Format a server timestamp as a time of day on the browser's clock.
 export const timeOfDay = (timestamp) => new Date((timestamp - clockOffset) * 1000).toLocaleTimeString();
 
+// Format a server timestamp as a time of day, with the date if it is older than a day.
+export const startTime = (timestamp) =>
+  now() - timestamp < 86400 ? timeOfDay(timestamp) : new Date((timestamp - clockOffset) * 1000).toLocaleString();
+
 // Create a <time> element that shows the time since a server timestamp. updateAges refreshes it.
 export function ageElement(timestamp) {
   return element("time", { "data-since": timestamp, title: timeOfDay(timestamp) }, formatDuration(now() - timestamp));
 }
 
+const STALE_SECONDS = 10; // must match STALE_PROGRESS in cli/rows.py
+
+// Create a note with the time since the progress changed. It is hidden until the progress is stale.
+export function staleElement(timestamp) {
+  const hidden = now() - timestamp < STALE_SECONDS;
+  return element("small", { class: "stalled", "data-changed": timestamp, hidden }, "unchanged for ", ageElement(timestamp));
+}
+
 export function updateAges(root) {
+  for (const note of root.querySelectorAll("[data-changed]")) note.hidden = now() - Number(note.dataset.changed) < STALE_SECONDS;
   for (const time of root.querySelectorAll("time[data-since]")) {
     const text = formatDuration(now() - Number(time.dataset.since));
     if (time.textContent !== text) time.textContent = text;

@@ -1,7 +1,7 @@
 // The page's entry point: receives the server's event stream, and renders the filtered list of VMs.
 
 import * as actions from "./actions.js";
-import { asyncJob, renderHistory, renderRow, uniqueJobs, vmState } from "./row.js";
+import { asyncJob, displayName, renderHistory, renderRow, uniqueJobs, vmState } from "./row.js";
 import { now, plural, setServerTime, timeOfDay, updateAges } from "./dom.js";
 
 const $ = (id) => document.getElementById(id);
@@ -64,7 +64,7 @@ function connectIfVisible() {
 function renderStatus() {
   const lost = streamFailed || Date.now() - lastMessageAt > STREAM_TIMEOUT_MS;
   let [kind, label, text] = ["live", "live", ""];
-  if (lost && store === null) [kind, label] = ["connecting", "connecting"];
+  if (store === null) [kind, label] = ["connecting", "connecting"];
   else if (lost) [kind, label, text] = ["error", "disconnected", `distjob serve is not responding. The page shows the state as of ${timeOfDay(store.seen ?? now())}.`];
   else if (!store.up) {
     const shown = store.seen ? `The page shows the state as of ${timeOfDay(store.seen)}.` : "No data has been read yet.";
@@ -110,7 +110,7 @@ const newest = (vm) => Math.max(...[...vm.holders, ...vm.waiters].map((job) => j
 
 // Return the lower-case text that the filter searches, cached on the VM.
 function searchText(vm) {
-  vm.searchText ??= [vm.vm, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase])]
+  vm.searchText ??= [vm.vm, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase, job.labels.name, job.labels.source, job.labels.target])]
     .join("\n")
     .toLowerCase();
   return vm.searchText;
@@ -122,7 +122,7 @@ function matchingVms() {
   const sort = SORTS[controls.sort];
   return [...vms.values()]
     .filter((vm) => (vm.unreadable || passesFilter(vm)) && words.every((word) => searchText(vm).includes(word)))
-    .sort((a, b) => sort(a, b) || byName(a.vm, b.vm));
+    .sort((a, b) => sort(a, b) || byName(displayName(a), displayName(b)));
 }
 
 function scheduleRender() {
@@ -185,6 +185,8 @@ for (const [id, value] of new URLSearchParams(location.search)) if (id in contro
 for (const id of ["only", "sort"]) if (!$(id).value) $(id).selectedIndex = 0;
 $("controls").addEventListener("input", applyControls);
 $("controls").addEventListener("submit", (event) => event.preventDefault());
+// An update can move a button while it is pressed. The capture still delivers the click to it.
+$("vms").addEventListener("pointerdown", (event) => event.target.closest("button")?.setPointerCapture(event.pointerId));
 $("more").addEventListener("click", () => {
   const first = limit;
   limit += PAGE_SIZE;

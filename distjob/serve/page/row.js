@@ -1,16 +1,22 @@
 // Renders one VM's row: its holders, its waiters, and a strip that shows its recent history.
 
-import { ageElement, element, now, plural } from "./dom.js";
+import { ageElement, element, now, plural, staleElement, startTime, updateChildren } from "./dom.js";
 
 const VISIBLE_WAITERS = 3; // further waiters are collapsed
 const SVG = "http://www.w3.org/2000/svg";
 const STATE_LABELS = { held: "held", waited: "has waiters", lost: "owner lost", unreadable: "unreadable", idle: "idle" };
+const SIZE_UNITS = [[2 ** 40, "TiB"], [2 ** 30, "GiB"], [2 ** 20, "MiB"], [2 ** 10, "KiB"]];
+
+// A job that was detached or orphaned is not alive. A manual hold has no owner on purpose.
+const isLost = (job) => !job.alive && !job.on_hold;
+
+// Return the domain's name if a job has it as a label, and otherwise the VM's key.
+export const displayName = (vm) => (vm.displayName ??= [...vm.holders, ...vm.waiters].find((job) => job.labels.name)?.labels.name ?? vm.vm);
 
 // Return the most severe state of a busy VM. Must match vm_state in snapshot.py.
-// job.left is set if an async job was detached or orphaned.
 export function vmState(vm) {
   if (vm.unreadable) return "unreadable";
-  return vm.holders.some((job) => job.left || !job.alive) ? "lost" : vm.waiters.length ? "waited" : "held";
+  return vm.holders.some(isLost) ? "lost" : vm.waiters.length ? "waited" : "held";
 }
 
 export const asyncJob = (vm) => vm.holders.find((job) => job.slot === "async");
@@ -22,14 +28,15 @@ export function renderRow(item, vm, span, actions) {
   const focused = item.contains(document.activeElement) ? document.activeElement.dataset.key : null;
   const open = item.querySelector("details")?.open;
   item.className = vmState(vm);
-  item.replaceChildren(
-    element("div", { class: "name" }, element("h2", {}, vm.vm), badge(vm), element("div", { class: "strip" })),
+  const id = displayName(vm) !== vm.vm && element("p", { class: "id" }, note(vm.vm));
+  updateChildren(item, [
+    element("div", { class: "name" }, element("h2", {}, displayName(vm)), badge(vm), id, element("div", { class: "strip" })),
     vm.unreadable
       ? element("p", { class: "holders" }, vm.unreadable)
       : element("ul", { class: "holders", "aria-label": "holders" }, ...uniqueJobs(vm.holders).map((job) => holder(vm, job))),
     waiters(vm, open),
     element("div", { class: "actions" }, ...actions),
-  );
+  ]);
   renderHistory(item, vm, span);
   if (focused) item.querySelector(`[data-key="${focused}"]`)?.focus();
 }
@@ -60,7 +67,8 @@ export function renderHistory(item, vm, span) {
 
 function badge(vm) {
   if (vm.unreadable) return element("span", { class: "badge" }, "unreadable");
-  const ownerlessReason = vm.holders.find((job) => job.left)?.left;
+  const ownerless = vm.holders.find((job) => job.left);
+  const ownerlessReason = ownerless?.on_hold ? "on hold" : ownerless?.left;
   const text =
     ownerlessReason ?? (vmState(vm) === "lost" ? "session ended" : vm.waiters.length ? plural(vm.waiters.length, "waiter") : "");
   return text && element("span", { class: "badge" }, text);
@@ -71,29 +79,40 @@ function holder(vm, job) {
   const maskText = job.slot === "async" && vm.mask ? `allows ${vm.mask.join(", ")}` : "";
   return element(
     "li",
-    { class: job.left || !job.alive ? "job ownerless" : "job" },
-    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`${slots.join(" + ")} slot, token ${job.token}`)),
+    { class: isLost(job) ? "job ownerless" : "job" },
+    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`started ${startTime(job.since)}, ${slots.join(" + ")} slot, token ${job.token}`)),
     element("p", { class: "owner" }, ...owner(job)),
-    job.phase && element("p", {}, `phase ${job.phase}`),
+    hosts(job),
+    job.phase && element("p", {}, job.on_hold ? job.phase : `phase ${job.phase}`),
     job.progress && progress(job),
     job.abort && element("p", { class: "abort" }, `abort requested by ${job.abort.by.controller}`, job.abort.reason && `: ${job.abort.reason}`),
     maskText && element("p", {}, note(maskText)),
   );
 }
 
+// Show where libvirt does the work: the source and target of a migration, or a single host.
+function hosts({ labels: { source, target } }) {
+  if (target) return element("p", { class: "hosts" }, `${source || "?"} → ${target}`);
+  return source && element("p", { class: "hosts" }, `on ${source}`);
+}
+
 function owner(job) {
+  if (job.on_hold) return [element("b", {}, job.api), " ", note(job.host)];
   const state = job.left ?? (job.alive ? "" : "session ended");
   const api = job.api && job.api !== job.job ? ` · ${job.api}` : "";
   return [job.left ? "last owner " : "", element("b", {}, job.controller), " ", note(`${job.host}, pid ${job.pid}${api}`), state && " ", state && element("span", { class: "badge" }, state)];
 }
 
-function progress({ job, progress: { done, total, unit } }) {
-  const amount = (value) => Number(value.toPrecision(6)).toLocaleString();
+function progress({ job, progress_since: changed, progress: { done, total, unit: ownUnit } }) {
+  const isSize = ownUnit === "bytes" || ownUnit === "B";
+  const [size, unit] = (isSize && SIZE_UNITS.find(([bytes]) => Math.max(done, total ?? 0) >= bytes)) || [1, ownUnit];
+  const digits = size > 1 ? { minimumFractionDigits: 1, maximumFractionDigits: 1 } : {};
+  const amount = (value) => Number((value / size).toPrecision(6)).toLocaleString(undefined, digits);
   const text = `${amount(done)}${total == null ? "" : ` of ${amount(total)}`}${unit ? ` ${unit}` : ""}`;
   const known = total > 0;
   const bar = element("progress", { max: known ? total : 1, value: known ? Math.min(done, total) : null, "aria-label": `progress of ${job}` });
   const share = known ? `${Math.round((100 * done) / total)} %, ` : "";
-  return element("p", { class: "progress" }, bar, " ", note(share + text));
+  return element("p", { class: "progress" }, bar, " ", note(share + text), " ", changed != null && staleElement(changed));
 }
 
 function waiters(vm, open) {
@@ -117,7 +136,7 @@ function waiter(vm, job) {
   return element(
     "li",
     { class: job.alive ? "job" : "job ownerless" },
-    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`waits for ${names.join(" and ") || "earlier waiters"}`)),
+    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`waits for ${names.join(" and ") || "earlier waiters"} since ${startTime(job.since)}`)),
     element("p", { class: "owner" }, ...owner(job)),
   );
 }

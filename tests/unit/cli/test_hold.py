@@ -31,6 +31,7 @@ def test_hold_blocks_jobs_until_it_is_discarded(
     client.begin("vm", "query").end()
     client.begin_agent("vm", "query").end()
     assert invoke("ls", "--orphans", "--config", config).stdout == ""
+    assert client.orphans() == []
     listing = invoke("ls", "--held", "--columns", "vm,job,left,phase", "--config", config).output
     [line] = listing.splitlines()[1:]
     assert line.startswith("vm\tasync maintenance\theld by a person\tnew disk; until ")
@@ -43,6 +44,13 @@ def test_hold_blocks_jobs_until_it_is_discarded(
     discarded = invoke("discard", "vm", "--config", config)
     assert (discarded.exit_code, discarded.stderr) == (0, "")  # reported only once, on stdout
     client.begin("vm", "modify", wait=0).end()
+
+
+def test_detached_maintenance_job_of_the_libvirt_wrapper_is_no_hold(client: Client) -> None:
+    client.begin_async("vm", "maintenance", labels={"_source": "a libvirt host"}).detach()
+    assert [status.vm for status in client.orphans()] == ["vm"]
+    with pytest.raises(errors.JobTimeout, match="adopt or discard it"):
+        client.begin("vm", "modify", wait=0)
 
 
 def test_hold_times_out_while_a_job_is_running(config: Path, client: Client) -> None:

@@ -11,14 +11,15 @@ from rich.console import Console
 from rich.text import Text
 
 from distjob.cli.demo.processes import wrap_after
-from distjob.cli.rows import COLUMNS, job_rows
+from distjob.cli.rows import COLUMNS, EXTRA_COLUMNS, job_rows
 from distjob.cli.table import JobTable, WatchScreen
 from distjob.errors import RecordError
 from distjob.protocol.status import unreadable_status
 
 
 def _row(vm: str, **values: str) -> dict[str, str]:
-    return dict.fromkeys(COLUMNS, "-") | {"vm": vm, "slot": "sync", "job": "modify"} | values
+    empty = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, "amount", "percent"), "-")
+    return empty | {"vm": vm, "slot": "sync", "job": "modify"} | values
 
 
 def _render(renderable: Any, width: int, height: int = 24) -> list[str]:
@@ -37,9 +38,7 @@ def test_watch_screen_fits_the_height_and_counts_omitted_jobs(count: int, error:
     rendered = [line for line in _render(screen, 80) if line.strip()]
     assert len(rendered) <= 24
     visible = sum("vm-" in line for line in rendered)
-    assert sum("phase copying" in line for line in rendered) == visible, (
-        "a job is only partly shown"
-    )
+    assert sum("copying" in line for line in rendered) == visible, "a job is only partly shown"
     if visible < count:
         assert rendered[-1].startswith(f"{count - visible} more: ")
         assert len(rendered) >= 23, "a job that would have fitted is left out"

@@ -31,6 +31,7 @@ from distjob.rules.async_job import (
 )
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import DEFAULT_MASK, AsyncJob, Job, OnOwnerLoss, mask_of
+from distjob.rules.progress_time import progress_time
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, Left, Owner, Progress, Ticket, Verdict
 from distjob.rules.wakeups import displaced_sessions, woken
@@ -99,6 +100,28 @@ def test_amend_changes_the_given_fields_only_for_the_owner():
     assert amend(new, async_job.id, wall=2.0, phase="copy") is new
     assert amend(new, async_job.id, wall=2.0) is new
     assert amend(new, "t0", wall=2.0, phase="done") is None
+
+
+def test_progress_time_is_that_of_the_last_change():
+    async_job, record = running_job()
+    assert progress_time(record.async_) is None
+    record = amend(record, async_job.id, wall=1.0, progress=Progress(1))
+    record = amend(record, async_job.id, wall=2.0, progress=Progress(1), phase="copy")
+    assert progress_time(record.async_) == 1.0
+    record = amend(record, async_job.id, wall=3.0, progress=Progress(2))
+    assert progress_time(record.async_) == 3.0
+    changed_by_an_earlier_release = msgspec.structs.replace(record.async_, progress=Progress(5))
+    assert progress_time(changed_by_an_earlier_release) is None
+
+
+@pytest.mark.parametrize(("more", "time"), [(b'{"new":[1]}', 1.0), (b'["new"]', None)])
+def test_progress_time_preserves_the_extension_data_of_newer_releases(more, time):
+    async_job, record = running_job()
+    holder = msgspec.structs.replace(record.async_, more=msgspec.Raw(more))
+    record = msgspec.structs.replace(record, async_=holder)
+    record = amend(record, async_job.id, wall=1.0, progress=Progress(1))
+    assert more[1:-1] in bytes(record.async_.more)
+    assert progress_time(record.async_) == time
 
 
 def test_atomic_release_of_step_and_job_grants_the_oldest_waiter_first():

@@ -14,6 +14,7 @@ from distjob.config import load
 from distjob.errors import ConfigError, RecordError
 from distjob.protocol.status import JobStatus, VMStatus, unreadable_status
 from distjob.rules.jobs import Slot
+from distjob.rules.ticket import Left
 from distjob.serve import snapshot as snapshot_module
 from distjob.serve.auth import TokenFile
 from distjob.serve.metrics import exposition
@@ -53,13 +54,18 @@ def test_first_update_is_the_full_state_and_later_ones_are_changes() -> None:
 
 
 def test_vm_json_matches_the_status_command_except_for_times() -> None:
-    snapshot, status = NamespaceSnapshot(), vm("a", 1, job(seconds=3), waiters=2)
+    snapshot, status = (
+        NamespaceSnapshot(),
+        vm("a", 1, job(seconds=3, progress_seconds=2), waiters=2),
+    )
     snapshot.update([status], NOW)
     (sent,) = changes(snapshot, 0)["vms"]
     (printed,) = json.loads(status_json([status]))["vms"]
     assert sent.pop("strip")
     for item in (*printed["holders"], *printed["waiters"]):
         item["since"] = NOW - item.pop("seconds")
+        age = item.pop("progress_seconds")
+        item["progress_since"] = age and NOW - age
     assert sent == printed
 
 
@@ -203,6 +209,29 @@ def test_metrics_count_vms_and_jobs() -> None:
     assert (samples["jobs", "held", "modify"], samples["jobs", "waits", "modify"]) == (2, 2)
     assert samples["oldest_seconds", "held", "modify"] == 8
     assert samples["unreadable",] == 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "left", "labels", "on_hold"),
+    [
+        ("maintenance", Left.DETACHED, {}, True),
+        ("maintenance", Left.DETACHED, {"name": "web-1"}, True),
+        ("maintenance", Left.DETACHED, {"_source": "a libvirt host"}, False),
+        ("maintenance", Left.ORPHANED, {}, False),
+        ("backup", Left.DETACHED, {}, False),
+    ],
+)
+def test_only_a_manual_hold_is_neither_lost_nor_unowned(
+    kind: str, left: Left, labels: dict[str, str], on_hold: bool
+) -> None:
+    poller = Poller(load({}), 0.5)
+    held = job(job=f"async {kind}", slot=Slot.ASYNC, alive=False, left=left, labels=labels)
+    poller.snapshot.update([vm("a", 1, held)], NOW)
+    (sent,) = changes(poller.snapshot, 0)["vms"]
+    assert sent["holders"][0]["on_hold"] is on_hold
+    assert sent["strip"][-1][1] == ("held" if on_hold else "lost")
+    assert f"\ndistjob_serve_unowned {not on_hold:.1f}\n" in exposition(poller)
+    assert f"\ndistjob_serve_holds {on_hold:.1f}\n" in exposition(poller)
 
 
 def test_unreadable_vm_is_reported_with_the_reason() -> None:
