@@ -276,6 +276,7 @@ class Client(BaseClient):
         jobs: Mapping[str, AnyJobLike],
         *,
         api: str = "",
+        labels: Mapping[str, Mapping[str, str]] | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
@@ -297,6 +298,7 @@ class Client(BaseClient):
                 ``(Job, AgentJob)`` pair to hold together, or an `AsyncJob` or its string value. An
                 async job is released if its owner dies.
             api: A description of your operation, as for `begin`. It applies to all of the jobs.
+            labels: For each VM name, the labels of its job, as for `begin`.
             wait: The timeout for all of the jobs together, as for `begin`.
             hold: The time limit of the leases, as for `begin`. It starts when all jobs are held.
             cancel: An event that cancels the wait, as for `begin`.
@@ -310,7 +312,7 @@ class Client(BaseClient):
                 name that VM in ``vm`` and its holders in ``blockers``.
         """
         started = clock.monotonic()
-        parts = arguments.many_specs(jobs, api)
+        parts = arguments.many_specs(jobs, api, labels)
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
         leases: dict[str, Lease] = {}

@@ -187,12 +187,13 @@ class AsyncClient(BaseClient):
         jobs: Mapping[str, AnyJobLike],
         *,
         api: str = "",
+        labels: Mapping[str, Mapping[str, str]] | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> Leases:
         """Begin one job on each of several VMs, either all of them or none."""
         started = clock.monotonic()
-        parts = arguments.many_specs(jobs, api)
+        parts = arguments.many_specs(jobs, api, labels)
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
         leases: dict[str, Lease] = {}

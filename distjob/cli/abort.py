@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import click
 
+from distjob.cli.names import resolve
 from distjob.cli.options import Seconds, Source, store_options, ticket_option, vm_argument
 from distjob.cli.output import exit_on_signals, mute_controller_warnings, printable
 from distjob.client import connect
@@ -35,6 +36,7 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
     """
     mute_controller_warnings()
     with exit_on_signals(), connect(source) as client:
+        vm = resolve(client, vm)
         if wait is None:
             job = client.abort(vm, ticket=ticket, reason=reason)
         else:

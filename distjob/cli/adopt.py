@@ -14,6 +14,7 @@ from contextlib import contextmanager
 
 import click
 
+from distjob.cli.names import resolve
 from distjob.cli.options import (
     EnumChoice,
     Source,
@@ -82,6 +83,7 @@ def adopt(
     descriptors = inherited_descriptors()
     settings = load(source)
     with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
+        vm = resolve(client, vm)
         lease = client.adopt(vm, AsyncJob(kind), ticket=ticket, api=api)
         with _detach_on_exit(lease):
             progress, abort = lease.progress, lease.abort_requested
@@ -144,5 +146,6 @@ def discard(vm: str, ticket: str | None, source: Source) -> None:
     mute_evictions()
     mute_controller_warnings()
     with exit_on_signals(), connect(source) as client:
+        vm = resolve(client, vm)
         discarded = client.discard(vm, ticket=ticket)
     click.echo(printable(f"VM {vm!r}: discarded: {describe_job(discarded)}"))

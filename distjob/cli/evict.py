@@ -12,6 +12,7 @@ import sys
 
 import click
 
+from distjob.cli.names import resolve
 from distjob.cli.options import Source, store_options, vm_argument
 from distjob.cli.output import (
     EX_USAGE,
@@ -70,6 +71,7 @@ def evict(
     mute_evictions()
     mute_controller_warnings()
     with exit_on_signals(), connect(source) as client:
+        vm = resolve(client, vm)
         selected = _select_jobs(client.status(vm), slot, ticket)
         if not selected:
             fail(f"VM {vm!r}: there is nothing to evict: {_describe_no_match(slot, ticket)}", 1)

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import click
 
+from distjob.cli.names import resolve
 from distjob.cli.options import Seconds
 from distjob.cli.rows import COLUMNS, EXTRA_COLUMNS, domain_name
 from distjob.client import Client
@@ -83,7 +84,7 @@ def read_statuses(client: Client, vms: Sequence[str]) -> Sequence[VMStatus]:
     An unreadable record yields a status with ``unreadable`` set, so that it does not hide the other
     VMs.
     """
-    return [_read_status(client, vm) for vm in vms] if vms else client.list()
+    return [_read_status(client, resolve(client, vm)) for vm in vms] if vms else client.list()
 
 
 def _read_status(client: Client, vm: str) -> VMStatus:

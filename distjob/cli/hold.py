@@ -21,6 +21,7 @@ from shlex import quote
 import click
 
 from distjob import clock
+from distjob.cli.names import resolve_for_begin
 from distjob.cli.options import ParamType, Seconds, Source, store_options, vm_argument
 from distjob.cli.output import exit_on_signals, fail, print_message, printable
 from distjob.cli.run.execute import open_client
@@ -96,6 +97,7 @@ def hold(vm: str, reason: str, until: datetime | None, wait: float | None, sourc
         "a reason", reason if until is None else f"{reason}; until {_format_time(until)}"
     )
     with exit_on_signals(), open_client(load(source)) as client:
+        [(vm, labels)] = resolve_for_begin(client, [vm]).items()
         # ``long`` is the VM's async job, if it has one.
         running = client.status(vm).long
         if running is not None and running.on_hold:
@@ -106,6 +108,7 @@ def hold(vm: str, reason: str, until: datetime | None, wait: float | None, sourc
             AsyncJob.MAINTENANCE,
             on_owner_loss=OnOwnerLoss.ORPHAN,
             api=f"{HOLD_API_PREFIX}{_user_name()}",
+            labels=labels,
             wait=wait,
         )
         with _end_on_error(lease):

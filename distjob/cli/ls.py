@@ -18,7 +18,14 @@ import click
 
 from distjob.cli.filters import column_options, filter_and_sort, filter_options, read_statuses
 from distjob.cli.json_output import status_json
-from distjob.cli.options import Seconds, Source, complete_vms, location_suffix, store_options
+from distjob.cli.options import (
+    Seconds,
+    Source,
+    complete_vms,
+    literal_option,
+    location_suffix,
+    store_options,
+)
 from distjob.cli.output import (
     exit_on_signals,
     mute_controller_warnings,
@@ -39,6 +46,7 @@ Display = Callable[[Sequence[VMStatus] | DistjobError], None]
 
 @click.command()
 @click.argument("vms", nargs=-1, metavar="[VM]...", shell_complete=complete_vms)
+@literal_option
 @filter_options
 @click.option(
     "--watch",

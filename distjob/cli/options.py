@@ -32,6 +32,8 @@ else:
     ParamType = click.ParamType  # generic since click 8.3
 F = TypeVar("F", bound=Callable[..., Any])
 _CONFIG, _STORE, _VERBOSE = "distjob.config", "distjob.store", "distjob.verbose"
+LITERAL = "distjob.literal"
+"""The key of ``--literal`` in ``Context.meta``."""
 
 
 # -- options before or after the subcommand -------------------------------------------------------
@@ -302,9 +304,25 @@ def complete_vms(ctx: click.Context, _: click.Parameter, incomplete: str) -> lis
     return [CompletionItem(vm) for vm in names if vm.startswith(incomplete) and vm.isprintable()]
 
 
+def _remember_literal(context: click.Context, _: click.Parameter, literal: bool) -> None:
+    context.meta[LITERAL] = literal
+
+
+literal_option = click.option(
+    "--literal",
+    is_flag=True,
+    envvar="DISTJOB_LITERAL",
+    show_envvar=True,
+    expose_value=False,
+    callback=_remember_literal,
+    help="Do not resolve a guest's libvirt name to its UUID.",
+)
+
+
 def vm_argument() -> Callable[[F], F]:
-    """Return a decorator that adds the argument VM, with shell completion."""
-    return click.argument("vm", shell_complete=complete_vms)
+    """Return a decorator that adds the argument VM, with shell completion, and ``--literal``."""
+    argument = click.argument("vm", shell_complete=complete_vms)
+    return lambda command: argument(literal_option(command))
 
 
 def vms_argument() -> Callable[[F], F]:
@@ -316,7 +334,7 @@ def vms_argument() -> Callable[[F], F]:
                 raise click.BadParameter(f"{vm!r} is given more than once", ctx, param)
         return vms
 
-    return click.argument(
+    argument = click.argument(
         "vms",
         metavar="VM...",
         nargs=-1,
@@ -324,6 +342,7 @@ def vms_argument() -> Callable[[F], F]:
         callback=reject_duplicates,
         shell_complete=complete_vms,
     )
+    return lambda command: argument(literal_option(command))
 
 
 ticket_option = click.option(

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import click
 import msgspec
 
+from distjob.cli.names import resolve
 from distjob.cli.options import Source, group_options, location_suffix, store_options
 from distjob.cli.output import (
     EX_DATAERR,
@@ -65,7 +66,7 @@ def show(vm: str, json_: bool, source: Source) -> None:
     mute_controller_warnings()
     settings = load(source)
     with connect(settings) as client:
-        found = client.placement(vm)
+        found = client.placement(resolve(client, vm))
     _print([found], f"no host claims VM {vm!r}{location_suffix(source, settings)}", json_=json_)
 
 
@@ -98,6 +99,7 @@ def release(vm: str | None, host: str, all_: bool, powered_off: bool, source: So
         if vm is None:
             released = [one.vm for one in client.release_claims(host, powered_off=True)]
         else:
+            vm = resolve(client, vm)
             if not client.release_claim(vm, host, powered_off=True):
                 fail(f"host {host!r} has no claim on VM {vm!r}; see distjob placement ls", 1)
             released = [vm]

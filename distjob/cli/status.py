@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import click
 
 from distjob.cli.filters import column_options, read_statuses
-from distjob.cli.options import Source, complete_vms, location_suffix, store_options
+from distjob.cli.options import Source, complete_vms, literal_option, location_suffix, store_options
 from distjob.cli.output import mute_controller_warnings, print_note
 from distjob.cli.rows import exit_if_unreadable, print_jobs
 from distjob.client import connect
@@ -16,6 +16,7 @@ from distjob.config import load
 
 @click.command()
 @click.argument("vms", nargs=-1, metavar="[VM]...", shell_complete=complete_vms)
+@literal_option
 @column_options
 @click.option("--json", "json_", is_flag=True, help='Print JSON (see "distjob schema status").')
 @store_options

@@ -215,27 +215,31 @@ def nested_spec(parent: HeldJob, api: str) -> JobSpec:
     )
 
 
-def many_specs(jobs: Mapping[str, object], api: str) -> list[Part]:
+def many_specs(jobs: Mapping[str, object], api: str, labels: object = None) -> list[Part]:
     """Describe the jobs of ``begin_many``, sorted by VM name, which is the locking order."""
     if not isinstance(jobs, Mapping):
         raise BadRequest(f"begin_many takes {{vm: job, ...}}, not {type(jobs).__name__}")
     if not jobs:
         raise BadRequest("begin_many needs at least one VM, got an empty mapping")
-    return [Part(vm, _infer_spec(vm, jobs[vm], api)) for vm in sorted(map(check_vm, jobs))]
+    labels = {} if labels is None else labels
+    if not isinstance(labels, Mapping) or not labels.keys() <= jobs.keys():
+        raise BadRequest("the labels of begin_many must be {vm: {key: value}}, for VMs in jobs")
+    vms = sorted(map(check_vm, jobs))
+    return [Part(vm, _infer_spec(vm, jobs[vm], api, labels.get(vm))) for vm in vms]
 
 
-def _infer_spec(vm: str, job: object, api: str) -> JobSpec:
+def _infer_spec(vm: str, job: object, api: str, labels: object) -> JobSpec:
     """Describe one job of ``begin_many``. The type of ``job`` selects the kind of job."""
     match job:
         case AgentJob():
-            return agent_spec(vm, job, api)
+            return agent_spec(vm, job, api, labels=labels)
         case (sync_job, agent_job):
-            return sync_spec(vm, sync_job, agent_job, api)
+            return sync_spec(vm, sync_job, agent_job, api, labels=labels)
         case AsyncJob():
-            return async_spec(vm, job, None, OnOwnerLoss.RELEASE, api)
+            return async_spec(vm, job, None, OnOwnerLoss.RELEASE, api, labels=labels)
         case str() if not isinstance(job, Enum) and job in {*AsyncJob}:
-            return async_spec(vm, job, None, OnOwnerLoss.RELEASE, api)
-    return sync_spec(vm, job, None, api)
+            return async_spec(vm, job, None, OnOwnerLoss.RELEASE, api, labels=labels)
+    return sync_spec(vm, job, None, api, labels=labels)
 
 
 # -- other arguments -------------------------------------------------------------------------------

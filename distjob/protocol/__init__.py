@@ -39,6 +39,7 @@ Modules
     admin.py          abort, discard or evict the jobs of other clients
     status.py         read-only queries
     placement.py      read and change the hosts on which a VM runs
+    names.py          find a VM by its libvirt name
     keepalive.py      open and renew the session
     recovery.py       verify held jobs after the store may have lost writes
     housekeeping.py   the background loops for cleanup and user callbacks

@@ -54,3 +54,13 @@ def test_invalid_labels_are_refused(clients):
         with pytest.raises(BadRequest, match=message):
             client.try_begin("vm", "modify", labels=labels)
     assert client.status("vm").idle
+
+
+def test_begin_many_gives_each_job_its_own_labels(clients):
+    client = clients("a")
+    jobs = {"vm-1": "modify", "vm-2": "backup", "vm-3": "query"}
+    with client.begin_many(jobs, labels={"vm-1": {"name": "web"}, "vm-2": {"name": "db"}}):
+        labels = [status.holders[0].labels for status in client.list()]
+    assert labels == [{"name": "web"}, {"name": "db"}, {}]
+    with pytest.raises(BadRequest, match="for VMs in jobs"):
+        client.begin_many(jobs, labels={"name": "web"})

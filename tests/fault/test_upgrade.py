@@ -23,6 +23,7 @@ import pytest
 import distjob
 from compat.releases import RELEASES, environment_for
 from distjob import Job, clock
+from distjob.host import Host
 from distjob.rules import codec
 from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.run import TROUBLE, Played
@@ -100,6 +101,26 @@ def test_release_and_tree_contend_without_overlap(
         assert tokens == sorted(set(tokens)), f"the tokens in {file.name} do not rise"
     with distjob.connect(settings) as client:
         assert client.list() == []
+
+
+@pytest.mark.parametrize("kind", STORES)
+def test_release_neither_shows_nor_changes_a_placement(
+    kind, released, request, tmp_path, fresh_namespace
+) -> None:
+    settings = settings_of(kind, request, tmp_path, fresh_namespace) | {"session": {"ttl": TTL}}
+    script = """if True:
+        import json, sys, distjob
+        with distjob.connect(json.loads(sys.argv[1])) as jobs:
+            jobs.begin("vm", "modify").end()
+            print(distjob.__file__, list(jobs.sweep()), list(jobs.list()), list(jobs.orphans()))
+    """
+    with distjob.connect(settings) as client:
+        Host(client, "a").start("vm", "web-1")
+        before = client.placements()
+        command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
+        output = subprocess.check_output(command, env=environment_for(released), text=True)
+        assert output == f"{released}/distjob/__init__.py [] [] []\n"
+        assert client.placements() == before
 
 
 def test_contenders_on_separate_stores_detect_an_overlap(start, tmp_path) -> None:

@@ -13,6 +13,7 @@ from math import inf
 
 import click
 
+from distjob.cli.names import resolve_for_begin
 from distjob.cli.options import (
     EnumChoice,
     Seconds,
@@ -111,13 +112,17 @@ def run(
     for vm in vms:
         check_vm(vm)  # Its warning must not be deferred: another spelling is another lock.
     with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
+        labels = resolve_for_begin(client, vms)
+        vms = tuple(labels)
         if kind and mask:
             allowed, [vm] = [Job(name) for name in mask], vms
-            lease = client.begin_async(vm, AsyncJob(kind), mask=allowed, api=api, wait=wait)
+            lease = client.begin_async(
+                vm, AsyncJob(kind), mask=allowed, api=api, labels=labels[vm], wait=wait
+            )
             leases = Leases({vm: lease})
         else:
             requests = dict.fromkeys(vms, _job_type(job, agent, kind))
-            leases = client.begin_many(requests, api=api, wait=wait)
+            leases = client.begin_many(requests, api=api, labels=labels, wait=wait)
         policy = Policy(max_hold, kill_after, leave_running)
         code = run_under_lease(
             client,

@@ -17,6 +17,7 @@ from redis.crc import key_slot
 
 from distjob import AsyncJob, Client, Job, OnOwnerLoss, clock
 from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
+from distjob.host import Host
 from distjob.store import ABSENT, Committed, Marked, Paused, Recovered
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.proxy import Proxy
@@ -284,6 +285,20 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
     promoted = client(replica.promote())
     # `long` is the VM's async job.
     assert promoted.status("confirmed").long.token == confirmed.token
+
+
+@pytest.mark.long
+def test_a_claim_on_a_vm_needs_the_replicas(stack, server, replica, fresh_namespace):
+    def connect(url):
+        store = open_blocking_store(RedisSettings(url=url, timeout=4.0), fresh_namespace, LONG_TTL)
+        return stack.enter_context(Client(store, ttl=LONG_TTL))
+
+    host = Host(connect(server.url), "a")
+    host.start("confirmed", "web-1")
+    replica.link.stall()
+    with pytest.raises(OutcomeUnknown, match="not confirmed"):
+        host.start("unconfirmed", "web-2")
+    assert [one.vm for one in connect(replica.promote()).placements()] == ["confirmed"]
 
 
 @pytest.mark.long

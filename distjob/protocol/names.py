@@ -1,0 +1,44 @@
+"""Find the VMs that have a given libvirt name, in their placement or in the label of a job."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from distjob.errors import RecordError
+from distjob.protocol.effects import Op, Scan, Scanned, perform
+from distjob.protocol.state import ClientState
+from distjob.protocol.update import with_retries
+from distjob.rules import codec, placement
+from distjob.rules.labels import decode_labels
+from distjob.store import Versioned
+
+
+def find_named(state: ClientState, name: str) -> Op[set[str]]:
+    """Return the VMs that are named ``name``. Unreadable records are skipped.
+
+    Raises:
+        BackendUnavailable: The store is unreachable.
+    """
+
+    def scan() -> Op[Scanned]:
+        state.check_open()
+        return (yield from perform(Scan()))
+
+    found: set[str] = set()
+    as_json = msgspec.json.encode(name)  # only the few values that contain the name are decoded
+    for key, stored in (yield from with_retries(state, scan)):
+        if isinstance(stored, Versioned) and as_json in (stored.value or b""):
+            with suppress(RecordError):
+                if name in _names_in(key, stored):
+                    found.add(placement.vm_of(key) or key)
+    return found
+
+
+def _names_in(key: str, stored: Versioned) -> set[str | None]:
+    if vm := placement.vm_of(key):
+        return {placement.decode(vm, stored.version, stored.value).name}
+    record = codec.decode(key, stored.version, stored.value)
+    tickets = (*(holder.ticket for _, holder in record.holders()), *record.queue)
+    return {decode_labels(ticket.more).get("name") for ticket in tickets}
