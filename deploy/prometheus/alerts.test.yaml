@@ -67,3 +67,27 @@ tests:
             exp_annotations:
               summary: no target exports distjob metrics
               what_to_do: Check that the controllers are running and are being scraped.
+  - name: a guest runs on two hosts, and then the sync stops
+    interval: 1m
+    input_series:
+      - series: 'distjob_placement_duplicated_guests{instance="host-a"}'
+        values: 0 0 1 0x20
+      - series: 'distjob_placement_sync_timestamp_seconds{instance="host-a"}'
+        values: 0 60 120 180x20
+    alert_rule_test:
+      - {eval_time: 1m, alertname: DistjobGuestOnTwoHosts, exp_alerts: []}
+      - eval_time: 2m
+        alertname: DistjobGuestOnTwoHosts
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: host-a}
+            exp_annotations:
+              summary: a guest of host-a is also on another host
+              what_to_do: Find it with distjob placement ls. Destroy all copies but one, and check its disks.
+      - {eval_time: 12m, alertname: DistjobSyncFails, exp_alerts: []}
+      - eval_time: 14m
+        alertname: DistjobSyncFails
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: host-a}
+            exp_annotations:
+              summary: distjob libvirt sync has not finished on host-a for ten minutes
+              what_to_do: Read the log with journalctl -u distjob-libvirt-sync on that host.

@@ -1,4 +1,4 @@
-# Example alerts for the metrics of distjob.hooks.metrics and distjob serve. Load them with
+# Example alerts for distjob.hooks.metrics, distjob serve and distjob libvirt sync. Load them with
 # rule_files: [alerts.yaml], and test them with: promtool test rules alerts.test.yaml
 groups:
   - name: distjob
@@ -98,3 +98,15 @@ groups:
         annotations:
           summary: "many {{ $labels.type }} requests time out or are refused"
           what_to_do: distjob ls shows who holds the VMs, and for how long.
+      - alert: DistjobGuestOnTwoHosts
+        expr: distjob_placement_duplicated_guests > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "a guest of {{ $labels.instance }} is also on another host"
+          what_to_do: Find it with distjob placement ls. Destroy all copies but one, and check its disks.
+      - alert: DistjobSyncFails
+        expr: time() - distjob_placement_sync_timestamp_seconds > 600
+        labels: {severity: warning}
+        annotations:
+          summary: "distjob libvirt sync has not finished on {{ $labels.instance }} for ten minutes"
+          what_to_do: Read the log with journalctl -u distjob-libvirt-sync on that host.

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 HOOK_SETTINGS = Path("/etc/libvirt/hooks/distjob.conf")
 EX_DUPLICATED = 3
-_METRICS = """\
+METRICS = """\
 # HELP distjob_placement_duplicated_guests Guests of this host that another host also claims.
 # TYPE distjob_placement_duplicated_guests gauge
 distjob_placement_duplicated_guests {duplicated}
@@ -181,7 +181,7 @@ def _write_metrics(file: Path, report: SyncReport) -> None:
     """Replace ``file`` atomically, so that a scrape never reads a part of it."""
     temporary = file.with_name(f"{file.name}.{os.getpid()}")
     try:
-        temporary.write_text(_METRICS.format(duplicated=len(report.duplicated), now=clock.wall()))
+        temporary.write_text(METRICS.format(duplicated=len(report.duplicated), now=clock.wall()))
         temporary.replace(file)
     except OSError as error:
         fail(f"cannot write the metrics to {file}: {error.strerror}", EX_IOERR)

@@ -6,11 +6,15 @@ import shlex
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 import distjob
+from distjob.host import Host
+from support.cli import invoke
 from support.servers import Libvirtd, require_libvirt
 
 pytestmark = pytest.mark.xdist_group("libvirt")
@@ -26,14 +30,21 @@ class HookRunner:
         self._xml = guest.XMLDesc()
         (folder / "qemu.d").mkdir()
         self._hook = shutil.copy(HOOK, folder / "qemu.d" / "distjob")
-        settings["DISTJOB"] = str(Path(sys.executable).parent / "distjob")
+        self.definition = folder / "test.xml"
+        settings = {
+            "DISTJOB": str(Path(sys.executable).parent / "distjob"),
+            "DISTJOB_HOST": "host-b",
+            "DISTJOB_HOOK_PATIENCE": "50",
+            "DISTJOB_HOOK_STATE": str(folder / "state"),
+            "DISTJOB_HOOK_DEFINITIONS": str(folder),
+        } | settings
         lines = [f"{name}={shlex.quote(value)}\n" for name, value in settings.items()]
         (folder / "distjob.conf").write_text("".join(lines))
 
-    def run(self, operation: str) -> tuple[int, str]:
+    def run(self, operation: str, name: str = "test") -> tuple[int, str]:
         """Run the hook and return its exit status and stderr. It must not write to stdout."""
         result = subprocess.run(
-            [self._hook, "test", *operation.split(), "-"],
+            [self._hook, name, *operation.split(), "-"],
             input=self._xml,
             env={"LC_ALL": "C", "PATH": "/usr/bin:/bin", "HOME": "/"},
             capture_output=True,
@@ -75,3 +86,77 @@ def test_unreachable_store_refuses_or_allows_the_start_as_configured(
     exit_status, stderr = hook.run("prepare begin")
     assert exit_status == status
     assert f"of test ({hook.vm}) from the store; DISTJOB_HOOK_NO_STORE={choice}" in stderr
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> str:
+    file = tmp_path / "distjob.yaml"
+    file.write_text(f"sqlite: {{path: {tmp_path / 'jobs.db'}}}\nsession: {{ttl: 60}}\n")
+    return str(file)
+
+
+@pytest.fixture
+def jobs(config: str) -> Iterator[distjob.Client]:
+    with distjob.connect(config) as client:
+        yield client
+
+
+def test_a_snapshot_job_and_a_hold_allow_a_start(libvirtd, tmp_path, config, jobs) -> None:
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config)
+    with jobs.begin_async(hook.vm, "snapshot"):
+        assert hook.run("prepare begin") == (0, "")
+    assert invoke("hold", hook.vm, "--reason", "new disk", "--config", config).exit_code == 0
+    assert hook.run("prepare begin") == (0, "")
+
+
+def test_the_advice_does_not_put_the_name_into_a_command(libvirtd, tmp_path, config) -> None:
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config)
+    _, stderr = hook.run("prepare begin", "-web $(date)")
+    assert "starting '-web $(date)'" in stderr
+    assert stderr.endswith(f"distjob run --async start {hook.vm} -- virsh start {hook.vm}\n")
+
+
+def test_the_placement_check_can_be_turned_off(libvirtd, tmp_path, config, jobs) -> None:
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, DISTJOB_HOOK_PLACEMENT="no")
+    Host(jobs, "host-a").start(hook.vm, "test")
+    with jobs.begin(hook.vm, "modify"):
+        assert hook.run("prepare begin") == (0, "")
+    assert jobs.placement(hook.vm).hosts == ("host-a",)
+
+
+@pytest.mark.parametrize("between", ["saved", "released", "other thread", "11 s"])
+def test_a_start_that_only_follows_a_migration_is_refused(
+    libvirtd, tmp_path, config, jobs, between
+) -> None:
+    """Real daemons admit live migrations in test_placement.py."""
+    settings = {"DISTJOB_HOOK_REQUIRE_JOB": "no", "DISTJOB_HOOK_NO_STORE": "allow"}
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **settings)
+    Host(jobs, "host-a").start(hook.vm, "test")
+    with ThreadPoolExecutor(1) as pool:
+        if between == "other thread":
+            assert pool.submit(hook.run, "migrate begin").result() == (0, "")
+        else:
+            assert hook.run("migrate begin") == (0, "")
+        if between == "saved":
+            hook.definition.touch()
+        elif between == "released":
+            assert hook.run("release end") == (0, "")
+        elif between == "11 s":
+            state = tmp_path / "state" / hook.vm
+            time, context = state.read_text().split(" ", 1)
+            state.write_text(f"{int(time) - 11} {context}")
+        status, stderr = hook.run("prepare begin")
+    assert (status, "is on host 'host-a'" in stderr) == (1, True)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"DISTJOB": "/bin/false"}, {"DISTJOB_HOOK_PLACEMENT": "maybe"}, {"if (": ""}],
+    ids=["broken command", "invalid value", "syntax error"],
+)
+def test_a_broken_installation_refuses_starts_but_never_a_reconnect(
+    libvirtd, tmp_path, config, settings
+) -> None:
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **settings)
+    assert hook.run("prepare begin")[0] != 0
+    assert hook.run("reconnect begin")[0] == 0

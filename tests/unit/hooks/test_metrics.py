@@ -19,6 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from distjob import clock
 from distjob.aio import AsyncClient
+from distjob.cli.libvirt import METRICS
 from distjob.config import load
 from distjob.hooks import (
     Begun,
@@ -170,6 +171,8 @@ def test_shipped_alerts_and_dashboard_use_only_exported_metrics(
     exported = {metric.name for metric in samples.registry.collect()}
     served = text_string_to_metric_families(exposition(Poller(load({}), 0.5)))
     exported |= {family.name for family in served}
+    synced = text_string_to_metric_families(METRICS.format(duplicated=0, now=0))
+    exported |= {family.name for family in synced}
     referenced = set(re.findall(r"\bdistjob_\w+?(?=_total|_bucket|\b)", text))
     assert referenced
     assert referenced <= exported

@@ -15,6 +15,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from distjob.cli.libvirt import sync
 from distjob.cli.serve import serve
 from distjob.config import json_schema, load
 from support.servers.plan import skip_missing
@@ -94,14 +95,15 @@ def test_redis_examples_sync_each_write_before_replying(file: Path) -> None:
     assert set(policies) == {"always"}, policies
 
 
-@pytest.mark.parametrize("name", ["distjob-serve", "controller"])
+@pytest.mark.parametrize("name", ["distjob-serve", "controller", "distjob-libvirt-sync"])
 def test_systemd_units_are_valid(name: str, tmp_path: Path) -> None:
     analyze = shutil.which("systemd-analyze") or skip_missing("no systemd-analyze")
     text = (SYSTEMD / f"{name}.service").read_text()
     unit = tmp_path / f"{name}.service"
     unit.write_text(re.sub(r"/usr/bin/\w+", "/bin/true", text))
+    timers = [shutil.copy(timer, tmp_path) for timer in SYSTEMD.glob(f"{name}.timer")]
     result = subprocess.run(
-        [analyze, "verify", "--man=no", "--recursive-errors=no", str(unit)],
+        [analyze, "verify", "--man=no", "--recursive-errors=no", str(unit), *timers],
         check=False, capture_output=True, text=True, timeout=60,
     )  # fmt: skip
     assert (result.returncode, result.stderr) == (0, "")
@@ -112,6 +114,13 @@ def test_serve_unit_uses_valid_options() -> None:
     command = re.search(r"^ExecStart=/usr/bin/distjob serve (.*)$", text, re.MULTILINE)
     assert command
     assert serve.make_context("serve", command[1].split())
+
+
+def test_sync_unit_uses_valid_options() -> None:
+    text = (SYSTEMD / "distjob-libvirt-sync.service").read_text()
+    command = re.search(r"^ExecStart=/usr/bin/distjob libvirt sync (.*)$", text, re.MULTILINE)
+    assert command
+    assert sync.make_context("sync", command[1].split()).params["metrics_file"]
 
 
 def test_systemd_creates_the_user_and_directories(tmp_path: Path) -> None:
