@@ -45,6 +45,13 @@ class EtcdFeed(Feed):
             self._watches.add_events(events)
         self._world.bell.ring()
 
+    def restart(self) -> None:
+        """Cancel the stream, so that the receiver opens a new one."""
+        with self._lock:
+            stream = self._stream
+        if stream is not None:
+            stream.cancel()
+
     def watch(self, sessions: Collection[str]) -> None:
         """Report an `Ended` event when one of ``sessions`` ends."""
         with self._lock:

@@ -334,6 +334,8 @@ class EtcdSource:
         lost = set(self._own_sessions)  # a copy: other threads add to the set
         self._lost_sessions |= lost
         self._feed.add_events([(session, Ended(session)) for session in lost])
+        # A gRPC proxy keeps the stream open, with watches that wait for the old revisions.
+        self._feed.restart()
 
     def _forget(self, session: str) -> None:
         """Drop the local state of a session that has ended."""

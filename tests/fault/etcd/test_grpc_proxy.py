@@ -17,7 +17,7 @@ from distjob import Client, Job, LeaseLost, clock
 from distjob.config import load, open_backend, open_backend_async
 from distjob.deadline import suspended, wait_until
 from distjob.errors import ConfigError
-from distjob.store import Store, Woken
+from distjob.store import Missed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
@@ -134,6 +134,24 @@ def test_idle_watch_is_pinged_and_stays_open(
     until(lambda: feed._received)
     assert received(store, session, Woken("vm", commit_waking(store, session), b"woken"))
     assert feed._stream is stream
+
+
+def test_wakeups_arrive_after_a_backup_is_restored(
+    connect: Callable[..., Store], start_proxy: StartProxy, spawn_etcd: Callable[..., EtcdNode]
+) -> None:
+    """The proxy keeps the stream open, and resumes its watches at revisions in etcd's future."""
+    node = spawn_etcd()
+    store = connect(start_proxy(node.address).address, ttl=TTL, timeout=20.0)
+    backup = node.back_up()
+    session = store.open_session(TTL, "me")
+    for _ in range(30):
+        version = commit_waking(store, session)
+    assert received(store, session, Woken("vm", version, b"woken"))
+    node.restore(backup)
+    node.start()
+    session = try_until(lambda: store.open_session(TTL, "me"))
+    assert received(store, session, Missed())
+    assert received(store, session, Woken("vm", commit_waking(store, session), b"woken"))
 
 
 class ReplyDelayingProxy(Proxy):
