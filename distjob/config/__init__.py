@@ -22,7 +22,7 @@ import msgspec
 from distjob.backend.identity import Identity, Write
 from distjob.config import backends
 from distjob.config.build import FILE_SUFFIX, Builder
-from distjob.config.hints import missing_file_hint, sqlite_file_hint, suggest_key_path
+from distjob.config.hints import client_hint, missing_file_hint, sqlite_file_hint, suggest_key_path
 from distjob.config.tree import Node, Source, read_python
 from distjob.errors import ConfigError
 from distjob.redact import redacted_repr
@@ -404,7 +404,7 @@ def _read(source: object) -> tuple[Source, Node]:
     if not isinstance(source, str | os.PathLike) or isinstance(fspath := os.fspath(source), bytes):
         raise ConfigError(
             "settings must be the path of a YAML file, a URL, a mapping or None,"
-            f" got {type(source).__name__}"
+            f" got {type(source).__name__}{client_hint(source)}"
         )
     path = Path(fspath)
     origin = Source(fspath, path.parent)

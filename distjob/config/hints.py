@@ -19,6 +19,30 @@ if TYPE_CHECKING:
     import msgspec
 
 
+_ETCD_RECIPE = (
+    "Settings(backend='etcd', section=distjob_etcd.EtcdRecipe(client=client)), with user= and"
+    " password= if etcd needs a login. With asyncio, pass the URL 'etcd://host:2379' instead"
+)
+_RECIPES = {
+    "redis": "the URL 'redis://host:6379/0', or Settings(backend='redis', section="
+    "distjob_redis.RedisRecipe(url=url, make=lambda redis, options: redis.Redis(**options,"
+    " **your_arguments))). distjob opens its own connections",
+    "kazoo": "the URL 'zookeeper://host:2181', or Settings(backend='zookeeper', section="
+    "distjob_zookeeper.ZookeeperRecipe(hosts=hosts, make=lambda **options: KazooClient(**options,"
+    " **your_arguments))). distjob opens its own connections",
+    **dict.fromkeys(("etcd3", "pyetcd", "grpc"), _ETCD_RECIPE),
+}
+"""What to pass to `connect` instead of a client, by the package that defines the client's class."""
+
+
+def client_hint(source: object) -> str:
+    """Return the recipe to use if ``source`` is a client of a store's library, otherwise ""."""
+    for base in type(source).__mro__:
+        if recipe := _RECIPES.get(base.__module__.partition(".")[0]):
+            return f"; instead of a client, pass {recipe}. Settings is in distjob.config"
+    return ""
+
+
 def refuse_keywords(names: Iterable[str]) -> NoReturn:
     """Raise `TypeError` for keyword arguments that `connect` does not accept."""
     keywords = ", ".join(f"{name}=" for name in names)

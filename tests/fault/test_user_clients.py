@@ -1,0 +1,112 @@
+"""An application's redis-py, etcd3 or kazoo client: distjob shows a recipe, and never closes it.
+
+pyetcd is a fork of etcd3 for current protobuf. tests/contract/with_etcd3.py tests the original.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pyetcd
+import pytest
+import redis
+import redis.asyncio
+from kazoo.client import KazooClient
+from msgspec.structs import replace
+
+import distjob
+import distjob.aio
+import distjob_etcd
+import distjob_redis
+import distjob_zookeeper
+from distjob import Job
+from distjob.config import Settings
+from distjob.errors import ConfigError
+from support.servers import EtcdNode, RedisServer, ZookeeperNode
+
+Use = Callable[[Any], None]
+
+
+def use_blocking(source: Any) -> None:
+    with distjob.connect(source) as jobs, jobs.begin("vm", Job.MODIFY) as lease:
+        lease.check()
+
+
+async def use_async(source: Any) -> None:
+    async with await distjob.aio.connect(source) as jobs, jobs.begin("vm", Job.MODIFY) as lease:
+        lease.check()
+
+
+@pytest.fixture(params=["threads", "asyncio"])
+def use(request: pytest.FixtureRequest) -> Use:
+    """Return a function that connects, holds a job, and closes distjob."""
+    if request.param == "threads":
+        return use_blocking
+    return lambda source: asyncio.run(use_async(source))
+
+
+def recipe_shown_for(client: Any, use: Use, **names: Any) -> Settings:
+    """Pass ``client`` to connect, and evaluate the recipe in the error message with ``names``."""
+    with pytest.raises(ConfigError) as caught:
+        use(client)
+    [code] = re.findall(r"Settings\(.*\)\)", str(caught.value))
+    names |= {
+        module.__name__: module for module in (distjob_etcd, distjob_redis, distjob_zookeeper)
+    }
+    return eval(code, {"Settings": Settings, "client": client, "your_arguments": {}, **names})
+
+
+def test_recipe_for_a_redis_client_works_and_keeps_its_connection(
+    use: Use, redis_server: RedisServer, fresh_namespace: str
+) -> None:
+    with redis.Redis.from_url(redis_server.url) as client:
+        connection_id = client.client_id()
+        settings = recipe_shown_for(client, use, url=redis_server.url)
+        use(replace(settings, namespace=fresh_namespace))
+        assert client.client_id() == connection_id
+
+
+@pytest.fixture
+def kazoo(zookeeper_server: ZookeeperNode) -> Iterator[KazooClient]:
+    class ApplicationClient(KazooClient):
+        """A subclass is recognized too."""
+
+    client = ApplicationClient(zookeeper_server.address, timeout=30.0)
+    client.start(60.0)
+    yield client
+    client.stop()
+    client.close()
+
+
+def test_recipe_for_a_kazoo_client_works_and_keeps_its_session(
+    use: Use, kazoo: KazooClient, zookeeper_server: ZookeeperNode, fresh_namespace: str
+) -> None:
+    node = kazoo.create(f"/own-{fresh_namespace}", ephemeral=True)
+    hosts = zookeeper_server.address
+    settings = recipe_shown_for(kazoo, use, hosts=hosts, KazooClient=KazooClient)
+    use(replace(settings, namespace=fresh_namespace))
+    assert kazoo.exists(node)
+
+
+def test_factory_that_returns_a_running_kazoo_client_is_refused_and_keeps_its_session(
+    use: Use, kazoo: KazooClient, zookeeper_server: ZookeeperNode, fresh_namespace: str
+) -> None:
+    node = kazoo.create(f"/own-{fresh_namespace}", ephemeral=True)
+    section = distjob_zookeeper.ZookeeperRecipe(
+        hosts=zookeeper_server.address, make=lambda **_: kazoo
+    )
+    with pytest.raises(ConfigError, match=r"ZookeeperRecipe\.make"):
+        use(Settings(backend="zookeeper", section=section))
+    assert kazoo.exists(node)
+
+
+def test_recipe_for_an_etcd3_client_works_and_keeps_its_channel(
+    use: Use, etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
+    """The recipe is for the blocking API. The message refers asyncio programs to a URL."""
+    with pyetcd.client(host=etcd_server.host, port=etcd_server.port) as client:
+        use_blocking(replace(recipe_shown_for(client, use), namespace=fresh_namespace))
+        assert client.get(f"distjob/{fresh_namespace}/format")[0] is not None
