@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Run the tests with the oldest and newest client libraries on each installed Python.
 
-    .ci/matrix.py                       both of the following
+    .ci/matrix.py                       newest and oldest
     .ci/matrix.py newest [PYTEST_ARGS]  the newest libraries, on each Python
     .ci/matrix.py oldest [PYTEST_ARGS]  the oldest libraries, on the first Python that has wheels
+    .ci/matrix.py etcd3 [PYTEST_ARGS]   the store contract on python-etcd3, on the first Python
 
 The oldest libraries are the lower bounds in pyproject.toml. Interpreters are searched on the PATH
 and in pyenv. The venvs are kept in .matrix.
@@ -23,6 +24,7 @@ ROOT = Path(__file__).parent.parent
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 TESTS = ("tests/unit", "tests/sim", "tests/contract", "--ignore=tests/unit/project/test_docs.py")
 """The first tier without the fault tests, and without the docs, which do not depend on versions."""
+ETCD3_TESTS = ("tests/contract/with_etcd3.py",)
 NOT_INSTALLABLE = "the libraries cannot be installed"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
@@ -69,7 +71,7 @@ def lower_bounds() -> list[str]:
 
 
 def prepare(python: str, version: str, libraries: str) -> Path | None:
-    """Create a venv with the "oldest" or "newest" libraries.
+    """Create a venv with the "oldest" or "newest" libraries, or with "etcd3".
 
     Returns the venv's interpreter, or None if the libraries cannot be installed.
     """
@@ -78,7 +80,9 @@ def prepare(python: str, version: str, libraries: str) -> Path | None:
     venv_python = folder / "bin" / "python"
     constraints = folder / "constraints.txt"
     constraints.write_text("\n".join(lower_bounds()) + "\n" if libraries == "oldest" else "")
-    args = ["-q", "--only-binary=:all:", "-c", constraints, "-e", f"{ROOT}[test]"]
+    extras = "test,etcd3" if libraries == "etcd3" else "test"
+    wheels = ["--only-binary=:all:", "--no-binary=etcd3"]  # etcd3 has no wheel
+    args = ["-q", "--no-compile", *wheels, "-c", constraints, "-e", f"{ROOT}[{extras}]"]
     process = subprocess.run([venv_python, "-m", "pip", "install", *args], check=False)
     return venv_python if process.returncode == 0 else None
 
@@ -100,13 +104,24 @@ def run(python: str, version: str, libraries: str, args: list[str]) -> str:
 
 def main() -> int:
     selection, args = (sys.argv[1:2] or ["all"])[0], sys.argv[2:]
-    if selection not in ("all", "oldest", "newest"):
+    if selection not in ("all", "oldest", "newest", "etcd3"):
         print(__doc__)
         return 2
-    installed, results = find_pythons(), {}
+    installed = find_pythons()
     if not installed:
         print(f"none of Python {', '.join(PYTHONS)} is installed")
         return 1
+    if selection == "etcd3":
+        version, python = next(iter(installed.items()))
+        result = run(python, version, "etcd3", args or list(ETCD3_TESTS))
+        print(f"Python {version}, etcd3: {result}")
+        return 0 if result == "passed" else 1
+    return run_matrix(selection, installed, args)
+
+
+def run_matrix(selection: str, installed: dict[str, str], args: list[str]) -> int:
+    """Run the tests with the selected libraries, print a summary, and return the exit status."""
+    results = {}
     for version, python in installed.items():
         if selection != "oldest":
             results[version, "newest"] = run(python, version, "newest", args)

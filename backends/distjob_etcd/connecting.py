@@ -77,6 +77,12 @@ async def connected(
         raise
     if settings.user and cluster.secure is False and not cluster.is_local:
         log.warning(READABLE, f"etcd at {cluster.name}", "use https:// in etcd.endpoints")
+    if not settings.user and getattr(getattr(settings, "client", None), "metadata", None):
+        log.warning(
+            "distjob cannot renew the auth token of the etcd3 client, which keeps no password, so "
+            "all leases are lost when the token expires; pass the login as well: "
+            "EtcdRecipe(client=..., user=..., password=...)"
+        )
     if guarantees.shortest_ttl > ttl:
         log.warning(
             "etcd at %s keeps sessions for at least %g s (1.5 times its election timeout), so the "

@@ -116,5 +116,6 @@ class EtcdRecipe(EtcdSettings, frozen=True, kw_only=True, forbid_unknown_fields=
     client: Any = None
     """An existing connection to use instead of ``endpoints`` and ``make``: a `grpc.Channel`, or a
     client of python-etcd3 or one of its forks, whose auth token is used too. It works only with the
-    blocking API, and distjob does not close it.
+    blocking API, and distjob does not close it. Such a client keeps no password, so also set
+    ``user`` and ``password``: distjob then gets its own token, and renews it when it expires.
     """

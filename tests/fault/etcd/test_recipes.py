@@ -254,11 +254,11 @@ def test_blocking_channel_is_rejected_on_asyncio(etcd_server: EtcdNode) -> None:
 _OTHER_LIBRARY_SCRIPT = """
 import sys
 import {first}, {second}
-import {library} as library
+import pyetcd
 from distjob.config import Settings, open_backend
 from distjob_etcd import EtcdRecipe
 host, _, port = sys.argv[1].rpartition(":")
-client = library.client(host=host, port=int(port))
+client = pyetcd.client(host=host, port=int(port))
 section = EtcdRecipe(client=client)
 store = open_backend(Settings(backend="etcd", namespace=sys.argv[2], section=section))
 me = store.open_session(10.0, "me")
@@ -272,18 +272,13 @@ client.delete("distjob-test")
 
 
 @pytest.mark.second_tier
-@pytest.mark.parametrize("library", ["pyetcd", "etcd3"])
 @pytest.mark.parametrize("distjob_first", [True, False])
 def test_store_shares_the_client_of_another_etcd_library(
-    etcd_server: EtcdNode, fresh_namespace: str, library: str, distjob_first: bool
+    etcd_server: EtcdNode, fresh_namespace: str, distjob_first: bool
 ) -> None:
     """Both libraries register an rpc.proto with protobuf. The supplied client must stay open."""
-    if subprocess.run(
-        [sys.executable, "-c", f"import {library}"], capture_output=True, check=False
-    ).returncode:
-        pytest.skip(f"{library} can't be imported here")
-    first, second = ("distjob_etcd.source", library)[:: 1 if distjob_first else -1]
-    script = _OTHER_LIBRARY_SCRIPT.format(first=first, second=second, library=library)
+    first, second = ("distjob_etcd.source", "pyetcd")[:: 1 if distjob_first else -1]
+    script = _OTHER_LIBRARY_SCRIPT.format(first=first, second=second)
     subprocess.run(
         [sys.executable, "-c", script, etcd_server.address, fresh_namespace],
         timeout=30,
