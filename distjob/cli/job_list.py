@@ -27,7 +27,7 @@ _OPTIONAL = ("seconds", "controller", "api", "token", "pid", "id")
 _RIGHT_ALIGNED = ("token", "seconds", "pid")
 _NARROW_LIMITS = {"vm": 36, "job": 20, "host": 12}
 """The maximum widths on a terminal that is too narrow. A UUID has 36 characters."""
-_LONG_DETAILS = 60
+_LONG_DETAILS = 90
 """Details that are wider than this do not keep optional columns out."""
 
 

@@ -46,7 +46,7 @@ def amend(
         return None
     ticket = None if more is None else msgspec.structs.replace(running.ticket, more=more)
     values = {"mask": mask, "phase": phase, "progress": progress, "ticket": ticket}
-    new = {name: value for name, value in values.items() if value is not None}
+    new: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
     if all(getattr(running, name) == value for name, value in new.items()):
         return record
     if progress is not None and progress != running.progress:

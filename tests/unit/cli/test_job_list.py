@@ -90,6 +90,11 @@ def test_each_job_takes_one_line_at_any_width(width: int) -> None:
     assert max(map(cell_len, lines)) <= width
 
 
+def test_age_of_the_progress_is_shown_at_every_width_from_80() -> None:
+    for width in range(80, 200):
+        assert "(3m ago)" in render(width, MIGRATING)[1], width
+
+
 def test_wide_terminal_adds_columns_and_full_host_names() -> None:
     header, migration, _ = render(200, MIGRATING)
     assert (
