@@ -13,7 +13,7 @@ import pytest
 from distjob import connect
 from support.fixtures.serve import TOKEN, run_serve
 from support.fixtures.stores import settings_of
-from support.servers.plan import DEPLOYMENTS, lacking
+from support.servers.plan import DEPLOYMENTS, skip_missing
 from support.wait import until
 
 pytestmark = pytest.mark.second_tier
@@ -43,7 +43,7 @@ def expand(name: str) -> frozenset[str]:
     """Return the system calls in a group such as ``@chown``, or the call ``name`` itself."""
     if not name.startswith("@"):
         return frozenset([name])
-    analyze = shutil.which("systemd-analyze") or lacking("no systemd-analyze")
+    analyze = shutil.which("systemd-analyze") or skip_missing("no systemd-analyze")
     _, *lines = subprocess.check_output([analyze, "syscall-filter", name], text=True).splitlines()
     members = [line.strip() for line in lines if line.strip() and "#" not in line]
     return frozenset().union(*map(expand, members))
