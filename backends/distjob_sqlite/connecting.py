@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import os
+import threading
 from functools import partial
 
 from distjob.backend.identity import Identity
 from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob_sqlite.clocks import clock_name
-from distjob_sqlite.database import Database, close_in_lane
+from distjob_sqlite.database import Database
 from distjob_sqlite.feed import SqliteFeed
 from distjob_sqlite.identity import check_identity
 from distjob_sqlite.paths import create_default_directory, resolve_path
 from distjob_sqlite.settings import SqliteSettings
-from distjob_sqlite.source import VALUES_LANE, SqliteSource
+from distjob_sqlite.source import SqliteSource
 
 
 async def open_source(
@@ -39,24 +40,28 @@ async def open_source(
     identity = identity or Identity(namespace, ttl)
     path, timeout = resolve_path(settings.path), min(settings.busy_timeout, ttl)
     databases: list[Database] = []
+    opening, abandoned = threading.Lock(), threading.Event()
 
     def open_twice() -> None:
         if not identity.proposal() and not os.path.lexists(path):
             identity.check(None, str(path))  # raises before an empty file is created
         create_default_directory(settings.path)
         check = partial(check_identity, path, namespace, identity)
-        databases.append(Database(path, timeout, check))
-        databases.append(Database(path, timeout, check))
+        with opening:
+            if not abandoned.is_set():
+                databases.append(Database(path, timeout, check))
+                databases.append(Database(path, timeout, check))
 
     def close() -> None:
-        for database in databases:
-            database.close()
+        abandoned.set()
+        with opening:  # After a cancellation, the other thread may still be opening the file.
+            for database in databases:
+                database.close()
 
     try:
-        await world.aside(open_twice, lane=VALUES_LANE)
-    # After a cancellation the thread still opens the file, so close it afterwards.
+        await world.aside(open_twice)
     except BaseException:
-        await close_in_lane(world, close, VALUES_LANE)
+        await world.aside(close)
         raise
     request_database, feed_database = databases
     return SqliteSource(

@@ -11,13 +11,11 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from distjob.backend.source import Fault
-from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob.sqlitefile.faults import FileFault
 from distjob.sqlitefile.file import SqliteFile
@@ -158,13 +156,3 @@ def _check_no_alias(path: Path) -> None:
     if problem:
         msg = f"{path}: a job could be granted twice through another path to this file; {problem}"
         raise ConfigError(msg)
-
-
-async def close_in_lane(world: World, close: Callable[[], None], lane: str) -> None:
-    """Run ``close`` in the worker queue ``lane``. It also runs if the caller is cancelled."""
-    try:
-        await world.aside(close, lane=lane)
-    except BaseException:
-        # Cancellation drops a call that has not started. A new thread keeps the event loop free.
-        threading.Thread(target=close, name="distjob-close").start()
-        raise

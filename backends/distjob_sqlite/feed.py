@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from distjob.backend.source import Feed
 from distjob.backend.world import World
 from distjob.store import ABSENT, Ended, Event, Woken
-from distjob_sqlite.database import Database, close_in_lane
+from distjob_sqlite.database import Database
 from distjob_sqlite.faults import corruption_error
 from distjob_sqlite.notify import WakeupFifo
 
@@ -143,7 +143,7 @@ class SqliteFeed(Feed):
             for fifo in filter(None, (*self._fifos.values(), self._watched_fifo)):
                 fifo.close()
             self._fifos.clear()
-        await close_in_lane(self._world, self._database.close, _LANE)
+        await self._world.aside(self._database.close)
 
     def _poll(self, *, signaled: bool) -> tuple[tuple[int, int], list[tuple[str, Event]]]:
         """Return the database's change marker and the new events. Blocks."""

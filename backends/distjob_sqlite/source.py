@@ -43,12 +43,12 @@ from distjob.store import (
 )
 from distjob_sqlite import notify
 from distjob_sqlite.clocks import ForeignSessions
-from distjob_sqlite.database import Database, close_in_lane
+from distjob_sqlite.database import Database
 from distjob_sqlite.faults import corruption_error
 from distjob_sqlite.feed import SqliteFeed, decode_vm_name
 from distjob_sqlite.guarantees import FILE
 
-VALUES_LANE, _SESSIONS_LANE = "values", "sessions"
+_VALUES_LANE, _SESSIONS_LANE = "values", "sessions"
 """Separate lanes (worker queues of `World.aside`), so that commits cannot delay a renewal."""
 _PAGE_SIZE = 200
 
@@ -231,7 +231,7 @@ class SqliteSource:
             notify.signal(self.database.real_path, wake)
             return Committed(version=state.next_version)
 
-        return await self._world.aside(commit, lane=VALUES_LANE)
+        return await self._world.aside(commit, lane=_VALUES_LANE)
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         mark, name = self._settling.mark(author), vm.encode()
@@ -248,7 +248,7 @@ class SqliteSource:
                 conn.execute("UPDATE meta SET version = ?", (state.next_version,))
             return Versioned(version=state.next_version, value=value)
 
-        return await self._world.aside(append, lane=VALUES_LANE)
+        return await self._world.aside(append, lane=_VALUES_LANE)
 
     def _read_write_state(
         self, conn: sqlite3.Connection, name: bytes, expected: int, author: str, mark: object
@@ -293,7 +293,7 @@ class SqliteSource:
     async def _query(self, statement: str, *values: object) -> list[Any]:
         """Return all rows of a SELECT whose first parameter is the namespace."""
         return await self._world.aside(
-            lambda: self.database.query(statement, (self._namespace, *values)), lane=VALUES_LANE
+            lambda: self.database.query(statement, (self._namespace, *values)), lane=_VALUES_LANE
         )
 
     async def feeds(self) -> Collection[Feed]:
@@ -303,4 +303,4 @@ class SqliteSource:
         try:
             await self._feed.shut_down()
         finally:
-            await close_in_lane(self._world, self.database.close, VALUES_LANE)
+            await self._world.aside(self.database.close)

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Collection
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
+from functools import partial
 from typing import Any, Literal, TypeVar
 
 from distjob import clock
@@ -49,14 +50,12 @@ class Tasks:
 
     async def aside(self, call: Callable[[], T], lane: str = "") -> T:
         """Run ``call`` in the thread of ``lane``, or without a lane in a temporary thread."""
-        executor = self._executors.get(lane) or ThreadPoolExecutor(1, f"distjob-{lane or 'aside'}")
-        if lane:
-            self._executors[lane] = executor
-        try:
-            return await self._loop.run_in_executor(executor, copy_context().run, call)
-        finally:
-            if not lane:
-                executor.shutdown(wait=False)
+        in_context = partial(copy_context().run, call)
+        if not lane:
+            return await asyncio.wrap_future(_start_thread(in_context), loop=self._loop)
+        if lane not in self._executors:
+            self._executors[lane] = ThreadPoolExecutor(1, f"distjob-{lane}")
+        return await self._loop.run_in_executor(self._executors[lane], in_context)
 
     async def answered(self, start: Callable[[Callable[[], None]], object], seconds: float) -> bool:
         future: asyncio.Future[None] = self._loop.create_future()
@@ -119,6 +118,21 @@ class TaskBell:
 
     def close(self) -> None:
         self._rung.set()
+
+
+def _start_thread(call: Callable[[], T]) -> Future[T]:
+    """Run ``call`` in a new thread, and return a future that cannot be cancelled."""
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(call())
+        except BaseException as error:  # noqa: BLE001  the future raises it
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="distjob-aside").start()
+    return future
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args: Any) -> None:

@@ -96,8 +96,8 @@ class World(Protocol):
         Args:
             call: The function. The blocking runtime calls it directly, in the caller's thread.
             lane: The name of a serial queue. On asyncio, the calls in one lane run one at a time,
-                in order, even if their callers no longer wait. Without a lane, the call starts at
-                once.
+                in order, and cancelling a caller drops its call unless that has started. Without a
+                lane, the call starts at once and always runs, so cleanup uses no lane.
         """
 
     async def answered(self, start: Callable[[Callable[[], None]], object], seconds: float) -> bool:

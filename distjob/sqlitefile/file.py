@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeVar
 
-from distjob.deadline import left
+from distjob.deadline import left, suspended
 from distjob.sqlitefile.backoff import MAX_USERS, retries
 from distjob.sqlitefile.faults import FileFault, classify_error
 from distjob.sqlitefile.forks import FORKS, FileId, file_id, leak
@@ -132,7 +132,8 @@ class SqliteFile(ABC):
     def close(self) -> None:
         """Close the file permanently. Does nothing if it is closed, or was abandoned by a fork."""
         if self._permanent_fault is None:
-            self._acquire()
+            with suspended():  # A running operation must be awaited even after the deadline.
+                self._acquire()
             try:
                 self._disconnect()
                 self._permanent_fault = FileFault.CLOSED

@@ -121,6 +121,49 @@ def test_calls_in_a_lane_run_in_order_even_if_a_caller_is_cancelled() -> None:
     assert asyncio.run(main()) == [1, 2]
 
 
+def test_asyncio_call_without_a_lane_runs_if_cancelled_before_its_thread_starts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Backends close their connections in such a call."""
+    proceed, called = threading.Event(), threading.Event()
+    run = threading.Thread.run
+
+    def run_late(thread: threading.Thread) -> None:
+        proceed.wait(LONG_TIMEOUT)
+        run(thread)
+
+    async def main() -> None:
+        task = asyncio.create_task(Tasks().aside(called.set))
+        await asyncio.sleep(0)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    monkeypatch.setattr(threading.Thread, "run", run_late)
+    asyncio.run(main())
+    proceed.set()
+    assert called.wait(LONG_TIMEOUT)
+
+
+def test_asyncio_call_that_is_queued_in_a_lane_is_dropped_if_cancelled() -> None:
+    """Otherwise abandoned commits would delay all others while an SQLite file is locked."""
+
+    async def main() -> list[int]:
+        world, calls, proceed = Tasks(), list[int](), threading.Event()
+        first = asyncio.create_task(world.aside(lambda: proceed.wait(LONG_TIMEOUT), lane="x"))
+        queued = asyncio.create_task(world.aside(lambda: calls.append(1), lane="x"))
+        await asyncio.sleep(0)
+        queued.cancel()
+        await asyncio.wait([queued])
+        proceed.set()
+        await first
+        await world.aside(lambda: calls.append(2), lane="x")
+        world.close()
+        return calls
+
+    assert asyncio.run(main()) == [2]
+
+
 def test_cancelled_wait_does_not_consume_a_ring() -> None:
     async def main() -> None:
         world = Tasks()
