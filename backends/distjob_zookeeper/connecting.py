@@ -6,30 +6,43 @@ errors, not later while a job is held.
 
 from __future__ import annotations
 
+import posixpath
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from kazoo.exceptions import NoNodeError
+from kazoo.exceptions import NoAuthError, NoNodeError
 from kazoo.protocol.states import ZnodeStat
+from kazoo.security import ACL, Permissions
 
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout
 from distjob.backend.source import Fault
 from distjob.clock import wall
 from distjob_zookeeper.client.connection import Connection
+from distjob_zookeeper.client.probes import list_servers
 from distjob_zookeeper.client.requests import (
     MultiFailure,
     exists,
+    get_acls,
     get_children,
     get_data,
     multi,
     sync,
 )
-from distjob_zookeeper.layout import FORMAT, LAYOUT_1, MAX_PACKET_BYTES, Layout, format_data
+from distjob_zookeeper.layout import (
+    ELECTION_ZXID_STEP,
+    FORMAT,
+    LAYOUT_1,
+    MAX_PACKET_BYTES,
+    Layout,
+    format_data,
+)
 
 _ENSEMBLE_CONFIG = "/zookeeper/config"
 """The node in which each server of an ensemble lists all members."""
+_SHARED_PERMISSIONS = Permissions.READ | Permissions.CREATE | Permissions.DELETE
+"""DELETE cannot remove another user's namespace, because only an empty node can be deleted."""
 SIZE_CHECK_ATTEMPTS = 3
 """A large request counts as too large after it has failed this many times."""
 
@@ -45,21 +58,15 @@ async def prepare(connection: Connection, layout: Layout, identity: Identity, na
     Raises:
         Fault: A check failed, or ZooKeeper cannot be reached.
     """
-    try:
-        await ensure_identity(connection, layout, identity)
-        await _create_missing_nodes(connection, layout)
-        stored_node, *checks = await connection.request(
-            get_data(layout.format),
-            get_children(layout.vms),
-            sync(layout.root),
-            multi(partial(_build_permission_test, layout, name)),
-            change=True,
-        )
-    except Fault as fault:
-        # `unfit` marks a permanent error, which a retry cannot fix.
-        if (cause := connection.connect_fault()).unfit:  # kazoo reports a rejected login late
-            raise cause from fault
-        raise
+    await ensure_identity(connection, layout, identity)
+    await _create_missing_nodes(connection, layout)
+    stored_node, *checks = await connection.request(
+        get_data(layout.format),
+        get_children(layout.vms),
+        sync(layout.root),
+        multi(partial(_build_permission_test, layout, name)),
+        change=True,
+    )
     if any(isinstance(result, NoNodeError | MultiFailure) for result in (stored_node, *checks)):
         raise Fault(f"{connection.where}: another client is deleting the nodes in {layout.root}")
     check_format(connection, layout, stored_node)
@@ -131,24 +138,34 @@ async def rebase(connection: Connection, layout: Layout, known_version: int) -> 
     raise Fault(msg, "try again")
 
 
-async def check_same_ensemble(connection: Connection, layout: Layout) -> None:
-    """Raise `Fault` if the configured servers are not one ensemble.
+async def is_ensemble(connection: Connection) -> bool:
+    """Ask the current server whether it is part of an ensemble. Raises `Fault`.
+
+    The settings cannot tell: one name or one load balancer can stand for several servers.
+    """
+    try:
+        (stored_node,) = await connection.request(get_data(_ENSEMBLE_CONFIG))
+    except Fault as fault:
+        if not _is_denied(fault):
+            raise
+        # Only an election raises the upper half of the zxid.
+        return bool(connection.client.last_zxid >= ELECTION_ZXID_STEP)
+    return not isinstance(stored_node, NoNodeError) and b"server." in (stored_node[0] or b"")
+
+
+async def check_same_data(connection: Connection, layout: Layout) -> None:
+    """Raise `Fault` if the addresses of a standalone server lead to different servers.
 
     kazoo connects to any of them, so clients of unrelated servers would all be granted the same
-    job. If the current server lists the members of an ensemble, that is enough. Otherwise the
-    creation zxid and time of the format node are compared on every server.
+    job. The creation zxid and time of the format node are compared at every address.
     """
-    hosts = connection.client.hosts
-    if len(hosts) == 1:
+    servers = await connection.world.aside(partial(list_servers, connection.client))
+    if len(servers) == 1:
         return
-    with suppress(Fault):  # the user may lack permission to read it
-        (stored_node,) = await connection.request(get_data(_ENSEMBLE_CONFIG))
-        if not isinstance(stored_node, NoNodeError) and b"server." in stored_node[0]:
-            return
     (reference,) = await connection.request(exists(layout.format))
-    for host, port in hosts:
+    for server in servers:
         with suppress(Fault):  # skip a server that is down
-            fetched = await connection.request_from(host, port, exists(layout.format))
+            fetched = await connection.request_from(server, exists(layout.format))
             if (
                 not fetched
                 or not reference
@@ -157,7 +174,7 @@ async def check_same_ensemble(connection: Connection, layout: Layout) -> None:
                 break
     else:
         return
-    msg = f"{connection.where}: these servers are not one ensemble: {host}:{port} has separate data"
+    msg = f"{connection.where}: these servers are not one ensemble: {server} has separate data"
     advice = "join them (server.1=..., server.2=...), or list only one in zookeeper.hosts"
     raise Fault(msg, advice, unfit=True)
 
@@ -175,7 +192,7 @@ async def check_request_size(connection: Connection) -> None:
         except Fault as fault:
             last_fault = fault
             await connection.wait_connected()
-            await connection.request(exists("/"))  # if this fails too, the size is not the cause
+            await connection.request(sync("/"))  # if this fails too, the size is not the cause
         else:
             return
     msg = (
@@ -188,15 +205,67 @@ async def check_request_size(connection: Connection) -> None:
 
 async def _create_missing_nodes(connection: Connection, layout: Layout) -> None:
     """Create the namespace's nodes and their ancestors, where missing."""
-    parts = layout.root.split("/")[1:]
-    ancestors = ["/" + "/".join(parts[: n + 1]) for n in range(len(parts))]
     folders = (layout.vms, layout.sessions, layout.heartbeats, layout.wakes)
-    paths = [*ancestors, *folders, layout.format]
+    paths = [layout.root, *folders, layout.format]
     fetched = await connection.request(*map(exists, paths))
     missing = [path for path, stat in zip(paths, fetched, strict=True) if stat is None]
+    if layout.root in missing:
+        await _create_root(connection, layout.root)
+        missing.remove(layout.root)
     if missing:
         creates = [multi(partial(_build_create, layout, path)) for path in missing]
         await connection.request(*creates, change=True)
+
+
+async def _create_root(connection: Connection, root: str) -> None:
+    """Create the namespace's root node and its missing ancestors.
+
+    Other namespaces share the ancestors. So besides the client's own ACL, they get the permissions
+    to read, create and delete that the nearest existing node grants. Nodes above that one are not
+    read: from 3.8.4 on, even an existence check needs permission.
+    """
+    missing, acl = [root], None
+    while acl is None:
+        parent = posixpath.dirname(missing[0])
+        if (acl := await _read_acl(connection, parent)) is None:
+            missing.insert(0, parent)
+    shared_acl = None  # the client's default
+    if own_acl := connection.client.default_acl:
+        inherited = (ACL(entry.perms & _SHARED_PERMISSIONS, entry.id) for entry in acl)
+        shared_acl = [*own_acl, *(entry for entry in inherited if entry.perms)]
+
+    def build(path: str, txn: Any) -> None:
+        txn.create(path, acl=None if path == root else shared_acl)
+
+    for path in missing:
+        try:
+            await connection.request(multi(partial(build, path)), change=True)
+        except Fault as fault:
+            if not _is_denied(fault):
+                raise
+            # Another user may have created the node meanwhile.
+            if path == root or not await _read_acl(connection, path):
+                msg = f"{connection.where}: permission denied to create {path}"
+                advice = (
+                    f"grant this user CREATE on {posixpath.dirname(path)} (setAcl in zkCli.sh), or "
+                    "use another chroot in zookeeper.hosts"
+                )
+                raise Fault(msg, advice, unfit=True) from fault
+
+
+async def _read_acl(connection: Connection, path: str) -> list[ACL] | None:
+    """Return a node's ACL: empty if this user may not read it, None if the node is missing."""
+    try:
+        (fetched,) = await connection.request(get_acls(path))
+    except Fault as fault:
+        if not _is_denied(fault):
+            raise
+        return []
+    return None if isinstance(fetched, NoNodeError) else list(fetched[0])
+
+
+def _is_denied(fault: Fault) -> bool:
+    return isinstance(fault.__cause__, NoAuthError)
 
 
 def _build_permission_test(layout: Layout, name: str, txn: Any) -> None:

@@ -1,6 +1,6 @@
 """The checks of ``distjob doctor`` for ZooKeeper. They change nothing.
 
-Each server in ``hosts`` is queried with the four-letter command ``srvr``. Problems that affect
+Each address of ``hosts`` is queried with the four-letter command ``srvr``. Problems that affect
 every client are already detected at connect.
 """
 
@@ -14,6 +14,7 @@ from kazoo.exceptions import NoNodeError
 
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.world import now
+from distjob_zookeeper.client.probes import Server, list_servers, query
 from distjob_zookeeper.client.requests import get_acls
 from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE
 
@@ -29,10 +30,11 @@ def examine(store: Any) -> Iterator[Finding]:
     """Yield findings about the servers, the ensemble, TLS and ACLs."""
     source: ZookeeperSource = store.verbs.source
     client = source.connection.client
-    modes: list[str] = []
-    for host in client.hosts:
-        yield from _check_server(client, host, source.settings.timeout, modes)
-    yield from _check_topology(modes, len(client.hosts))
+    modes: dict[Server, str] = {}
+    servers = list_servers(client)
+    for server in servers:
+        yield from _check_server(client, server, source.settings.timeout, modes)
+    yield from _check_topology(modes, len(client.hosts), len(servers))
     remote = not source.connection.is_local
     if remote and not source.settings.tls:
         message = "no TLS: traffic can be read and changed on the network"
@@ -52,12 +54,12 @@ def examine(store: Any) -> Iterator[Finding]:
 
 
 def _check_server(
-    client: KazooClient, host: tuple[str, int], timeout: float, modes: list[str]
+    client: KazooClient, server: Server, timeout: float, modes: dict[Server, str]
 ) -> Iterator[Finding]:
-    """Check one server, and append its mode (leader, follower or standalone) to ``modes``."""
-    where = f"ZooKeeper at {host[0]}:{host[1]}"
+    """Check one server, and store its mode (leader, follower or standalone) in ``modes``."""
+    where = f"ZooKeeper at {server}"
     try:
-        response = _send_command(client, host, "srvr", timeout)
+        response = query(client, server, timeout)
     except OSError as error:
         yield warning(f"{where} cannot be reached: {error}", "start it")
         return
@@ -71,7 +73,7 @@ def _check_server(
     elif mode is None:
         yield danger(f"{where} is not serving", "check its log, and that a majority is running")
     else:
-        modes.append(mode[1])
+        modes[server] = mode[1]
         yield ok(f"{where}: {version[0]}, {mode[1]}")
         if mode[1] != "standalone" and can_stall(tuple(int(n or 0) for n in version.groups())):
             yield warning(
@@ -88,38 +90,27 @@ def can_stall(version: tuple[int, ...]) -> bool:
     return version[2] < first_fixed.get((version[0], version[1]), 0)
 
 
-def _check_topology(modes: list[str], configured: int) -> Iterator[Finding]:
-    """Check the modes of the reachable servers against the number of configured servers."""
-    if "standalone" in modes and configured > 1:
+def _check_topology(modes: dict[Server, str], configured: int, addresses: int) -> Iterator[Finding]:
+    """Check the modes of the reachable servers against the numbers of hosts and addresses."""
+    # The addresses of one name may be those of a load balancer, and lead to the same server.
+    leaders = {(server.name, server.address[1]) for server in modes if modes[server] == "leader"}
+    if "standalone" in modes.values() and configured > 1:
         yield danger(
             "one of several servers is standalone: controllers that use different servers can "
             "hold the same job",
             "join them (server.1=..., server.2=...), or list only one in zookeeper.hosts",
         )
-    elif "standalone" in modes:
+    elif "standalone" in modes.values():
         yield warning(
             "only one server: while it is down no job can begin, and its disk holds the only copy",
             "use an ensemble of three",
         )
-    elif modes and configured == 1:
+    elif modes and addresses == 1:
         yield warning(
             "zookeeper.hosts lists only one server of an ensemble, so distjob cannot fail over",
-            "list all servers in zookeeper.hosts",
+            "list all servers in zookeeper.hosts, unless this address is a load balancer for them",
         )
-    elif modes.count("leader") > 1:
+    elif len(leaders) > 1:
         yield danger("two leaders: these are two ensembles", "correct zookeeper.hosts")
-    elif modes and len(modes) < configured:
-        yield warning(f"only {len(modes)} of {configured} servers are serving", "start the others")
-
-
-def _send_command(client: KazooClient, host: tuple[str, int], command: str, timeout: float) -> str:
-    """Send a four-letter command to a server and return its response. Raises OSError."""
-    names = ("use_ssl", "ca", "certfile", "keyfile", "keyfile_password")
-    tls = {name: getattr(client, name) for name in (*names, "verify_certs", "check_hostname")}
-    with client.handler.connect(host, hostname=host[0], timeout=timeout, **tls) as sock:
-        sock.settimeout(timeout)
-        sock.sendall(command.encode())
-        parts = []
-        while part := sock.recv(65536):
-            parts.append(part)
-    return b"".join(parts).decode(errors="replace")
+    elif modes and len(modes) < addresses:
+        yield warning(f"only {len(modes)} of {addresses} servers are serving", "start the others")

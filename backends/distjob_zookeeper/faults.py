@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from kazoo.exceptions import (
     AuthFailedError,
@@ -19,6 +19,7 @@ from kazoo.exceptions import (
     NotReadOnlyCallError,
     QuotaExceededError,
     RolledBackError,
+    SessionClosedRequireSaslError,
     SessionExpiredError,
     SessionMovedError,
     ThrottledOpError,
@@ -32,7 +33,7 @@ EXPECTED_ERRORS = (NoNodeError, NodeExistsError, BadVersionError, NotEmptyError)
 """Errors that are normal results of a request. They are returned to the caller, not raised."""
 ERRORS = (KazooException, KazooTimeoutError, RuntimeError, struct.error)
 """All errors that a kazoo request can raise. The last two come from a malformed response."""
-_DENIED = (NoAuthError, AuthFailedError, InvalidACLError)
+_DENIED = (NoAuthError, AuthFailedError, InvalidACLError, SessionClosedRequireSaslError)
 _UNCHANGED = (
     # Errors after which the request was certainly not applied.
     *_DENIED,
@@ -48,10 +49,37 @@ _UNCHANGED = (
 )
 CLOSED_BY_SERVER_ADVICE = (
     "this host may have more connections to the server than maxClientCnxns allows (default: 60); "
-    "raise that limit or close some. A server also closes connections if it has no majority, or "
-    "if its TLS port is used without zookeeper.tls"
+    "raise that limit or close some. A server without a majority also closes connections, and so "
+    "does a proxy whose servers are down"
 )
 """The advice for a server that closes connections without a response."""
+UNREACHABLE_ADVICE = "check zookeeper.hosts, and that a majority of the servers is up"
+
+
+class Cause(NamedTuple):
+    """A reason why a server cannot be used."""
+
+    text: str
+    advice: str
+    permanent: bool = False
+    """Whether an operator must change something. Otherwise the failure may pass."""
+
+    def fault(self, where: str) -> Fault:
+        """Return the fault for the servers that ``where`` names."""
+        return Fault(f"{where}: {self.text}", self.advice, unfit=self.permanent)
+
+
+LOGIN_REFUSED = Cause(
+    "the user or password was refused",
+    "check zookeeper.user and zookeeper.password; with auth: sasl, servers from 3.9 on need "
+    "-Dzookeeper.fips-mode=false",
+    permanent=True,
+)
+NO_SASL = Cause(
+    "the server is not configured for SASL",
+    "give it a JAAS configuration with this user, or set zookeeper.auth to digest",
+    permanent=True,
+)
 
 
 def to_fault(
@@ -74,7 +102,10 @@ def to_fault(
     if isinstance(error, KazooTimeoutError):
         message = f"{where} did not answer within {timeout:g} s{reason}"
     elif isinstance(error, AuthFailedError):
-        message = f"{where}: the user or password was refused"
+        message, advice = f"{where}: {LOGIN_REFUSED.text}", LOGIN_REFUSED.advice
+    elif isinstance(error, SessionClosedRequireSaslError):
+        message = f"{where}: the server requires a login"
+        advice = "set zookeeper.user, zookeeper.password and the zookeeper.auth that it enforces"
     elif isinstance(error, _DENIED):
         message = f"{where}: permission denied ({type(error).__name__})"
         advice = (

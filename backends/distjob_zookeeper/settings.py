@@ -119,3 +119,9 @@ def parse_hosts(hosts: str) -> tuple[list[tuple[str, int]], str]:
         raise Mistake("hosts", "the chroot (after the first '/') must not contain '.' or '..'")
     addresses = [host_and_port(server, 2181, "hosts") for server in servers.split(",")]
     return addresses, "".join(f"/{part}" for part in parts)
+
+
+def format_address(address: tuple[str, int]) -> str:
+    """Return ``host:port``, with an IPv6 address in brackets."""
+    host, port = address
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -40,7 +40,7 @@ from distjob_zookeeper.client.requests import (
     sync,
 )
 from distjob_zookeeper.commit import COMPACT_EVERY, Commit, compaction_multi, trim_multi
-from distjob_zookeeper.connecting import check_request_size, check_same_ensemble
+from distjob_zookeeper.connecting import check_request_size, check_same_data, is_ensemble
 from distjob_zookeeper.expiry import BATCH_SIZE, SessionExpirer, chunks
 from distjob_zookeeper.layout import NO_RECORD, UNMATCHED_VERSION, Layout, Version, decode_name
 from distjob_zookeeper.migration import migrate
@@ -76,7 +76,10 @@ async def connected(
     try:
         await connection.start()
         await source.prepare()
-        await check_same_ensemble(connection, source.layout)
+        if await is_ensemble(connection):
+            source.guarantees = guarantees.PROMISES["ensemble"]
+        else:
+            await check_same_data(connection, source.layout)
         await check_request_size(connection)
     except BaseException:
         await connection.stop(end_session=True)
@@ -99,7 +102,8 @@ class ZookeeperSource:
     ) -> None:
         self.settings = settings
         self.connection = connection
-        self.guarantees = guarantees.for_topology(ensemble=len(self.connection.client.hosts) > 1)
+        self.guarantees = guarantees.PROMISES["single"]
+        """`connected` replaces these if the server is part of an ensemble."""
         self.layout = layout
         # kept short: every job and request in a record contains it
         self._name = secrets.token_hex(12)

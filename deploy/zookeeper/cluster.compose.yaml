@@ -11,6 +11,7 @@
 x-node: &node
   image: ${DISTJOB_ZOOKEEPER_IMAGE:-zookeeper:3.9}
   command: ["zkServer.sh", "start-foreground"]
+  logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}
   environment: &cluster
     ZOO_TICK_TIME: "${DISTJOB_ZOOKEEPER_TICK_MS:-2000}"
     ZOO_INIT_LIMIT: "${DISTJOB_ZOOKEEPER_INIT_LIMIT:-5}"
@@ -19,7 +20,9 @@ x-node: &node
     ZOO_ADMINSERVER_ENABLED: "false"
     ZOO_STANDALONE_ENABLED: "false"
     ZOO_4LW_COMMANDS_WHITELIST: "${DISTJOB_ZOOKEEPER_4LW:-srvr}"
-    ZOO_CFG_EXTRA: "maxSessionTimeout=60000 ${DISTJOB_ZOOKEEPER_CONFIG:-}"
+    # Every renewal is logged. Without the hourly purge, old logs and snapshots fill the disk.
+    ZOO_CFG_EXTRA: "maxSessionTimeout=60000 autopurge.purgeInterval=1 autopurge.snapRetainCount=3 \
+      ${DISTJOB_ZOOKEEPER_CONFIG:-}"
     ZOO_SERVERS: "server.1=${DISTJOB_ZOOKEEPER_NET:-198.18.233}.11:2888:3888;2181 \
       server.2=${DISTJOB_ZOOKEEPER_NET:-198.18.233}.12:2888:3888;2181 \
       server.3=${DISTJOB_ZOOKEEPER_NET:-198.18.233}.13:2888:3888;2181"

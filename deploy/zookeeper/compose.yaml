@@ -8,12 +8,15 @@ services:
   zookeeper:
     image: ${DISTJOB_ZOOKEEPER_IMAGE:-zookeeper:3.9}
     command: ["zkServer.sh", "start-foreground"]
+    logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}
     environment:
       ZOO_TICK_TIME: "${DISTJOB_ZOOKEEPER_TICK_MS:-2000}"
       ZOO_MAX_CLIENT_CNXNS: "0"
       ZOO_ADMINSERVER_ENABLED: "false"
       ZOO_4LW_COMMANDS_WHITELIST: "${DISTJOB_ZOOKEEPER_4LW:-srvr}"
-      ZOO_CFG_EXTRA: "maxSessionTimeout=60000 ${DISTJOB_ZOOKEEPER_CONFIG:-}"
+      # Every renewal is logged. Without the hourly purge, old logs and snapshots fill the disk.
+      ZOO_CFG_EXTRA: "maxSessionTimeout=60000 autopurge.purgeInterval=1 autopurge.snapRetainCount=3 \
+        ${DISTJOB_ZOOKEEPER_CONFIG:-}"
       JVMFLAGS: "-Xmx256m ${DISTJOB_ZOOKEEPER_JVMFLAGS:-}"
     ports:
       - "127.0.0.1:${DISTJOB_ZOOKEEPER_PORT:-2181}:2181"

@@ -20,9 +20,11 @@ from kazoo.protocol.states import KazooState, KeeperState
 from distjob.backend.source import Fault
 from distjob.backend.transport import stays_here
 from distjob.backend.world import World
+from distjob_zookeeper.client.probes import Server, diagnose
 from distjob_zookeeper.client.requests import InflightLimiter, Request, Requester
 from distjob_zookeeper.client.sockets import SocketHandler
-from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE
+from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE, LOGIN_REFUSED, UNREACHABLE_ADVICE
+from distjob_zookeeper.settings import format_address
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
@@ -30,8 +32,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("distjob.zookeeper")
 
-PROBE_TIMEOUT = 1.0
-"""Timeout in seconds for a request to one specific server, which may be down."""
+_STEPS_PER_ATTEMPT = 3
+"""An attempt can take one `timeout` each for TCP, for TLS and for ZooKeeper's handshake."""
 
 
 class Connection(Requester):
@@ -55,7 +57,7 @@ class Connection(Requester):
         """Guards the replacement of the client, and the list of waiters."""
         self._stop_lock = threading.Lock()
         self._waiters: list[Callable[[], object]] = []
-        """Callbacks that wake the callers of `wait_connected` on the next state change."""
+        """Callbacks that wake the callers of `_wait_for` on the next state change."""
 
     @property
     def sockets(self) -> SocketHandler:
@@ -70,7 +72,7 @@ class Connection(Requester):
 
     @property
     def has_given_up(self) -> bool:
-        """Whether kazoo has stopped reconnecting for good, as after an interrupted login."""
+        """Whether kazoo has stopped reconnecting for good, as after a local SASL error."""
         return self.client.client_state in (KeeperState.CLOSED, KeeperState.AUTH_FAILED)
 
     @property
@@ -85,29 +87,40 @@ class Connection(Requester):
             transport.abort()
 
     async def start(self) -> None:
-        """Connect, allowing one `timeout` per server in case some of them hang.
+        """Connect and log in. Every address is tried at least once, in case some of them hang.
 
         Raises:
             Fault: No connection was made. The caller must still call `stop`.
         """
-        self._start_client(self.client)
-        await self.wait_connected(self.timeout * len(self.client.hosts))
+        seconds = self.timeout * len(self.client.hosts)
+        deadline = self.world.monotonic() + seconds
+        if await self._try_each_address():
+            return
+        cause, message = None, self.client.logger.last_message
+        if message and "time-out" not in message:  # a probe of a silent server would hang as well
+            cause = await self.world.aside(partial(diagnose, self.client, self.timeout))
+        if not (cause and cause.permanent):
+            await self._wait_for(self._has_login_result, deadline - self.world.monotonic())
+        if not self._check_login():
+            raise cause.fault(self.where) if cause else self.connect_fault(seconds)
 
-    async def request_from(self, host: str, port: int, request: Request) -> Any:
+    async def request_from(self, server: Server, request: Request) -> Any:
         """Send a request to one specific server with a temporary client, and return the result.
 
         Raises:
-            Fault: The server did not respond within `PROBE_TIMEOUT`.
+            Fault: The server did not respond.
         """
 
         def make_client() -> KazooClient:
             client = self._make_client()
-            client.set_hosts(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+            client.set_hosts(format_address((server.name, server.address[1])))
+            client.handler.only_address = server.address
             return client
 
-        temporary = Connection(make_client, self.world, min(self.timeout, PROBE_TIMEOUT))
+        temporary = Connection(make_client, self.world, self.timeout)
         try:
-            await temporary.start()
+            if not await temporary._try_each_address():
+                raise temporary.connect_fault(self.timeout)
             (result,) = await temporary.request(request)
             return result
         finally:
@@ -129,36 +142,23 @@ class Connection(Requester):
     async def wait_connected(self, seconds: float = 0.0) -> None:
         """Wait up to ``seconds`` (default: `timeout`) for a connection. Raises `Fault`."""
         seconds = seconds or self.timeout
-        deadline = self.world.monotonic() + seconds
-        while not self.connected:
-            remaining = deadline - self.world.monotonic()
-            if remaining <= 0:
-                raise self.connect_fault(seconds)
-            await self.world.answered(self._add_waiter, remaining)  # waits for the callback
+        if not await self._wait_for(lambda: self.connected, seconds):
+            raise self.connect_fault(seconds)
 
     def connect_fault(self, seconds: float = 0.0) -> Fault:
         """Return a fault that explains why there is no connection after ``seconds``."""
         logger = self.client.logger
-        if logger.auth_error:
-            advice = (
-                "check zookeeper.user and zookeeper.password; with auth: sasl, servers from 3.9 on "
-                "need -Dzookeeper.fips-mode=false"
-            )
-            # `unfit` marks a permanent error, which a retry cannot fix.
-            return Fault(f"{self.where}: the user or password was refused", advice, unfit=True)
+        if cause := self.sockets.login_error or (logger.auth_error and LOGIN_REFUSED):
+            return cause.fault(self.where)
         if problem := self.sockets.session_timeout_error():
+            # `unfit` marks a permanent error, which a retry cannot fix.
             return Fault(f"{self.where}: {problem}", unfit=True)
-        if "CERTIFICATE_VERIFY_FAILED" in logger.last_message:
-            return Fault(
-                f"{self.where}: the server's certificate is not trusted",
-                "set zookeeper.ca_file, and use the host name that is in the certificate "
-                f"({logger.last_message})",
-                unfit=True,
-            )
-        advice = "check zookeeper.hosts, and that a majority of the servers is up"
+        advice = UNREACHABLE_ADVICE
         # The server closed the connection before the handshake.
         if logger.last_message.endswith(("socket connection broken", "reset by peer")):
             advice = CLOSED_BY_SERVER_ADVICE
+        elif logger.last_message.endswith("during the login"):
+            advice = "check the network; ZooKeeper 3.5 also does this after a wrong SASL password"
         advice = f"{advice} ({logger.last_message or 'no answer'})"
         return Fault(f"{self.where}: no connection within {seconds:g} s", advice)
 
@@ -172,6 +172,50 @@ class Connection(Requester):
             client = self.client
         await self.world.aside(partial(self._stop_client, client, end_session=end_session))
 
+    async def _try_each_address(self) -> bool:
+        """Start the client, and return whether it logs in during its first round of attempts.
+
+        Raises:
+            Fault: A server has refused this client for good.
+        """
+        self._start_client(self.client)
+        sockets, attempts = self.sockets, 0
+        seconds = self.timeout * len(self.client.hosts)
+        # A name can have any number of addresses, so the wait goes on while kazoo tries new ones.
+        while not await self._wait_for(
+            lambda: sockets.tried_all or self._has_login_result(), seconds
+        ):
+            if attempts == sockets.attempts:
+                break
+            attempts, seconds = sockets.attempts, _STEPS_PER_ATTEMPT * self.timeout
+        return self._check_login()
+
+    def _has_login_result(self) -> bool:
+        return self._is_logged_in() or self.connect_fault().unfit
+
+    def _is_logged_in(self) -> bool:
+        """Return whether the login is complete. kazoo counts as connected before that."""
+        transport = self.sockets.transport
+        return self.connected and transport is not None and transport.logged_in
+
+    def _check_login(self) -> bool:
+        """Return whether the client is logged in. Raise `Fault` if it was refused for good."""
+        if self._is_logged_in():
+            return True
+        if (fault := self.connect_fault()).unfit:
+            raise fault
+        return False
+
+    async def _wait_for(self, condition: Callable[[], bool], seconds: float) -> bool:
+        """Wait up to ``seconds`` for a condition on kazoo's state, and return whether it holds."""
+        deadline = self.world.monotonic() + seconds
+        while not condition():
+            remaining = deadline - self.world.monotonic()
+            if remaining <= 0:
+                return False
+            await self.world.answered(partial(self._add_waiter, condition), remaining)
+        return True
+
     def _start_client(self, client: KazooClient) -> None:
         self.client = client
         self._zk_session_id = None
@@ -179,6 +223,7 @@ class Connection(Requester):
         self.connected_since = self.world.monotonic()
         self.generation += 1
         client.add_listener(partial(self._on_state_change, client))
+        client.handler.on_progress = self._wake_waiters
         client.start_async()
 
     def _stop_client(self, client: KazooClient, *, end_session: bool) -> None:
@@ -213,15 +258,18 @@ class Connection(Requester):
             if state == KazooState.LOST:
                 self._zk_session_id = None
                 self.on_session_lost()
+        self._wake_waiters()
+        self.world.bell.ring()  # wake the receiver of the store's events
+
+    def _wake_waiters(self) -> None:
         with self._lock:
             waiters, self._waiters = self._waiters, []
         for wake in waiters:
             wake()
-        self.world.bell.ring()  # wake the receiver of the store's events
 
-    def _add_waiter(self, wake: Callable[[], object]) -> None:
-        """Call ``wake`` at the next state change, and also now if already connected."""
+    def _add_waiter(self, condition: Callable[[], bool], wake: Callable[[], object]) -> None:
+        """Call ``wake`` at the next state change, and also now if ``condition`` already holds."""
         with self._lock:
             self._waiters.append(wake)
-        if self.connected:
+        if condition():
             wake()

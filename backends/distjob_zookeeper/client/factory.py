@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import importlib.util
+import logging
+import ssl
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from kazoo.client import KazooClient
@@ -11,11 +14,19 @@ from kazoo.protocol.states import KeeperState
 from kazoo.retry import KazooRetry
 from kazoo.security import CREATOR_ALL_ACL
 
+from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.backend.transport import tls_context
 from distjob.errors import ConfigError
 from distjob_zookeeper.client.sockets import KazooLogger, SocketHandler
-from distjob_zookeeper.settings import ZookeeperRecipe, ZookeeperSettings, parse_hosts
+from distjob_zookeeper.settings import (
+    ZookeeperRecipe,
+    ZookeeperSettings,
+    format_address,
+    parse_hosts,
+)
+
+log = logging.getLogger("distjob.zookeeper")
 
 
 def client_factory(
@@ -34,22 +45,21 @@ def client_factory(
     make = (isinstance(settings, ZookeeperRecipe) and settings.make) or KazooClient
     refuse("ZooKeeper", "eventlet")  # raises if eventlet has patched this process
     hosts, chroot = parse_hosts(settings.hosts)
-    tls = tls_context(settings, "zookeeper") if settings.tls else None
-    options = _credentials(settings)
+    tls = _tls_loader(settings) if settings.tls else None
+    login = _Login(settings)
     # The chroot is not passed to kazoo, which would not create it. distjob prefixes its paths.
-    options["hosts"] = ",".join(
-        f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in hosts
-    )
+    servers = ",".join(map(format_address, hosts))
 
     def make_client() -> KazooClient:
         sockets = SocketHandler(settings.timeout, min_timeout or session_timeout, tls)
         backoff = KazooRetry(max_tries=-1, delay=0.05, max_delay=1.0, sleep_func=sockets.sleep_func)
         client = make(
+            hosts=servers,
             timeout=session_timeout,
             handler=sockets,
             logger=KazooLogger(),
             connection_retry=backoff,
-            **options,
+            **login.options(),
         )
         if client.handler is not sockets or not isinstance(client.logger, KazooLogger):
             msg = "ZookeeperRecipe.make must pass handler=... and logger=... on to KazooClient"
@@ -58,22 +68,61 @@ def client_factory(
             raise ConfigError("ZookeeperRecipe.make must not start the client")
         if client.chroot:
             raise ConfigError("ZookeeperRecipe.make must not set a chroot; use zookeeper.hosts")
+        sockets.before_connect = partial(login.refresh, client)
         return client
 
     return make_client, chroot
 
 
-def _credentials(settings: ZookeeperSettings) -> dict[str, Any]:
-    """Return the `KazooClient` arguments for authentication and the default ACL."""
-    if not settings.user:
-        return {}
-    options: dict[str, Any] = {"default_acl": CREATOR_ALL_ACL}
-    if settings.auth == "digest":
-        return options | {"auth_data": [("digest", f"{settings.user}:{settings.password}")]}
-    if importlib.util.find_spec("puresasl") is None:
-        raise ConfigError(
-            'zookeeper.auth is "sasl", which needs pure-sasl:'
-            ' pip install "distjob-vm[zookeeper-sasl]"'
-        )
-    login = {"username": settings.user, "password": settings.password}
-    return options | {"sasl_options": {"mechanism": "DIGEST-MD5", **login}}
+def _tls_loader(settings: ZookeeperSettings) -> Callable[[], ssl.SSLContext]:
+    """Check the TLS files, and return a function that reads them again. Raises `ConfigError`."""
+    context = tls_context(settings, "zookeeper")
+
+    def reload() -> ssl.SSLContext:
+        nonlocal context
+        try:
+            context = tls_context(settings, "zookeeper")
+        except (ConfigError, OSError) as error:  # the files may be in the middle of a rotation
+            log.warning("%s; using the previous certificates", error)
+        return context
+
+    return reload
+
+
+class _Login:
+    """The credentials of one store's kazoo clients, which follow changes of their files.
+
+    With ``digest``, the password is part of the identity in each node's ACL. So a new password is
+    presented in addition to the earlier ones, without which the client would lose its own nodes.
+    """
+
+    def __init__(self, settings: ZookeeperSettings) -> None:
+        self._settings = settings
+        self._sasl = {"mechanism": "DIGEST-MD5"}
+        """The SASL options. kazoo keeps a reference, and reads them at each login."""
+        self._digests: set[tuple[str, str]] = set()
+        if settings.auth == "sasl" and importlib.util.find_spec("puresasl") is None:
+            raise ConfigError(
+                'zookeeper.auth is "sasl", which needs pure-sasl:'
+                ' pip install "distjob-vm[zookeeper-sasl]"'
+            )
+        self._read()
+
+    def options(self) -> dict[str, Any]:
+        """Return the `KazooClient` arguments for authentication and the default ACL."""
+        if not self._settings.user:
+            return {}
+        if self._settings.auth == "sasl":
+            return {"default_acl": CREATOR_ALL_ACL, "sasl_options": self._sasl}
+        return {"default_acl": CREATOR_ALL_ACL, "auth_data": sorted(self._digests)}
+
+    def refresh(self, client: KazooClient) -> None:
+        """Read the credentials again, for the next login of ``client``."""
+        self._read()
+        if self._digests.intersection(client.auth_data):  # unless a recipe has replaced them
+            client.auth_data.update(self._digests)
+
+    def _read(self) -> None:
+        user, password = current(self._settings.user), current(self._settings.password)
+        self._sasl.update(username=user, password=password)
+        self._digests.add(("digest", f"{user}:{password}"))

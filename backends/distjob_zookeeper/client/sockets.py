@@ -2,7 +2,10 @@
 
 kazoo lets its handler open connections and wait for them. `SocketHandler` uses that to add:
 
-- A timeout for connecting and for the handshake.
+- A timeout for connecting, for the handshake and for the login.
+- Certificates and passwords that are read again for each connection.
+- Retries after a failed login. kazoo would give up its ZooKeeper session and never reconnect, even
+  if the connection was only interrupted, or the password file is about to be replaced.
 - A way to abort the socket from another thread. Without it, kazoo cannot be stopped while a server
   is silent, and cannot be stopped without ending its ZooKeeper session.
 - The time of the last read, and the session timeout that the server granted. kazoo exposes neither.
@@ -23,17 +26,25 @@ import selectors
 import socket
 import ssl
 import struct
+from collections.abc import Callable
 from typing import Any
 
-from kazoo.handlers.threading import SequentialThreadingHandler
+from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
 
 from distjob.clock import monotonic
+from distjob_zookeeper import faults
 from distjob_zookeeper.client.requests import RequestResult
 
 log = logging.getLogger("distjob.zookeeper")
 
 _HANDSHAKE = struct.Struct("!iii")
 """The start of a server's handshake: length, protocol version, session timeout in ms."""
+_LOGIN_REPLY = struct.Struct("!iiqi")
+"""The start of each reply during the login: length, request number, zxid, error code."""
+_NO_TOKEN = b"\xff" * 4
+"""The body of a SASL reply without a token."""
+_MAX_EMPTY_TOKENS = 2
+"""A server without SASL answers every step without a token, and kazoo would ask forever."""
 _READ_SIZE = 65536
 """Bytes to read from the socket at once."""
 
@@ -48,11 +59,16 @@ class Transport:
         """The monotonic time of the last read; 0.0 before the first one."""
         self.aborted = False
         """Whether `abort` was called. kazoo notices that a moment later."""
+        self.logged_in = False
+        """Whether the handshake and the login, if any, are complete."""
         self._sock = sock
         # Bind these two directly: every request uses them, and `__getattr__` is slow.
         self.fileno, self.send = sock.fileno, sock.send
         self._handler = handler
-        self._handshake = b""
+        self._logging_in = False
+        self._unparsed = b""
+        """The incomplete reply that has arrived so far, until the login is complete."""
+        self._empty_tokens = 0
         self._buffer = b""
         self._consumed = 0
         """Bytes of the buffer that kazoo has already consumed."""
@@ -60,8 +76,9 @@ class Transport:
     def recv(self, size: int) -> bytes:
         """Return at most ``size`` bytes; empty if the server has closed the connection."""
         if self._consumed == len(self._buffer):
-            self._buffer, self._consumed = self._sock.recv(max(size, _READ_SIZE)), 0
-            self._on_read()
+            read = self._sock.recv if self.logged_in else self._read_before_login
+            self._buffer, self._consumed = read(max(size, _READ_SIZE)), 0
+            self.last_read_at = monotonic()
         start, self._consumed = self._consumed, min(self._consumed + size, len(self._buffer))
         return self._buffer[start : self._consumed]
 
@@ -73,13 +90,44 @@ class Transport:
         decrypted = self._sock.pending() if isinstance(self._sock, ssl.SSLSocket) else 0
         return len(self._buffer) - self._consumed + decrypted
 
-    def _on_read(self) -> None:
-        """Record the time of a read, and report the session timeout once the handshake is in."""
-        self.last_read_at = monotonic()
-        if len(self._handshake) < _HANDSHAKE.size:
-            self._handshake += self._buffer
-            if len(self._handshake) >= _HANDSHAKE.size:
-                self._handler.on_handshake(_HANDSHAKE.unpack_from(self._handshake)[2] / 1000)
+    def _read_before_login(self, size: int) -> bytes:
+        """Read from the socket, and check the replies to the handshake and the login.
+
+        Raises:
+            KazooTimeoutError: The login failed. kazoo retries a SASL login only after this error.
+        """
+        try:
+            data = self._sock.recv(size)
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            raise
+        except OSError:
+            if not self._logging_in:
+                raise
+            data = b""
+        if self._logging_in and not data:
+            raise KazooTimeoutError("the connection was closed during the login")
+        self._unparsed += data
+        while len(self._unparsed) >= (end := 4 + int.from_bytes(self._unparsed[:4])):
+            reply, self._unparsed = self._unparsed[:end], self._unparsed[end:]
+            self._check_reply(reply)
+        return data
+
+    def _check_reply(self, reply: bytes) -> None:
+        """Check one complete reply to the handshake or to a step of the login."""
+        if len(reply) < _LOGIN_REPLY.size:
+            raise KazooTimeoutError("the response is not from a ZooKeeper server")
+        if not self._logging_in:
+            self._logging_in = True
+            self._handler.on_handshake(_HANDSHAKE.unpack_from(reply)[2] / 1000)
+            return
+        self._empty_tokens += reply[_LOGIN_REPLY.size :] == _NO_TOKEN
+        if _LOGIN_REPLY.unpack_from(reply)[3]:
+            self._handler.login_error = faults.LOGIN_REFUSED
+        elif self._empty_tokens > _MAX_EMPTY_TOKENS:
+            self._handler.login_error = faults.NO_SASL
+        else:
+            return
+        raise KazooTimeoutError(self._handler.login_error.text)
 
     def abort(self) -> None:
         """Shut down the socket without notifying the server. Can be called from any thread."""
@@ -96,14 +144,19 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
     """The kazoo handler of one client.
 
     Args:
-        connect_timeout: Seconds allowed for connecting, and again for the handshake.
+        connect_timeout: Seconds allowed for connecting, and again for each reply until the login
+            is complete.
         required_timeout: The shortest acceptable ZooKeeper session timeout, in seconds. A server
             that grants less is disconnected at once, because sessions would end early there.
-        tls: The TLS context. If None, kazoo connects according to its client's own settings.
+        tls: Returns the TLS context for a new connection. If None, kazoo connects according to its
+            client's own settings.
     """
 
     def __init__(
-        self, connect_timeout: float, required_timeout: float, tls: ssl.SSLContext | None
+        self,
+        connect_timeout: float,
+        required_timeout: float,
+        tls: Callable[[], ssl.SSLContext] | None,
     ) -> None:
         super().__init__()
         self.transport: Transport | None = None
@@ -111,8 +164,20 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         self.granted_timeout = 0.0
         """The session timeout that the most recent server granted, in seconds."""
         self.required_timeout = required_timeout
+        self.tls = tls
+        self.attempts = 0
+        """The number of connections that kazoo has tried to open."""
+        self.tried_all = False
+        """Whether kazoo has tried every address of every server at least once."""
+        self.login_error: faults.Cause | None = None
+        """Why a server refused the login; None after a successful one."""
+        self.only_address: tuple[str, int] | None = None
+        """If set, the address that replaces those to which the servers' names resolve."""
+        self.before_connect: Callable[[], None] = lambda: None
+        """Called in kazoo's thread before each connection, to update the credentials."""
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called in kazoo's thread when a login is complete, and when `tried_all` is set."""
         self._connect_timeout = connect_timeout
-        self._tls = tls
         self._pid = os.getpid()
         self._aborted = False
 
@@ -121,10 +186,23 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
     def async_result(self) -> RequestResult:
         return RequestResult(self)
 
-    def create_connection(self, *args: Any, **kwargs: Any) -> Transport:
-        """Open a connection for kazoo. Raises OSError."""
+    def sleep_func(self, seconds: float) -> None:
+        """Sleep between two rounds of connection attempts."""
+        if not self.tried_all:
+            self.tried_all = True
+            self.on_progress()
+        super().sleep_func(seconds)
+
+    def create_connection(self, address: tuple[str, int], **kwargs: Any) -> Transport:
+        """Open a connection for kazoo. Raises OSError or `KazooTimeoutError`."""
+        self.attempts += 1
+        self.before_connect()
         started_at = monotonic()
-        transport = self.transport = Transport(self.connect(*args, **kwargs), started_at, self)
+        try:
+            sock = self.connect(self.only_address or address, **kwargs)
+        except TimeoutError as error:  # kazoo would log its `strerror`, which is None
+            raise KazooTimeoutError("no answer") from error
+        transport = self.transport = Transport(sock, started_at, self)
         if self._aborted:  # aborted while connecting
             transport.abort()
         return transport
@@ -132,9 +210,14 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
     def select(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None = None) -> Any:
         """Wait like `select.select`, and count a socket with buffered data as readable."""
         transports = [sock for sock in rlist if isinstance(sock, Transport)]
-        # No read yet means that the handshake is pending. kazoo would wait a whole session timeout
-        # for it.
-        if any(not transport.last_read_at for transport in transports):
+        for transport in transports:
+            if transport.logged_in:
+                continue
+            if len(rlist) > 1:  # only after the login does kazoo also wait for new requests
+                transport.logged_in, self.login_error = True, None
+                self.on_progress()
+                continue
+            # kazoo would wait up to a whole session timeout for the handshake or the login.
             timeout = (
                 self._connect_timeout if timeout is None else min(timeout, self._connect_timeout)
             )
@@ -181,14 +264,15 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         connect_timeout = (
             self._connect_timeout if timeout is None else min(timeout, self._connect_timeout)
         )
-        if self._tls is None:
+        if self.tls is None:
             return super().create_connection(
                 address, hostname=hostname, timeout=connect_timeout, **kwargs
             )
+        context = self.tls()
         sock = socket.create_connection(address, connect_timeout)
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            return self._tls.wrap_socket(sock, server_hostname=hostname)
+            return context.wrap_socket(sock, server_hostname=hostname)
         except (OSError, ValueError):
             sock.close()
             raise

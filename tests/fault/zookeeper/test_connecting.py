@@ -117,7 +117,7 @@ def test_sasl_accepts_only_the_right_password_and_survives_a_restart(
     wrong = {"user": "distjob", "password": SECRET, "auth": "sasl"}
     assert_rejected(ConfigError, "refused.*fips-mode", lambda: open_zookeeper(node.hosts, **wrong))
     assert_rejected(ConfigError, "user", lambda: open_zookeeper(node.hosts))
-    node.kill()  # kazoo treats an interrupted login as a wrong password, and never reconnects.
+    node.kill()
     node.start()
     assert try_until(lambda: store.open_session(TTL, "again"))
 

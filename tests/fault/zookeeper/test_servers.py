@@ -157,6 +157,9 @@ def test_liveness_checks_renewals_and_commits_fail_without_a_quorum(
         store.keep_alive(session)
     with pytest.raises(BackendUnavailable):
         store.commit("vm", version, b"y", session, ())
+    wait_for(lambda: "not currently serving" in leader.ask("srvr"), "the leader stepped down")
+    with pytest.raises(BackendUnavailable, match=r"not serving requests: .*no majority"):
+        open_zookeeper(leader.hosts, timeout=4.0)
 
 
 # -- clients --------------------------------------------------------------------------------------
@@ -165,7 +168,7 @@ def test_liveness_checks_renewals_and_commits_fail_without_a_quorum(
 def test_kazoo_client_that_stopped_reconnecting_is_replaced(
     zookeeper_server: ZookeeperNode, open_zookeeper: Open
 ) -> None:
-    """kazoo treats an interrupted login as a wrong password, and never reconnects."""
+    """kazoo never reconnects after an error of its SASL library."""
     store = open_zookeeper(zookeeper_server.hosts)
     session = store.open_session(TTL, "me")
     client = kazoo_of(store)

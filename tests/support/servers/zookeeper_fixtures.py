@@ -8,7 +8,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -121,6 +121,13 @@ def spawn_zookeeper(
     returns
     when the node is ready.
     """
+    with spawning(tmp_path_factory) as spawn:
+        yield spawn
+
+
+@contextmanager
+def spawning(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., ZookeeperNode]]:
+    """Yield the function of `spawn_zookeeper`, and stop its nodes after the block."""
     plan = zookeeper_plan()
     with ExitStack() as stack:
 

@@ -307,7 +307,8 @@ def test_subclasses_of_kazoo_classes_override_only_the_intended_names(
     assert not [name for name in added if hasattr(base, name)]
     changed = {name for name in vars(type(instance)) if not name.startswith("__")}
     public = {name for name in changed if hasattr(base, name)}
-    assert public <= {"set", "set_exception", "async_result", "create_connection", "select", "stop"}
+    handler_methods = {"async_result", "create_connection", "select", "sleep_func", "stop"}
+    assert public <= {"set", "set_exception", *handler_methods}
 
 
 def test_kazoo_has_every_attribute_that_the_backend_uses() -> None:
@@ -319,7 +320,8 @@ def test_kazoo_has_every_attribute_that_the_backend_uses() -> None:
         *("start_async", "stop", "close", "add_listener", "client_id", "client_state", "connected"),
         *("get_async", "get_children_async", "exists_async", "sync_async", "get_acls_async"),
         *("transaction", "handler", "logger", "hosts", "chroot", "use_ssl", "ca", "certfile"),
-        *("keyfile", "keyfile_password", "verify_certs", "check_hostname"),
+        *("keyfile", "keyfile_password", "verify_certs", "check_hostname", "auth_data"),
+        "default_acl",
     ):
         assert hasattr(client, name), name
     transaction = client.transaction()

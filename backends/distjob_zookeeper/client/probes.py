@@ -1,0 +1,190 @@
+"""Queries single servers with the command ``srvr``, and finds out why a connection failed.
+
+kazoo reports most failures as a closed connection: a server without a majority, a proxy without a
+server, and TLS on only one side. A probe tells them apart. It sends no credentials other than the
+client's certificate, and goes only to the configured servers. All functions block.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE, UNREACHABLE_ADVICE, Cause
+from distjob_zookeeper.settings import format_address
+
+if TYPE_CHECKING:
+    from kazoo.client import KazooClient
+
+_MAX_RESPONSE_BYTES = 4096
+_NOT_YET_VALID = 9
+"""OpenSSL's verification error for a certificate that is newer than this host's clock."""
+_TLS_ALERT = "\x15\x03"
+"""The start of a TLS alert record."""
+_NO_TLS = Cause(
+    "the port does not use TLS",
+    "use the servers' secureClientPort in zookeeper.hosts, or set zookeeper.tls to false",
+    permanent=True,
+)
+
+
+class Server(NamedTuple):
+    """One address of an entry in ``zookeeper.hosts``."""
+
+    name: str
+    """The configured host, which the server's certificate must name."""
+    address: tuple[str, int]
+
+    def __str__(self) -> str:
+        host, port = self.address
+        return format_address((self.name, port)) + ("" if host == self.name else f" ({host})")
+
+
+def list_servers(client: KazooClient) -> list[Server]:
+    """Return the servers of a client that has been connected. A name can stand for several.
+
+    A host with both IPv4 and IPv6 addresses is listed once, with the kind that the client uses. A
+    name that cannot be resolved is listed as it is.
+    """
+    uses_ipv6 = client.handler.transport.family == socket.AF_INET6
+    servers = []
+    for host, port in client.hosts:
+        try:
+            found = _resolve(host, port)
+        except OSError:
+            found = [Server(host, (host, port))]
+        servers += [server for server in found if (":" in server.address[0]) == uses_ipv6] or found
+    return servers
+
+
+def query(client: KazooClient, server: Server, timeout: float, command: bytes = b"srvr") -> str:
+    """Return a server's response to ``srvr``; empty if it closes the connection. Raises OSError."""
+    names = ("use_ssl", "ca", "certfile", "keyfile", "keyfile_password")
+    tls = {name: getattr(client, name) for name in (*names, "verify_certs", "check_hostname")}
+    with client.handler.connect(server.address, server.name, timeout, **tls) as sock:
+        return _exchange(sock, timeout, command)
+
+
+def diagnose(client: KazooClient, timeout: float) -> Cause | None:
+    """Probe all servers, and return why they cannot be used; None if no fault was found.
+
+    The cause is permanent only if it is so for every entry of ``zookeeper.hosts``, because one
+    server that recovers is enough to connect.
+    """
+    causes = {host: _diagnose_host(client, *host, timeout) for host in client.hosts}
+    found = {host: cause for host, cause in causes.items() if cause}
+    if not found:
+        return None
+    texts = {cause.text for cause in found.values()}
+    if len(texts) > 1 or len(found) < len(causes):
+        texts = {f"{format_address(host)}: {cause.text}" for host, cause in found.items()}
+    return Cause(
+        "; ".join(sorted(texts)),
+        max(found.values(), key=lambda cause: cause.permanent).advice,
+        permanent=all(cause and cause.permanent for cause in causes.values()),
+    )
+
+
+def _resolve(host: str, port: int) -> list[Server]:
+    """Return the distinct addresses of ``host``. Raises OSError."""
+    found = socket.getaddrinfo(host, port, 0, 0, socket.IPPROTO_TCP)
+    return list(dict.fromkeys(Server(host, (str(info[4][0]), int(info[4][1]))) for info in found))
+
+
+def _diagnose_host(client: KazooClient, host: str, port: int, timeout: float) -> Cause | None:
+    """Return the most specific cause among the addresses of one host."""
+    try:
+        servers = _resolve(host, port)
+    except OSError as error:
+        advice = "check zookeeper.hosts and this host's DNS"
+        return Cause(f"the name cannot be resolved ({error.strerror})", advice)
+    causes = [cause for server in servers if (cause := _diagnose_server(client, server, timeout))]
+    # A name such as localhost often has a second address at which nothing listens.
+    return max(causes, key=lambda c: (c.permanent, c.advice != UNREACHABLE_ADVICE), default=None)
+
+
+def _diagnose_server(client: KazooClient, server: Server, timeout: float) -> Cause | None:
+    tls = bool(client.handler.tls or client.use_ssl)
+    try:
+        # A TLS port waits for five bytes before it rejects plain text.
+        response = query(client, server, timeout, b"srvr" if tls else b"srvr\n")
+    except ssl.SSLError as error:
+        if cause := _tls_cause(error):
+            return cause
+        response = ""
+    except (ConnectionResetError, BrokenPipeError):
+        response = ""
+    except OSError as error:
+        return Cause(f"cannot connect ({error.strerror or 'no answer'})", UNREACHABLE_ADVICE)
+    if "not currently serving" in response:
+        advice = "it is starting or has no majority; check that the other servers are up"
+        return Cause("the server is not serving requests", advice)
+    if _is_zookeeper(response):
+        return None
+    if response and not response.startswith(_TLS_ALERT):
+        text = f"the server is not ZooKeeper: it answers {response[:20]!r}"
+        return Cause(text, "use the servers' clientPort in zookeeper.hosts", permanent=True)
+    return _diagnose_closed(server, timeout, tls=tls)
+
+
+def _diagnose_closed(server: Server, timeout: float, *, tls: bool) -> Cause:
+    """Explain a connection that was closed without a response, by trying the other transport."""
+    with suppress(OSError), socket.create_connection(server.address, timeout) as sock:
+        if tls and _is_zookeeper(_exchange(sock, timeout)):
+            return _NO_TLS
+        if not tls and _speaks_tls(sock):
+            advice = "set zookeeper.tls to true, or use the servers' clientPort"
+            return Cause("the port requires TLS", advice, permanent=True)
+    return Cause("the connection was closed without a response", CLOSED_BY_SERVER_ADVICE)
+
+
+def _tls_cause(error: ssl.SSLError) -> Cause | None:
+    """Return the cause of a TLS error; None if the connection was merely closed."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return Cause(
+            f"the server's certificate is not trusted ({error.verify_message.rstrip('.')})",
+            "set zookeeper.ca_file, use the host name that is in the certificate, and check its "
+            "dates",
+            permanent=error.verify_code != _NOT_YET_VALID,
+        )
+    reason = getattr(error, "reason", None) or ""
+    if reason == "WRONG_VERSION_NUMBER":
+        return _NO_TLS
+    if "ALERT" not in reason:
+        return None
+    if "INTERNAL_ERROR" in reason:
+        return Cause(f"the server's TLS has failed ({reason})", "check the server's log")
+    return Cause(
+        f"the server refused the TLS handshake ({reason})",
+        "set zookeeper.cert_file and key_file to a valid certificate that the server trusts",
+        permanent=True,
+    )
+
+
+def _speaks_tls(sock: socket.socket) -> bool:
+    """Return whether the peer answers a TLS handshake. No CA is trusted, so it never completes."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    try:
+        context.wrap_socket(sock).close()
+    except ssl.SSLError as error:
+        return isinstance(error, ssl.SSLCertVerificationError) or "ALERT" in str(error)
+    return True
+
+
+def _is_zookeeper(response: str) -> bool:
+    return "zookeeper" in response.lower() or "not in the whitelist" in response
+
+
+def _exchange(sock: Any, timeout: float, command: bytes = b"srvr") -> str:
+    """Send ``command`` and return the response. Raises OSError if none arrives."""
+    sock.settimeout(timeout)
+    with suppress(OSError):  # the server may have sent a TLS alert and closed; the read reports it
+        sock.sendall(command)
+    response = sock.recv(_MAX_RESPONSE_BYTES)
+    with suppress(OSError):
+        while 0 < len(response) < _MAX_RESPONSE_BYTES and (part := sock.recv(_MAX_RESPONSE_BYTES)):
+            response += part
+    return str(response.decode(errors="replace"))
