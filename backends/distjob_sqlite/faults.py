@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pwd
 import stat
+from contextlib import suppress
 from pathlib import Path
 
 from distjob.backend.source import Fault
@@ -36,6 +37,8 @@ def translate_fault(
         connecting: Whether the file is being opened for the first time.
         unanswered: Whether the problem hit a commit that may have been applied.
     """
+    if connecting and fault is FileFault.UNUSABLE and _is_out_of_inodes(path.parent):
+        return Fault(f"{path}: {detail}", "the disk has no free inodes; delete some files")
     # `unfit` marks a permanent error, which a retry cannot fix.
     if connecting and fault in (FileFault.UNUSABLE, FileFault.NOT_SQLITE):
         return Fault(f"sqlite.path {path}: {detail}", _advice_for_path(path), unfit=True)
@@ -70,12 +73,26 @@ def _advice_for_path(path: Path) -> str:
             f"{error.strerror}; run as the user of the controllers, give this user access to"
             f" {path.parent}, or change sqlite.path"
         )
+    with suppress(OSError):
+        if os.statvfs(path.parent).f_flag & os.ST_RDONLY:
+            return (
+                f"{path.parent} is on a read-only file system; mount it writable (with systemd: "
+                "ReadWritePaths), or change sqlite.path"
+            )
     for target in (path.parent, path):
         if target.exists() and not os.access(target, os.W_OK, effective_ids=True):
             owner = target.stat().st_uid
-            if owner != os.geteuid():  # Otherwise the file system is read-only.
+            if owner != os.geteuid():
                 return f"this user cannot write to {target}: run as the owner, {_user_name(owner)}"
     return "it must be a writable SQLite file in a writable directory, or not exist yet"
+
+
+def _is_out_of_inodes(folder: Path) -> bool:
+    try:
+        usage = os.statvfs(folder)
+    except OSError:
+        return False
+    return usage.f_files > 0 and not usage.f_favail  # btrfs has no limit, and reports 0 for both
 
 
 def _user_name(uid: int) -> str:

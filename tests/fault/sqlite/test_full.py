@@ -1,4 +1,4 @@
-"""Jobs can still be ended when the disk is full."""
+"""Jobs can still be ended when the disk is full. A connect names a full or read-only disk."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from distjob import connect
+from distjob import BackendUnavailable, ConfigError, connect
 
 
 @pytest.fixture
@@ -31,6 +31,34 @@ def fill(disk: Path) -> None:
     with suppress(OSError), (disk / "filler").open("wb", buffering=0) as file:
         while True:
             file.write(b"x" * 512)
+
+
+@pytest.mark.parametrize("exists", [False, True], ids=["a new file", "an existing file"])
+def test_full_disk_at_connect_is_an_outage(disk: Path, exists: bool) -> None:
+    settings = {"sqlite": {"path": str(disk / "jobs.db")}}
+    if exists:
+        connect(settings).close()
+    fill(disk)
+    with pytest.raises(BackendUnavailable, match="free space"):
+        connect(settings)
+    (disk / "filler").unlink()
+    connect(settings).close()
+
+
+def test_read_only_file_system_is_a_config_error(disk: Path) -> None:
+    subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
+    with pytest.raises(ConfigError, match="is on a read-only file system"):
+        connect({"sqlite": {"path": str(disk / "jobs.db")}})
+
+
+def test_disk_without_free_inodes_is_an_outage(disk: Path) -> None:
+    """SQLite reports this like a missing permission."""
+    subprocess.run(["mount", "-o", "remount,nr_inodes=16", str(disk)], check=True)
+    with suppress(OSError):
+        for number in range(16):
+            (disk / str(number)).touch()
+    with pytest.raises(BackendUnavailable, match="free inodes"):
+        connect({"sqlite": {"path": str(disk / "jobs.db")}})
 
 
 def test_jobs_can_be_ended_on_a_full_disk(disk: Path) -> None:

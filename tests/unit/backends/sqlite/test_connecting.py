@@ -16,11 +16,12 @@ import msgspec
 import pytest
 
 from distjob import clock
-from distjob.config import backends, load
-from distjob.errors import ConfigError
+from distjob.config import backends, load, open_backend, open_backend_async
+from distjob.errors import BackendUnavailable, ConfigError
 from distjob.sqlitefile.filesystems import filesystems
 from distjob.store import Store
 from distjob_sqlite import SqliteSettings, backend, database
+from support.aio import run
 from support.mounts import LinkKind, alias_path
 
 Connect = Callable[..., Store]
@@ -224,3 +225,12 @@ def test_many_processes_can_create_the_file_concurrently(
         store = backends.connect("sqlite", SqliteSettings(path=f"{path}-{n}"), "default", 10.0)
         assert len(list(store.scan())) == 6
         store.close()
+
+
+@pytest.mark.parametrize("api", ["blocking", "asyncio"])
+def test_file_that_stays_locked_at_connect_is_an_outage(path: Path, api: str) -> None:
+    settings = load({"sqlite": {"path": str(path), "busy_timeout": 0.05}})
+    with closing(sqlite3.connect(path, isolation_level=None)) as other:
+        other.execute("BEGIN EXCLUSIVE")
+        with pytest.raises(BackendUnavailable, match=r"locked.*look for a backup tool"):
+            open_backend(settings) if api == "blocking" else run(open_backend_async(settings))
