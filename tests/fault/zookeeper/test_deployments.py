@@ -426,7 +426,7 @@ def test_silent_address_of_a_name_is_skipped_at_connect(
     proxy.stall()
     names["zk.test"] = [("127.0.0.1", proxy.port), (zookeeper_server.host, zookeeper_server.port)]
     store = open_zookeeper("zk.test", recipe={"randomize_hosts": False})
-    assert store.keep_alive(store.open_session(10.0, "me"))
+    assert try_until(lambda: store.read("vm")).value is None
 
 
 @pytest.mark.second_tier
