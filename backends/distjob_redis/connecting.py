@@ -26,7 +26,6 @@ from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.factory import ServerFactory
 from distjob_redis.client.sentinel import SentinelRouter
 from distjob_redis.client.server import Command, Router, Server
-from distjob_redis.faults import add_tls_advice
 from distjob_redis.guarantees import GUARANTEES
 from distjob_redis.layout import APPEND, COMMIT, OVERDUE, SETTLE, Layout, session_value
 from distjob_redis.migration import find_pending, migrate
@@ -38,7 +37,6 @@ from distjob_redis.safety import (
 )
 from distjob_redis.settings import RedisSettings
 from distjob_redis.source import RedisSource
-from distjob_redis.url import parse_url
 
 log = logging.getLogger("distjob.redis")
 
@@ -83,31 +81,29 @@ async def open_source(
     down: dict[Server, Fault] = {}
     router = _create_router(settings, factory, layout)
     try:
-        infos = await _check_servers(router, down)
-        if isinstance(router, ClusterRouter):
-            await router.check_same_cluster()
-        oldest = min(parse_version(str(info["redis_version"])) for info in infos)
-        agreement.has_spublish = oldest >= SPUBLISH_VERSION
-        try:
-            await agreement.establish(router, down)
-        except OldLayout:
-            await migrate(router, namespace)
-            await agreement.establish(router, down)
-        durable = all(info.get("appendfsync") == "always" and info["aof_enabled"] for info in infos)
-        guarantees = msgspec.structs.replace(
-            GUARANTEES[router.kind],
-            durable=durable,
-            pauses=settings.failover_pause,
-            placement="crc32" if agreement.crc32_placement else "rendezvous",
-        )
-        source = VerifiedSource(router, layout, guarantees, world, ttl)
-        source.agreement = agreement
-        await _test_commands(router, layout, source.name)
-        await source.register()
-    except BaseException as error:
+        with factory.starting():
+            infos = await _check_servers(router, down)
+            if isinstance(router, ClusterRouter):
+                await router.check_same_cluster()
+            oldest = min(parse_version(str(info["redis_version"])) for info in infos)
+            agreement.has_spublish = oldest >= SPUBLISH_VERSION
+            try:
+                await agreement.establish(router, down)
+            except OldLayout:
+                await migrate(router, namespace)
+                await agreement.establish(router, down)
+            guarantees = msgspec.structs.replace(
+                GUARANTEES[router.kind],
+                durable=all(map(_syncs_every_write, infos)),
+                pauses=settings.failover_pause,
+                placement="crc32" if agreement.crc32_placement else "rendezvous",
+            )
+            source = VerifiedSource(router, layout, guarantees, world, ttl)
+            source.agreement = agreement
+            await _test_commands(router, layout, source.name)
+            await source.register()
+    except BaseException:
         await router.close()
-        if isinstance(error, Fault) and not (settings.tls or parse_url(settings.url).tls):
-            add_tls_advice(error)
         raise
     return source
 
@@ -116,12 +112,19 @@ async def pending_migration(
     settings: RedisSettings, namespace: str, world: World
 ) -> PendingMigration | None:
     """Return what has to be migrated, without changing anything. Raises `Fault`."""
-    router = _create_router(settings, ServerFactory(settings, world), Layout(namespace))
+    factory = ServerFactory(settings, world)
+    router = _create_router(settings, factory, Layout(namespace))
     try:
         shards = settings.cluster.shards if settings.cluster else 1
-        return await find_pending(router, namespace, shards)
+        with factory.starting():
+            return await find_pending(router, namespace, shards)
     finally:
         await router.close()
+
+
+def _syncs_every_write(info: Mapping[str, Any]) -> bool:
+    fsync = info.get("appendfsync"), info.get("no-appendfsync-on-rewrite")
+    return bool(info["aof_enabled"]) and fsync == ("always", "no")
 
 
 def _create_router(settings: RedisSettings, factory: ServerFactory, layout: Layout) -> Router:
@@ -143,13 +146,15 @@ async def _check_servers(router: Router, down: dict[Server, Fault]) -> list[Mapp
             log.warning("Redis at %s %s: %s", server.name, *exposure)
     for server in servers:
         try:
-            info = await server.info("append*")
+            info = await server.info("*append*")
+            if router.kind != "single" and info.get("role") != "master":  # a fail-over has begun
+                raise Fault(f"Redis at {server.name} has just become a replica")
             check_server(info, server.name, cluster=router.kind == "cluster")
             infos.append(info)
         except Fault as fault:
             failure = down[server] = fault
             if router.kind == "cluster":
-                log.warning("%s: the shards on this node are unavailable until it is back", fault)
+                log.warning("%s: any shards on this node are unavailable until it is back", fault)
     if not infos and failure is not None:
         raise failure
     return infos
@@ -201,8 +206,6 @@ def check_server(info: Mapping[str, Any], name: str, *, cluster: bool = False) -
     version = str(info.get("redis_version", "0"))
     primary = f"{info.get('master_host')}:{info.get('master_port')}"
     replica = info.get("role") != "master"
-    if cluster and replica:  # it was just listed as a primary, so the cluster is changing
-        raise Fault(f"{where} has become a replica of {primary}")
     problem = ""
     if parse_version(version) < MIN_VERSION:
         problem = f"is version {version}: {MIN_VERSION[0]}.{MIN_VERSION[1]} or later is needed"
@@ -216,7 +219,7 @@ def check_server(info: Mapping[str, Any], name: str, *, cluster: bool = False) -
         problem = f"{policy}: {NO_EVICTION_ADVICE}"
     if problem:
         raise ConfigError(f"{where} {problem}")
-    if not info.get("aof_enabled"):
+    if not info.get("aof_enabled") and not info.get("loading"):  # it is off until the data is read
         log.warning(
             "%s has no append-only file: a restart loses the jobs that are held; "
             "set appendonly yes",

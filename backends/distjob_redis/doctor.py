@@ -29,7 +29,7 @@ _PROBE_CONNECTIONS = 8
 
 A balancer that picks one of two servers at random goes undetected in 1 of 128 cases.
 """
-_CONFIG_PATTERNS = ("append*", "cluster-require-full-coverage", "cluster-node-timeout")
+_CONFIG_PATTERNS = ("*append*", "cluster-require-full-coverage", "cluster-node-timeout")
 
 
 def examine(store: Any) -> Iterator[Finding]:
@@ -94,9 +94,15 @@ def _check_persistence(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
         "last seconds of writes",
     }
     fsync = info.get("appendfsync")
-    if fsync == "always":
+    if info.get("no-appendfsync-on-rewrite") == "yes":
+        yield warning(
+            f"{name} has no-appendfsync-on-rewrite yes: it does not sync during a background save "
+            "or rewrite, and a power failure then may lose recent jobs and holds",
+            "set no-appendfsync-on-rewrite no",
+        )
+    elif fsync == "always":
         yield ok(f"{name} syncs each write to disk before it replies")
-    else:
+    if fsync != "always":
         problem = f"{name} {loss_by_fsync.get(fsync, fsync)}: recent jobs and holds would be lost"
         yield warning(problem, "set appendfsync always, and use guards")
     if delayed := info.get("aof_delayed_fsync"):
@@ -146,7 +152,7 @@ def _check_load_balancer(name: str, server: Server) -> Iterator[Finding]:
     found = set()
     try:
         for _ in range(_PROBE_CONNECTIONS):
-            now(server.drop_connections())
+            server.drop_connections()
             found.add(now(server.info())["run_id"])
     except Fault as error:
         yield danger(str(error), "check that every server behind this address is reachable")

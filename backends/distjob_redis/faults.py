@@ -7,7 +7,9 @@ react, for example to rediscover the primary.
 
 from __future__ import annotations
 
+import errno
 import re
+import socket
 import ssl
 from enum import Enum, auto
 from typing import Literal, NamedTuple, TypeAlias
@@ -59,9 +61,10 @@ class _ErrorRule(NamedTuple):
     unfit: bool = False
 
 
+_MAX_CLIENTS_ADVICE = "raise the server's maxclients, or close other clients"
 _ERROR_RULES = (
     _ErrorRule(
-        "AuthenticationError|NOAUTH",
+        "AuthenticationError|NOAUTH|WRONGPASS|without any password configured",
         "authentication failed: set the user and password in redis.url, or in redis.user and "
         "redis.password; for sentinels, in redis.sentinel",
         unfit=True,
@@ -96,6 +99,24 @@ _ERROR_RULES = (
         unfit=True,
     ),
     _ErrorRule(
+        "(?i)unknown (redis |sub)?command",
+        "the server lacks a command: remove its rename-command line, or use a server that has "
+        "all commands in deploy/redis/users.acl",
+        unfit=True,
+    ),
+    _ErrorRule(
+        "DENIED .* protected mode",
+        "set a password on the server, and in redis.password",
+        unfit=True,
+    ),
+    _ErrorRule(
+        "SELECT is not allowed in cluster mode",
+        "the server is a node of a Redis Cluster: list it in redis.cluster.hosts",
+        unfit=True,
+    ),
+    _ErrorRule("BUSY ", "another client's script blocks the server: wait, or run SCRIPT KILL"),
+    _ErrorRule("max number of clients", _MAX_CLIENTS_ADVICE, FaultKind.LOST),
+    _ErrorRule(
         "DB index is out of range",
         "the server has no database of that number: use one below its `databases` setting "
         "(default 16) in redis.url (redis://host:port/number) or redis.db",
@@ -112,19 +133,58 @@ _WRONG_PROTOCOL_ADVICE = (
     "the server does not speak the Redis protocol: check the host and port, and whether it "
     "expects TLS (rediss://, or redis.tls)"
 )
+CLOSED_ADVICE = "check the server, and any proxy in front of it"
+_TLS_FILES_ADVICE = (
+    "a TLS file is missing or invalid: check redis.ca_file, redis.cert_file and redis.key_file"
+)
+_TLS_RULES = (
+    # A clock that has not been set yet, as after a boot, causes the first of these.
+    _ErrorRule("not yet valid", "check the clocks of this host and of the certificate's issuer"),
+    _ErrorRule(
+        "verify failed: certificate has expired",
+        "renew the certificate of the server or of its CA",
+        unfit=True,
+    ),
+    _ErrorRule(
+        "(Hostname|IP address) mismatch",
+        "use a host name that is in the server's certificate",
+        unfit=True,
+    ),
+    _ErrorRule(
+        "CERTIFICATE_VERIFY_FAILED",
+        "the server's certificate is not trusted: set redis.ca_file to the CA that signed it",
+        unfit=True,
+    ),
+    _ErrorRule(
+        r"ALERT_(\w*CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR|ACCESS_DENIED)",
+        "the server rejects this client: set redis.cert_file and redis.key_file to a valid "
+        "certificate from a CA that the server trusts",
+        unfit=True,
+    ),
+    _ErrorRule(
+        "ALERT_(HANDSHAKE_FAILURE|PROTOCOL_VERSION|INSUFFICIENT)|UNSUPPORTED_PROTO|NO_CIPHERS|"
+        "No cipher",
+        "the server needs a client certificate (redis.cert_file), or other TLS versions or ciphers",
+        unfit=True,
+    ),
+    _ErrorRule(
+        "WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE|PACKET_LENGTH_TOO_LONG",
+        "the server does not use TLS on this port: check the host and port",
+        unfit=True,
+    ),
+    _ErrorRule(r"PEM|\[X509|KEY_VALUES_MISMATCH", _TLS_FILES_ADVICE, unfit=True),
+)
+"""Rules for the text of an `ssl.SSLError`. Any other, such as a cut handshake, is an outage."""
+_CLOSED = (
+    ConnectionResetError
+    | ConnectionAbortedError
+    | BrokenPipeError
+    | ssl.SSLEOFError
+    | ssl.SSLZeroReturnError
+    | ssl.SSLSyscallError
+)
 _UNREACHABLE = re.compile(
-    "connecting to .*(refused|Connect call failed|not known|No route|unreachable|No such file)"
-)
-_CLOSED_BY_SERVER = re.compile("reset by peer|closed by server|Broken pipe")
-_ENABLE_TLS_ADVICE = (
-    "if the server uses TLS, begin redis.url with rediss://, or set redis.tls to true"
-)
-_HANDSHAKE_TIMEOUT_ADVICE = (
-    "check that this port uses TLS; a server without TLS does not answer the handshake"
-)
-_UNTRUSTED_ADVICE = (
-    "the server's certificate is not trusted: set redis.ca_file to the CA that signed it, and use "
-    "the host name in the certificate"
+    "connecting to .*(refused|Connect call failed|No route|unreachable|No such file)"
 )
 
 
@@ -145,6 +205,8 @@ def to_fault(
         host: The server's host, used for a redirection that names only a port.
         tls: Whether the connection uses TLS.
     """
+    if (end := str(error).find(", with args beginning")) >= 0:
+        error.args = (str(error)[:end],)  # the arguments of a renamed AUTH include the password
     text = f"Redis at {name}: {error}"
     if isinstance(error, NoScriptError):
         return Fault(text, why=FaultKind.NO_SCRIPT)
@@ -159,31 +221,48 @@ def to_fault(
             return Fault(text, rule.advice, why=rule.why, unfit=rule.unfit)
     if is_error_reply:
         return Fault(text, "the server rejected a command")
+    advice, unfit = _explain_connection_error(error, tls=tls)
     applied: Literal["no", "unknown"] = "unknown" if is_write else "no"
-    if isinstance(error, InvalidResponse) or _is_caused_by(error, ssl.SSLError):
-        untrusted = _is_caused_by(error, ssl.SSLCertVerificationError)
-        return Fault(
-            text,
-            _UNTRUSTED_ADVICE if untrusted else _WRONG_PROTOCOL_ADVICE,
-            made=applied,
-            unfit=True,
-        )
-    advice = ""
-    if _UNREACHABLE.search(str(error)):
-        advice = "check that the server is running at this address"
-    if tls and isinstance(error, RedisTimeout) and "connecting" in str(error):
-        advice = _HANDSHAKE_TIMEOUT_ADVICE
-    return Fault(text, advice, why=FaultKind.LOST, made=applied)
+    return Fault(text, advice, why=FaultKind.LOST, made=applied, unfit=unfit)
 
 
-def add_tls_advice(fault: Fault) -> None:
-    """Add advice about TLS if the server closed a new plain-text connection without a reply."""
-    if not fault.advice and _CLOSED_BY_SERVER.search(fault.text):
-        fault.advice = _ENABLE_TLS_ADVICE
+def is_timeout(error: Exception) -> bool:
+    """Return whether ``error`` says that a connection or its TLS handshake timed out."""
+    return isinstance(error, RedisTimeout) and "connecting" in str(error)
 
 
-def _is_caused_by(error: BaseException, kind: type[BaseException]) -> bool:
-    cause: BaseException | None = error
-    while cause is not None and not isinstance(cause, kind):
-        cause = cause.__cause__ or cause.__context__
-    return cause is not None
+def _explain_connection_error(error: Exception, *, tls: bool) -> tuple[str, bool]:
+    """Return the advice for an error that is not a reply, and whether the error is permanent."""
+    cause = _socket_error(error)
+    if isinstance(cause, ssl.SSLError):
+        for rule in _TLS_RULES:
+            if re.search(rule.pattern, str(cause)):
+                return rule.advice, rule.unfit
+    permanent = {
+        _WRONG_PROTOCOL_ADVICE: isinstance(error, InvalidResponse),
+        _TLS_FILES_ADVICE: tls and isinstance(cause, FileNotFoundError | IsADirectoryError),
+        "give this user access to the socket (unixsocketperm) and to the TLS files": (
+            isinstance(cause, PermissionError) and cause.errno == errno.EACCES
+        ),
+        "the host name is not valid": "'idna' codec" in str(error),
+    }
+    temporary = {
+        # A name can be missing for a while, like that of a pod which restarts.
+        "check the host name and the DNS server": isinstance(cause, socket.gaierror),
+        _MAX_CLIENTS_ADVICE: "max number of clients" in str(error),
+        "check that the server is running at this address": _UNREACHABLE.search(str(error)),
+        CLOSED_ADVICE: "Connection closed" in str(error) or isinstance(cause, _CLOSED),
+        "check the server, its address and any firewall": isinstance(error, RedisTimeout),
+    }
+    advice = next((advice for advice, applies in (permanent | temporary).items() if applies), "")
+    return advice, advice in permanent
+
+
+def _socket_error(error: Exception) -> BaseException | None:
+    """Return the exception that redis-py has wrapped in ``error``, or else ``error`` itself.
+
+    The rest of the chain is ignored: it may hold an exception that the application is handling.
+    """
+    if isinstance(error, OSError):
+        return error
+    return error.__cause__ or (error.__context__ if str(error).startswith("Error") else error)

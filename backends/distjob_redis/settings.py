@@ -201,8 +201,8 @@ class RedisRecipe(RedisSettings, frozen=True, kw_only=True):
 
     ``module`` is ``redis``, or ``redis.asyncio`` for an asyncio client. ``options`` holds the
     keyword arguments for ``Redis`` that follow from the settings. The function is called once for
-    each server, sentinel and cluster node. distjob uses the client's connections, and closes them
-    when it is closed.
+    each server, sentinel and cluster node. distjob opens connections with the client's options,
+    without its pool's size limit, and closes them when it is closed.
     """
 
 

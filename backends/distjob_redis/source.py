@@ -36,7 +36,14 @@ from distjob.store import (
     Versioned,
     Void,
 )
-from distjob_redis.client.server import Command, Router, parse_info, primary_lost, raise_on_fault
+from distjob_redis.client.server import (
+    Command,
+    Router,
+    parse_info,
+    primary_lost,
+    raise_on_fault,
+    renewing,
+)
 from distjob_redis.epoch import Epoch
 from distjob_redis.faults import FaultKind
 from distjob_redis.feed import Channel, Subscriber
@@ -119,7 +126,6 @@ class RedisSource:
         session = f"{self.name}.{next(self._session_counter)}"
         key, ttl_ms = self._layout.session(session), milliseconds(ttl)
         value = session_value(self._secret, ttl_ms, owner)
-        await self._confirm_primary()
         _, _, registered = await self._send_with_checks(("SET", key, value, "PX", ttl_ms), ttl)
         self._opened_in[session] = await self._epoch.handle_register_reply(
             ttl, registered, opening=True
@@ -129,7 +135,6 @@ class RedisSource:
 
     async def renew(self, session: str) -> Renewal:
         """Renew a session. End it instead if the server's clock has jumped: expiry follows it."""
-        await self._confirm_primary()
         ttl = self._ttls.get(session, self.ttl)
         alive, clock_step, registered = await self._send_with_checks(
             ("PEXPIRE", self._layout.session(session), milliseconds(ttl)), ttl
@@ -156,15 +161,17 @@ class RedisSource:
             await self.router.confirm_primary()
 
     async def _send_with_checks(self, command: Command, ttl: float) -> tuple[Any, str, Any]:
-        """Send ``command``, check the server and register ``ttl``, in one round trip.
+        """Confirm the primary. Then send ``command``, check the server and register ``ttl``.
 
         Returns the reply, a description of a step of the server's clock ("" if there was none), and
         the reply for `Epoch.handle_register_reply`. Raises `Fault` if the server's policy now
         evicts keys.
         """
         commands = (("TIME",), ("INFO", "memory"), command, self._epoch.register_command(ttl))
-        sent = self._world.monotonic()
-        *replies, registered = await self.router.exchange(commands, is_write=True)
+        with renewing():
+            await self._confirm_primary()
+            sent = self._world.monotonic()
+            *replies, registered = await self.router.exchange(commands, is_write=True)
         time, memory, reply = raise_on_fault(replies)
         if policy := eviction_problem(parse_info(memory)):
             raise Fault(f"Redis at {self.router.name} {policy}", NO_EVICTION_ADVICE)
@@ -270,14 +277,16 @@ class RedisSource:
         """Yield every VM that has a value. Scans the whole database, one page at a time."""
         pattern = self._layout.vms + b"*"
         seen = set[bytes]()
-        # A cluster slot may be migrating. Scan its current owner first, so that a key which moves
-        # during the scan is found on the target.
-        servers = await self.router.servers()
-        for server in sorted(servers, key=self.router.is_current, reverse=True):
+        async for server in self.router.holders(self._layout.vm("")):
             cursor = b"0"
             while True:
                 commands = ("SCAN", cursor, "MATCH", pattern, "COUNT", _SCAN_COUNT)
-                [(cursor, keys)] = raise_on_fault(await self._read_from_primary([commands], server))
+                try:
+                    replies = await self._read_from_primary([commands], server)
+                except Fault:
+                    self.router.invalidate(server)
+                    raise
+                [(cursor, keys)] = raise_on_fault(replies)
                 new = [key for key in dict.fromkeys(keys) if key not in seen]
                 seen.update(new)  # SCAN may return a key twice
                 for found in await self._read_entries(new):

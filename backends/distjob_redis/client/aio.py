@@ -1,11 +1,11 @@
 """The asyncio connections to one Redis server: a command pipeline and subscriptions.
 
-All tasks share one pipelined connection. A command waits in the outbox until the next iteration of
+All calls share one pipelined connection. A command waits in the outbox until the next iteration of
 the event loop, and is then sent with all others that have been queued. Replies arrive in the order
 of the commands. No command is ever sent twice: when the connection is lost, the commands already
 sent fail, and those still in the outbox are sent on the next connection.
 
-Each subscription has its own connection and reader task.
+Renewals have a second pipeline. Each subscription has its own connection and reader task.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from redis.exceptions import (
 
 from distjob.backend.source import Fault
 from distjob.deadline import left
-from distjob_redis.client.server import Command, Server, primary_lost
+from distjob_redis.client.server import Command, Server
 from distjob_redis.client.wire import PublicApiWire, open_wire, pack_command
 from distjob_redis.feed import Channel
 
@@ -146,7 +146,7 @@ class AsyncServer(Server):
         """The request that has exceeded the timeout and is in its grace period."""
         self._closed = False
 
-    async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
+    async def send(self, commands: Sequence[Command], *, is_write: bool) -> list[Any]:
         finished = self._loop.create_future()
         request = _Request(b"".join(map(pack_command, commands)), len(commands), finished)
         if not self._outbox:  # otherwise a flush is scheduled, or a connection is being opened
@@ -160,19 +160,20 @@ class AsyncServer(Server):
             if isinstance(failure, RedisError | OSError):
                 raise self.to_fault(failure, is_write=is_write and request.sent_at > 0) from failure
             raise failure
-        if self.convert_errors(request.replies) and primary_lost(request.replies):
-            await self.reset_connections()
         return request.replies
 
     async def open_connection(self) -> PublicApiWire:
         """Open a new connection. Raises `RedisError`, `OSError` or `Fault`."""
-        return await open_wire(self._pool, self.address, self._check_connection)
+        try:
+            return await open_wire(self._pool, self.address, self._check_connection)
+        except (RedisError, OSError) as error:
+            await self.diagnose(error)
+            raise
 
-    async def drop_connections(self) -> None:
-        """Close the connection after the replies to the commands already sent have arrived."""
+    def drop_own_connections(self) -> None:
         self._drain()
 
-    async def close(self) -> None:
+    async def close_own_connections(self) -> None:
         self._closed = True
         if self._task is not None:
             self._task.cancel()
@@ -285,6 +286,8 @@ class AsyncServer(Server):
                 )
                 if not isinstance(error, RedisError | OSError):
                     raise
+                if not self._draining:
+                    self.connection_lost(timed_out=isinstance(error, TimeoutError))
             finally:
                 self._wire = None
                 if self._watchdog is not None:

@@ -16,7 +16,7 @@ from redis.exceptions import (
 )
 
 from distjob.deadline import left
-from distjob_redis.client.server import Command, Server, primary_lost
+from distjob_redis.client.server import Command, Server
 from distjob_redis.client.wire import pack_command, socket_of
 from distjob_redis.feed import Channel
 
@@ -90,8 +90,7 @@ class BlockingChannel(Channel):
 class BlockingServer(Server):
     """A thread-safe server that reuses idle connections, the most recently used first.
 
-    redis-py's pool only opens and closes connections. Its checks on every checkout would take a
-    third of a command's time.
+    The checks that redis-py's pool makes on every checkout would take a third of a command's time.
     """
 
     channel = BlockingChannel
@@ -100,8 +99,9 @@ class BlockingServer(Server):
         super().__init__(*args)
         self._idle: deque[Any] = deque()
 
-    async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
+    async def send(self, commands: Sequence[Command], *, is_write: bool) -> list[Any]:
         connection = await self._acquire_connection()
+        reset_count, seconds = self._main.reset_count, self.timeout
         try:
             connection.send_packed_command([b"".join(map(pack_command, commands))])
             seconds = max(0.0, left(self.timeout))  # redis-py would wait for the full timeout
@@ -113,20 +113,23 @@ class BlockingServer(Server):
         except BaseException as error:  # a late reply must not be read as the next command's
             self.discard_connection(connection)
             if isinstance(error, RedisError | OSError):
+                timed_out = isinstance(error, TimeoutError)
+                # A caller's short deadline says nothing about the other connections.
+                was_cut_short = timed_out and seconds < self.timeout * CONNECT_FRACTION
+                if not was_cut_short and reset_count == self._main.reset_count:
+                    self.connection_lost(timed_out=timed_out)
                 raise self.to_fault(error, is_write=is_write) from error
             raise
         self._idle.append(connection)
-        if self.convert_errors(replies) and primary_lost(replies):
-            await self.reset_connections()
         return replies
 
-    async def drop_connections(self) -> None:
+    def drop_own_connections(self) -> None:
         with contextlib.suppress(IndexError):  # another thread may take the last one
             while True:
                 self.discard_connection(self._idle.pop())
 
-    async def close(self) -> None:
-        await self.drop_connections()
+    async def close_own_connections(self) -> None:
+        self.drop_own_connections()
         self._pool.disconnect()
 
     async def open_connection(self) -> Any:
@@ -145,6 +148,7 @@ class BlockingServer(Server):
             if connection is not None:
                 self.discard_connection(connection)
             if isinstance(error, RedisError | OSError):
+                await self.diagnose(error)
                 raise self.to_fault(error) from error
             if connection is not None or not isinstance(error, Exception):
                 raise
@@ -153,15 +157,16 @@ class BlockingServer(Server):
         return connection
 
     def discard_connection(self, connection: Any) -> None:
-        """Close a connection from `open_connection` and return it to the pool."""
+        """Close a connection from `open_connection`."""
         connection.disconnect()
         self._pool.release(connection)
 
     async def _acquire_connection(self) -> Any:
         with contextlib.suppress(IndexError):  # no idle connection is left
-            while not _is_usable(connection := self._idle.pop()):
-                self.discard_connection(connection)
-            return connection
+            if _is_usable(connection := self._idle.pop()):
+                return connection
+            self.discard_connection(connection)
+            self.connection_lost(timed_out=False)
         if left(self.timeout) < self.timeout * CONNECT_FRACTION:
             raise self.to_fault(ConnectionError("too little time is left to open a new connection"))
         return await self.open_connection()

@@ -7,7 +7,7 @@ or ASK), which guarantees that the command was not executed.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 from redis.crc import key_slot
@@ -84,6 +84,25 @@ class ClusterRouter(DiscoveringRouter):
         await self._refresh(share=True)
         return self._primaries
 
+    async def holders(self, unused_key: bytes) -> AsyncIterator[Server]:
+        """Yield the slot's owner, and then each node to which keys may have moved in the meantime.
+
+        A node redirects a request for a missing key while the slot migrates, and afterwards.
+        """
+        server, migrating_from = await self.server(), None
+        for _ in range(MAX_REDIRECTIONS):
+            yield server
+            [reply] = await server.exchange([("GET", unused_key)])
+            if not isinstance(reply, Fault):
+                return
+            if not isinstance(reply.why, Redirection):
+                raise reply
+            target = self._server_at(reply.why.to)
+            if target is migrating_from and reply.why.moved:
+                return  # the migration is still in progress, and both nodes have been scanned
+            server, migrating_from = target, None if reply.why.moved else server
+        raise Fault(f"Redis {self.name}: too many redirections for slot {self.slot}")
+
     async def check_same_cluster(self) -> None:
         """Raise `Fault` if the configured hosts belong to different clusters.
 
@@ -98,7 +117,7 @@ class ClusterRouter(DiscoveringRouter):
             # An unreachable node does no harm now. Clients that reach it later repeat this check.
             except Fault:
                 continue
-            await seed.drop_connections()
+            seed.drop_connections()
             other_nodes = {*_nodes(slots, seed).values()}
             if other_nodes and other_nodes.isdisjoint(self._nodes.values()):
                 msg = f"Redis at {seed.name} is in another cluster than {self._primaries[0].name}"

@@ -98,7 +98,7 @@ class DiscoveringRouter(Router):
         old, self._current, self._stale = self._current, server, False
         if old is not None and old is not server:
             self._world.bell.ring()  # wake the listener, so that it subscribes on the new server
-            await old.drop_connections()
+            old.drop_connections()
 
     def _server_at(self, address: Address) -> Server:
         """Return the server at ``address``, creating it if needed. Raises `Fault` once closed."""

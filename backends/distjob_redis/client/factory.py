@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import inspect
 import ssl
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 from urllib.parse import quote
 
@@ -11,17 +14,22 @@ import redis
 import redis.asyncio
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
-from redis.connection import parse_url as parse_redis_py_url
+from redis.credentials import StreamingCredentialProvider
 from redis.retry import Retry
 
+from distjob.backend.credentials import current
+from distjob.backend.sections import Mistake
+from distjob.backend.transport import tls_context
 from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob_redis.client.aio import AsyncServer
 from distjob_redis.client.blocking import BlockingServer
-from distjob_redis.client.server import ConnectionCheck, Execute, Server
+from distjob_redis.client.connector import AsyncConnector, BlockingConnector
+from distjob_redis.client.diagnosis import diagnose
+from distjob_redis.client.server import ConnectionCheck, Execute, Server, ServerGroup
 from distjob_redis.faults import Address
 from distjob_redis.settings import RedisRecipe, RedisSettings, SentinelSettings, connection_of
-from distjob_redis.url import Url
+from distjob_redis.url import Url, parse_url
 
 
 class ServerFactory:
@@ -35,48 +43,65 @@ class ServerFactory:
         self.settings = settings
         self.world = world
         self._url = connection_of(settings)
+        self._login_url = parse_url(settings.url)
+        """The last valid content of ``url_file``."""
+        self._make = settings.make if isinstance(settings, RedisRecipe) else None
+        self._group = ServerGroup(world)
         is_asyncio = world.kind == "tasks"
         self._module: Any = redis.asyncio if is_asyncio else redis
         self._server_class: type[Server] = AsyncServer if is_asyncio else BlockingServer
+        self._connector_class = AsyncConnector if is_asyncio else BlockingConnector
         self._retry_class: Any = AsyncRetry if is_asyncio else Retry
+
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Check the TLS files, and diagnose connect errors in the block. Raises `ConfigError`.
+
+        A recipe gets neither: it may replace the files, or reach its servers through a tunnel.
+        """
+        url, timeout = self._url, self.settings.timeout
+        if self._make is None:
+            # Only redis-py can load an encrypted key.
+            files = Url(ca_file=url.ca_file) if "ssl_password" in url.tls_options else url
+            if files.ca_file or files.cert_file:
+                tls_context(files, "redis")
+            self._group.diagnose = lambda error, address: diagnose(error, address, url, timeout)
+        try:
+            yield
+        finally:
+            self._group.diagnose = None
 
     def single(self) -> Server:
         """Create the standalone server of ``settings.url``."""
         url = self._url
-        credentials = {**_credentials(url), "db": url.db}
-        if url.path:
-            return self._create(
-                {"unix_socket_path": url.path, **credentials}, self._check_connection
-            )
-        return self._create(
-            {**self._tcp_options((url.host, url.port), tls=url.tls), **credentials},
-            self._check_connection,
+        address = (
+            {"unix_socket_path": url.path} if url.path else self._tcp_options((url.host, url.port))
         )
+        return self._create({**address, "db": url.db}, self._data_login, self._check_connection)
 
     def data(self, address: Address, check_connection: ConnectionCheck | None = None) -> Server:
         """Create a Sentinel primary or a cluster node. ``check_connection`` is an extra check."""
-        settings = self.settings
-        options = {
-            **self._tcp_options(address, tls=settings.tls),
-            **_credentials(settings),
-            "db": settings.db,
-        }
+        options = {**self._tcp_options(address), "db": self.settings.db}
 
         async def run_checks(address: Address, execute: Execute) -> None:
             for check in filter(None, (check_connection, self._check_connection)):
                 await check(address, execute)
 
-        return self._create(options, run_checks)
+        return self._create(options, self._data_login, run_checks)
 
     def sentinel(self, address: Address, sentinel: SentinelSettings) -> Server:
         """Create the server object for one sentinel."""
-        return self._create(
-            {**self._tcp_options(address, tls=self.settings.tls), **_credentials(sentinel)}
-        )
+        return self._create(self._tcp_options(address), lambda: _login(sentinel, Url()))
 
-    def _tcp_options(self, address: Address, *, tls: bool) -> dict[str, Any]:
+    def _data_login(self) -> dict[str, Any]:
+        """Return the present credentials for the data servers. A new address is not followed."""
+        with suppress(Mistake):  # the file may be half written
+            self._login_url = parse_url(current(self.settings.url))
+        return _login(self.settings, self._login_url)
+
+    def _tcp_options(self, address: Address) -> dict[str, Any]:
         options: dict[str, Any] = {"host": address[0], "port": address[1], "socket_keepalive": True}
-        if tls:
+        if self._url.tls:
             files = {
                 "ssl_ca_certs": self._url.ca_file,
                 "ssl_certfile": self._url.cert_file,
@@ -90,28 +115,33 @@ class ServerFactory:
     def _tls_options(self) -> dict[str, Any]:
         """Convert the further TLS options of the URL to arguments. Raises `ConfigError`."""
         options: dict[str, Any] = {}
+        parse_options: Callable[[str], dict[str, Any]] = redis.connection.parse_url
         for name, text in self._url.tls_options.items():
             if name not in inspect.signature(self._module.Redis.__init__).parameters:
                 client = f"{self._module.__name__}.Redis {redis.__version__}"
                 raise ConfigError(f"redis.url: {client} lacks the option {name!r}: remove it")
             try:
-                value = parse_redis_py_url(f"rediss://?{name}={quote(text)}")[name]
+                value = parse_options(f"rediss://?{name}={quote(text)}")[name]
                 options[name] = ssl.TLSVersion(int(text)) if name == "ssl_min_version" else value
             except ValueError:
                 raise ConfigError(f"redis.url: the option {name!r} has an invalid value") from None
         return options
 
     def _create(
-        self, options: dict[str, Any], check_connection: ConnectionCheck | None = None
+        self,
+        options: dict[str, Any],
+        login: Callable[[], dict[str, Any]],
+        check_connection: ConnectionCheck | None = None,
     ) -> Server:
+        first_login = login()
         options |= {
+            **first_login,
             "socket_timeout": self.settings.timeout,
             "socket_connect_timeout": self.settings.timeout,
             "retry": self._retry_class(NoBackoff(), 0),
             "protocol": 2,  # sufficient; RESP3 adds push messages and a longer handshake
         }
-        make = self.settings.make if isinstance(self.settings, RedisRecipe) else None
-        client = make(self._module, options) if make else self._module.Redis(**options)
+        client = self._make(self._module, options) if self._make else self._module.Redis(**options)
         if not isinstance(client, self._module.Redis):
             kind = type(client)
             msg = (
@@ -119,8 +149,25 @@ class ServerFactory:
                 f"{self._module.__name__}.Redis, using the module passed as its first argument"
             )
             raise ConfigError(msg)
-        return self._server_class(client, check_connection)
+        pool = client.connection_pool
+        given = pool.connection_kwargs
+        if isinstance(given.get("credential_provider"), StreamingCredentialProvider):
+            connector = None  # redis-py passes new tokens only to the connections of its pool
+            if not isinstance(pool, self._module.BlockingConnectionPool):
+                pool.max_connections = sys.maxsize
+        else:
+            has_own_login = given.get("credential_provider") or any(
+                given.get(name) != value for name, value in first_login.items()
+            )
+            connector = self._connector_class(pool, dict if has_own_login else login)
+        server = self._server_class(client, check_connection, connector, self._group)
+        self._group.servers.append(server)
+        return server
 
 
-def _credentials(section: Url | RedisSettings | SentinelSettings) -> dict[str, Any]:
-    return {"username": section.user or None, "password": section.password or None}
+def _login(section: RedisSettings | SentinelSettings, url: Url) -> dict[str, Any]:
+    """Return redis-py's options for the credentials, after reading their files again."""
+    return {
+        "username": current(section.user) or url.user or None,
+        "password": current(section.password) or url.password or None,
+    }

@@ -132,10 +132,10 @@ class SentinelRouter(DiscoveringRouter):
             raise Fault(
                 f"{msg} {self._primary_name!r}", "a fail-over is in progress", why=FaultKind.LOST
             )
-        if not reports:  # report a configuration error, such as a wrong password, directly
-            for failure in failures:
-                if failure.unfit:  # a permanent error, which a retry cannot fix
-                    raise failure
+        # Permanent errors, such as a wrong password, are the cause if they rule out a majority.
+        permanent = [failure for failure in failures if failure.unfit]
+        if len(self.sentinels) - len(permanent) < majority:
+            raise permanent[0]
         msg = (
             f"Redis Sentinel: {len(reports)} of {len(self.sentinels)} sentinels name a primary "
             f"{self._primary_name!r}, {majority} are needed ({'; '.join(map(str, failures))})"

@@ -6,12 +6,23 @@ A shard is a part of a namespace with its own VMs and sessions. Only a cluster h
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Literal, TypeAlias
 
 from redis.exceptions import RedisError
 
 from distjob.backend.source import Fault, Feed
+from distjob.backend.world import World
 from distjob_redis.faults import Address, FaultKind, to_fault
 from distjob_redis.feed import Channel
 from distjob_redis.layout import Script
@@ -25,6 +36,40 @@ ConnectionCheck: TypeAlias = Callable[[Address, Execute], Coroutine[Any, Any, No
 
 FALLBACK_TIMEOUT = 3600.0
 """The timeout in seconds for a client from a `RedisRecipe` that has no socket timeout."""
+_RENEWING = ContextVar("distjob_redis_renewing", default=False)
+
+
+@contextmanager
+def renewing() -> Iterator[None]:
+    """Send the commands of this thread or task on each server's connection for renewals.
+
+    A renewal then neither competes with other calls for a connection, nor queues behind them.
+    """
+    try:
+        _RENEWING.set(True)
+        yield
+    finally:
+        _RENEWING.set(False)
+
+
+class ServerGroup:
+    """The servers and sentinels of one router, which are reached through the same network."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.servers: list[Server] = []
+        self.diagnose: Callable[[Exception, Address], Fault | None] | None = None
+        """A blocking function that looks for the cause of a connect error."""
+
+    def reset_connections(self) -> None:
+        """Replace all connections and subscriptions, after one connection has timed out.
+
+        A NAT or a load balancer that loses its state silences all open connections at once.
+        Waiting for each of them to time out would take longer than the session lasts.
+        """
+        for server in self.servers.copy():
+            server.reset_connections()
+        self.world.bell.ring()  # wake the listener, so that it subscribes again
 
 
 class Router(ABC):
@@ -74,6 +119,13 @@ class Router(ABC):
         """Return every server that may have keys. Raises `Fault`."""
         return (await self.server(),)
 
+    async def holders(self, unused_key: bytes) -> AsyncIterator[Server]:  # noqa: ARG002
+        """Yield the servers to scan for the shard's keys, each after the previous one is scanned.
+
+        ``unused_key`` is a key of the shard that never exists. Raises `Fault`.
+        """
+        yield await self.server()
+
     def is_current(self, server: Server) -> bool:  # noqa: ARG002
         """Return whether ``server`` has the keys according to the last discovery."""
         return True
@@ -97,18 +149,33 @@ class Server(Router):
     """One Redis server, which is also the router for a standalone deployment.
 
     Args:
-        client: A redis-py client. Only its connection pool is used, and `close` closes it.
+        client: A redis-py client. Only its connection pool is used.
         check_connection: Called for each new connection after authentication.
+        connector: Opens the connections in place of the pool. `close` closes it.
+        group: The servers whose connections are replaced when one connection times out.
+        main: Only for the second object, which has the connection for renewals: the first one.
     """
 
     channel: type[Channel]
     """The class of subscriptions on this server."""
 
-    def __init__(self, client: Any, check_connection: ConnectionCheck | None = None) -> None:
+    def __init__(
+        self,
+        client: Any,
+        check_connection: ConnectionCheck | None = None,
+        connector: Any = None,
+        group: ServerGroup | None = None,
+        main: Server | None = None,
+    ) -> None:
         self.client = client
-        self._pool = client.connection_pool
+        self._pool = connector or client.connection_pool
         self._check_connection = check_connection
-        options = self._pool.connection_kwargs
+        self._group = group
+        self._main = main or self
+        self._renewals: Server = (
+            self if main else type(self)(client, check_connection, connector, group, self)
+        )
+        options = client.connection_pool.connection_kwargs
         self.address: Address = str(options.get("host", "?")), int(options.get("port") or 0)
         self._tls = "ssl_check_hostname" in options
         self.timeout: float = options.get("socket_timeout") or FALLBACK_TIMEOUT
@@ -117,14 +184,55 @@ class Server(Router):
         self.reset_count = 0
         """The number of calls of `reset_connections`. Subscriptions reconnect when it changes."""
 
-    @abstractmethod
-    async def drop_connections(self) -> None:
-        """Close the command connections, so that a replaced server cannot reply on them later."""
+    async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
+        sender = self._renewals if _RENEWING.get() else self
+        replies = await sender.send(commands, is_write=is_write)
+        if self.convert_errors(replies) and primary_lost(replies):
+            self.reset_connections()
+        return replies
 
-    async def reset_connections(self) -> None:
+    @abstractmethod
+    async def send(self, commands: Sequence[Command], *, is_write: bool) -> list[Any]:
+        """Send commands on this object's own connections. Error replies are not converted."""
+
+    @abstractmethod
+    def drop_own_connections(self) -> None:
+        """Close this object's command connections, each as soon as no reply is outstanding."""
+
+    @abstractmethod
+    async def close_own_connections(self) -> None:
+        """Close this object's connections now."""
+
+    def drop_connections(self) -> None:
+        """Close the command connections, so that a replaced server cannot reply on them later."""
+        self.drop_own_connections()
+        (self._renewals if self._main is self else self._main).drop_own_connections()
+
+    def reset_connections(self) -> None:
         """Replace all connections, because the host name may now lead to another server."""
-        self.reset_count += 1
-        await self.drop_connections()
+        self._main.reset_count += 1
+        self.drop_connections()
+
+    def connection_lost(self, *, timed_out: bool) -> None:
+        """Replace the other connections after one has failed: they probably share its fault."""
+        if timed_out and self._group is not None:
+            self._group.reset_connections()
+        else:
+            self.drop_connections()
+
+    async def diagnose(self, error: Exception) -> None:
+        """Raise a `Fault` that names the cause of a connect error, if the group finds one."""
+        group = self._group
+        if group is not None and (diagnose := group.diagnose) and self.address[1]:
+            fault = await group.world.aside(lambda: diagnose(error, self.address))
+            if fault is not None:
+                raise fault from error
+
+    async def close(self) -> None:
+        try:
+            await self.close_own_connections()
+        finally:
+            await self._renewals.close_own_connections()
 
     async def server(self) -> Server:
         return self

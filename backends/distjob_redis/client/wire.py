@@ -8,8 +8,7 @@ A thread that waits on a subscription also needs the socket.
 tests/unit/backends/test_private_names.py checks each private name. If one is missing,
 `PublicApiWire` is used instead, and `socket_of` returns None.
 
-redis-py still opens the connection (settings, TLS, credentials), authenticates, and gets it back
-when it is closed.
+redis-py still opens the connection (settings, TLS, credentials), and authenticates.
 """
 
 from __future__ import annotations

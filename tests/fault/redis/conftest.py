@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from distjob.store import Store
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisSettings
 from support.backends.redis import APIS, SECRET, TTL, URL_SECRET, Connect, open_store
+from support.backends.redis_tls import OwnServer
 from support.servers import DEPLOY, RedisServer
 
 
@@ -93,3 +95,10 @@ def acl_login(admin: redis.Redis) -> Iterator[str]:
     acl("ACL", "SETUSER", "distjob", "reset", "on", f">{SECRET}", *rules)
     yield f"distjob:{URL_SECRET}@"
     acl("ACL", "DELUSER", "distjob")
+
+
+@pytest.fixture
+def own(tmp_path: Path) -> Iterator[OwnServer]:
+    """A server for this test alone, which the test must start."""
+    with contextlib.closing(OwnServer(tmp_path)) as server:
+        yield server

@@ -172,6 +172,18 @@ def test_wake_ups_follow_a_migrated_slot(connect: Connect, redis_cluster: RedisC
     assert list(store.receive(session, 5.0)) == [Woken(vm, version, b"two")]
 
 
+def test_scan_works_while_a_node_without_the_slot_is_down(
+    connect: Connect, redis_cluster: RedisCluster
+) -> None:
+    store = connect(timeout=5.0)
+    committed(store, "vm", b"x", store.open_session(60.0, "me"))
+    owner = redis_cluster.owner(slot_of(store))
+    unused = next(node for node in redis_cluster.primaries() if node is not owner)
+    redis_cluster.replica_of(unused).kill()
+    unused.kill()
+    assert [vm for vm, _ in store.scan()] == ["vm"]
+
+
 def test_scan_finds_a_vm_that_migrates_during_the_scan(
     connect: Connect, redis_cluster: RedisCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -80,13 +80,13 @@ def test_web_server_is_reported_as_wrong_protocol(kind: str, connect_error: Conn
 
 
 @ALL_TOPOLOGIES
-def test_tls_to_a_plain_server_times_out_with_advice(
+def test_tls_to_a_plain_server_is_a_configuration_error(
     kind: str, redis_server: RedisServer, connect_error: ConnectError
 ) -> None:
     """The server waits for the rest of a command, and the client waits for a certificate."""
-    message = connect_error(settings_for(kind, redis_server.address, tls=True), BackendUnavailable)
+    message = connect_error(settings_for(kind, redis_server.address, tls=True))
     assert redis_server.address in message
-    assert "check that this port uses TLS" in message
+    assert "does not use TLS" in message
 
 
 @contextlib.contextmanager
@@ -161,6 +161,18 @@ def test_wrong_sentinel_credentials_are_reported(
     assert "redis.sentinel" in message
 
 
+def test_one_wrong_sentinel_is_an_outage_if_the_others_can_return(
+    redis_sentinel: RedisSentinel, redis_server: RedisServer, connect_error: ConnectError
+) -> None:
+    down = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    sentinel = SentinelSettings(hosts=(redis_server.address, *down))
+    message = connect_error(RedisSettings(sentinel=sentinel), BackendUnavailable)
+    assert "is not a sentinel" in message
+    wrong = (redis_server.address, redis_sentinel.primary().address)
+    sentinel = SentinelSettings(hosts=(redis_sentinel.watchers[0].address, *wrong))
+    assert "is not a sentinel" in connect_error(RedisSettings(sentinel=sentinel), ConfigError)
+
+
 def test_missing_database_is_reported(
     redis_server: RedisServer, redis_sentinel: RedisSentinel, connect_error: ConnectError
 ) -> None:
@@ -230,6 +242,23 @@ def test_doctor_reports_persistence_and_memory_problems(
             admin.config_set("maxmemory-policy", "noeviction")
             admin.config_set("appendfsync", before)
             admin.config_set("appendonly", "yes")
+
+
+@pytest.mark.parametrize(("value", "is_durable"), [("no", True), ("yes", False)])
+def test_server_that_skips_fsync_during_a_rewrite_is_not_durable(
+    redis_server: RedisServer,
+    configure_server: Callable[..., None],
+    fresh_namespace: str,
+    value: str,
+    is_durable: bool,
+) -> None:
+    configure_server(appendfsync="always", no_appendfsync_on_rewrite=value)
+    settings = RedisSettings(url=redis_server.url)
+    findings = findings_of(settings, fresh_namespace)
+    assert level_of(findings, "syncs each write") == ("ok" if is_durable else "nothing")
+    assert level_of(findings, "appendfsync-on-rewrite") == ("nothing" if is_durable else "warning")
+    with contextlib.closing(open_blocking_store(settings, fresh_namespace)) as store:
+        assert store.guarantees.durable is is_durable
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from redis.credentials import CredentialProvider
 import distjob.aio
 from distjob import Job
 from distjob.config import Settings
-from distjob.errors import BackendUnavailable, ConfigError
+from distjob.errors import ConfigError
 from distjob.store import ABSENT, Committed, Missed, Store, Woken
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
@@ -153,11 +153,8 @@ def test_recipe_that_returns_a_client_of_the_other_api_is_refused(
         connect(kind=RedisRecipe, make=lambda _, options: other.Redis(**options | {"retry": None}))
 
 
-def test_pool_needs_two_connections(connect: Connect) -> None:
-    """One is for commands, and one for the subscription."""
-    with pytest.raises(BackendUnavailable):
-        connect(kind=RedisRecipe, make=RecordingFactory(max_connections=1))
-    store = connect(kind=RedisRecipe, make=RecordingFactory(max_connections=2))
+def test_size_limit_of_the_pool_does_not_apply(connect: Connect) -> None:
+    store = connect(kind=RedisRecipe, make=RecordingFactory(max_connections=1))
     commit_and_wake(store, store.open_session(TTL, "me"))
 
 

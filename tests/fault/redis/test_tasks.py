@@ -71,7 +71,8 @@ def test_commits_share_a_connection_and_round_trips(
                     client for client in await admin.client_list() if client["id"] not in before
                 ]
                 subscribed = [client for client in store_clients if client["sub"] != "0"]
-                assert (len(store_clients), len(subscribed)) == (2, 1)
+                # One for the commits, one for renewals, and the subscription.
+                assert (len(store_clients), len(subscribed)) == (3, 1)
                 if reads is not None:
                     # The server needed few socket reads, so the commits were pipelined.
                     assert after - reads < 20

@@ -7,7 +7,7 @@ import threading
 from typing import Any
 
 import pytest
-from redis.credentials import CredentialProvider
+from redis.credentials import CredentialProvider, StreamingCredentialProvider
 
 from distjob import clock
 from distjob.errors import BackendUnavailable
@@ -232,14 +232,36 @@ def test_blocked_loop_does_not_time_out_a_reply_that_has_arrived(
     run_on_loop(test)
 
 
+class StreamingProvider(StreamingCredentialProvider):
+    """A provider that can announce a new token, like that of a cloud."""
+
+    send_token: Any
+
+    async def get_credentials_async(self) -> tuple[str, str]:
+        return "default", "any password is accepted"
+
+    def on_next(self, callback: Any) -> None:
+        self.send_token = callback
+
+    def on_error(self, callback: Any) -> None:
+        """Do nothing: this provider never fails."""
+
+    def is_streaming(self) -> bool:
+        return True
+
+
 def test_connection_with_old_credentials_is_replaced_after_its_last_reply(
     redis_server: RedisServer, fresh_namespace: str
 ) -> None:
     """redis-py marks the connection; its pool would re-authenticate it on release."""
+    provider = StreamingProvider()
+
+    def make(module: Any, options: dict[str, Any]) -> Any:
+        return module.Redis(**options, credential_provider=provider, max_connections=1)
 
     async def test() -> None:
         async with (
-            async_store(redis_server.port, fresh_namespace) as store,
+            async_store(redis_server.port, fresh_namespace, kind=RedisRecipe, make=make) as store,
             raw_client(redis_server) as admin,
         ):
             session = await store.open_session(TTL, "me")
@@ -249,9 +271,7 @@ def test_connection_with_old_credentials_is_replaced_after_its_last_reply(
                 for _ in range(2)
             ]
             await asyncio.sleep(0)
-            (server,) = await source_of(store).router.servers()
-            for connection in server.client.connection_pool._in_use_connections:
-                connection.set_re_auth_token(object())
+            await provider.send_token(object())
             tasks.append(asyncio.create_task(commit_concurrently(store, session, TASK_COUNT)))
             for task in tasks:
                 assert not any(isinstance(reply, Exception) for reply in await task)

@@ -10,7 +10,7 @@ from redis.exceptions import AuthenticationError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from distjob.errors import RecordError
-from distjob_redis.faults import add_tls_advice, to_fault
+from distjob_redis.faults import to_fault
 from distjob_redis.layout import parse_value
 
 
@@ -24,7 +24,6 @@ def test_authentication_error_gets_advice_about_credentials() -> None:
     [
         "Error 111 connecting to here:1. Connection refused.",
         "Error 111 connecting to here:1. Connect call failed ('127.0.0.1', 1).",
-        "Error -2 connecting to here:1. Name or service not known.",
     ],
 )
 def test_unreachable_server_gets_advice_about_the_address(error_text: str) -> None:
@@ -35,12 +34,10 @@ def test_unreachable_server_gets_advice_about_the_address(error_text: str) -> No
     )
 
 
-def test_connection_reset_gets_advice_about_tls() -> None:
-    fault = to_fault(
-        ConnectionError("Error 104 connecting to h:1. Connection reset by peer."), "h:1"
-    )
-    add_tls_advice(fault)
-    assert "rediss://" in str(fault)
+def test_exception_that_the_application_is_handling_is_not_taken_for_the_cause() -> None:
+    error = RedisConnectionError("Connection closed by server.")
+    error.__context__ = FileNotFoundError()
+    assert not to_fault(error, "h:1", tls=True).unfit
 
 
 def test_error_reply_is_not_mistaken_for_a_connection_error() -> None:

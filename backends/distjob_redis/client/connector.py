@@ -1,0 +1,101 @@
+"""Opening of redis-py connections with the options of a client's pool, but outside that pool.
+
+A pool has a size limit (100 by default in redis-py 8), for which renewals would compete with other
+calls. It also reuses connection objects, which keep their first password and certificates.
+
+The connectors have the methods of a pool that `distjob_redis.client.server.Server` uses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ssl
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+
+class _Connector:
+    """Creates a new connection object for each connection.
+
+    Args:
+        pool: The pool whose connection class and options are used.
+        login: Returns the options that replace those of the pool, for each connection.
+    """
+
+    def __init__(self, pool: Any, login: Callable[[], Mapping[str, Any]]) -> None:
+        self._pool = pool
+        self._login = login
+
+    def _create(self) -> Any:
+        return self._pool.connection_class(**{**self._pool.connection_kwargs, **self._login()})
+
+
+class BlockingConnector(_Connector):
+    """Opens blocking connections. Thread-safe. redis-py reads the TLS files for each of them."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._open: set[Any] = set()
+
+    def get_connection(self) -> Any:
+        """Open and authenticate a connection."""
+        connection = self._create()
+        try:
+            self._open.add(connection)
+            connection.connect()
+        except BaseException:
+            connection.disconnect()
+            self.release(connection)
+            raise
+        return connection
+
+    def release(self, connection: Any) -> None:
+        """Forget a connection that has been closed."""
+        self._open.discard(connection)
+
+    def disconnect(self) -> None:
+        """Close all connections, including those in use."""
+        for connection in self._open.copy():
+            connection.disconnect()
+
+
+class AsyncConnector(_Connector):
+    """Opens asyncio connections, which their users must close."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._tls_context: Any = None
+        self._tls_files: object = None
+        """The state of the files when ``_tls_context`` was created."""
+
+    async def get_connection(self) -> Any:
+        """Open and authenticate a connection."""
+        connection = self._create()
+        if hasattr(connection, "ssl_context"):
+            # Loading the CAs blocks the event loop, so the context is kept until a file changes.
+            if (files := self._stat_tls_files()) != self._tls_files:
+                self._tls_context, self._tls_files = connection.ssl_context, files
+            connection.ssl_context = self._tls_context
+        try:
+            await connection.connect()
+        except BaseException:
+            await connection.disconnect(nowait=True)
+            raise
+        return connection
+
+    async def release(self, connection: Any) -> None:
+        """Do nothing, because connections are not reused."""
+
+    async def disconnect(self, *, inuse_connections: bool) -> None:
+        """Do nothing, because there are no idle connections."""
+
+    def _stat_tls_files(self) -> list[tuple[int, int, int, int]]:
+        options, found = self._pool.connection_kwargs, []
+        paths = map(options.get, ("ssl_ca_certs", "ssl_ca_path", "ssl_certfile", "ssl_keyfile"))
+        system = ssl.get_default_verify_paths()
+        for path in filter(None, (*paths, system.cafile, system.capath)):
+            with contextlib.suppress(OSError):  # redis-py reports it
+                stat = Path(path).stat()
+                found.append((stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns))
+        return found

@@ -1,0 +1,75 @@
+"""Find out why a server has closed or ignored a client's first connection.
+
+An outage and a wrong TLS setting look alike. A TLS port closes a plain connection, as a proxy
+without a server does. A plain port ignores a TLS handshake, as a frozen server does. And when a
+server rejects a client, redis-py's first write may fail before the reason is read. So the address
+is probed with new connections, which send no password. The functions block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+
+from redis.exceptions import ResponseError
+
+from distjob.backend.source import Fault
+from distjob_redis.faults import CLOSED_ADVICE, Address, FaultKind, is_timeout, to_fault
+from distjob_redis.url import Url
+
+
+def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> Fault | None:
+    """Return the cause of the connect error ``error``, or None if the probes find none.
+
+    Args:
+        error: The error from redis-py.
+        address: The server's host and port.
+        url: The TLS settings.
+        timeout: The seconds to wait for each step of a probe.
+    """
+    name = f"{address[0]}:{address[1]}"
+    if url.tls and is_timeout(error) and _ping(address, timeout).startswith((b"+", b"-")):
+        advice = "begin redis.url with redis://, set redis.tls to false, or use the TLS port"
+        return Fault(f"Redis at {name} does not use TLS", advice, why=FaultKind.LOST, unfit=True)
+    if to_fault(error, name, tls=url.tls).advice not in ("", CLOSED_ADVICE):
+        return None  # the cause is known
+    if url.tls:
+        fault = to_fault(_handshake(address, url, timeout) or error, name, tls=True)
+        return fault if fault.unfit else None
+    if (reply := _ping(address, timeout)).startswith((b"-DENIED", b"-ERR max number")):
+        return to_fault(ResponseError(reply[1:].decode(errors="replace").split(".")[0]), name)
+    if not reply.startswith((b"+", b"-")):
+        failure = _handshake(address, url, timeout)
+        if failure is None or "_ALERT_" in str(getattr(failure, "reason", "")):
+            advice = "begin redis.url with rediss://, or set redis.tls to true"
+            return Fault(f"Redis at {name} expects TLS", advice, why=FaultKind.LOST, unfit=True)
+    return None
+
+
+def _ping(address: Address, timeout: float) -> bytes:
+    """Send PING without TLS, and return the start of the reply, which is empty after an error."""
+    with contextlib.suppress(OSError), socket.create_connection(address, timeout) as sock:
+        with contextlib.suppress(OSError):  # the server may have replied and closed already
+            sock.sendall(b"PING\r\n")
+        return sock.recv(200)
+    return b""
+
+
+def _handshake(address: Address, url: Url, timeout: float) -> OSError | None:
+    """Make a TLS handshake without verifying the server, and return its error, if any."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    try:
+        if url.cert_file:
+            password = url.tls_options.get("ssl_password", "")
+            context.load_cert_chain(url.cert_file, url.key_file or None, lambda: password)
+        with (
+            socket.create_connection(address, timeout) as sock,
+            context.wrap_socket(sock, server_hostname=address[0]) as tls,
+        ):
+            if url.tls:  # TLS 1.3 rejects a client's certificate only after the handshake
+                tls.recv(1)
+    except OSError as error:
+        return error
+    return None
