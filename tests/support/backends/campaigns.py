@@ -232,7 +232,7 @@ class Redis(Servers):
             yield
         finally:
             self.heal()
-            self._fsync("everysec")
+            self._fsync("no")
 
     def started(self, node: Node) -> None:
         assert isinstance(node, RedisServer)

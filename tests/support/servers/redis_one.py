@@ -17,9 +17,12 @@ from support.servers.machine import Machine, Process, free_port
 from support.servers.node import Node, running, wait_for
 from support.servers.plan import Plan, prepared, process_plan, required, skip_missing
 
-PERSISTENT = ("--appendonly", "yes", "--save", "")
-FSYNC = {"DISTJOB_REDIS_FSYNC": "everysec"}
-"""Overrides the compose files' fsync policy: it is faster, and survives a killed server."""
+PERSISTENT = ("--appendonly", "yes", "--appendfsync", "no", "--save", "")
+FSYNC = {"DISTJOB_REDIS_FSYNC": "no"}
+"""Overrides the compose files' fsync policy: it is faster, and survives a killed server.
+
+With everysec, Redis postpones writes while the disk is busy, and a killed server loses them.
+"""
 
 
 class RedisServer(Node):
