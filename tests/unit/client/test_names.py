@@ -134,7 +134,6 @@ def test_the_number_of_spelling_warnings_is_limited(caplog):
 
 
 def test_both_clients_warn_about_a_spelling_and_use_the_name_unchanged(caplog):
-    caplog.set_level("WARNING")  # A test of `distjob -vv` may have lowered it.
     server = MemoryServer()
 
     async def begin():
