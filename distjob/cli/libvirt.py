@@ -90,11 +90,14 @@ def sync(
     metrics_file: Path | None,
     source: Source,
 ) -> None:
-    """Make this host's claims agree with libvirt.
+    """Make this host's claims and orphaned jobs agree with libvirt.
 
     Claims the guests that are active on this host, and releases the host's claims on all others.
     Run it after installing the hook, at boot, and then periodically. It is safe beside starts and
     migrations, and never stops a guest.
+
+    Also ends the orphaned jobs whose work libvirt has finished. For the others, it updates the
+    progress and forwards an abort request to libvirt.
 
     The host's name and the store are those of the hook's settings, unless options give them.
 
@@ -108,7 +111,7 @@ def sync(
     host = libvirt_hook.host_name(settings) if host is None else host
     source = source or settings.get("DISTJOB_CONFIG") or None
     with exit_on_signals(), _open_libvirt(uri) as conn, connect(source) as client:
-        from distjob.libvirt import placement
+        from distjob.libvirt import Domains, placement
 
         _warn_about_store(client.guarantees)
         if settings.get("DISTJOB_HOOK_PLACEMENT") == "no":  # no hook would release the claims
@@ -118,6 +121,11 @@ def sync(
         _print_report(report)
         if metrics_file is not None:
             _write_metrics(metrics_file, report)
+        for orphan in Domains(client).reconcile(conn):
+            verb = "ended" if orphan.ended else "kept"
+            name = orphan.job.labels.get("name", "")
+            text = f"{verb} {orphan.job.job} of {name!r} ({orphan.vm}): {orphan.reason}"
+            click.echo(printable(text))
     sys.exit(EX_DUPLICATED if report.duplicated else EX_DATAERR if report.unreadable else 0)
 
 

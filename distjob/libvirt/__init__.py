@@ -24,6 +24,7 @@ except ImportError as error:
     ) from None
 
 from distjob.libvirt.blocking import Domain, Domains
+from distjob.libvirt.orphans import Orphan
 from distjob.libvirt.plan import Held
 
-__all__ = ["Domain", "Domains", "Held"]
+__all__ = ["Domain", "Domains", "Held", "Orphan"]

@@ -13,19 +13,23 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
+import libvirt
+
 from distjob.aio.client import AsyncClient
 from distjob.aio.opening import copy_doc
-from distjob.errors import DistjobError
-from distjob.libvirt import blocking, proxy
+from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown
+from distjob.libvirt import blocking, proxy, steps, tracking
 from distjob.libvirt.destroy import TwoStepDestroy
+from distjob.libvirt.hosts import LEFT_BY_MIGRATION
 from distjob.libvirt.job_monitor import JobMonitor
+from distjob.libvirt.orphans import Orphan, reconcile
 from distjob.libvirt.plan import Held, plan_requests
-from distjob.libvirt.proxy import NOTHING_HELD, DomainSettings, GuardLike, PlannedCall, Proxy
+from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Proxy
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -70,7 +74,7 @@ class AsyncDomains:
 
     @copy_doc(blocking.Domains.createXML)
     async def createXML(self, conn: Any, xml: str, flags: int = 0) -> AsyncDomain:  # noqa: N802
-        return await self._create(proxy.plan_create(conn, xml, flags))
+        return await self._create(proxy.plan_with_xml(conn, "createXML", xml, flags))
 
     @copy_doc(blocking.Domains.restore)
     async def restore(
@@ -80,13 +84,44 @@ class AsyncDomains:
             await _run_in_thread(partial(proxy.plan_restore, conn, file, dxml, flags))
         )
 
-    async def _create(self, creation: proxy.Creation) -> AsyncDomain:
-        runner = _CallRunner(self._settings, creation.vm, None)
-        async with runner.hold(creation.call, NOTHING_HELD) as held:
-            result = await runner.run(creation.call, held)
-            return AsyncDomain(
-                self._settings, await _run_in_thread(partial(creation.domain_from, result))
-            )
+    @copy_doc(blocking.Domains.createXMLWithFiles)
+    async def createXMLWithFiles(  # noqa: N802
+        self, conn: Any, xml: str, files: Sequence[int], flags: int = 0
+    ) -> AsyncDomain:
+        planned = proxy.plan_with_xml(conn, "createXMLWithFiles", xml, files, flags)
+        return await self._create(planned)
+
+    @copy_doc(blocking.Domains.defineXML)
+    async def defineXML(self, conn: Any, xml: str, flags: int = 0) -> AsyncDomain:  # noqa: N802
+        return await self._create(proxy.plan_define(conn, xml, flags))
+
+    @copy_doc(blocking.Domains.restoreParams)
+    async def restoreParams(  # noqa: N802
+        self, conn: Any, params: Mapping[str, Any], flags: int = 0
+    ) -> AsyncDomain:
+        plan = partial(proxy.plan_restore_params, conn, params, flags)
+        return await self._create(await _run_in_thread(plan))
+
+    @copy_doc(blocking.Domains.saveImageDefineXML)
+    async def saveImageDefineXML(  # noqa: N802
+        self, conn: Any, file: str, dxml: str, flags: int = 0
+    ) -> int:
+        plan = partial(proxy.plan_with_image, conn, "saveImageDefineXML", file, dxml, flags)
+        return int(await self._run(await _run_in_thread(plan), lambda result: result))
+
+    @copy_doc(blocking.Domains.reconcile)
+    async def reconcile(self, *conns: Any) -> list[Orphan]:
+        return await _run_steps(reconcile(self._settings, conns))
+
+    async def _create(self, planned: proxy.ConnectionCall) -> AsyncDomain:
+        return AsyncDomain(self._settings, await self._run(planned, planned.domain_from))
+
+    async def _run(self, planned: proxy.ConnectionCall, convert: Callable[[Any], Any]) -> Any:
+        """Make the call, and apply ``convert`` to its result while the job is still held."""
+        runner = _CallRunner(self._settings, planned.vm, None)
+        block = proxy.enclosing_block(self._settings, planned.vm)
+        async with runner.hold(planned.call, block) as held:
+            return await _run_in_thread(partial(convert, await runner.run(planned.call, held)))
 
 
 class AsyncPart(Proxy):
@@ -146,11 +181,11 @@ class AsyncDomain(AsyncPart):
         *,
         agent: AgentJobLike | None = None,
         mask: Iterable[JobLike] | None = None,
-        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
+        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.ORPHAN,
         api: str = "",
         wait: Seconds | None = None,
     ) -> AbstractAsyncContextManager[Held]:
-        call = proxy.plan_block(self.vm, job, agent, mask, api)
+        call = self._located(proxy.plan_block(self.vm, job, agent, mask, api))
         return self._block(call, on_owner_loss, wait)
 
     @asynccontextmanager
@@ -166,12 +201,11 @@ class AsyncDomain(AsyncPart):
     @asynccontextmanager
     async def adopt(self, kind: AsyncJobLike, *, api: str = "") -> AsyncIterator[Held]:
         jobs, runner = self._settings.jobs, _CallRunner(self._settings, self.vm, self._domain)
+        await _run_in_thread(self._domain.state)
         async with (
             jobs.adopt(self.vm, kind, api=api) as lease,
-            runner.monitored(Held(lease=lease, long=lease, newest=lease)) as adopted,
+            runner.adopted(Held(lease=lease, long=lease, newest=lease)) as held,
         ):
-            held = await runner.with_state(adopted)
-            held.watch.in_background = proxy.runs_in_background(held.long.kind)
             with self._enter_block(held):
                 yield held
 
@@ -187,7 +221,7 @@ class _CallRunner:
         settings: DomainSettings,
         vm: str,
         domain: Any,
-        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
+        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.ORPHAN,
         wait: Seconds | None = None,
     ) -> None:
         self._settings = settings
@@ -204,28 +238,39 @@ class _CallRunner:
         """
         requests = plan_requests(self._vm, call.label, call.needs, held)
         held.check()
+        is_checked = self._domain is not None and call.is_for_the_guest
         if not requests:
-            # ``kind`` is the type of async job that the call needs, if any. The enclosing block
-            # already holds that job, so only publish the name of the call as its phase.
-            if call.needs.kind is not None:
-                await held.long.set_phase(call.label)
+            if is_checked:
+                current = await self.with_state(held)
+                await _run_steps(
+                    tracking.refuse_leftover(self._settings.jobs, self._vm, call, current)
+                )
             yield held
             return
         options = {
             "api": call.api or call.label,
             "wait": self._wait,
-            "labels": {} if self._domain is None else {"name": proxy.as_label(self._domain.name())},
+            "labels": await _run_steps(tracking.labels_for(call)),
             "on_owner_loss": self._on_owner_loss,
         }
+        was_active = (is_checked or call.is_block) and await _run_in_thread(
+            partial(tracking.is_active, self._domain)
+        )
         async with AsyncExitStack() as stack:
             for request in requests:
                 opening = request.open(self._settings.jobs, self._vm, held, options)
-                lease = await stack.enter_async_context(opening)
-                held = held.plus(request, lease)
+                held = held.plus(request, await stack.enter_async_context(opening))
                 if request.kind is not None:
                     held = await stack.enter_async_context(self.monitored(held))
+                    held.watch.in_block = call.is_block
             held.check()  # The enclosing block's job may have been lost during the wait.
             current = await self.with_state(held)
+            if was_active and list(current.state) == LEFT_BY_MIGRATION:
+                current = current._replace(moved=True)
+            if is_checked:
+                await _run_steps(
+                    tracking.refuse_leftover(self._settings.jobs, self._vm, call, current)
+                )
             current.check()
             yield current
 
@@ -235,42 +280,122 @@ class _CallRunner:
             return held
         return held._replace(state=await _run_in_thread(self._domain.state))
 
+    def _attach_monitor(self, held: Held) -> Held:
+        admit = partial(proxy.admit, self._settings, self._vm, held)
+        monitor = JobMonitor(self._domain, asyncio.Event(), held, admit)
+        held.long.on_abort(monitor.stop)
+        held.long.on_lost(monitor.wakeup.set)
+        return held._replace(watch=monitor)
+
     @asynccontextmanager
     async def monitored(self, held: Held) -> AsyncIterator[Held]:
         """Attach a `JobMonitor` to the async job of ``held``, so that abort requests reach libvirt.
 
         On exit, wait for a libvirt job that still runs in the background. If the body raised, abort
-        that job first.
+        that job first, unless the store has failed. If libvirt may still be working after that,
+        detach an orphaning job.
         """
-        admit = partial(proxy.admit, self._settings, self._vm, held)
-        monitor = JobMonitor(self._domain, asyncio.Event(), held, admit)
-        held.long.on_abort(monitor.stop)
-        held.long.on_lost(monitor.wakeup.set)
-        held = held._replace(watch=monitor)
-        is_done, poll = partial(_run_in_thread, monitor.has_ended), partial(_poll_once, held)
+        orphans = self._on_owner_loss == OnOwnerLoss.ORPHAN
+        held = self._attach_monitor(held)
         try:
-            yield held
-        except BaseException:
-            monitor.stop()
-            if monitor.in_background and not held.long.ended:
-                await _repeat_until(is_done, poll, monitor.stop)
-            raise
-        if monitor.in_background and not held.long.ended:
-            await _repeat_until(is_done, poll, monitor.stop)
-            await _run_in_thread(monitor.raise_if_failed)
+            try:
+                yield held
+            except BaseException as error:
+                if not (orphans and isinstance(error, BackendUnavailable | OutcomeUnknown)):
+                    held.watch.stop()
+                    await self._await_background(held)
+                raise
+            if await self._await_background(held):
+                await _run_in_thread(held.watch.raise_if_failed)
+        finally:
+            if orphans:
+                await _run_steps(tracking.detach_if_unfinished(held))
+                await _run_steps(tracking.discard_if_finished(self._settings.jobs, held))
+
+    @asynccontextmanager
+    async def adopted(self, held: Held) -> AsyncIterator[Held]:
+        """Monitor the libvirt job of an adopted async job, during the body and after it.
+
+        An exception does not abort work that another controller began: the job is detached again.
+        """
+        held = self._attach_monitor(held)
+        monitor = held.watch
+        monitor.in_block = monitor.in_background = True
+        monitor.backup_begun = proxy.runs_in_background(held.long.kind)
+        try:
+            held = await self.with_state(held)
+            try:
+                async with self._polling(self._attach_monitor(held)):
+                    yield held
+                if await self._await_background(held):
+                    await _run_in_thread(held.watch.raise_if_failed)
+            finally:
+                # If this fails, the job is detached.
+                with suppress(libvirt.libvirtError, DistjobError):
+                    await _run_steps(tracking.check_adopted(self._settings.jobs, held))
+        finally:
+            await _run_steps(tracking.detach_if_unfinished(held))
+
+    @asynccontextmanager
+    async def _polling(self, held: Held) -> AsyncIterator[None]:
+        """Monitor libvirt's current job in another task, until it ends or the context exits."""
+        exited = False
+
+        async def poll() -> None:
+            with suppress(libvirt.libvirtError):  # the block's exit reports a lost connection
+                while not (exited or await _run_in_thread(held.watch.has_ended)):
+                    await self._poll_once(held)
+
+        task = asyncio.create_task(poll())
+        try:
+            yield
+        finally:
+            exited = True
+            held.watch.wakeup.set()
+            await task
+
+    async def _await_background(self, held: Held) -> bool:
+        """Wait for libvirt's background job. Return False if there is none to wait for."""
+        if not held.watch.in_background or held.long.ended:
+            return False
+        is_done = partial(_run_in_thread, held.watch.has_ended)
+        await _repeat_until(is_done, partial(self._poll_once, held), held.watch.stop)
+        return True
 
     async def run(self, call: PlannedCall, held: Held) -> Any:
         """Call libvirt under the jobs in ``held``, and monitor the call if it is a long one."""
         invoke = proxy.guarded(self._settings, self._vm, held, call.invoke)
-        monitor: JobMonitor[asyncio.Event] = held.watch
-        if proxy.runs_in_background(call.needs.kind):
-            invoke = monitor.mark_background(invoke)
         # Only a call that needs an async job is monitored.
         if call.needs.kind is None:
             return await _run_uninterrupted(invoke)
-        future = _run_in_thread(invoke)
+        monitor: JobMonitor[asyncio.Event] = held.watch
+        labels = held.long.labels
+        await _run_steps(tracking.before_call(self._settings.jobs, self._vm, call, held))
+        future = _run_in_thread(monitor.follow(self._domain, call, invoke))
         future.add_done_callback(lambda _: monitor.wakeup.set())
-        return await _await_result(future, partial(_poll_once, held), monitor.stop)
+        try:
+            return await _await_result(future, partial(self._poll_once, held), monitor.stop)
+        finally:
+            if future.done():
+                await _run_steps(tracking.after_call(held, labels, future.exception()))
+
+    async def _poll_once(self, held: Held) -> None:
+        """Wait for a wake-up or one poll interval, then forward an abort or report progress."""
+        monitor: JobMonitor[asyncio.Event] = held.watch
+        with suppress(TimeoutError):
+            # Before Python 3.12, wait_for can lose a cancellation.
+            async with asyncio.timeout(monitor.interval):
+                await monitor.wakeup.wait()
+            monitor.wakeup.clear()
+            if not monitor.stopping:
+                # Woken because the call returned or the lease was lost: there is nothing to poll.
+                return
+        if progress := await _run_in_thread(monitor.poll):
+            await _run_steps(tracking.report_progress(self._settings.jobs, held, progress))
+
+
+async def _run_steps(generator: steps.Steps[T]) -> T:
+    return await steps.run_async(generator, _run_uninterrupted)
 
 
 async def _run_uninterrupted(function: Callable[[], T]) -> T:
@@ -316,23 +441,6 @@ async def _repeat_until(
             on_cancel()
     if cancelled is not None:
         raise cancelled
-
-
-async def _poll_once(held: Held) -> None:
-    """Wait for a wake-up or one poll interval, then forward an abort or report progress."""
-    monitor: JobMonitor[asyncio.Event] = held.watch
-    with suppress(TimeoutError):
-        # Before Python 3.12, wait_for can lose a cancellation.
-        async with asyncio.timeout(monitor.interval):
-            await monitor.wakeup.wait()
-        monitor.wakeup.clear()
-        if not monitor.stopping:
-            # Woken because the call returned or the lease was lost: there is nothing to poll.
-            return
-    if progress := await _run_in_thread(monitor.poll):
-        # Progress is informational, and ending the job reports a lost lease.
-        with suppress(DistjobError):
-            await held.long.set_progress(*progress)
 
 
 def _run_in_thread(function: Callable[[], T]) -> asyncio.Future[T]:

@@ -10,19 +10,23 @@ is the lease of the async job, and ``held.watch`` is its `JobMonitor`.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
+import libvirt
+
 from distjob.client import Client
-from distjob.errors import DistjobError
-from distjob.libvirt import proxy
+from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown
+from distjob.libvirt import proxy, steps, tracking
 from distjob.libvirt.destroy import TwoStepDestroy
+from distjob.libvirt.hosts import LEFT_BY_MIGRATION
 from distjob.libvirt.job_monitor import JobMonitor
+from distjob.libvirt.orphans import Orphan, reconcile
 from distjob.libvirt.plan import Held, plan_requests
-from distjob.libvirt.proxy import NOTHING_HELD, DomainSettings, GuardLike, PlannedCall, Proxy
+from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Proxy
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -91,7 +95,7 @@ class Domains:
             libvirt.libvirtError: libvirt failed to create the domain.
             DistjobError: The job was not granted (see `Client.begin_async`), or was lost.
         """
-        return self._create(proxy.plan_create(conn, xml, flags))
+        return self._create(proxy.plan_with_xml(conn, "createXML", xml, flags))
 
     def restore(self, conn: Any, file: str, dxml: str | None = None, flags: int = 0) -> Domain:
         """Start a domain from a saved image under an async ``start`` job.
@@ -113,10 +117,116 @@ class Domains:
         """
         return self._create(proxy.plan_restore(conn, file, dxml, flags))
 
-    def _create(self, creation: proxy.Creation) -> Domain:
-        runner = _CallRunner(self._settings, creation.vm, None)
-        with runner.hold(creation.call, NOTHING_HELD) as held:
-            return Domain(self._settings, creation.domain_from(runner.run(creation.call, held)))
+    def createXMLWithFiles(  # noqa: N802
+        self, conn: Any, xml: str, files: Sequence[int], flags: int = 0
+    ) -> Domain:
+        """Create and start a container as `createXML` does, and pass it open files.
+
+        Args:
+            conn: The ``libvirt.virConnect`` of the host.
+            xml: The domain XML, as for `createXML`.
+            files: The file descriptors for the container's init process.
+            flags: The flags for ``virDomainCreateXMLWithFiles``.
+
+        Returns:
+            The wrapped domain.
+
+        Raises:
+            libvirt.libvirtError: libvirt failed to create the domain.
+            DistjobError: Any error of `createXML`.
+        """
+        return self._create(proxy.plan_with_xml(conn, "createXMLWithFiles", xml, files, flags))
+
+    def defineXML(self, conn: Any, xml: str, flags: int = 0) -> Domain:  # noqa: N802
+        """Define a persistent domain, or replace its definition, under a ``modify`` job.
+
+        Args:
+            conn: The ``libvirt.virConnect`` of the host.
+            xml: The domain XML, as for `createXML`.
+            flags: The flags for ``virDomainDefineXMLFlags``.
+
+        Returns:
+            The wrapped domain.
+
+        Raises:
+            BadRequest: ``xml`` cannot be parsed.
+            libvirt.libvirtError: libvirt refused the definition.
+            DistjobError: The job was not granted (see `Client.begin`), or was lost.
+        """
+        return self._create(proxy.plan_define(conn, xml, flags))
+
+    def restoreParams(  # noqa: N802
+        self, conn: Any, params: Mapping[str, Any], flags: int = 0
+    ) -> Domain:
+        """Start a domain from a saved image as `restore` does, with typed parameters.
+
+        Args:
+            conn: The ``libvirt.virConnect`` of the host.
+            params: The parameters for ``virDomainRestoreParams``. ``file`` is required.
+            flags: The flags for ``virDomainRestoreParams``.
+
+        Returns:
+            The wrapped domain.
+
+        Raises:
+            BadRequest: ``params`` has no ``file``.
+            libvirt.libvirtError: libvirt failed to read the image or to restore the domain.
+            DistjobError: Any error of `restore`.
+        """
+        return self._create(proxy.plan_restore_params(conn, params, flags))
+
+    def saveImageDefineXML(  # noqa: N802
+        self, conn: Any, file: str, dxml: str, flags: int = 0
+    ) -> int:
+        """Replace the domain XML in a saved image, under a ``modify`` job.
+
+        Args:
+            conn: The ``libvirt.virConnect`` of the host.
+            file: The path of the image on that host. The VM's UUID is read from the image.
+            dxml: The new domain XML.
+            flags: The flags for ``virDomainSaveImageDefineXML``.
+
+        Returns:
+            libvirt's result, 0.
+
+        Raises:
+            libvirt.libvirtError: libvirt failed to read or to change the image.
+            DistjobError: The job was not granted (see `Client.begin`), or was lost.
+        """
+        planned = proxy.plan_with_image(conn, "saveImageDefineXML", file, dxml, flags)
+        return int(self._run(planned, lambda result: result))
+
+    def reconcile(self, *conns: Any) -> list[Orphan]:
+        """End the orphans whose work libvirt has finished, and update the others.
+
+        An orphan is ended only if its work is certainly over. For work that continues on one of
+        these hosts, the progress is updated and an abort request is forwarded. Call this regularly
+        for every host, with one connection or with several; ``distjob libvirt sync`` does so.
+
+        Operators' holds, jobs that were detached for another controller, and jobs that do not stand
+        for libvirt's work are left alone.
+
+        Args:
+            *conns: The ``libvirt.virConnect`` of each host to ask.
+
+        Returns:
+            The orphans that were examined, each with the result and its reason.
+
+        Raises:
+            BadRequest: No connection was given.
+            libvirt.libvirtError: A connection is lost. Earlier orphans may have been ended.
+            DistjobError: The store is unreachable. It is safe to call this again.
+        """
+        return steps.run(reconcile(self._settings, conns))
+
+    def _create(self, planned: proxy.ConnectionCall) -> Domain:
+        return Domain(self._settings, self._run(planned, planned.domain_from))
+
+    def _run(self, planned: proxy.ConnectionCall, convert: Callable[[Any], Any]) -> Any:
+        """Make the call, and apply ``convert`` to its result while the job is still held."""
+        runner = _CallRunner(self._settings, planned.vm, None)
+        with runner.hold(planned.call, proxy.enclosing_block(self._settings, planned.vm)) as held:
+            return convert(runner.run(planned.call, held))
 
 
 class Part(Proxy):
@@ -175,7 +285,7 @@ class Domain(Part):
         *,
         agent: AgentJobLike | None = None,
         mask: Iterable[JobLike] | None = None,
-        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
+        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.ORPHAN,
         api: str = "",
         wait: Seconds | None = None,
     ) -> AbstractContextManager[Held]:
@@ -184,14 +294,15 @@ class Domain(Part):
         Calls on this VM that the same thread or task makes inside the block run under the block's
         job. Such a call raises BadRequest if the job is too weak for it, and LeaseLost if the job
         is lost. In an async job, long calls of the same kind run under the job itself, and calls
-        that need a sync job run as its nested steps.
+        that need a sync job run as its nested steps. A ``maintenance`` job covers every call.
 
         Args:
             job: A sync or async job type, or None to hold only an agent job.
             agent: A guest agent job to hold as well.
             mask: The sync jobs that an async job allows. Default: libvirt's mask for that kind.
             on_owner_loss: What happens to an async job if its owner's session ends. See
-                `Client.begin_async`.
+                `Client.begin_async`. With "release", it also ends when the outcome of a long call
+                is unknown, although libvirt may still be working.
             api: A label that other clients see. Default: the job type.
             wait: The timeout in seconds. Default: the ``wait`` of the `Domains` object.
 
@@ -203,7 +314,7 @@ class Domain(Part):
             DistjobError: On entry, the job was not granted. See `Client.begin`.
             libvirt.libvirtError: On entry, the domain no longer exists. The job has been ended.
         """
-        call = proxy.plan_block(self.vm, job, agent, mask, api)
+        call = self._located(proxy.plan_block(self.vm, job, agent, mask, api))
         return self._block(call, on_owner_loss, wait)
 
     @contextmanager
@@ -218,7 +329,10 @@ class Domain(Part):
     def adopt(self, kind: AsyncJobLike, *, api: str = "") -> Iterator[Held]:
         """Adopt a detached or orphaned async job, and hold it for a block as `job` does.
 
-        Use this on the destination of a migration, or to recover after a crash.
+        Use this on the destination of a migration, or to recover after a crash. An abort request is
+        forwarded to the job that libvirt runs on this domain, and the block's exit waits for that
+        job. If libvirt may still be working after that, or after an exception, the job is detached
+        again instead of ended.
 
         Args:
             kind: The expected type of the async job.
@@ -229,17 +343,15 @@ class Domain(Part):
 
         Raises:
             DistjobError: On entry, the job could not be adopted. See `Client.adopt`.
-            libvirt.libvirtError: On entry, the domain no longer exists.
+            libvirt.libvirtError: On entry, the domain no longer exists. The job is unchanged.
         """
         jobs, runner = self._settings.jobs, _CallRunner(self._settings, self.vm, self._domain)
+        self._domain.state()
         with (
             jobs.adopt(self.vm, kind, api=api) as lease,
-            runner.monitored(
-                runner.with_state(Held(lease=lease, long=lease, newest=lease))
-            ) as held,
+            runner.adopted(Held(lease=lease, long=lease, newest=lease)) as held,
             self._enter_block(held),
         ):
-            held.watch.in_background = proxy.runs_in_background(held.long.kind)
             yield held
 
 
@@ -254,7 +366,7 @@ class _CallRunner:
         settings: DomainSettings,
         vm: str,
         domain: Any,
-        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
+        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.ORPHAN,
         wait: Seconds | None = None,
     ) -> None:
         self._settings = settings
@@ -271,29 +383,33 @@ class _CallRunner:
         """
         requests = plan_requests(self._vm, call.label, call.needs, held)
         held.check()
+        is_checked = self._domain is not None and call.is_for_the_guest
         if not requests:
-            # ``kind`` is the type of async job that the call needs, if any. The enclosing block
-            # already holds that job, so only publish the name of the call as its phase.
-            if call.needs.kind is not None:
-                held.long.set_phase(call.label)
+            if is_checked:
+                current = self.with_state(held)
+                steps.run(tracking.refuse_leftover(self._settings.jobs, self._vm, call, current))
             yield held
             return
         options = {
             "api": call.api or call.label,
             "wait": self._wait,
-            "labels": {} if self._domain is None else {"name": proxy.as_label(self._domain.name())},
+            "labels": steps.run(tracking.labels_for(call)),
             "on_owner_loss": self._on_owner_loss,
         }
+        was_active = (is_checked or call.is_block) and tracking.is_active(self._domain)
         with ExitStack() as stack:
             for request in requests:
-                lease = stack.enter_context(
-                    request.open(self._settings.jobs, self._vm, held, options)
-                )
-                held = held.plus(request, lease)
+                opening = request.open(self._settings.jobs, self._vm, held, options)
+                held = held.plus(request, stack.enter_context(opening))
                 if request.kind is not None:
                     held = stack.enter_context(self.monitored(held))
+                    held.watch.in_block = call.is_block
             held.check()  # The enclosing block's job may have been lost during the wait.
             current = self.with_state(held)
+            if was_active and list(current.state) == LEFT_BY_MIGRATION:
+                current = current._replace(moved=True)
+            if is_checked:
+                steps.run(tracking.refuse_leftover(self._settings.jobs, self._vm, call, current))
             current.check()
             yield current
 
@@ -301,28 +417,86 @@ class _CallRunner:
         """Return ``held`` with the domain's current state. Raises libvirtError if it is gone."""
         return held if self._domain is None else held._replace(state=self._domain.state())
 
+    def _attach_monitor(self, held: Held) -> Held:
+        admit = partial(proxy.admit, self._settings, self._vm, held)
+        monitor = JobMonitor(self._domain, threading.Event(), held, admit)
+        held.long.on_abort(monitor.stop)
+        held.long.on_lost(monitor.wakeup.set)
+        return held._replace(watch=monitor)
+
     @contextmanager
     def monitored(self, held: Held) -> Iterator[Held]:
         """Attach a `JobMonitor` to the async job of ``held``, so that abort requests reach libvirt.
 
         On exit, wait for a libvirt job that still runs in the background. If the body raised, abort
-        that job first.
+        that job first, unless the store has failed. If libvirt may still be working after that,
+        detach an orphaning job.
         """
-        admit = partial(proxy.admit, self._settings, self._vm, held)
-        monitor = JobMonitor(self._domain, threading.Event(), held, admit)
-        held.long.on_abort(monitor.stop)
-        held.long.on_lost(monitor.wakeup.set)
-        held = held._replace(watch=monitor)
+        orphans = self._on_owner_loss == OnOwnerLoss.ORPHAN
+        held = self._attach_monitor(held)
         try:
-            yield held
-        except BaseException:
-            monitor.stop()
-            if monitor.in_background and not held.long.ended:
-                _monitor_until_done(held, monitor.has_ended)
-            raise
-        if monitor.in_background and not held.long.ended:
-            _monitor_until_done(held, monitor.has_ended)
-            monitor.raise_if_failed()
+            try:
+                yield held
+            except BaseException as error:
+                if not (orphans and isinstance(error, BackendUnavailable | OutcomeUnknown)):
+                    held.watch.stop()
+                    self._await_background(held)
+                raise
+            if self._await_background(held):
+                held.watch.raise_if_failed()
+        finally:
+            if orphans:
+                steps.run(tracking.detach_if_unfinished(held))
+                steps.run(tracking.discard_if_finished(self._settings.jobs, held))
+
+    @contextmanager
+    def adopted(self, held: Held) -> Iterator[Held]:
+        """Monitor the libvirt job of an adopted async job, during the body and after it.
+
+        An exception does not abort work that another controller began: the job is detached again.
+        """
+        held = self._attach_monitor(held)
+        monitor = held.watch
+        monitor.in_block = monitor.in_background = True
+        monitor.backup_begun = proxy.runs_in_background(held.long.kind)
+        try:
+            held = self.with_state(held)
+            try:
+                with self._polling(self._attach_monitor(held)):
+                    yield held
+                if self._await_background(held):
+                    held.watch.raise_if_failed()
+            finally:
+                # If this fails, the job is detached.
+                with suppress(libvirt.libvirtError, DistjobError):
+                    steps.run(tracking.check_adopted(self._settings.jobs, held))
+        finally:
+            steps.run(tracking.detach_if_unfinished(held))
+
+    @contextmanager
+    def _polling(self, held: Held) -> Iterator[None]:
+        """Monitor libvirt's current job in another thread, until it ends or the context exits."""
+        exited = threading.Event()
+
+        def poll() -> None:
+            with suppress(libvirt.libvirtError):  # the block's exit reports a lost connection
+                self._monitor_until_done(held, lambda: exited.is_set() or held.watch.has_ended())
+
+        thread = threading.Thread(target=poll, name="distjob-libvirt", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            exited.set()
+            held.watch.wakeup.set()
+            thread.join()
+
+    def _await_background(self, held: Held) -> bool:
+        """Wait for libvirt's background job. Return False if there is none to wait for."""
+        if not held.watch.in_background or held.long.ended:
+            return False
+        self._monitor_until_done(held, held.watch.has_ended)
+        return True
 
     def run(self, call: PlannedCall, held: Held) -> Any:
         """Call libvirt under the jobs in ``held``, and monitor the call if it is a long one."""
@@ -330,15 +504,57 @@ class _CallRunner:
         # Only a call that needs an async job is monitored.
         if call.needs.kind is None:
             return invoke()
-        if proxy.runs_in_background(call.needs.kind):
-            invoke = held.watch.mark_background(invoke)
+        labels = held.long.labels
+        steps.run(tracking.before_call(self._settings.jobs, self._vm, call, held))
         future: Future[Any] = Future()
         future.add_done_callback(lambda _: held.watch.wakeup.set())
         worker = threading.Thread(
-            target=_run_in_worker, args=(future, invoke), name="distjob-libvirt"
+            target=_run_in_worker,
+            args=(future, held.watch.follow(self._domain, call, invoke)),
+            name="distjob-libvirt",
         )
-        _monitor_until_done(held, future.done, worker.start, future.cancel)
+        try:
+            self._monitor_until_done(held, future.done, worker.start, future.cancel)
+        finally:
+            if future.done() and not future.cancelled():
+                steps.run(tracking.after_call(held, labels, future.exception()))
         return future.result()
+
+    def _monitor_until_done(
+        self,
+        held: Held,
+        is_done: Callable[[], bool],
+        start: Callable[[], None] = proxy.noop,
+        cancel: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Call ``start``, then report progress and forward aborts until ``is_done()``.
+
+        After an interruption such as Ctrl-C, try ``cancel``, which returns True if it prevented the
+        start. Otherwise abort libvirt's job. The interruption is re-raised only when the job is
+        done, so that the distjob job is held for as long as libvirt is working.
+        """
+        monitor: JobMonitor[threading.Event] = held.watch
+        interrupted: BaseException | None = None
+
+        def poll() -> None:
+            monitor.wakeup.wait(monitor.interval)
+            monitor.wakeup.clear()
+            if not is_done() and (progress := monitor.poll()):
+                steps.run(tracking.report_progress(self._settings.jobs, held, progress))
+
+        step = start
+        while True:
+            try:
+                step()
+            except BaseException as error:  # noqa: BLE001  raised below
+                interrupted = error
+                if not cancel():
+                    monitor.stop()
+            if is_done():
+                break
+            step = poll
+        if interrupted is not None:
+            raise interrupted
 
 
 def _run_in_worker(future: Future[Any], invoke: Callable[[], Any]) -> None:
@@ -349,41 +565,3 @@ def _run_in_worker(future: Future[Any], invoke: Callable[[], Any]) -> None:
         future.set_result(invoke())
     except BaseException as error:  # noqa: BLE001  re-raised in the caller's thread
         future.set_exception(error)
-
-
-def _monitor_until_done(
-    held: Held,
-    is_done: Callable[[], bool],
-    start: Callable[[], None] = proxy.noop,
-    cancel: Callable[[], bool] = lambda: False,
-) -> None:
-    """Call ``start``, then report progress and forward abort requests until ``is_done()``.
-
-    After an interruption such as Ctrl-C, try ``cancel``, which returns True if it prevented the
-    start. Otherwise abort libvirt's job. The interruption is re-raised only when the job is done,
-    so that the distjob job is held for as long as libvirt is working.
-    """
-    monitor: JobMonitor[threading.Event] = held.watch
-    interrupted: BaseException | None = None
-
-    def poll() -> None:
-        monitor.wakeup.wait(monitor.interval)
-        monitor.wakeup.clear()
-        if not is_done() and (progress := monitor.poll()):
-            # Progress is informational, and ending the job reports a lost lease.
-            with suppress(DistjobError):
-                held.long.set_progress(*progress)
-
-    step = start
-    while True:
-        try:
-            step()
-        except BaseException as error:  # noqa: BLE001  raised below
-            interrupted = error
-            if not cancel():
-                monitor.stop()
-        if is_done():
-            break
-        step = poll
-    if interrupted is not None:
-        raise interrupted

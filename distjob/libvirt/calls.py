@@ -15,7 +15,15 @@ from importlib.resources import files
 from types import MappingProxyType
 from typing import NamedTuple
 
-from distjob.rules.jobs import DEFAULT_MASK, AgentJob, AsyncJob, Job, Mask, mask_of
+from distjob.rules.jobs import (
+    DEFAULT_MASK,
+    MIGRATION_OUT_MASK,
+    AgentJob,
+    AsyncJob,
+    Job,
+    Mask,
+    mask_of,
+)
 
 MASKS: Mapping[str, Mask] = MappingProxyType(
     {
@@ -25,10 +33,7 @@ MASKS: Mapping[str, Mask] = MappingProxyType(
         "default": DEFAULT_MASK,
         # set in qemu_migration.c:113
         "migration in": mask_of((Job.MODIFY_MIGRATION_SAFE,)),
-        # set in qemu_migration.c:119
-        "migration out": mask_of(
-            (*DEFAULT_MASK, Job.SUSPEND, Job.MIGRATION_OP, Job.MODIFY_MIGRATION_SAFE)
-        ),
+        "migration out": MIGRATION_OUT_MASK,
         # set in qemu_backup.c:793
         "backup": mask_of((*DEFAULT_MASK, Job.SUSPEND, Job.MODIFY)),
     }
@@ -100,6 +105,11 @@ class Call(NamedTuple):
     def depends_on_arguments(self) -> bool:
         """Whether the required jobs depend on the call's arguments."""
         return len(self.alternatives) > 1
+
+    @property
+    def migrates(self) -> bool:
+        """Whether the call migrates the domain."""
+        return self.alternatives[0][1].kind is AsyncJob.MIGRATION_OUT
 
     def required_jobs(
         self, arguments: Mapping[str, object], value_of: Callable[[str], int]

@@ -15,8 +15,10 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 import libvirt
 
 from distjob.errors import DistjobError
+from distjob.libvirt.evidence import State
+from distjob.libvirt.hosts import state_of
 from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import has_error_code
+from distjob.libvirt.proxy import PlannedCall, has_error_code, runs_in_background
 
 log = logging.getLogger("distjob")
 
@@ -55,13 +57,25 @@ class JobMonitor(Generic[EventT]):
         self._held = held
         self._admit = admit
         self._refusal_logged = False
-        self._domain = domain
+        self.domain = domain
+        """The ``virDomain`` of the latest long call; None while that call creates the domain."""
+        self.conn = None if domain is None else domain.connect()
         self.wakeup = wakeup
         self._supports_stats = self._supports_abort = True
         # Whether `stop` was called, so that each poll tries to abort libvirt's job.
         self.stopping = False
         self.in_background = False
         """Whether libvirt's job keeps running after its call has returned, as a backup does."""
+        self.backup_begun = False
+        """Whether the latest long call began a backup, whose result is checked at the end."""
+        self.outcome_unknown = False
+        """Whether libvirt may still be working although the latest long call has failed."""
+        self.in_block = False
+        """Whether the async job belongs to a block, and not to a single call."""
+        self.last_call = ""
+        """The name of the latest call that was published as the job's phase."""
+        self.target_named = False
+        """Whether the placement record was read for the target of the latest long call."""
 
     @property
     def interval(self) -> float:
@@ -76,7 +90,7 @@ class JobMonitor(Generic[EventT]):
     def poll(self) -> Progress | None:
         """Abort libvirt's job if `stop` was called. Otherwise return its progress, if available."""
         # The domain is None while it is being created.
-        if self._domain is None or not self._still_held():
+        if self.domain is None or not self._still_held():
             return None
         if self.stopping:
             self._abort()
@@ -101,7 +115,7 @@ class JobMonitor(Generic[EventT]):
             self._refusal_logged = True
             return
         try:
-            self._domain.abortJob()
+            self.domain.abortJob()
         except libvirt.libvirtError as error:
             # "No job is active" means that the job has ended or not yet begun, so retry. The long
             # call itself reports other failures.
@@ -111,7 +125,7 @@ class JobMonitor(Generic[EventT]):
         if not self._supports_stats:
             return None
         try:
-            stats = self._domain.jobStats()
+            stats = self.domain.jobStats()
         except libvirt.libvirtError as error:
             # Stop polling only if the driver has no statistics. The domain may just be busy or
             # gone.
@@ -124,19 +138,24 @@ class JobMonitor(Generic[EventT]):
             return None
         return Progress(float(done), float(stats.get(f"{prefix}_total", 0)) or None)
 
-    def mark_background(self, invoke: Callable[[], Any]) -> Callable[[], Any]:
-        """Wrap ``invoke`` so that it sets `in_background` on success.
+    def follow(
+        self, domain: Any, call: PlannedCall, invoke: Callable[[], Any]
+    ) -> Callable[[], Any]:
+        """Monitor the long call ``call`` on ``domain``, and wrap ``invoke`` to note its success.
 
-        The flag is set in the thread that calls libvirt, so it is correct even if the caller is
-        interrupted.
+        The success is noted in the thread that calls libvirt, so it is correct even if the caller
+        is interrupted.
         """
+        self.domain, self.conn, self.target_named = domain, call.conn, False
 
-        def call() -> Any:
+        def invoke_and_note() -> Any:
             result = invoke()
-            self.in_background = True
+            # libvirt runs one job at a time, so all earlier work is over.
+            self.in_background = self.backup_begun = runs_in_background(call.needs.kind)
+            self.outcome_unknown = False
             return result
 
-        return call
+        return invoke_and_note
 
     def has_ended(self) -> bool:
         """Return whether libvirt's background job has ended or the domain has stopped.
@@ -148,16 +167,11 @@ class JobMonitor(Generic[EventT]):
         """
         if not self._still_held():
             return True
-        try:
-            return bool(self._domain.jobInfo()[0] == libvirt.VIR_DOMAIN_JOB_NONE)
-        except libvirt.libvirtError as error:
-            if not self._domain.connect().isAlive():
-                raise
-            # Other errors can mean that the domain is busy or the job is just starting.
-            return has_error_code(error, "VIR_ERR_NO_DOMAIN", "VIR_ERR_OPERATION_INVALID")
+        self.in_background = state_of(self.domain) is State.BUSY
+        return not self.in_background
 
     def raise_if_failed(self) -> None:
-        """Check the result of the background job, after `has_ended` has returned True.
+        """Check the result of a backup, after `has_ended` has returned True.
 
         It is not a failure if the owner ended the job with ``abortJob``: that is how a pull-mode
         backup ends.
@@ -167,9 +181,11 @@ class JobMonitor(Generic[EventT]):
             LeaseLost: The lease is lost. libvirt's job may still be running.
         """
         self._held.check(ended_ok=True)
+        if not self.backup_begun:
+            return
         if self.stopping:
             raise libvirt.libvirtError("operation aborted: backup: the job was asked to stop")
-        stats = self._domain.jobStats(libvirt.VIR_DOMAIN_JOB_STATS_COMPLETED)
+        stats = self.domain.jobStats(libvirt.VIR_DOMAIN_JOB_STATS_COMPLETED)
         if not stats.get("success"):
             raise libvirt.libvirtError(
                 f"backup failed: {stats.get('errmsg') or 'libvirt gave no reason'}"

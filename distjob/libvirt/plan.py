@@ -84,6 +84,8 @@ class Held(NamedTuple):
     """The type of the held guest agent job, if any."""
     watch: Any = None
     """Internal: the monitor of the libvirt job that runs under the async job."""
+    moved: bool = False
+    """Internal: whether the guest migrated to another host during the wait for these jobs."""
 
     @property
     def fence(self) -> Fence:
@@ -166,12 +168,15 @@ def plan_requests(vm: str, label: str, needs: RequiredJobs, held: Held) -> list[
 
 def _plan_async(vm: str, label: str, needs: RequiredJobs, held: Held) -> list[JobRequest]:
     kind = needs.kind
-    if held.long is not None and held.long.kind is kind and held.job is None:
+    if held.long is not None and (
+        held.long.kind is AsyncJob.MAINTENANCE or (held.long.kind is kind and held.job is None)
+    ):
         return []
     if held.long is not None or held.lease is not None:
         raise BadRequest(
             f"VM {vm!r}: {label} needs an async {kind} job, but the block holds {held.lease.job}."
             f" Make the call outside the block, or use dom.job({str(kind)!r})"
+            " or dom.job('maintenance')"
         )
     return [JobRequest(Slot.ASYNC, kind=kind, mask=needs.mask)]
 

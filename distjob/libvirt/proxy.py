@@ -28,7 +28,7 @@ from distjob.libvirt.calls import RequiredJobs, table
 from distjob.libvirt.plan import Held, jobs_for_block
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
-from distjob.validation import MAX_LABEL, Seconds, check_wait
+from distjob.validation import Seconds, check_wait
 
 NOTHING_HELD = Held()
 NO_JOB = RequiredJobs()
@@ -36,6 +36,17 @@ _BLOCKS: ContextVar[Mapping[tuple[object, str], Held]] = ContextVar(
     "distjob.libvirt", default=MappingProxyType({})
 )
 """The jobs held by the ``dom.job()`` blocks of the current thread or task, by (client, VM)."""
+_CLEANUP_CALLS = frozenset(
+    {
+        "virDomainCheckpointDelete",
+        "virDomainSetAutostart",
+        "virDomainSetAutostartOnce",
+        "virDomainSnapshotDelete",
+        "virDomainUndefine",
+        "virDomainUndefineFlags",
+    }
+)
+"""The calls with which a controller cleans up the source of a migration."""
 
 
 class GuardLike(Protocol):
@@ -52,6 +63,23 @@ class PlannedCall(NamedTuple):
     invoke: Callable[[], Any]
     api: str = ""
     """The job's ``api`` label, which other clients see. If empty, ``label`` is used."""
+    conn: Any = None
+    """The ``virConnect`` of the host that gets the call."""
+    name: str = ""
+    """The domain's name."""
+    target: Any = None
+    """The target of a migration: a ``virConnect`` or a URI."""
+
+    @property
+    def is_block(self) -> bool:
+        """Whether this stands for a ``dom.job(...)`` block."""
+        return self.invoke is noop
+
+    @property
+    def is_for_the_guest(self) -> bool:
+        """Whether this changes the guest, and so is wrong on a migration's leftover definition."""
+        changes = self.needs.kind is not None or self.needs.job not in (None, Job.QUERY)
+        return changes and not self.is_block and self.label not in _CLEANUP_CALLS
 
 
 class DomainSettings:
@@ -135,13 +163,21 @@ class Proxy:
         invoke = partial(method, *raw_args, **raw_kwargs)
         row = table().get((class_name, name))
         if row is None:
-            return PlannedCall(f"{class_name}.{name}", self._jobs_for_unknown_call(name), invoke)
+            needs = self._jobs_for_unknown_call(name)
+            return self._located(PlannedCall(f"{class_name}.{name}", needs, invoke))
         arguments: Mapping[str, object] = {}
-        if row.depends_on_arguments:
+        if row.depends_on_arguments or row.migrates:
             bound = inspect.signature(method).bind(*raw_args, **raw_kwargs)
             bound.apply_defaults()
             arguments = bound.arguments
-        return PlannedCall(row.label, row.required_jobs(arguments, constant), invoke)
+        # The first parameter of each migration method is its target.
+        target = (next(iter(arguments.values()), None) or "") if row.migrates else None
+        needs = row.required_jobs(arguments, constant)
+        return self._located(PlannedCall(row.label, needs, invoke, target=target))
+
+    def _located(self, call: PlannedCall) -> PlannedCall:
+        """Return ``call`` with this domain's connection and name. This does not block."""
+        return call._replace(conn=self._domain.connect(), name=self._domain.name())
 
     def _jobs_for_unknown_call(self, name: str) -> RequiredJobs:
         if self._settings.unknown is not None:
@@ -155,7 +191,7 @@ class Proxy:
     @property
     def _held(self) -> Held:
         """The jobs that the caller's enclosing blocks hold on this VM."""
-        return _BLOCKS.get().get((self._settings.jobs, self._vm), NOTHING_HELD)
+        return enclosing_block(self._settings, self._vm)
 
     @contextmanager
     def _enter_block(self, held: Held) -> Iterator[None]:
@@ -176,6 +212,11 @@ class Proxy:
 
 
 # -- planned calls --------------------------------------------------------------------------------
+
+
+def enclosing_block(settings: DomainSettings, vm: str) -> Held:
+    """Return the jobs that the blocks of the current thread or task hold on ``vm``."""
+    return _BLOCKS.get().get((settings.jobs, vm), NOTHING_HELD)
 
 
 def is_destroy(call: PlannedCall) -> bool:
@@ -217,6 +258,11 @@ def class_name_of(raw: Any) -> str:
     )
 
 
+def is_connection(value: object) -> bool:
+    """Return whether ``value`` is a ``virConnect``."""
+    return isinstance(value, libvirt.virConnect)
+
+
 def wrap_result(result: Any, wrap: Callable[[Any], Any]) -> Any:
     """Apply ``wrap`` to the domains, snapshots and checkpoints in the result of a libvirt call."""
     if isinstance(result, list):
@@ -227,11 +273,6 @@ def wrap_result(result: Any, wrap: Callable[[Any], Any]) -> Any:
 
 def _unwrap(value: Any) -> Any:
     return value.raw if isinstance(value, Proxy) else value
-
-
-def as_label(text: str) -> str:
-    """Return ``text`` as a label's value: shortened, and with only printable characters."""
-    return "".join(char if char.isprintable() else "?" for char in text[:MAX_LABEL])
 
 
 def constant(name: str) -> int:
@@ -273,50 +314,69 @@ def guarded(
     return admit_and_invoke
 
 
-# -- creating and restoring domains ---------------------------------------------------------------
+# -- calls on a connection ------------------------------------------------------------------------
 
 
-class Creation(NamedTuple):
-    """A planned call on a libvirt connection that creates the domain with the UUID ``vm``."""
+class ConnectionCall(NamedTuple):
+    """A planned call on a libvirt connection that concerns the domain with the UUID ``vm``."""
 
     vm: str
     call: PlannedCall
-    conn: Any
 
     def domain_from(self, result: Any) -> Any:
         """Return the new virDomain. ``createXML`` returns it; after a restore it is looked up."""
         is_domain = isinstance(result, libvirt.virDomain)
-        return result if is_domain else self.conn.lookupByUUIDString(self.vm)
+        return result if is_domain else self.call.conn.lookupByUUIDString(self.vm)
 
 
-def plan_create(conn: Any, xml: str, flags: int) -> Creation:
-    """Plan a ``createXML`` call.
+def plan_with_xml(conn: Any, method: str, xml: str, *args: Any) -> ConnectionCall:
+    """Plan a call whose first argument is domain XML, such as ``createXML``.
 
     The job needs the VM's UUID before the domain exists. If ``xml`` has none, a random one is
     added, as libvirt would do.
     """
-    vm = read_uuid(xml)
-    if not vm:
-        vm = str(uuid4())
+    if not read_uuid(xml):
         root = _parse_xml(xml)
+        for empty in root.findall("uuid"):
+            root.remove(empty)
         root.insert(0, element := ElementTree.Element("uuid"))
-        element.text = vm
+        element.text = str(uuid4())
         xml = ElementTree.tostring(root, encoding="unicode")
-    return _plan_creation(conn, "createXML", vm, xml, flags)
+    return _plan_on_connection(conn, method, xml, xml, *args)
 
 
-def plan_restore(conn: Any, file: str, dxml: str | None, flags: int) -> Creation:
-    """Plan a ``restore`` or ``restoreFlags`` call. The VM's UUID is read from the saved image."""
-    vm = read_uuid(conn.saveImageGetXMLDesc(file))
+def plan_define(conn: Any, xml: str, flags: int) -> ConnectionCall:
+    """Plan a ``defineXML`` or ``defineXMLFlags`` call."""
+    if flags:
+        return plan_with_xml(conn, "defineXMLFlags", xml, flags)
+    return plan_with_xml(conn, "defineXML", xml)
+
+
+def plan_with_image(conn: Any, method: str, file: str, *args: Any) -> ConnectionCall:
+    """Plan a call whose first argument is a saved image, from which the VM's UUID is read."""
+    return _plan_on_connection(conn, method, conn.saveImageGetXMLDesc(file), file, *args)
+
+
+def plan_restore(conn: Any, file: str, dxml: str | None, flags: int) -> ConnectionCall:
+    """Plan a ``restore`` or ``restoreFlags`` call."""
     if dxml is None and not flags:
-        return _plan_creation(conn, "restore", vm, file)
-    return _plan_creation(conn, "restoreFlags", vm, file, dxml, flags)
+        return plan_with_image(conn, "restore", file)
+    return plan_with_image(conn, "restoreFlags", file, dxml, flags)
 
 
-def _plan_creation(conn: Any, name: str, vm: str, *args: Any) -> Creation:
-    row = table()["virConnect", name]
-    needs = row.required_jobs({}, constant)
-    return Creation(vm, PlannedCall(row.label, needs, partial(getattr(conn, name), *args)), conn)
+def plan_restore_params(conn: Any, params: Mapping[str, Any], flags: int) -> ConnectionCall:
+    """Plan a ``restoreParams`` call. The VM's UUID is read from the saved image."""
+    if not isinstance(params, Mapping) or "file" not in params:
+        raise BadRequest("restoreParams needs the path of the saved image: params={'file': PATH}")
+    xml = conn.saveImageGetXMLDesc(params["file"])
+    return _plan_on_connection(conn, "restoreParams", xml, dict(params), flags)
+
+
+def _plan_on_connection(conn: Any, method: str, xml: str, *args: Any) -> ConnectionCall:
+    """Plan ``conn.method(*args)`` for the domain that ``xml`` describes."""
+    row, name = table()["virConnect", method], _parse_xml(xml).findtext("name") or ""
+    needs, invoke = row.required_jobs({}, constant), partial(getattr(conn, method), *args)
+    return ConnectionCall(read_uuid(xml), PlannedCall(row.label, needs, invoke, "", conn, name))
 
 
 def read_uuid(xml: str) -> str:

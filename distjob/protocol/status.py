@@ -13,7 +13,7 @@ from distjob.protocol.state import SWEEPER, ClientState, Snapshot
 from distjob.protocol.update import interrupt_if_needed, with_retries
 from distjob.rules.codec import decode
 from distjob.rules.jobs import AsyncJob, Mask, OnOwnerLoss, Slot
-from distjob.rules.labels import NO_LABELS, decode_labels
+from distjob.rules.labels import EXCLUSIVE, NO_LABELS, decode_labels
 from distjob.rules.messages import job_name
 from distjob.rules.placement import vm_of
 from distjob.rules.progress_time import progress_time
@@ -83,7 +83,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
         return (
             self.job == f"async {AsyncJob.MAINTENANCE}"
             and self.left is Left.DETACHED
-            and "_source" not in self.labels  # The libvirt wrapper sets this on its own jobs.
+            and EXCLUSIVE not in self.labels
         )
 
     @property

@@ -105,3 +105,9 @@ def mask_of(jobs: Iterable[Job]) -> Mask:
     if not wanted.issubset(PLAIN_JOBS):
         raise ValueError("a mask cannot contain 'async' or 'async nested'; list only sync jobs")
     return tuple(job for job in PLAIN_JOBS if job in wanted)
+
+
+MIGRATION_OUT_MASK = mask_of(
+    (*DEFAULT_MASK, Job.SUSPEND, Job.MIGRATION_OP, Job.MODIFY_MIGRATION_SAFE)
+)
+"""The mask that libvirt 9.0.0 sets for an outgoing migration (qemu_migration.c:119)."""

@@ -13,6 +13,20 @@ import msgspec
 
 from distjob.rules.ticket import NO_EXTENSION
 
+# The keys with which distjob's own commands and wrappers describe libvirt's work.
+CALL = "call"
+"""The label for the libvirt call in progress. A job that was detached without it is a hand-over."""
+SOURCE, TARGET = "source", "target"
+"""The labels for the names of the hosts. Only a migration has a target."""
+SOURCE_ID, TARGET_ID = "_source", "_target"
+"""The labels for the identities of the daemons. A peer-to-peer migration has only the first."""
+PLACED = "_placed"
+"""The label for the source's name in the placement record, if there was one when the call began."""
+SOURCE_STATE = "_source_state"
+"""The label in which the source leaves its final state, for a process that sees only the target."""
+EXCLUSIVE = "_exclusive"
+"""The label that distinguishes a ``dom.job("maintenance")`` block from an operator's hold."""
+
 
 class Labels(dict[str, str]):
     """A read-only and hashable dict, so that the statuses that contain it are hashable too."""
@@ -39,6 +53,11 @@ class _Extension(msgspec.Struct):
 
 
 _decoder = msgspec.json.Decoder(_Extension)
+
+
+def as_label(text: str) -> str:
+    """Return ``text`` as a label's value: at most 255 characters, all of them printable."""
+    return "".join(char if char.isprintable() else "?" for char in text[:255])
 
 
 def encode_labels(labels: Mapping[str, str]) -> msgspec.Raw:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 from math import inf
+from pathlib import Path
 
 import click
 
@@ -23,7 +24,7 @@ from distjob.cli.options import (
     store_options,
     vms_argument,
 )
-from distjob.cli.output import exit_on_signals, quiet_on_success
+from distjob.cli.output import EX_LOST, exit_on_signals, print_message, quiet_on_success
 from distjob.cli.run.execute import (
     inherited_descriptors,
     open_client,
@@ -31,9 +32,19 @@ from distjob.cli.run.execute import (
     run_under_lease,
 )
 from distjob.cli.run.watchdog import Policy
+from distjob.client import Client
 from distjob.config import load
-from distjob.lease import Leases
-from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AnyJobLike, AsyncJob, Job
+from distjob.lease import AsyncJobLease, Leases
+from distjob.rules.jobs import (
+    MIGRATION_OUT_MASK,
+    PLAIN_JOBS,
+    AgentJob,
+    AnyJobLike,
+    AsyncJob,
+    Job,
+    OnOwnerLoss,
+)
+from distjob.rules.labels import CALL, PLACED, SOURCE, as_label
 from distjob.validation import check_vm
 
 
@@ -47,6 +58,11 @@ from distjob.validation import check_vm
     type=EnumChoice(PLAIN_JOBS),
     multiple=True,
     help="A sync job type to allow during the async job; can be repeated.",
+)
+@click.option(
+    "--on-owner-loss",
+    type=EnumChoice(OnOwnerLoss),
+    help="Whether the async job stays if COMMAND is killed. Default: orphan for migration-out.",
 )
 @click.option("--wait", type=Seconds(), metavar="S", help="How long to wait for the job.")
 @click.option(
@@ -63,6 +79,7 @@ def run(
     agent: str | None,
     kind: str | None,
     mask: tuple[str, ...],
+    on_owner_loss: str | None,
     wait: float | None,
     max_hold: float,
     kill_after: float,
@@ -91,6 +108,10 @@ def run(
     The job is held until the background processes of COMMAND have exited, too. To start a daemon,
     give --leave-running. "distjob abort" sends SIGTERM to all processes of COMMAND.
 
+    With --on-owner-loss orphan, the job stays without an owner if this process or COMMAND is killed
+    or stopped, because its work may continue. "distjob libvirt sync" ends the job of a finished
+    migration, and "distjob discard" any other.
+
     Exit codes: that of COMMAND, or 128+N after signal N; 70 if the job was lost or aborted, --hold
     expired, or the store did not confirm the job's end; 75 if the job did not begin in time; 77 if
     the request was evicted; 78 if the settings are invalid; 126 if COMMAND cannot be executed; 127
@@ -100,10 +121,13 @@ def run(
         raise click.UsageError("--async cannot be combined with --job or --agent")
     if not (kind or job or agent):
         raise click.UsageError("no job type given: use --job, --agent or --async")
-    if mask and not kind:
-        raise click.UsageError("--mask needs --async")
-    if mask and len(vms) > 1:
-        raise click.UsageError("--mask works with one VM only")
+    for option, value in (("--mask", mask), ("--on-owner-loss", on_owner_loss)):
+        if value and not kind:
+            raise click.UsageError(f"{option} needs --async")
+        if value and len(vms) > 1:
+            raise click.UsageError(f"{option} works with one VM only")
+    migrates = kind == AsyncJob.MIGRATION_OUT and len(vms) == 1
+    orphans = on_owner_loss == OnOwnerLoss.ORPHAN or (migrates and on_owner_loss is None)
     if max_hold <= 0:
         raise click.UsageError(f"--hold must be greater than 0, got {max_hold:g}")
     require_linux()
@@ -114,12 +138,18 @@ def run(
     with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
         labels = resolve_for_begin(client, vms)
         vms = tuple(labels)
-        if kind and mask:
-            allowed, [vm] = [Job(name) for name in mask], vms
+        if kind and len(vms) == 1:
+            [vm] = vms
             lease = client.begin_async(
-                vm, AsyncJob(kind), mask=allowed, api=api, labels=labels[vm], wait=wait
+                vm,
+                AsyncJob(kind),
+                mask=[Job(name) for name in mask] or (MIGRATION_OUT_MASK if migrates else None),
+                on_owner_loss=OnOwnerLoss.ORPHAN if orphans else OnOwnerLoss.RELEASE,
+                api=api,
+                labels=labels[vm] | (_migration_labels(client, vm, command[0]) if migrates else {}),
+                wait=wait,
             )
-            leases = Leases({vm: lease})
+            leases: Leases = Leases({vm: lease})
         else:
             requests = dict.fromkeys(vms, _job_type(job, agent, kind))
             leases = client.begin_many(requests, api=api, labels=labels, wait=wait)
@@ -129,11 +159,31 @@ def run(
             leases,
             command,
             settings=settings,
-            finish=lambda _code: leases.end(),
+            finish=lambda code: _end_or_detach(lease, code) if orphans else leases.end(),
             policy=policy,
             descriptors=descriptors,
         )
         sys.exit(code)
+
+
+def _migration_labels(client: Client, vm: str, program: str) -> dict[str, str]:
+    """Return the labels by which ``distjob libvirt sync`` recognizes an orphaned migration."""
+    labels, placement = {CALL: as_label(Path(program).name)}, client.placement(vm)
+    if len(placement.hosts) == 1:
+        labels[SOURCE] = labels[PLACED] = as_label(placement.hosts[0])
+    return labels
+
+
+def _end_or_detach(lease: AsyncJobLease, code: int) -> None:
+    """End an orphaning job if its command has exited by itself. Otherwise its work may continue."""
+    if code != EX_LOST and code <= 128:
+        lease.end()
+        return
+    lease.detach()
+    print_message(
+        f"VM {lease.vm!r}: {lease.job} stays without an owner, because its work may continue."
+        " When it is over, run distjob libvirt sync or distjob discard"
+    )
 
 
 def _job_type(job: str | None, agent: str | None, kind: str | None) -> AnyJobLike:

@@ -351,3 +351,30 @@ def test_command_stopped_after_the_deadline_is_reported_as_too_late(harness: Run
         code, _, err = wait_for_exit(run)
     assert code == 70
     assert "TOO LATE" in err
+
+
+# -- jobs that outlive the command -------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("options", "script", "stays"),
+    [
+        (("--async", "migration-out"), "kill -KILL $$", True),
+        (("--async", "migration-out"), "exit 1", False),
+        (("--async", "migration-out", "--on-owner-loss", "release"), "kill -KILL $$", False),
+        (("--async", "backup", "--on-owner-loss", "orphan"), "kill -KILL $$", True),
+        (("--async", "backup"), "kill -KILL $$", False),
+    ],
+)
+def test_orphaning_job_stays_if_its_command_is_killed(
+    harness: RunHarness, options: tuple[str, ...], script: str, *, stays: bool
+) -> None:
+    _, _, err = wait_for_exit(harness.run("sh", "-c", script, options=options))
+    with harness.client() as client:
+        assert (client.status("vm").long is not None) == stays == ("stays without an owner" in err)
+
+
+def test_on_owner_loss_without_an_async_job_is_refused(harness: RunHarness) -> None:
+    options = ("--job", "modify", "--on-owner-loss", "orphan")
+    code, _, err = wait_for_exit(harness.run("true", options=options))
+    assert (code, "--on-owner-loss needs --async" in err) == (2, True)

@@ -18,7 +18,7 @@ def test_has_ended_raises_when_the_daemon_has_stopped(libvirtd: Libvirtd) -> Non
     monitor = import_module("distjob.libvirt.job_monitor").JobMonitor(
         raw, threading.Event(), held, held.check
     )
-    assert not monitor.has_ended()  # The test driver does not support jobInfo.
+    assert monitor.has_ended()  # The test driver has no long jobs.
     libvirtd.stop()
     with pytest.raises(require_libvirt().libvirtError):
         monitor.has_ended()

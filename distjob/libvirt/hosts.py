@@ -1,0 +1,102 @@
+"""Ask a libvirt daemon which host it is and what it does with a domain. These functions block."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+from urllib.parse import parse_qs, urlsplit
+from weakref import WeakKeyDictionary
+from xml.etree import ElementTree
+
+import libvirt
+
+from distjob.libvirt.evidence import State
+from distjob.libvirt.proxy import has_error_code
+from distjob.rules.labels import as_label
+
+LEFT_BY_MIGRATION = [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED]
+"""The state and reason of the definition that a migration leaves on its source."""
+_STATES = {
+    (libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED): State.MIGRATED,
+    (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_MIGRATION): State.STRANDED,
+    (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_STARTING_UP): State.BUSY,
+    # In post-copy, each host has a part of the memory, also while the migration is interrupted.
+    (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY): State.BUSY,
+    (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY_FAILED): State.BUSY,
+    (libvirt.VIR_DOMAIN_RUNNING, libvirt.VIR_DOMAIN_RUNNING_POSTCOPY): State.BUSY,
+    (libvirt.VIR_DOMAIN_RUNNING, 11): State.BUSY,  # RUNNING_POSTCOPY_FAILED, since libvirt 8.5
+}
+
+
+class Host(NamedTuple):
+    """The host of a libvirt connection."""
+
+    name: str
+    identity: str
+    """The host's UUID, driver and name. Neither the UUID nor the name alone is always unique."""
+
+
+_hosts: WeakKeyDictionary[Any, Host] = WeakKeyDictionary()
+
+
+def host_of(conn: Any) -> Host:
+    """Return the host of a ``virConnect``. The daemon is asked once for each connection."""
+    if (host := _hosts.get(conn)) is None:
+        capabilities = ElementTree.fromstring(conn.getCapabilities())  # noqa: S314  from libvirt
+        name, uuid = conn.getHostname(), capabilities.findtext("host/uuid")
+        driver = conn.getType() + urlsplit(conn.getURI()).path  # such as QEMU/system
+        host = _hosts[conn] = Host(as_label(name), as_label(f"{uuid} {driver} {name}"))
+    return host
+
+
+def host_in_uri(uri: str) -> str:
+    """Return the host, or else the socket, of a libvirt URI; "unknown" if it has neither."""
+    try:
+        parts = urlsplit(uri)
+    except ValueError:  # libvirt reports the invalid URI
+        return "unknown"
+    return as_label(parts.hostname or parse_qs(parts.query).get("socket", ["unknown"])[0])
+
+
+def find_domain(conn: Any, vm: str) -> Any:
+    """Return the ``virDomain`` with the UUID ``vm``, or None if the host does not have it."""
+    try:
+        return conn.lookupByUUIDString(vm)
+    except libvirt.libvirtError as error:
+        if has_error_code(error, "VIR_ERR_NO_DOMAIN"):
+            return None
+        raise
+
+
+def state_of(domain: Any) -> State:
+    """Return the state of a ``virDomain``, or of None for one that does not exist.
+
+    During a start or a snapshot, libvirt delays the answer for up to 30 s.
+
+    Raises:
+        libvirt.libvirtError: The connection to libvirt is lost.
+    """
+    try:
+        if domain is None:
+            return State.STOPPED
+        if _has_job(domain):
+            return State.BUSY
+        state, reason = domain.state()
+    except libvirt.libvirtError as error:
+        if has_error_code(error, "VIR_ERR_NO_DOMAIN"):
+            return State.STOPPED
+        if not domain.connect().isAlive():
+            raise
+        # The query has timed out, the job is just starting, or it is an incoming migration.
+        return State.BUSY
+    idle = State.STOPPED if state == libvirt.VIR_DOMAIN_SHUTOFF else State.ACTIVE
+    return _STATES.get((state, reason), idle)
+
+
+def _has_job(domain: Any) -> bool:
+    try:
+        return bool(domain.jobInfo()[0] != libvirt.VIR_DOMAIN_JOB_NONE)
+    except libvirt.libvirtError as error:
+        # The domain is not running, or the driver has no long jobs.
+        if has_error_code(error, "VIR_ERR_OPERATION_INVALID", "VIR_ERR_NO_SUPPORT"):
+            return False
+        raise

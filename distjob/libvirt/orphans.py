@@ -1,0 +1,121 @@
+"""Reconcile the async jobs that have no owner with the work that libvirt does for them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from distjob.errors import BadRequest, JobTimeout, LeaseLost, NotOwner, RecordError, WrongJob
+from distjob.libvirt import proxy
+from distjob.libvirt.evidence import State, is_migration, unfinished
+from distjob.libvirt.hosts import find_domain, host_of, state_of
+from distjob.libvirt.job_monitor import JobMonitor
+from distjob.libvirt.plan import Held
+from distjob.libvirt.steps import Libvirt, Steps
+from distjob.libvirt.tracking import placed_hosts
+from distjob.protocol.status import JobStatus
+from distjob.rules.jobs import AsyncJob
+from distjob.rules.labels import CALL, EXCLUSIVE, SOURCE_ID, SOURCE_STATE
+from distjob.rules.ticket import Left
+
+
+class Orphan(NamedTuple):
+    """An async job without an owner, and what `Domains.reconcile` did with it."""
+
+    vm: str
+    job: JobStatus
+    """The job's status before the reconciliation."""
+    ended: bool
+    reason: str
+    """Why the job was ended or kept, for display."""
+
+
+def reconcile(settings: proxy.DomainSettings, conns: Sequence[Any]) -> Steps[list[Orphan]]:
+    """Do the work of `Domains.reconcile`."""
+    if not conns or not all(proxy.is_connection(conn) for conn in conns):
+        got = ", ".join(type(conn).__name__ for conn in conns) or "none"
+        raise BadRequest(f"reconcile needs one or more libvirt.virConnect arguments, got {got}")
+    by_identity = {}
+    for conn in conns:
+        by_identity[(yield Libvirt(host_of, conn)).identity] = conn
+    results = []
+    for status in (yield settings.jobs.list()):
+        if status.long is not None and _is_libvirt_orphan(status.vm, status.long):
+            # Another controller may adopt, end or evict the job at any time, and the store may
+            # pause its grants. The job is then left for the next run.
+            with suppress(WrongJob, NotOwner, LeaseLost, JobTimeout):
+                orphan = yield from _reconcile_one(settings, status.vm, status.long, by_identity)
+                results.append(orphan)
+    return results
+
+
+def _kind(job: JobStatus) -> AsyncJob:
+    return AsyncJob(job.job.removeprefix("async "))
+
+
+def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
+    """Return whether the job stands for libvirt's work, and no controller is meant to adopt it."""
+    try:
+        UUID(vm)
+    except ValueError:
+        return False
+    if job.left is None or (job.left is Left.DETACHED and CALL not in job.labels):
+        return False
+    if _kind(job) is AsyncJob.MAINTENANCE:
+        return EXCLUSIVE in job.labels
+    return SOURCE_ID in job.labels or is_migration(_kind(job), job.labels)
+
+
+def _reconcile_one(
+    settings: proxy.DomainSettings, vm: str, job: JobStatus, conns: dict[str, Any]
+) -> Steps[Orphan]:
+    source = job.labels.get(SOURCE_ID)
+    seen: dict[str, State] = {}
+    worker = None  # the domain on which libvirt does the job's work
+    for identity in sorted(conns, key=lambda identity: identity != source):
+        domain = yield Libvirt(find_domain, conns[identity], vm)
+        seen[identity] = yield Libvirt(state_of, domain)
+        if seen[identity] is State.BUSY and source in (identity, None) and worker is None:
+            worker = domain
+    try:
+        placed = yield from placed_hosts(settings.jobs, vm)
+    except RecordError as error:
+        return Orphan(vm, job, ended=False, reason=str(error))
+    reason = unfinished(_kind(job), job.labels, seen, placed)
+    if not reason:
+        # The ticket makes this fail if the job has had another owner since it was listed.
+        yield settings.jobs.discard(vm, ticket=job.ticket)
+        return Orphan(vm, job, ended=True, reason="libvirt's work is over")
+    labels = dict(job.labels)
+    if source in seen:
+        labels.pop(SOURCE_STATE, None)
+        if seen[source] is not State.BUSY:
+            labels[SOURCE_STATE] = seen[source].value
+    if worker is not None or labels != job.labels:
+        yield from _update(settings, vm, job, labels, worker)
+    return Orphan(vm, job, ended=False, reason=reason)
+
+
+def _update(
+    settings: proxy.DomainSettings, vm: str, job: JobStatus, labels: dict[str, str], worker: Any
+) -> Steps[None]:
+    """Own the job briefly, to set its labels and progress and to forward an abort request."""
+    # An adoption that is detached again must not look like a hand-over.
+    labels.setdefault(CALL, job.api)
+    lease = yield settings.jobs.adopt(vm, _kind(job), ticket=job.ticket, api=job.api)
+    try:
+        if labels != lease.labels:
+            yield lease.set_labels(labels)
+        held = Held(lease=lease, long=lease, newest=lease)
+        admit = partial(proxy.admit, settings, vm, held)
+        monitor = JobMonitor(worker, threading.Event(), held, admit)
+        if lease.abort_requested:
+            monitor.stop()
+        if progress := (yield Libvirt(monitor.poll)):
+            yield lease.set_progress(*progress)
+    finally:
+        yield lease.detach()

@@ -1,0 +1,191 @@
+"""Keep an async job in step with libvirt's work: record where it runs, and keep it while it may.
+
+The labels that are written here are the evidence by which an orphan is ended; see evidence.py. A
+*block* is the body of ``with dom.job(...)``. ``held.long`` is the lease of the async job, and
+``held.watch`` its `JobMonitor`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import libvirt
+
+from distjob.errors import DistjobError, WrongHost
+from distjob.libvirt.evidence import State, is_migration, unfinished
+from distjob.libvirt.hosts import LEFT_BY_MIGRATION, host_in_uri, host_of, state_of
+from distjob.libvirt.job_monitor import Progress
+from distjob.libvirt.plan import Held
+from distjob.libvirt.proxy import PlannedCall, is_connection
+from distjob.libvirt.steps import Libvirt, Steps
+from distjob.rules.jobs import AsyncJob
+from distjob.rules.labels import (
+    CALL,
+    EXCLUSIVE,
+    PLACED,
+    SOURCE,
+    SOURCE_ID,
+    SOURCE_STATE,
+    TARGET,
+    TARGET_ID,
+    as_label,
+)
+
+log = logging.getLogger("distjob")
+
+_OF_ONE_CALL = (CALL, SOURCE, TARGET, SOURCE_ID, TARGET_ID, PLACED, SOURCE_STATE)
+
+
+def placed_hosts(jobs: Any, vm: str) -> Steps[tuple[str, ...]]:
+    """Return the hosts in the VM's placement record."""
+    hosts: tuple[str, ...] = (yield jobs.placement(vm)).hosts
+    return hosts
+
+
+def is_active(domain: Any) -> bool:
+    """Return whether a ``virDomain`` runs. An error is left for the call on it to report."""
+    try:
+        return bool(domain.isActive())
+    except libvirt.libvirtError:
+        return False
+
+
+def refuse_leftover(jobs: Any, vm: str, call: PlannedCall, held: Held) -> Steps[None]:
+    """Raise WrongHost if ``held.state`` is that of a definition whose guest runs elsewhere."""
+    if list(held.state) != LEFT_BY_MIGRATION:
+        return
+    hosts = yield from placed_hosts(jobs, vm)
+    if hosts or held.moved:
+        where = f"host {' and '.join(hosts)}" if hosts else "another host"
+        raise WrongHost(
+            f"VM {vm!r}: {call.label} was not called, because the guest has migrated to {where}."
+            " Look the domain up there and repeat the call",
+            vm=vm,
+            hosts=hosts,
+        )
+
+
+def labels_for(call: PlannedCall) -> Steps[dict[str, str]]:
+    """Return the labels of a job that begins for a call or a block."""
+    labels = {"name": as_label(call.name)} if call.name else {}
+    if call.needs.kind is None:
+        return labels
+    if call.needs.kind is not AsyncJob.MIGRATION_IN:
+        labels[SOURCE], labels[SOURCE_ID] = yield Libvirt(host_of, call.conn)
+    if call.needs.kind is AsyncJob.MAINTENANCE:
+        labels[EXCLUSIVE] = "yes"
+    if not call.is_block:
+        labels[CALL] = call.label
+    if is_connection(call.target):
+        labels[TARGET], labels[TARGET_ID] = yield Libvirt(host_of, call.target)
+    elif call.target is not None:
+        labels[TARGET] = host_in_uri(str(call.target))
+    return labels
+
+
+def before_call(jobs: Any, vm: str, call: PlannedCall, held: Held) -> Steps[None]:
+    """Record a long call and its hosts with the async job, before libvirt gets the call."""
+    lease = held.long
+    labels = {key: value for key, value in lease.labels.items() if key not in _OF_ONE_CALL}
+    labels |= yield from labels_for(call)
+    if call.target is not None and len(hosts := (yield from placed_hosts(jobs, vm))) == 1:
+        labels[SOURCE] = labels[PLACED] = as_label(hosts[0])
+    if labels != lease.labels:
+        yield lease.set_labels(labels)
+    # The call's name is the phase of a block, unless the owner has set a phase.
+    if held.watch.in_block and lease.phase in ("", held.watch.last_call):
+        yield lease.set_phase(call.label)
+        held.watch.last_call = call.label
+
+
+def after_call(held: Held, before: Mapping[str, str], error: BaseException | None) -> Steps[None]:
+    """Note whether libvirt's work ended with its call. ``before`` has the earlier labels."""
+    lease, monitor = held.long, held.watch
+    if isinstance(error, libvirt.libvirtError):
+        monitor.outcome_unknown = True  # stays set if this step is interrupted
+        migration = TARGET in lease.labels
+        monitor.outcome_unknown = yield Libvirt(_may_continue, monitor, migration=migration)
+    if monitor.in_block and not monitor.outcome_unknown:
+        labels = dict(before if error else lease.labels)
+        if error is None and not monitor.in_background:
+            labels.pop(CALL, None)
+        # A label that stays only allows a reconciliation, and the next call reports a lost lease.
+        with suppress(DistjobError):
+            yield lease.set_labels(labels)
+
+
+def _may_continue(monitor: Any, *, migration: bool) -> bool:
+    """Return whether libvirt may still work on a call that has failed."""
+    try:
+        if not monitor.conn.isAlive():
+            return True
+        return migration and state_of(monitor.domain) in (State.BUSY, State.STRANDED)
+    except libvirt.libvirtError:
+        return True
+
+
+def report_progress(jobs: Any, held: Held, progress: Progress) -> Steps[None]:
+    """Publish libvirt's progress and, once, the target's name in the placement record."""
+    lease, monitor = held.long, held.watch
+    # All of this is informational, and ending the job reports a lost lease.
+    with suppress(DistjobError):
+        yield lease.set_progress(*progress)
+        if PLACED in lease.labels and progress.done and not monitor.target_named:
+            monitor.target_named = True
+            others = set((yield from placed_hosts(jobs, lease.vm))) - {lease.labels[PLACED]}
+            if len(others) == 1:
+                yield lease.set_labels({**lease.labels, TARGET: as_label(others.pop())})
+
+
+def check_adopted(jobs: Any, held: Held) -> Steps[None]:
+    """Note whether the work of an adopted job may continue, on this host or on another one."""
+    lease, monitor = held.long, held.watch
+    if lease.ended or lease.lost:
+        return
+    monitor.outcome_unknown = True  # stays set if this fails
+    state = yield Libvirt(state_of, monitor.domain)
+    if state is State.BUSY:
+        return
+    monitor.in_background = False
+    # Without a call in progress, or with the guest in its hands, the adopter decides.
+    known_call = CALL in lease.labels and (
+        SOURCE_ID in lease.labels or is_migration(lease.kind, lease.labels)
+    )
+    if known_call and state is not State.ACTIVE:
+        seen = {(yield Libvirt(host_of, monitor.conn)).identity: state}
+        placed = yield from placed_hosts(jobs, lease.vm)
+        if unfinished(lease.kind, lease.labels, seen, placed):
+            return
+    monitor.outcome_unknown = False
+
+
+def detach_if_unfinished(held: Held) -> Steps[None]:
+    """Detach the async job if libvirt may still be working, so that it is not ended."""
+    lease, monitor = held.long, held.watch
+    if lease.ended or lease.lost or not (monitor.in_background or monitor.outcome_unknown):
+        return
+    log.warning(
+        "VM %r: %s is detached, because libvirt may still be working. 'distjob libvirt sync' or"
+        " Domains.reconcile ends it afterwards",
+        lease.vm,
+        lease.job,
+    )
+    # If the store does not respond, the client detaches the job later, or it becomes an orphan.
+    try:
+        if CALL not in lease.labels:
+            with suppress(DistjobError):
+                yield lease.set_labels({**lease.labels, CALL: lease.job})
+    finally:
+        with suppress(DistjobError):
+            yield lease.detach()
+
+
+def discard_if_finished(jobs: Any, held: Held) -> Steps[None]:
+    """End the orphan of a single call that has outlasted its lease, unless it was adopted."""
+    lease, monitor = held.long, held.watch
+    if lease.lost and not (monitor.in_block or monitor.in_background or monitor.outcome_unknown):
+        with suppress(DistjobError):  # a reconciliation ends it otherwise
+            yield jobs.discard(lease.vm, ticket=lease._held.ticket.id)  # noqa: SLF001
