@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Protocol, TypeGuard
 
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Slot
-from distjob.rules.labels import decode_labels
+from distjob.rules.labels import EXCLUSIVE, decode_labels
 from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
 from distjob.rules.ticket import AsyncHolder, Eviction, Holder, Left, Owner, Ticket
 
@@ -89,7 +89,7 @@ def _is_manual_hold(holder: Holder) -> TypeGuard[AsyncHolder]:
         isinstance(holder, AsyncHolder)
         and holder.ticket.kind is AsyncJob.MAINTENANCE
         and holder.owner_gone is Left.DETACHED
-        and "_source" not in decode_labels(holder.ticket.more)  # as in JobStatus.on_hold
+        and EXCLUSIVE not in decode_labels(holder.ticket.more)  # as in JobStatus.on_hold
     )
 
 

@@ -111,7 +111,7 @@ def test_asyncio_api_has_the_same_signatures_and_docstrings(libvirt: Any) -> Non
     for sync_class, async_class in pairs:
         names = {name for name in dir(sync_class) if not name.startswith("_")}
         assert names == {name for name in dir(async_class) if not name.startswith("_")}
-        for name in names & {"domain", "createXML", "restore", "job", "adopt"}:
+        for name in names - {"raw", "vm"}:
             sync_method, async_method = getattr(sync_class, name), getattr(async_class, name)
             assert sync_method.__doc__
             assert inspect.getdoc(sync_method) == inspect.getdoc(async_method)

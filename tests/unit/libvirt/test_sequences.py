@@ -73,6 +73,15 @@ def test_call_on_a_connection_holds_the_job_of_its_domain(env, me, method, argum
     assert env.jobs.list() == []
 
 
+def test_calls_of_newer_libvirt_take_their_jobs(env):
+    """The installed libvirt may lack these calls, so they are added to the domain."""
+    changes = ("graphicsReload", "setAutostartOnce", "setThrottleGroup", "delThrottleGroup")
+    for name in ("autostartOnce", *changes):
+        setattr(env.raw, name, lambda: 0)
+        assert getattr(env.dom, name)() == 0
+    assert env.pop_begun_jobs() == ["modify"] * len(changes)
+
+
 def test_definition_without_a_uuid_gets_one(env, me):
     dom = me.do(me.domains.defineXML(env.conn, DOMAIN % ("new", "<uuid/>"), 1))
     assert env.conn.lookupByName("new").UUIDString() == dom.vm

@@ -28,18 +28,19 @@ def test_without_libvirt_the_error_names_the_extra_and_the_package() -> None:
 
 
 def test_every_libvirt_method_is_in_the_table(libvirt: Any, calls: Any) -> None:
-    count_requests = {}
+    counted = {}
+    table = {key for key, row in calls.table().items() if not row.source.startswith("since ")}
     for class_name in ("virDomain", "virDomainSnapshot", "virDomainCheckpoint"):
         libvirt_class = getattr(libvirt, class_name)
         methods = {name for name in vars(libvirt_class) if not name.startswith("_")}
-        known = {name for cls, name in calls.table() if cls == class_name}
+        known = {name for cls, name in table if cls == class_name}
         assert known <= methods, class_name
         # Methods of newer versions are refused as unknown calls.
         if libvirt.getVersion() < 9_001_000:
             assert methods <= known, class_name
-        count_requests[class_name] = len(known)
-    assert count_requests == {"virDomain": 167, "virDomainSnapshot": 14, "virDomainCheckpoint": 10}
-    for class_name, name in calls.table():
+        counted[class_name] = len(known)
+    assert counted == {"virDomain": 167, "virDomainSnapshot": 14, "virDomainCheckpoint": 10}
+    for class_name, name in table:
         owner = (
             import_module(class_name)
             if class_name == "libvirt_qemu"

@@ -216,7 +216,7 @@ def test_metrics_count_vms_and_jobs() -> None:
     [
         ("maintenance", Left.DETACHED, {}, True),
         ("maintenance", Left.DETACHED, {"name": "web-1"}, True),
-        ("maintenance", Left.DETACHED, {"_source": "a libvirt host"}, False),
+        ("maintenance", Left.DETACHED, {"_exclusive": "yes"}, False),
         ("maintenance", Left.ORPHANED, {}, False),
         ("backup", Left.DETACHED, {}, False),
     ],
