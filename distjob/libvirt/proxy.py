@@ -366,7 +366,7 @@ def plan_restore(conn: Any, file: str, dxml: str | None, flags: int) -> Connecti
 
 def plan_restore_params(conn: Any, params: Mapping[str, Any], flags: int) -> ConnectionCall:
     """Plan a ``restoreParams`` call. The VM's UUID is read from the saved image."""
-    if not isinstance(params, Mapping) or "file" not in params:
+    if "file" not in params:
         raise BadRequest("restoreParams needs the path of the saved image: params={'file': PATH}")
     xml = conn.saveImageGetXMLDesc(params["file"])
     return _plan_on_connection(conn, "restoreParams", xml, dict(params), flags)
