@@ -61,7 +61,10 @@ class Lab:
     def migrate(self, *, managed=False, flags=0, phase=None):
         """Start a slow migration by `owner`. Return its future when libvirt copies the memory."""
         owner, libvirt = self.owner, self.libvirt
-        dom = owner.domains.domain(self.guest)
+        # The long call gets its own connection, as in another process. On a shared one, libvirt's
+        # client can delay a concurrent call until the long call returns.
+        conn = libvirt.open(self.daemons[0].uri("qemu"))
+        dom = owner.domains.domain(conn.lookupByUUIDString(self.vm))
         socket = self.daemons[1].folder / f"m{uuid.uuid4().hex[:6]}"
         params = {"migrate_uri": f"unix://{socket}", "bandwidth": 1}
         flags |= libvirt.VIR_MIGRATE_LIVE | libvirt.VIR_MIGRATE_UNSAFE
