@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import fcntl
+import re
 import shlex
 import shutil
 import subprocess
@@ -16,6 +18,7 @@ import distjob
 from distjob.host import Host
 from support.cli import invoke
 from support.servers import Libvirtd, require_libvirt
+from support.wait import until
 
 pytestmark = pytest.mark.xdist_group("libvirt")
 HOOK = Path(__file__).parent.parent.parent.parent / "deploy" / "libvirt" / "distjob-hook"
@@ -160,3 +163,38 @@ def test_a_broken_installation_refuses_starts_but_never_a_reconnect(
     hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **settings)
     assert hook.run("prepare begin")[0] != 0
     assert hook.run("reconnect begin")[0] == 0
+
+
+def test_a_start_waits_for_an_earlier_call_for_the_guest(libvirtd, tmp_path, config, jobs) -> None:
+    """The earlier call could be a release that has outlived its daemon."""
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, DISTJOB_HOOK_REQUIRE_JOB="no")
+    assert hook.run("release end") == (0, "")
+    state = tmp_path / "state" / hook.vm
+    waiter = re.compile(rf"-> FLOCK .*:{state.stat().st_ino} ")
+    with ThreadPoolExecutor() as pool, state.open() as earlier_call:
+        fcntl.flock(earlier_call, fcntl.LOCK_EX)
+        start = pool.submit(hook.run, "prepare begin")
+        until(lambda: start.done() or waiter.search(Path("/proc/locks").read_text()), 60)
+        assert jobs.placements() == []
+    assert start.result() == (0, "")
+    assert jobs.placement(hook.vm).hosts == ("host-b",)
+
+
+def test_sync_uses_the_hooks_settings_and_warns_about_a_local_store(
+    libvirtd, tmp_path, config, jobs, monkeypatch
+) -> None:
+    monkeypatch.delenv("DISTJOB_CONFIG", raising=False)
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config)
+    options = ("--connect", libvirtd.uri("test"), "--hook-settings", tmp_path / "distjob.conf")
+    result = invoke("libvirt", "sync", *options)
+    assert (result.exit_code, "other hosts cannot see the claims" in result.stderr) == (0, True)
+    assert jobs.placement(hook.vm).hosts == ("host-b",)
+
+
+def test_sync_releases_nothing_if_libvirt_is_unreachable(tmp_path, config, jobs) -> None:
+    require_libvirt()
+    Host(jobs, "host-b").start("vm", "web-1")
+    (settings := tmp_path / "distjob.conf").write_text("DISTJOB_HOST=host-b\n")
+    options = ("--connect", f"test://{tmp_path}/missing.xml", "--hook-settings", settings)
+    assert invoke("libvirt", "sync", *options, "--config", config).exit_code == 75
+    assert jobs.placement("vm").hosts == ("host-b",)

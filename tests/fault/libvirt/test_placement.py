@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,8 @@ from distjob.host import Host
 from support.fixtures.hosts import HookedHost, guest_xml
 from support.fixtures.stores import settings_of
 from support.servers import require_libvirt
+from support.servers.plan import process_plan
+from support.servers.redis_one import redis_process
 from support.wait import until
 
 pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(300)]
@@ -169,6 +171,27 @@ def test_sync_reports_a_guest_on_two_hosts_and_stops_neither(lab: Lab, tmp_path:
     on_b.destroy()
     assert lab.a.sync("--metrics-file", metrics).returncode == 0
     assert "\ndistjob_placement_duplicated_guests 0\n" in metrics.read_text()
+
+
+def test_sync_warns_about_a_redis_without_persistence_and_restores_its_claims(
+    lab: Lab, tmp_path: Path
+) -> None:
+    with ExitStack() as stack:
+        (config := tmp_path / "redis.conf").touch()
+        server = redis_process(process_plan("redis"), tmp_path, "--save", "", config=config)
+        stack.callback(server.kill)
+        server.wait_until_ready()
+        for host in (lab.a, lab.b):
+            host.configure({"backend": "redis", "redis": {"url": server.url}})
+            stack.callback(host.configure, lab.store)
+        on_a, on_b = lab.define()
+        on_a.create()
+        server.kill()
+        server.start()
+        result = lab.a.sync()
+        assert result.stdout == f"claimed 'web-1' ({on_a.UUIDString()})\n"
+        assert "this store can lose claims when it restarts" in result.stderr
+        assert "'host-a'" in lab.refusal(on_b)
 
 
 class Interleaved:
