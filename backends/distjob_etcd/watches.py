@@ -19,6 +19,7 @@ This module does no I/O and is not thread-safe. `distjob_etcd.feed` locks it and
 from __future__ import annotations
 
 import itertools
+import secrets
 from collections.abc import Collection, Sequence
 from typing import TypeAlias
 
@@ -196,7 +197,11 @@ class Watches:
     def _create(self, watch: _Watch, start: int) -> rpc.WatchRequest:
         """Build the request that creates ``watch``, with the stream's next id, counted from 0."""
         watch.create.watch_id, watch.create.start_revision = next(self._watch_ids), max(start, 1)
-        return rpc.WatchRequest(create_request=watch.create)
+        request = rpc.WatchRequest(create_request=watch.create)
+        # The proxy merges watches of equal ranges, even into one that a compaction has ended, and
+        # they then get no events. This suffix makes the range unique and adds no key to it.
+        request.create_request.range_end += secrets.token_hex(8).encode()
+        return request
 
 
 class WatchRejected(Exception):

@@ -136,6 +136,25 @@ def test_idle_watch_is_pinged_and_stays_open(
     assert feed._stream is stream
 
 
+@both_releases
+def test_wakeups_arrive_after_a_watch_has_resumed_in_compacted_history(
+    connect: Callable[..., Store], front: EtcdNode, etcd_server: EtcdNode
+) -> None:
+    """The proxy would merge the new watch into the compacted one if their ranges were equal."""
+    with Proxy((front.host, front.port)) as link:
+        store, direct = connect(link.address, ttl=TTL, timeout=20.0), connect(ttl=TTL, timeout=20.0)
+        session, other = store.open_session(TTL, "me"), direct.open_session(TTL, "other")
+        link.refuse()
+        for _ in range(3):
+            commit_waking(direct, other)
+        etcd_server.cli("compact", str(etcd_server.status()["header"]["revision"]))
+        link.accept()
+        assert received(store, session, Missed())
+        assert received(
+            store, session, Woken("vm", commit_waking(direct, other, session), b"woken")
+        )
+
+
 def test_wakeups_arrive_after_a_backup_is_restored(
     connect: Callable[..., Store], start_proxy: StartProxy, spawn_etcd: Callable[..., EtcdNode]
 ) -> None:
