@@ -9,7 +9,9 @@ libvirt's job may now belong to another controller that adopted it or started a 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import libvirt
@@ -26,6 +28,8 @@ POLL_INTERVAL = 1.0
 """Seconds between polls. A lease does not write its progress more often than this anyway."""
 ABORT_INTERVAL = 0.1
 """Seconds between ``abortJob`` calls while an abort is pending."""
+WAKE_DELAYS = (1.0, 2.0, 4.0, 8.0, 16.0)
+"""Seconds between the extra calls that `_waking` makes while a poll has not returned."""
 
 
 class WakeupEvent(Protocol):
@@ -43,6 +47,34 @@ class Progress(NamedTuple):
     done: float
     total: float | None
     unit: str = "bytes"
+
+
+@contextmanager
+def _waking(conn: Any) -> Iterator[None]:
+    """Make extra calls on ``conn`` while the body is slow.
+
+    While one thread waits in a long call, the client of libvirt 9.0 can miss that another thread
+    has queued a call on the same connection. That call is then sent only with the next one, so an
+    abort would wait for the end of the migration.
+    """
+    done = threading.Event()
+
+    def call() -> None:
+        with suppress(libvirt.libvirtError):
+            conn.getLibVersion()
+
+    def wake() -> None:
+        for delay in WAKE_DELAYS:
+            if done.wait(delay):
+                return
+            # This call can be missed too, so it gets its own thread.
+            threading.Thread(target=call, name="distjob-libvirt", daemon=True).start()
+
+    threading.Thread(target=wake, name="distjob-libvirt", daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()
 
 
 class JobMonitor(Generic[EventT]):
@@ -92,10 +124,11 @@ class JobMonitor(Generic[EventT]):
         # The domain is None while it is being created.
         if self.domain is None or not self._still_held():
             return None
-        if self.stopping:
-            self._abort()
-            return None
-        return self._progress()
+        with _waking(self.conn):
+            if self.stopping:
+                self._abort()
+                return None
+            return self._progress()
 
     def _still_held(self) -> bool:
         try:
@@ -167,7 +200,8 @@ class JobMonitor(Generic[EventT]):
         """
         if not self._still_held():
             return True
-        self.in_background = state_of(self.domain) is State.BUSY
+        with _waking(self.conn):
+            self.in_background = state_of(self.domain) is State.BUSY
         return not self.in_background
 
     def raise_if_failed(self) -> None:

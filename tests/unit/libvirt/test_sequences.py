@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import closing
 
 import pytest
@@ -94,6 +95,16 @@ def test_invalid_arguments_are_refused(env, me):
         me.do(me.domains.reconcile())
     with pytest.raises(BadRequest, match="virConnect arguments, got str"):
         me.do(me.domains.reconcile("test:///default"))
+
+
+@pytest.mark.second_tier
+def test_abort_that_libvirts_client_holds_back_is_sent_with_an_extra_call(env, me):
+    """The race in libvirt's remote client cannot be forced, so its effect is imitated."""
+    queued, sent, aborted = threading.Event(), threading.Event(), threading.Event()
+    env.conn.getLibVersion = lambda: queued.is_set() and sent.set()
+    env.raw.abortJob = lambda: queued.set() or (sent.wait(60) and aborted.set())
+    env.raw.managedSave = lambda: env.jobs.abort(env.vm) and aborted.wait(60)
+    assert me.do(me.domains.domain(env.raw).managedSave()) is True
 
 
 def crash_in_block(env, kind, **options):
