@@ -35,7 +35,15 @@ from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss, mask_
 from distjob.rules.labels import encode_labels
 from distjob.rules.ticket import NO_EXTENSION, Owner, Progress
 from distjob.store import Guarantees
-from distjob.validation import Seconds, check_hold, check_label, check_ttl, check_vm, check_wait
+from distjob.validation import (
+    Seconds,
+    check_hold,
+    check_label,
+    check_ttl,
+    check_vm,
+    check_wait,
+    is_label,
+)
 
 MAX_LABELS = 16
 MAX_LABEL_KEY = 63
@@ -261,7 +269,7 @@ def parse_labels(vm: str, labels: object) -> msgspec.Raw:
     if len(labels) > MAX_LABELS:
         raise BadRequest(f"VM {vm!r}: a job has at most {MAX_LABELS} labels, got {len(labels)}")
     for key, value in labels.items():
-        if not (isinstance(key, str) and 0 < len(key) <= MAX_LABEL_KEY and key.isprintable()):
+        if not (isinstance(key, str) and 0 < len(key) <= MAX_LABEL_KEY and is_label(key)):
             raise BadRequest(
                 f"VM {vm!r}: a label's key must be a str of 1 to {MAX_LABEL_KEY} printable"
                 f" characters, got {key!r:.80}"

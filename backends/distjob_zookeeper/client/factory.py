@@ -18,6 +18,7 @@ from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.backend.transport import tls_context
 from distjob.errors import ConfigError
+from distjob.extras import missing_extra
 from distjob_zookeeper.client.sockets import KazooLogger, SocketHandler
 from distjob_zookeeper.settings import (
     ZookeeperRecipe,
@@ -102,10 +103,7 @@ class _Login:
         """The SASL options. kazoo keeps a reference, and reads them at each login."""
         self._digests: set[tuple[str, str]] = set()
         if settings.auth == "sasl" and importlib.util.find_spec("puresasl") is None:
-            raise ConfigError(
-                'zookeeper.auth is "sasl", which needs pure-sasl:'
-                ' pip install "distjob-vm[zookeeper-sasl]"'
-            )
+            raise ConfigError(missing_extra('zookeeper.auth "sasl"', "zookeeper-sasl"))
         self._read()
 
     def options(self) -> dict[str, Any]:

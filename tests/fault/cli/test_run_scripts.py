@@ -140,6 +140,7 @@ def test_sigterm_during_background_work_exits_with_70(harness: RunHarness) -> No
     assert wait_for_exit(run)[0] == 70
 
 
+@pytest.mark.second_tier
 def test_successful_run_prints_nothing_about_background_work(harness: RunHarness) -> None:
     assert wait_for_exit(harness.run("sh", "-c", "sleep 2 &")) == (0, "", "")
 

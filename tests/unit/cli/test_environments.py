@@ -29,6 +29,7 @@ def test_every_label_accepts_ordinary_text(config, label):
         file.write("controller_file: name\n")
     config.with_name("name").write_text(label, "utf-8")
     with connect(config) as client, client.begin_async("vm", AsyncJob.BACKUP, api=label) as lease:
+        client.begin("other", Job.QUERY, labels={label: label}).end()
         lease.set_phase(label)
         assert invoke("abort", "vm", "--reason", label, "--config", config).exit_code == 0
         [holder] = client.status("vm").holders
