@@ -110,3 +110,32 @@ def test_recipe_for_an_etcd3_client_works_and_keeps_its_channel(
     with pyetcd.client(host=etcd_server.host, port=etcd_server.port) as client:
         use_blocking(replace(recipe_shown_for(client, use), namespace=fresh_namespace))
         assert client.get(f"distjob/{fresh_namespace}/format")[0] is not None
+
+
+def sharing(client: Any, server: RedisServer, namespace: str) -> Settings:
+    """Return settings whose factory returns the application's own Redis client."""
+    section = distjob_redis.RedisRecipe(url=server.url, make=lambda _module, _options: client)
+    return Settings(backend="redis", namespace=namespace, section=section)
+
+
+def test_factory_that_returns_the_applications_redis_client_keeps_its_connection(
+    redis_server: RedisServer, fresh_namespace: str
+) -> None:
+    with redis.Redis.from_url(redis_server.url, protocol=2) as client:
+        connection_id = client.client_id()
+        use_blocking(sharing(client, redis_server, fresh_namespace))
+        assert client.client_id() == connection_id
+
+
+def test_factory_that_returns_the_applications_asyncio_redis_client_keeps_its_connection(
+    redis_server: RedisServer, fresh_namespace: str
+) -> None:
+    async def steps() -> None:
+        async with redis.asyncio.Redis.from_url(redis_server.url, protocol=2) as client:
+            connection_id = await client.client_id()
+            with pytest.raises(ConfigError, match="RedisRecipe"):
+                await use_async(client)
+            await use_async(sharing(client, redis_server, fresh_namespace))
+            assert await client.client_id() == connection_id
+
+    asyncio.run(steps())

@@ -72,6 +72,20 @@ def clients(
         yield [one, two]
 
 
+def keep_alive_within(seconds: float, store: Store, session: str) -> object:
+    with suspended():
+        wait_until(clock.monotonic() + seconds)
+        return store.keep_alive(session)
+
+
+def renew(store: Store, session: str) -> object:
+    """Renew with retries, as a client does.
+
+    The proxy drops etcd's response if it arrives before the proxy has counted the request.
+    """
+    return try_until(lambda: keep_alive_within(4.0, store, session))
+
+
 @both_releases
 def test_job_is_handed_over_between_two_clients(clients: list[Any]) -> None:
     holder, waiter = clients
@@ -104,7 +118,7 @@ def test_lost_session_frees_the_job_and_fails_the_holders_check(
         successor = waiting.result(60.0)
     assert successor.token > lease.token
     with pytest.raises(LeaseLost):
-        lease.check(ask=True)
+        until(lease.check)  # returns None until the holder's watch reports the loss
     successor.end()
 
 
@@ -114,9 +128,9 @@ def test_session_is_renewed_until_it_ends(
 ) -> None:
     store = connect(front.address, ttl=TTL, timeout=20.0)
     session = store.open_session(TTL, "me")
-    assert try_until(lambda: store.keep_alive(session)) is True
+    assert renew(store, session) is True
     etcd_server.cli("lease", "revoke", f"{lease_of(session):x}")
-    assert store.keep_alive(session) is False
+    assert renew(store, session) is False
     store.close_session(session)  # the proxy reports the missing lease with another status code
 
 
@@ -210,13 +224,11 @@ def test_delayed_response_to_an_earlier_keep_alive_is_not_a_renewal(
             return int(json.loads(etcd_server.cli("lease", "timetolive", "-wjson", lease))["ttl"])
 
         link.hold_replies()
-        with suspended():
-            wait_until(clock.monotonic() + 1.0)
-            failed(lambda: store.keep_alive(session))
+        failed(lambda: keep_alive_within(1.0, store, session))
         until(lambda: seconds_left() < TTL - 2)
         started = clock.monotonic()
         with ThreadPoolExecutor(1) as pool:
-            renewal = pool.submit(try_until, lambda: store.keep_alive(session))
+            renewal = pool.submit(renew, store, session)
             # Give the request time to reach the proxy. Any timing must give a correct result.
             wait([renewal], 0.05)
             link.release_replies()
@@ -241,7 +253,7 @@ def test_login_is_checked_and_renewed_through_the_proxy(
         node.cli("--user=root:secret", "auth", "disable")  # invalidates all tokens
         node.cli("auth", "enable")
         assert received(store, session, Woken("vm", commit_waking(store, session), b"woken"))
-        assert try_until(lambda: store.keep_alive(session)) is True
+        assert renew(store, session) is True
 
 
 def test_doctor_names_the_proxy(front: EtcdNode, fresh_namespace: str) -> None:
