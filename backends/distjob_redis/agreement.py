@@ -13,14 +13,14 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from redis.exceptions import AskError
+from redis.exceptions import ResponseError
 
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout
 from distjob.backend.source import Fault
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.server import Command, Execute, Router, Server, raise_on_fault
-from distjob_redis.faults import Address
+from distjob_redis.faults import Address, as_redirect
 from distjob_redis.layout import FORMAT, Layout
 from distjob_redis.migration import CRC32_PLACEMENT, has_lost_old_format, migrated_format
 from distjob_redis.settings import MAX_SHARDS, RedisSettings
@@ -53,7 +53,9 @@ class Agreement:
         key, proposal = self.layout.identity, self._identity.proposal()
         try:
             stored = await execute("GET", key)
-        except AskError:
+        except ResponseError as error:
+            if not as_redirect(error):
+                raise
             return  # another node has the shard; a connection to that node is checked
         if stored is None and proposal:
             if self._cluster:

@@ -11,6 +11,7 @@ import errno
 import re
 import socket
 import ssl
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -210,9 +211,9 @@ def to_fault(
     text = f"Redis at {name}: {error}"
     if isinstance(error, NoScriptError):
         return Fault(text, why=FaultKind.NO_SCRIPT)
-    if isinstance(error, AskError):  # MovedError, too
-        to = error.host or host, error.port
-        return Fault(text, why=Redirection(to, isinstance(error, MovedError), error.slot_id))
+    if redirect := as_redirect(error):
+        to = redirect.host or host, redirect.port
+        return Fault(text, why=Redirection(to, isinstance(redirect, MovedError), redirect.slot_id))
     is_error_reply = isinstance(error, ResponseError)
     # Match the text of error replies only: a connection error may contain any host name.
     searched = f"{type(error).__name__} {error if is_error_reply else ''}"
@@ -224,6 +225,17 @@ def to_fault(
     advice, unfit = _explain_connection_error(error, tls=tls)
     applied: Literal["no", "unknown"] = "unknown" if is_write else "no"
     return Fault(text, advice, why=FaultKind.LOST, made=applied, unfit=unfit)
+
+
+def as_redirect(error: Exception) -> AskError | None:
+    """Return a MOVED or ASK reply as `MovedError` or `AskError`, and None for any other error."""
+    if isinstance(error, AskError):  # MovedError, too
+        return error
+    kind, _, target = str(error).partition(" ")  # redis-py 5 parses them only in its cluster client
+    if isinstance(error, ResponseError) and kind in ("MOVED", "ASK"):
+        error_class: Callable[[str], AskError] = MovedError if kind == "MOVED" else AskError
+        return error_class(target)
+    return None
 
 
 def is_timeout(error: Exception) -> bool:

@@ -123,7 +123,8 @@ def tls_context(settings: Any, section: str) -> ssl.SSLContext:
     except ssl.SSLError as error:
         msg = (
             f"{section}.cert_file, {section}.key_file: expected a PEM certificate and its "
-            f"unencrypted key in {settings.cert_file} {settings.key_file} ({error.reason})"
+            f"unencrypted key in {settings.cert_file} {settings.key_file} "
+            f"({error.reason or 'not PEM'})"
         )
         raise ConfigError(msg) from error
     return context

@@ -38,7 +38,8 @@ def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> Fa
         fault = to_fault(_handshake(address, url, timeout) or error, name, tls=True)
         return fault if fault.unfit else None
     if (reply := _ping(address, timeout)).startswith((b"-DENIED", b"-ERR max number")):
-        return to_fault(ResponseError(reply[1:].decode(errors="replace").split(".")[0]), name)
+        first_sentence = reply[1:].decode(errors="replace").split(".")[0].strip()
+        return to_fault(ResponseError(first_sentence), name)
     if not reply.startswith((b"+", b"-")):
         failure = _handshake(address, url, timeout)
         if failure is None or "_ALERT_" in str(getattr(failure, "reason", "")):

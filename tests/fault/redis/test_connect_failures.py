@@ -253,7 +253,7 @@ def test_server_at_its_client_limit_is_an_outage(expect: Expect, own: OwnServer)
     url = own.start()
     with redis.Redis.from_url(url, protocol=2) as admin:
         admin.config_set("maxclients", 1)
-        expect(BackendUnavailable, "maxclients", url=url)
+        expect(BackendUnavailable, "clients reached: raise the server's maxclients", url=url)
 
 
 def test_server_that_is_loading_is_an_outage(expect: Expect, own: OwnServer) -> None:

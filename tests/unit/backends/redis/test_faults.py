@@ -10,7 +10,7 @@ from redis.exceptions import AuthenticationError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from distjob.errors import RecordError
-from distjob_redis.faults import to_fault
+from distjob_redis.faults import Redirection, to_fault
 from distjob_redis.layout import parse_value
 
 
@@ -38,6 +38,12 @@ def test_exception_that_the_application_is_handling_is_not_taken_for_the_cause()
     error = RedisConnectionError("Connection closed by server.")
     error.__context__ = FileNotFoundError()
     assert not to_fault(error, "h:1", tls=True).unfit
+
+
+@pytest.mark.parametrize("kind", ["MOVED", "ASK"])
+def test_redirection_is_recognized_in_the_plain_error_of_redis_py_5(kind: str) -> None:
+    fault = to_fault(ResponseError(f"{kind} 42 10.0.0.2:7000"), "h:1")
+    assert fault.why == Redirection(("10.0.0.2", 7000), kind == "MOVED", 42)
 
 
 def test_error_reply_is_not_mistaken_for_a_connection_error() -> None:
