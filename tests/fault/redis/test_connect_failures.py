@@ -25,7 +25,7 @@ import distjob
 import distjob.aio
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob.testing.contract.faults.proxy import Proxy
-from support.backends.redis import SECRET, assert_password_hidden
+from support.backends.redis import SECRET, assert_password_hidden, run_command
 from support.backends.redis_tls import OwnServer
 from support.servers import RedisServer, free_port, wait_for
 from support.servers.redis_one import RedisSocket
@@ -224,7 +224,7 @@ def test_missing_permission_is_a_configuration_error(
     expect: Expect, own: OwnServer, rule: str
 ) -> None:
     url = own.start()
-    assert own.server.ask("ACL", "SETUSER", "default", rule) == "+OK\r\n"
+    run_command(own.server, "ACL", "SETUSER", "default", rule)
     expect(ConfigError, r"lacks a permission.*users\.acl", url=url)
 
 

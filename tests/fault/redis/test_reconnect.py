@@ -19,7 +19,7 @@ from distjob.store import ABSENT, Missed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.proxy import Proxy
 from support.aio import EVENT_TIMEOUT
-from support.backends.redis import Connect, commit_and_wake, open_store
+from support.backends.redis import Connect, commit_and_wake, open_store, run_command
 from support.backends.redis_tls import OwnServer
 from support.servers import RedisSentinel, RedisServer, wait_for
 
@@ -80,7 +80,7 @@ def behind_nat(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[list[Redis
 
 def read_concurrently(store: Store, admin: RedisServer, count: int) -> None:
     """Read with ``count`` threads, whose commands all wait in the server at the same time."""
-    assert admin.ask("CLIENT", "PAUSE", "500", "WRITE") == "+OK\r\n"
+    run_command(admin, "CLIENT", "PAUSE", "500", "WRITE")
     with ThreadPoolExecutor(count) as pool:
         assert {found.version for found in pool.map(store.read, ["vm"] * count)} == {ABSENT}
 
@@ -177,7 +177,7 @@ def test_replaced_certificates_are_used_by_new_connections(own: OwnServer, open_
     store = open_with(**section)
     session = store.open_session(LONG_TTL, "me")
     Path(section["ca_file"]).unlink()
-    own.server.ask("CLIENT", "KILL", "TYPE", "normal")
+    run_command(own.server, "CLIENT", "KILL", "TYPE", "normal")
 
     def reports_the_file() -> bool:
         with pytest.raises(BackendUnavailable) as caught:
@@ -214,8 +214,8 @@ def test_replaced_sentinel_password_is_used_by_new_connections(
         (tmp_path / "secret").write_text(password)
         for node in redis_sentinel.watchers:
             rules = ("reset", "on", f">{password}", "+@all", "allchannels")
-            assert node.ask("ACL", "SETUSER", "rotated", *rules) == "+OK\r\n"
-            node.ask("CLIENT", "KILL", "USER", "rotated")
+            run_command(node, "ACL", "SETUSER", "rotated", *rules)
+            run_command(node, "CLIENT", "KILL", "USER", "rotated")
 
     hosts = [node.address for node in redis_sentinel.watchers]
     login = {"user": "rotated", "password_file": str(tmp_path / "secret")}
@@ -227,4 +227,4 @@ def test_replaced_sentinel_password_is_used_by_new_connections(
         assert try_until(lambda: store.keep_alive(session))
     finally:
         for node in redis_sentinel.watchers:
-            node.ask("ACL", "DELUSER", "rotated")
+            run_command(node, "ACL", "DELUSER", "rotated")

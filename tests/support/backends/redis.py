@@ -72,6 +72,12 @@ def raw_client(node: RedisServer) -> Iterator[redis.Redis]:
         yield client
 
 
+def run_command(node: RedisServer, *command: object) -> None:
+    """Run one command on ``node``, however long it takes. Raises for an error reply."""
+    with redis.Redis(host=node.host, port=node.port, protocol=2, socket_timeout=None) as client:
+        client.execute_command(*map(str, command))
+
+
 def wait_for_replication(node: RedisServer) -> None:
     """Wait until the replica of ``node`` has caught up, so that a fail-over loses nothing."""
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import trustme
 
+from support.backends.redis import run_command
 from support.servers import RedisServer
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
@@ -56,7 +57,7 @@ class OwnServer:
 
     def configure(self, *words: object) -> None:
         """Run CONFIG SET on the plain port."""
-        assert self.server.ask("CONFIG", "SET", *map(str, words)) == "+OK\r\n"
+        run_command(self.server, "CONFIG", "SET", *words)
 
     def close(self) -> None:
         """Kill the server, if it was started."""
