@@ -73,7 +73,7 @@ def diagnose(client: KazooClient, timeout: float) -> Cause | None:
     The cause is permanent only if it is so for every entry of ``zookeeper.hosts``, because one
     server that recovers is enough to connect.
     """
-    causes = {host: _diagnose_host(client, *host, timeout) for host in client.hosts}
+    causes = {host: _diagnose_host(client, host[0], host[1], timeout) for host in client.hosts}
     found = {host: cause for host, cause in causes.items() if cause}
     if not found:
         return None
