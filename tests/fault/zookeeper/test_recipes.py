@@ -97,12 +97,12 @@ def test_factory_is_called_again_when_the_client_is_replaced(
 ) -> None:
     store = connect(hosts, fresh_namespace, recipe, 1.0)
     store.open_session(1.0, "me")
-    assert len(recipe.clients) == 1
+    made = len(recipe.clients)  # two if the first connection was half a TTL old by then
     # The servers reject a client that has seen a later zxid than theirs.
-    recipe.clients[0].last_zxid = 2**62  # as if the servers had been restored
+    recipe.clients[-1].last_zxid = 2**62  # as if the servers had been restored
     source_of(store).connection.reconnect()
     new_session = try_until(lambda: store.open_session(1.0, "again"))
-    assert len(recipe.clients) > 1
+    assert len(recipe.clients) > made
     assert store.keep_alive(new_session)
     store.close()
 
