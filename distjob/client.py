@@ -533,7 +533,7 @@ class Client(BaseClient):
             The placement. It has no claims if the VM is stopped, or if its host has no hook.
 
         Raises:
-            BadRequest: The name is invalid, or longer than 245 bytes.
+            BadRequest: The name is invalid.
             BackendUnavailable: The store is unreachable.
             RecordError: The placement cannot be read.
             ClientClosed: The client is closed.

@@ -15,12 +15,13 @@ from contextlib import closing
 import click
 
 from distjob.cli.options import LITERAL
-from distjob.cli.output import print_message, printable
+from distjob.cli.output import print_message
 from distjob.client import Client
 from distjob.errors import BackendUnavailable, BadRequest, RecordError
 from distjob.protocol.names import find_named
+from distjob.rules.labels import as_label
 from distjob.sharded import ShardRouter
-from distjob.validation import MAX_LABEL, check_vm
+from distjob.validation import check_vm
 
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
 
@@ -57,7 +58,7 @@ def resolve_for_begin(client: Client, names: Sequence[str]) -> dict[str, dict[st
             )
         if (guest or name) in vms:
             raise BadRequest(f"VM {guest or name!r} is given more than once, by name and by UUID")
-        vms[guest or name] = {"name": printable(name)[:MAX_LABEL]} if guest else {}
+        vms[guest or name] = {"name": as_label(name)} if guest else {}
     return vms
 
 

@@ -45,6 +45,8 @@ class Change(msgspec.Struct, frozen=True):
 
 def read(state: ClientState, vm: str) -> Op[Placement]:
     """Return the placement of ``vm``. Raises `BackendUnavailable` or `RecordError`."""
+    if len(vm.encode()) > rules.MAX_VM_BYTES:  # no host can claim this VM
+        return Placement(vm=vm)
     key = rules.key_of(vm)
 
     def attempt() -> Op[Versioned]:

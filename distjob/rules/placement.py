@@ -21,7 +21,8 @@ from distjob.store import ABSENT
 _PREFIX = "placement:"
 _KEY_BYTES = 256
 """The length of the names that are reserved for distjob."""
-_MAX_VM_BYTES = _KEY_BYTES - len(_PREFIX) - len(":")
+MAX_VM_BYTES = _KEY_BYTES - len(_PREFIX) - len(":")
+"""The longest name of a VM that can be claimed."""
 
 
 class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -129,12 +130,12 @@ def key_of(vm: str) -> str:
         BadRequest: The VM's name is too long to be part of a reserved name.
     """
     size = len(vm.encode())
-    if size > _MAX_VM_BYTES:
+    if size > MAX_VM_BYTES:
         raise BadRequest(
             f"VM name {vm[:40]!r}... is {size} bytes in UTF-8, but the limit for a placement is"
-            f" {_MAX_VM_BYTES}; use the VM's UUID"
+            f" {MAX_VM_BYTES}; use the VM's UUID"
         )
-    return f"{_PREFIX}{vm}:{'.' * (_MAX_VM_BYTES - size)}"
+    return f"{_PREFIX}{vm}:{'.' * (MAX_VM_BYTES - size)}"
 
 
 def vm_of(key: str) -> str | None:

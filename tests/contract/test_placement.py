@@ -43,6 +43,7 @@ def test_a_claim_outlives_its_client_until_the_host_is_declared_off(host, client
     assert operator.release_claim("vm-1", "b", powered_off=True) is False
     assert operator.release_claim("vm-1", "a", powered_off=True) is True
     assert operator.placement("vm-1") == Placement(vm="vm-1")
+    assert operator.placement("x" * 255).claims == ()
     released = operator.release_claims("a", powered_off=True)
     assert [one.vm for one in released] == ["vm-2", "é:." * 61]
     assert [(one.vm, one.hosts) for one in operator.placements()] == [("vm-2", ("b",))]

@@ -54,6 +54,10 @@ CLIENT_CALLS: dict[str, Callable[[Any], object]] = {
     "list": lambda client: client.list(),
     "orphans": lambda client: client.orphans(),
     "sweep": lambda client: client.sweep(),
+    "placement": lambda client: client.placement("vm"),
+    "placements": lambda client: client.placements(),
+    "release_claim": lambda client: client.release_claim("vm", "a", powered_off=True),
+    "release_claims": lambda client: client.release_claims("a", powered_off=True),
     "with": lambda client: client.__enter__(),
 }
 """Client calls that need the store."""
