@@ -67,6 +67,7 @@ LEASE_CALLS: dict[str, Callable[[Any], object]] = {
     "nested": lambda lease: lease.nested(),
     "allow": lambda lease: lease.allow("query"),
     "set_phase": lambda lease: lease.set_phase("copy"),
+    "set_labels": lambda lease: lease.set_labels({"name": "web"}),
     "set_progress": lambda lease: lease.set_progress(1),
     "wait_abort": lambda lease: lease.wait_abort(TIMEOUT),
     "detach": lambda lease: lease.detach(),
