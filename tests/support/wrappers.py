@@ -21,16 +21,22 @@ APIS = ("blocking", "asyncio")
 class Controller:
     """A client of either API with its `Domains`. ``store`` is a `MemoryServer` or settings.
 
+    ``options`` are for the client of a `MemoryServer`.
+
     Wrap each call in `do`, and each block in `block`. On asyncio, the calls of one thread share a
     context, as those of one task do.
     """
 
-    def __init__(self, api: str, store: Any) -> None:
+    def __init__(self, api: str, store: Any, **options: Any) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._local = threading.local()
         in_memory = isinstance(store, MemoryServer)
         if api == "blocking":
-            self.jobs = distjob.Client(MemoryStore(store)) if in_memory else distjob.connect(store)
+            self.jobs = (
+                distjob.Client(MemoryStore(store), **options)
+                if in_memory
+                else distjob.connect(store)
+            )
             self.domains = import_module("distjob.libvirt").Domains(self.jobs, wait=120)
             return
         self._loop = asyncio.new_event_loop()
@@ -39,7 +45,9 @@ class Controller:
 
         async def connect() -> Any:
             if in_memory:
-                return await distjob.aio.AsyncClient(AsyncMemoryStore(store)).__aenter__()
+                return await distjob.aio.AsyncClient(
+                    AsyncMemoryStore(store), **options
+                ).__aenter__()
             return await distjob.aio.connect(store)
 
         self.jobs = self.do(connect())

@@ -48,7 +48,7 @@ class Lab:
         self.vm = self.guest.UUIDString()
 
     def controller(self):
-        return self.stack.enter_context(closing(Controller(self.api, self.server)))
+        return self.stack.enter_context(closing(Controller(self.api, self.server, ttl=TIMEOUT)))
 
     def remove_guests(self):
         for daemon in self.daemons:
