@@ -63,7 +63,7 @@ def check_timeout(settings: Any, ttl: float) -> None:
     """
     if settings.timeout > ttl:
         right = (
-            "must be at most session.ttl, ideally a third of it, or one lost reply could expire "
+            "must be at most session.ttl, ideally a fifth of it, or one lost reply could expire "
             "the session (the default is 2, or session.ttl if that is lower)"
         )
         raise Mistake("timeout", right)

@@ -87,7 +87,7 @@ async def open_without_library(*_: object) -> Source:
 
 Write = Callable[[str | bytes], Path]
 TIMEOUT_TOO_LONG = (
-    "must be at most session.ttl, ideally a third of it"  # the error for too long a timeout
+    "must be at most session.ttl, ideally a fifth of it"  # the error for too long a timeout
 )
 
 
