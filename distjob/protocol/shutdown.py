@@ -4,8 +4,9 @@ With few records, the client first removes its tickets from each one and then cl
 With many, it closes the session first, which frees all VMs at once. It then opens a temporary
 session to remove the leftover tickets concurrently.
 
-A *ticket* is a request's entry in a VM's record. An *orphan* is an async job that has outlived its
-owner's session. To *detach* an async job is to give it up without ending it.
+A *ticket* is a request's entry in a VM's record. An *async job* is a long job, such as a migration;
+it is unrelated to asyncio. An *orphan* is an async job that has outlived its owner's session. To
+*detach* an async job is to give it up without ending it.
 """
 
 from __future__ import annotations
@@ -35,15 +36,18 @@ def close(
 ) -> Op[None]:
     """End the session and remove its tickets. The background loops must have stopped.
 
+    The client's jobs are reported as lost, with ``reason`` as the text and ``cause`` as the code.
+
     Raises `BackendUnavailable` or `OutcomeUnknown` if the store fails. The session then expires
     after its TTL.
     """
     session = state.session
     if session is None:
-        yield from perform(Within(state.clock.monotonic() + GRACE))
-        yield from close_lost_sessions(state, inf)  # all of them, without the safety margin
+        yield from perform(Within(state.clock.monotonic() + GRACE))  # deadline for the requests
+        yield from close_lost_sessions(state, inf)  # all of them, without waiting
         return
-    expire_hold_limits(state)  # a limit may have passed since the background loops last ran
+    # A job may have exceeded its maximum duration since the background loops last checked.
+    expire_hold_limits(state)
     snapshots = dict(state.cache.snapshots)
     unfinished = _unfinished_tickets(state)
     state.lose_session(session, reason, cause)
@@ -51,6 +55,7 @@ def close(
     state.cache.restore(snapshots)
     deadline = state.clock.monotonic() + state.ttl / 2
     # On these VMs, closing the session alone could leave an orphan that no caller knows about.
+    # `in_doubt` has the VMs with a commit whose outcome is unknown.
     urgent = dict.fromkeys([*unfinished, *session.in_doubt])
     others = [vm for vm in snapshots if vm not in urgent]
     others.sort(key=lambda vm: not snapshots[vm].record.queue)  # VMs with waiters first
@@ -75,8 +80,8 @@ def _unfinished_tickets(state: ClientState) -> dict[str, dict[str, bool]]:
     The value says whether the ticket's async job must be detached instead of ended.
     """
     detaches = {key: entry.detaches for key, entry in state.cleanup.pending.items()}
-    detaches.update(state.cleanup.in_flight)
-    for held in state.holdings.being_ended():  # the commit of the end call may come too late
+    detaches.update(state.cleanup.in_flight)  # the tickets of begin calls in progress
+    for held in state.holdings.being_ended():  # the session may close before the end is committed
         detaches[held.vm, held.ticket.id] = held.detaches
     by_vm: dict[str, dict[str, bool]] = {}
     for (vm, ticket_id), detach in detaches.items():
@@ -88,6 +93,7 @@ def _closing_edit(state: ClientState, session: Session, unfinished: dict[str, bo
     """Return an edit that removes all tickets of ``session``.
 
     An async job in ``unfinished`` is ended or detached, so that it does not become an orphan.
+    Waiters are granted only after all removals, so that none overtakes an older one.
     """
 
     def free_slots(record: JobRecord) -> JobRecord:
@@ -109,12 +115,14 @@ def _remove_closed_session(
 ) -> Op[None]:
     """Remove the tickets of the ``closed`` session from the records of ``vms``, in this order.
 
-    Tickets that remain at ``deadline`` are removed by the next request for their VM, or by a sweep.
+    Tickets that remain at ``deadline`` are removed by the next request for their VM, or by another
+    client's periodic scan of all VMs.
     """
     ended = frozenset((closed.id,))
 
     def remove(vm: str) -> Op[None]:
-        with suppress(*SHARED_ERRORS):
+        # The update itself removes the tickets of the `ended` sessions, so it needs no edit.
+        with suppress(*SHARED_ERRORS):  # errors of the store, the record or the session
             yield from update_record(state, temporary, vm, no_edit, deadline=deadline, ended=ended)
 
     with suppress(BackendUnavailable):
@@ -125,7 +133,9 @@ def _remove_closed_session(
 
 
 def close_lost_sessions(state: ClientState, now: float) -> Op[None]:
-    """Close in the store the lost sessions whose safety margin has passed at ``now``.
+    """Close in the store the lost sessions whose jobs may go to other clients at ``now``.
+
+    That is the case a little after a session's local deadline, so that holders have time to stop.
 
     A store may keep a session for longer than its TTL: a new etcd leader renews all of them. If the
     store is unreachable, the session is left for the next call.

@@ -1,4 +1,9 @@
-"""Test the identity of a namespace on every real store, with the blocking and asyncio APIs."""
+"""Test the identity of a namespace on every real store, with the blocking and asyncio APIs.
+
+The *identity* is a UUID in the store, by which a client detects data loss or a different server.
+The setting ``store_id`` *pins* it: the client accepts no other. An unpinned client refuses a new
+identity for the ``ttl`` of its `Identity` object (the second argument), and then accepts it.
+"""
 
 import json
 import sqlite3
@@ -42,7 +47,7 @@ class Site:
         self.cleanup = cleanup
 
     def open(self, api="blocking", identity=None, **settings):
-        arguments = load(self.settings | settings), 0, identity
+        arguments = load(self.settings | settings), 0, identity  # shard 0
         if api == "asyncio":
             store = OnLoop(partial(open_backend_async, *arguments))
         else:
@@ -100,7 +105,10 @@ def api(request):
 
 @pytest.fixture(autouse=True)
 def init_sleeps(monkeypatch):
-    """Return a list that records the seconds of each sleep of `distjob init`, which is skipped."""
+    """Skip the sleeps of `distjob init`, and return a list that records their seconds.
+
+    Before it restores or replaces an identity, the command sleeps until earlier leases expire.
+    """
     slept = []
     monkeypatch.setattr(init_command, "sleep", slept.append)
     return slept
@@ -149,11 +157,12 @@ def test_pinned_client_stops_after_data_loss_until_init(site, api, init_sleeps):
 def test_init_replaces_another_identity_only_by_force(site, init_sleeps):
     store_id = site.init()
     refused = site.command("init", store_id=OTHER_ID)
+    # 78 is EX_CONFIG, the exit code for a configuration error.
     assert (refused.exit_code, init_sleeps, site.init()) == (78, [], store_id)
     assert site.init("--force", store_id=OTHER_ID) == site.init() == OTHER_ID
     assert init_sleeps == [TTL]
     with distjob.connect(site.settings | {"store_id": OTHER_ID}) as client:
-        assert client.list() == []  # reads every shard, so each has the new identity
+        assert client.list() == []  # would fail if any shard still had the old identity
 
 
 @pytest.mark.parametrize("recreated", [False, True], ids=["empty", "recreated by another client"])
@@ -221,7 +230,9 @@ def test_new_connection_to_another_server_is_refused(site, api):
         )
         proxy._target = second.host, second.port
         proxy.cut()
-        if site.kind == "zookeeper":  # kazoo's old client may have seen a zxid that is too high
+        if site.kind == "zookeeper":
+            # The second server rejects a kazoo client that has seen a later transaction id than its
+            # own. Retry with a short TTL until the backend has replaced that client.
             until(
                 lambda: "identity" in unavailable_message(lambda: store.open_session(0.2, "me")), 60
             )
@@ -244,7 +255,7 @@ def test_holder_loses_its_session_when_it_reaches_an_empty_server(site, api):
         proxy._target = second.host, second.port
         proxy.cut()
         renewal = try_until(lambda: store.keep_alive(session))
-        assert isinstance(renewal, Void)
+        assert isinstance(renewal, Void)  # the session was invalidated before its expiry
         assert "has no identity" in renewal.why
         store.close()
     with raw_client(second) as admin:
@@ -260,8 +271,9 @@ def test_client_stays_with_its_server_while_renewals_succeed(site):
         store = site.open("blocking", identity, **section_for("redis", proxy.address))
         session = store.open_session(60.0, "me")
         proxy._target = second.host, second.port
-        for _ in range(2):  # without the renewal, the second connection would be accepted
+        # With a ttl of 0, only the first attempt is refused, unless a renewal restarts the wait.
+        for _ in range(2):
             with pytest.raises(WrongStore):
-                now(source_of(store).router.open_connection())
+                now(source_of(store).router.open_connection())  # `now` runs the coroutine
             assert store.keep_alive(session)
         store.close()
