@@ -1,7 +1,7 @@
 """Coordination between the concurrent operations of one client.
 
-`VMLocks` keeps them from conflicting with each other on a VM's record. `SharedRuns` lets one of
-them send a request for many. Both are optimizations; safety does not depend on them.
+`VMLocks` keeps them from conflicting with each other on a VM's record. `SharedRuns` lets several
+operations share one request to the store. Both classes are optimizations, not needed for safety.
 
 A signal handler can interrupt an operation before it has cleaned up. Both classes therefore refer
 to the operation weakly, and treat it as finished once it has been garbage-collected.
@@ -32,7 +32,7 @@ class VMLocks:
     def __init__(self, new_signal: Callable[[], Signal]) -> None:
         self._new_signal = new_signal
         self._locks: dict[str, tuple[ref[LockToken], list[tuple[ref[LockToken], Signal]]]] = {}
-        """By VM, the owner of the lock and the queue of operations that wait for it."""
+        """By VM, the lock's owner and its queue. An owner that had to wait is still queued."""
 
     def __contains__(self, vm: object) -> bool:
         return vm in self._locks
@@ -89,7 +89,8 @@ class SharedRun:
 
     def __init__(self, number: int, leader: ref[LockToken], finished: Signal) -> None:
         self.number = number
-        """Sequence number. It shows a caller whether the run started after its own call."""
+        """Sequence number. A caller uses the outcome only if this number is greater than
+        `SharedRuns.started` was when the caller arrived."""
         self.leader = leader
         """Weak reference to the token of the caller that executes the run."""
         self.finished = finished
@@ -106,6 +107,7 @@ class SharedRuns:
     def __init__(self, new_signal: Callable[[], Signal]) -> None:
         self._new_signal = new_signal
         self.by_key: dict[object, SharedRun] = {}
+        """The published runs. Callers that need the same operation use the same key."""
         self.started = 0
         """Number of runs that have been created."""
 

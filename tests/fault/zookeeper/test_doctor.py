@@ -42,7 +42,7 @@ def test_nodes_with_open_acls_get_a_warning_once_a_user_is_set(
     hosts: str, open_zookeeper: Open, fresh_namespace: str
 ) -> None:
     hosts_with_chroot = f"{hosts}/{fresh_namespace}"
-    open_zookeeper(hosts_with_chroot)
+    open_zookeeper(hosts_with_chroot)  # without a user, this creates znodes with open ACLs
     levels = run_doctor(open_zookeeper(hosts_with_chroot, user="distjob", password="s3cret"))
     assert level_of(levels, "was created before zookeeper.user was set") == "warning"
 
@@ -74,10 +74,11 @@ def test_ensemble_gets_warnings_for_unlisted_and_unreachable_servers(
     assert [message for message in levels if ", leader" in message]
     assert "danger" not in levels.values()
     node = zookeeper_cluster.nodes[0]
-    if node.version == "3.8.0":
+    if node.version == "3.8.0":  # Debian 12's version, which has the bug ZOOKEEPER-4537
         assert level_of(levels, f"{node.address} can leave a request unanswered") == "warning"
     assert level_of(run_doctor(open_zookeeper(node.hosts)), "lists only one server") == "warning"
     node.kill()
+    # Retry while the store is unavailable: the kill can cause a reconnect or a leader election.
     try_until(lambda: store.read("vm"))
     levels = run_doctor(store)
     assert level_of(levels, "2 of 3 servers") == "warning"
