@@ -67,11 +67,15 @@ def _page(context: click.Context, name: str) -> str:
 
 
 def _first_sentence(command: click.Command) -> str:
+    """Return the help text before the first full stop or colon that ends a word."""
     return re.split(r"(?<=[.:])\s", " ".join((command.help or "").split()))[0].rstrip(".:")
 
 
 def _paragraphs(text: str) -> Iterator[str]:
-    r"""Convert help text to roff. Paragraphs that start with ``\b`` keep their line breaks."""
+    r"""Convert help text to roff.
+
+    A paragraph keeps its line breaks if its first line is ``\b``, Click's marker for "do not wrap".
+    """
     for paragraph in re.split(r"\n\s*\n", text.strip()):
         if paragraph.lstrip().startswith("\b"):
             rows = (line.strip() for line in paragraph.splitlines()[1:])

@@ -1,12 +1,13 @@
 """The placement of a VM: the hosts on which a process of it exists, and the rules that change it.
 
 Each such host has a *claim*. A host claims the VM before it starts the process, and releases the
-claim after the process has ended. A claim belongs to no session and never expires, because a host
-that does not answer may still run the guest.
+claim after the process has ended. A claim outlives the client's session with the store and never
+expires, because a host that does not answer may still run the guest.
 
-A placement is stored apart from the VM's jobs, under a reserved name. Its value is a job record
-without jobs that has the placement in its ``more`` field. Releases that do not know placements
-therefore see an idle VM, which they neither list nor change.
+A placement is stored apart from the VM's jobs, under a *reserved name*: a store key that is too
+long to be a user's VM name. Its value is a job record without jobs that has the placement in its
+extension field, ``more``. Versions of distjob that predate placements therefore see an idle VM,
+which they neither list nor change.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from distjob.store import ABSENT
 
 _PREFIX = "placement:"
 _KEY_BYTES = 256
-"""The length of the names that are reserved for distjob."""
+"""The exact length of a reserved name. Users' VM names have at most 255 bytes."""
 MAX_VM_BYTES = _KEY_BYTES - len(_PREFIX) - len(":")
 """The longest name of a VM that can be claimed."""
 
@@ -48,7 +49,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     version: int = ABSENT
     """The record's version, which rises with each change; 0 if the VM has no claim."""
     unreadable: str = ""
-    """If the record is unreadable, the reason and what to do. Its claims are then unknown."""
+    """In a listing, why the record is unreadable and what to do. Its claims are then unknown."""
 
     @property
     def hosts(self) -> tuple[str, ...]:
@@ -69,7 +70,9 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(claim for claim in self.claims if claim.host != host)
 
 
-# -- changes: each returns the next placement, or None if nothing is to be written -----------------
+# -- changes ---------------------------------------------------------------------------------------
+# Each returns the placement to write, without a version: the store assigns that. ``name`` is the
+# guest's name in libvirt, and ``wall`` is the host's current time in seconds since the epoch.
 
 
 def start(old: Placement, host: str, name: str, wall: float, *, incoming: bool) -> Placement | None:
@@ -77,8 +80,9 @@ def start(old: Placement, host: str, name: str, wall: float, *, incoming: bool) 
 
     No other host may have a claim, except for the source of an ``incoming`` live migration.
 
-    The claim is written even if ``host`` has one already. The new version stops a concurrent
-    removal that has judged the earlier claim to be stale.
+    The claim is written even if ``host`` has one already. A concurrent ``distjob libvirt sync``
+    may have found no process for the earlier claim and be about to release it. The write raises the
+    record's version, so that the compare-and-set of that release fails.
     """
     others = old.others(host)
     if len(others) > (1 if incoming else 0):
@@ -92,7 +96,7 @@ def confirm(
 ) -> Placement:
     """Record a process that exists on ``host``, whatever the other claims are.
 
-    If ``migrating`` is None, an existing claim keeps its value.
+    If ``migrating`` is None, the flag is unchanged in an existing claim and False in a new one.
     """
     own = old.claim_of(host) or Claim(host, wall)
     if migrating is not None:
@@ -115,16 +119,22 @@ def release(old: Placement, host: str) -> Placement | None:
 
 
 class _Stored(msgspec.Struct, frozen=True):
+    """The fields of a `Placement` that are stored in the value."""
+
     name: str
     claims: tuple[Claim, ...]
 
 
 class _Extension(msgspec.Struct, frozen=True):
+    """The JSON object in the job record's ``more`` field."""
+
     placement: _Stored
 
 
 def key_of(vm: str) -> str:
     """Return the reserved name under which the placement of ``vm`` is stored.
+
+    It is padded with dots to the reserved length, so that it cannot equal a user's VM name.
 
     Raises:
         BadRequest: The VM's name is too long to be part of a reserved name.
