@@ -1,8 +1,9 @@
 """Detection of unsafe servers: clock steps, eviction policies and unprotected connections.
 
-Key expiry follows the server's wall clock. A step forward ends sessions before their holders
-notice, and a step back keeps the jobs of dead controllers. A fail-over to a server with a different
-time has the same effect. The clock and the policy are checked in the round trip of each renewal.
+A client holds its jobs through a *session*: a key with a TTL, which the client renews. Key expiry
+follows the server's wall clock. A step forward expires sessions while their clients still rely on
+them, and a step back delays the release of a dead client's jobs. A fail-over to a server with a
+different time has the same effect. Each renewal checks the clock and the eviction policy.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ import redis.asyncio
 from distjob.backend.transport import stays_here
 
 STEP_DIVISOR = 10
-"""A clock step of up to TTL / STEP_DIVISOR is tolerated: a lease ends that long before its session.
+"""A clock step of up to TTL / STEP_DIVISOR is tolerated.
+
+That is safe because a client stops relying on its jobs that long before its session key expires.
 """
 _MAX_TRACKED = 1000
 """The limit on the number of overdue sessions that are tracked."""
@@ -36,6 +39,8 @@ class ClockMonitor:
     def measure_step(self, time: Sequence[Any], sent: float, received: float) -> float:
         """Return the smallest clock step, in seconds, that explains the change since the last call.
 
+        The result is positive for a step forward, negative for a step back, and otherwise 0.
+
         Args:
             time: The server's reply to TIME.
             sent: The local monotonic time at which the command was sent.
@@ -48,11 +53,11 @@ class ClockMonitor:
 
 
 class OverdueSessions:
-    """Tracks *overdue* sessions, which have more time left than their TTL.
+    """Tracks *overdue* sessions, which would expire too late: more than their TTL is left.
 
-    That happens when the server's clock is set back. A live controller would end such a session at
-    its next renewal. So if the session is still overdue after one TTL of local time, its controller
-    is dead.
+    That happens when the server's clock is set back. A live client detects the step at its next
+    renewal and ends its session. So if the session is still overdue after one TTL of local time,
+    its client is dead.
     """
 
     def __init__(self) -> None:

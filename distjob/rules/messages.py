@@ -21,7 +21,10 @@ HOLD_API_PREFIX = "held by "
 
 
 class NamesJob(Protocol):
-    """The fields that name a job, which a ticket and the arguments of a begin both have."""
+    """The fields that name a job, in a `Ticket` or a `JobSpec` (the arguments of a begin call).
+
+    ``job`` is the job type, ``agent`` the guest agent job type, and ``kind`` the async job type.
+    """
 
     @property
     def job(self) -> Job | None: ...
@@ -47,7 +50,10 @@ def job_name(ticket: NamesJob) -> str:
 
 
 def libvirt_text(record: JobRecord, ticket: Ticket, *, full: bool = False) -> str:
-    """Return libvirt's own sentence (``virDomainObjBeginJobInternal``, label ``error``)."""
+    """Return the error text that libvirt's ``virDomainObjBeginJobInternal`` would report.
+
+    ``full`` means that the request was refused because the queue is full.
+    """
     held = [
         f"{'agent' if slot is Slot.AGENT else 'monitor'}="
         + ("manual hold" if _is_manual_hold(holder) else shown(holder.ticket.api))
@@ -84,12 +90,14 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
 
 
 def _is_manual_hold(holder: Holder) -> TypeGuard[AsyncHolder]:
-    """Return whether ``holder`` was created by `distjob hold`."""
+    """Return whether ``holder`` was created by `distjob hold`, as `JobStatus.on_hold` does."""
+    # A ``dom.job("maintenance")`` block has the same job type, but carries the EXCLUSIVE label.
+    # Labels are stored in ``more``, the ticket's extension data.
     return (
         isinstance(holder, AsyncHolder)
         and holder.ticket.kind is AsyncJob.MAINTENANCE
         and holder.owner_gone is Left.DETACHED
-        and EXCLUSIVE not in decode_labels(holder.ticket.more)  # as in JobStatus.on_hold
+        and EXCLUSIVE not in decode_labels(holder.ticket.more)
     )
 
 
@@ -118,7 +126,10 @@ def job_removed_text(vm: str, job: str, token: int) -> str:
 
 
 def hold_expired_text(vm: str, ticket: NamesJob, token: int, seconds: float) -> str:
-    """Return the message of `LeaseLost` for a job that reached its ``hold`` time limit."""
+    """Return the message of `LeaseLost` for a job that reached its time limit.
+
+    The limit is the ``hold`` argument of the begin call. It is unrelated to manual holds.
+    """
     limit = "its own or its async job's" if ticket.job is Job.ASYNC_NESTED else "its"
     return (
         f"VM {vm!r}: the lease of {job_name(ticket)} (token {token}) is lost: it reached {limit}"
@@ -129,7 +140,10 @@ def hold_expired_text(vm: str, ticket: NamesJob, token: int, seconds: float) -> 
 def timeout_text(
     vm: str, record: JobRecord, ticket: Ticket, waited: float, wall: float, *, pause: str = ""
 ) -> str:
-    """Return the message of `JobTimeout`. ``pause`` describes a pause of grants during the wait."""
+    """Return the message of `JobTimeout`.
+
+    ``pause`` gives the reason if granting was paused during the wait, as after a store fail-over.
+    """
     details = [
         f"blocked by {describe_holder(slot, holder, wall)}{_own_job_advice(slot, holder, ticket)}"
         for slot, holder in record.blockers(ticket)
@@ -186,7 +200,10 @@ def absent_text(vm: str, running: AsyncHolder | None, ticket: str, action: str, 
 
 
 def masked_text(vm: str, running: AsyncHolder, wall: float) -> str:
-    """Explain that the mask forbids an abort request. The caller prepends libvirt's sentence."""
+    """Explain that the async job's mask forbids an abort request.
+
+    The caller raises `JobTimeout`, and prepends "cannot acquire state change lock (held by ...)".
+    """
     advice = "" if _is_manual_hold(running) else ". To wait until it does, begin an abort job"
     return (
         f"VM {vm!r}: the async job's mask ({', '.join(running.mask)}) does not allow an abort:"
@@ -195,7 +212,10 @@ def masked_text(vm: str, running: AsyncHolder, wall: float) -> str:
 
 
 def unadoptable_text(vm: str, record: JobRecord, ticket: Ticket, last: str, wall: float) -> str:
-    """Explain why ``ticket`` cannot adopt the job whose last owner had the ticket id ``last``."""
+    """Explain why ``ticket`` cannot adopt the job whose last owner had the ticket id ``last``.
+
+    An empty ``last`` matches any last owner.
+    """
     running = record.async_
     if running is None or last not in ("", running.ticket.id):
         return absent_text(vm, running, last, "adopt", wall)
