@@ -362,7 +362,11 @@ async def revoke(cluster: Cluster, lease: int, deadline: float) -> None:
 async def ensure_identity(
     cluster: Cluster, layout: Layout, identity: Identity, deadline: float
 ) -> None:
-    """Check the namespace's identity, after writing it if that is allowed. Raises `Fault`."""
+    """Check the namespace's identity. Raises `Fault`.
+
+    If ``identity`` proposes a UUID, that is written first: where none is stored, or in any case if
+    ``identity.overwrites``.
+    """
     response = await cluster.request(TXN, layout.read_with_identity(), deadline=deadline)
     missing = not response.responses[0].response_range.kvs
     if (proposal := identity.proposal()) and (missing or identity.overwrites):

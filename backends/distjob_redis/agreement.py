@@ -67,7 +67,7 @@ class Agreement:
         )
 
     async def verify(self, router: Router) -> None:
-        """Check that the shard still has both keys, and write them again if that is allowed.
+        """Check that the shard still has both keys, and call `establish` if one is missing.
 
         Data can be lost without a new connection, by FLUSHALL for example. Raises `Fault`.
         """

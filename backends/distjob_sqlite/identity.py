@@ -21,7 +21,11 @@ _READ = "SELECT CAST(id AS BLOB) FROM identity WHERE namespace = ?"
 def check_identity(
     path: Path, namespace: str, identity: Identity, conn: sqlite3.Connection
 ) -> None:
-    """Check the namespace's identity, after writing it if that is allowed. Raises `Fault`."""
+    """Check the namespace's identity. Raises `Fault`.
+
+    If ``identity`` proposes a UUID, that is written first: where none is stored, or in any case if
+    ``identity.overwrites``.
+    """
     conn.execute(_TABLE)
     rows = conn.execute(_READ, (namespace,)).fetchall()
     # The proposal is the UUID to write. There is none if this client may not write one.

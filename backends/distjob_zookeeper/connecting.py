@@ -2,6 +2,10 @@
 
 Problems with permissions, the format or the servers are found here and reported as configuration
 errors, not later while a job is held.
+
+A namespace's *identity* is a random UUID that tells one store from another at the same address. Its
+*version base* is an offset stored in the format node. A record's version is the base plus the zxid
+of the write, and a fencing token is such a version.
 """
 
 from __future__ import annotations
@@ -42,7 +46,10 @@ from distjob_zookeeper.layout import (
 _ENSEMBLE_CONFIG = "/zookeeper/config"
 """The node in which each server of an ensemble lists all members."""
 _SHARED_PERMISSIONS = Permissions.READ | Permissions.CREATE | Permissions.DELETE
-"""DELETE cannot remove another user's namespace, because only an empty node can be deleted."""
+"""The permissions that a new ancestor of the namespace's root inherits from the node above it.
+
+DELETE cannot remove another user's namespace, because only an empty node can be deleted.
+"""
 SIZE_CHECK_ATTEMPTS = 3
 """A large request counts as too large after it has failed this many times."""
 
@@ -76,7 +83,13 @@ async def prepare(connection: Connection, layout: Layout, identity: Identity, na
 async def ensure_identity(
     connection: Connection, layout: Layout, identity: Identity, *, urgent: bool = False
 ) -> None:
-    """Check the namespace's identity, after writing it if that is allowed. Raises `Fault`."""
+    """Check the namespace's identity. Raises `Fault`.
+
+    If ``identity`` proposes a UUID, that is written first: where none is stored, or in any case if
+    ``identity.overwrites``.
+
+    If ``urgent``, the first read bypasses the limit on requests in flight.
+    """
     read = get_data(layout.identity)
     _, fetched = await connection.request(sync(layout.root), read, urgent=urgent)
     if proposal := identity.proposal().encode():
@@ -119,8 +132,10 @@ def check_format(connection: Connection, layout: Layout, stored_node: Any) -> No
 async def rebase(connection: Connection, layout: Layout, known_version: int) -> None:
     """Raise the version base above ``known_version`` and end all sessions, after a restore.
 
-    Otherwise fencing tokens would repeat, and a guard could accept the old holder of a job. Does
-    nothing if another client has already raised the base. Raises `Fault`.
+    ``known_version`` is the latest version that this client saw before the restore from backup.
+    Without a new base, fencing tokens would repeat, and a resource that checks them could accept
+    the old holder of a job. Does nothing if another client has already raised the base. Raises
+    `Fault`.
     """
     fetched = await connection.request(get_data(layout.format), get_children(layout.sessions))
     if not any(isinstance(result, NoNodeError) for result in fetched):
@@ -154,7 +169,7 @@ async def is_ensemble(connection: Connection) -> bool:
 
 
 async def check_same_data(connection: Connection, layout: Layout) -> None:
-    """Raise `Fault` if the addresses of a standalone server lead to different servers.
+    """Raise `Fault` if the configured addresses lead to separate standalone servers.
 
     kazoo connects to any of them, so clients of unrelated servers would all be granted the same
     job. The creation zxid and time of the format node are compared at every address.
@@ -180,7 +195,7 @@ async def check_same_data(connection: Connection, layout: Layout) -> None:
 
 
 async def check_request_size(connection: Connection) -> None:
-    """Raise `Fault` if the server rejects requests as large as the largest commit.
+    """Raise `Fault` if the server rejects the largest request that distjob may send.
 
     A server drops the connection at every request above its jute.maxbuffer. The test is an
     existence check of a very long path. It is repeated, because a connection may also be lost by
@@ -289,7 +304,8 @@ def _build_rebase(
     """Build a multi that deletes all sessions and writes a new version base.
 
     Deleting their parent fails unless it is empty, which detects a session that is not in
-    ``sessions``.
+    ``sessions``. ``version`` is the expected data version of the format node; for
+    ``known_version``, see `rebase`.
     """
     for session in sessions:
         txn.delete(f"{layout.sessions}/{session}")

@@ -55,6 +55,6 @@ def init(source: Source, force: bool) -> None:
 
 
 def _open_all(settings: Settings, identities: list[Identity]) -> None:
-    """Connect to every shard, which checks its identity and writes it if that is allowed."""
+    """Connect to every shard, which writes its identity as its `Identity` directs and checks it."""
     for shard, identity in enumerate(identities):
         open_backend(settings, shard, identity).close()

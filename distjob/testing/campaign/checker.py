@@ -7,6 +7,7 @@ finds later ones.
 
 A VM has three slots (sync, agent and async), each for one job. A token is the number of a job's
 grant, and 0 marks a free slot. `distjob.testing.campaign.model.Op` lists the kinds of operation.
+One kind, ``void``, is not a call: it marks that a job may expire at any time from then on.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ class CheckResult(NamedTuple):
     checked: int
     """The number of operations that were placed in a valid order."""
     outside: int
-    """The number of operations that overlap a gap and were therefore not checked."""
+    """The number of calls that overlap a gap and were therefore not checked.
+
+    Uncertain calls, which may never have taken effect (``sure`` is False), are not counted.
+    """
     violations: tuple[Violation, ...]
     unfinished: tuple[Op, ...]
     """Operations at which the search reached its step limit. The check restarted after each."""
@@ -112,6 +116,8 @@ def _segment(ops: Sequence[Op], since: float, until: float) -> tuple[list[Op], l
             initial_tokens[slot].add(token)
     two_slot_tokens = {op.token for op in earlier_grants if len(op.slots) == 2}
     last = max((op.token for op in earlier_grants), default=0)
+    # `both`: one job holds the sync and agent slots. `left`: the async job has no owner.
+    # `mask=None`: the job types that the async job allows are unknown. `last`: the largest token.
     states = [
         State(
             sync,
@@ -125,7 +131,7 @@ def _segment(ops: Sequence[Op], since: float, until: float) -> tuple[list[Op], l
         for sync, agent, async_token in product(*initial_tokens.values())
         for orphaned in ((False, True) if async_token else (False,))
     ]
-    expiry = Expiry(gone=True, left=True)
+    expiry = Expiry(gone=True, left=True)  # The job may be removed, or remain without an owner.
     expiries = [
         Op("void", since, slots=(slot,), token=token, more=expiry)
         for slot, tokens in initial_tokens.items()
@@ -147,7 +153,8 @@ def _clip(ops: Iterable[Op], since: float, until: float) -> Iterator[Op]:
     """Yield the operations between two instants.
 
     A write that crosses a boundary is shortened and marked as uncertain, because it may have taken
-    effect outside the interval. A read that crosses a boundary is dropped.
+    effect outside the interval. A read that crosses a boundary is dropped. An earlier ``void``
+    marker still applies, so it is moved to ``since``.
     """
     for op in ops:
         if op.what == "void":
@@ -161,7 +168,11 @@ def _clip(ops: Iterable[Op], since: float, until: float) -> Iterator[Op]:
 
 
 def _mentioned_jobs(ops: Iterable[Op]) -> Iterator[tuple[str, int]]:
-    """Yield the slot and token of each job that ``ops`` refer to."""
+    """Yield the slot and token of each job that ``ops`` refer to.
+
+    ``op.more`` holds the tokens that a ``status`` saw, the jobs that an ``evict`` removed, or the
+    token of the async job in which a ``step`` is nested.
+    """
     for op in ops:
         if op.what == "status":
             yield from zip(("sync", "agent", "async"), op.more[:3], strict=True)
