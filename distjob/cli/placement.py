@@ -33,8 +33,9 @@ _json_option = click.option("--json", "json_", is_flag=True, help="Print a JSON 
 def placement() -> None:
     """Show on which host each guest runs.
 
-    libvirt's hook on each host claims a guest before it starts, and refuses the start if another
-    host has a claim. A claim never expires.
+    A claim is an entry in the store that says that a host runs a guest. libvirt's hook on each host
+    claims a guest before it starts, and refuses the start if another host has a claim. The hook
+    releases the claim after the guest has stopped. A claim never expires.
     """
 
 
@@ -45,8 +46,10 @@ def placement() -> None:
 def ls(host: str | None, json_: bool, source: Source) -> None:
     """List the claims of all guests.
 
-    The state is "active", "migrating", or "duplicated" if the guest is on several hosts outside a
-    migration. If stdout is not a terminal, the output is tab-separated.
+    The column "vm" is the guest's UUID, and "name" is its name in libvirt. The state is "active",
+    "migrating", "duplicated" (on several hosts outside a migration), or "unreadable" (the guest's
+    record in the store cannot be decoded). If stdout is not a terminal, the output is
+    tab-separated.
 
     Exit codes: 0 on success; 65 if a record is unreadable.
     """
@@ -62,7 +65,10 @@ def ls(host: str | None, json_: bool, source: Source) -> None:
 @_json_option
 @store_options
 def show(vm: str, json_: bool, source: Source) -> None:
-    """Show the claims of one guest."""
+    """Show the claims of one guest.
+
+    VM is the guest's UUID or its name in libvirt.
+    """
     mute_controller_warnings()
     settings = load(source)
     with connect(settings) as client:
@@ -85,6 +91,8 @@ def release(vm: str | None, host: str, all_: bool, powered_off: bool, source: So
 
     Other hosts can then start the guests. Fence the host first: if it is only unreachable, its
     guests still write to their disks. On a host that is up, use "distjob libvirt sync" instead.
+
+    VM is the guest's UUID or its name in libvirt.
 
     Exit codes: 0 on success, also if --all finds no claim; 1 if the host has no claim on VM.
     """
@@ -131,7 +139,10 @@ def _print(placements: Sequence[Placement], if_empty: str, *, json_: bool) -> No
 
 
 def _json_fields(one: Placement) -> dict[str, object]:
-    """Return the derived fields, and the claims with the defaults that the stored form omits."""
+    """Return the ``claims`` and ``duplicated`` fields of a placement's JSON object.
+
+    The claims become dicts, because msgspec would omit a claim's fields that have default values.
+    """
     return {"claims": list(map(msgspec.structs.asdict, one.claims)), "duplicated": one.duplicated}
 
 

@@ -1,8 +1,9 @@
 """The invariants of a simulation run, and the checker that coordinates all checks.
 
-Workers report their calls and results to the checker, and the network reports every write that the
-store applies. The checker compares the two views with each other and with the reference model. It
-raises `InvariantViolation` with the name on the left if it finds the problem on the right:
+Simulated users (the workers) report their calls and results to the checker, and the network reports
+every commit, which is a write that the store applies. The checker compares the two views with each
+other and with the reference model of the job rules, `distjob.testing.engine.model`. It raises
+`InvariantViolation` with the name on the left if it finds the problem on the right:
 
     mutual exclusion     two valid leases share a slot, or a valid lease is not in the store
     token order          a grant's token is not larger than all earlier ones of its VM and slot
@@ -20,13 +21,21 @@ raises `InvariantViolation` with the name on the left if it finds the problem on
     valid refusals       a call was refused (busy, queue full, timeout, ...) for a false reason
     liveness             a call overran its timeout, a waiter was not woken, or a ticket that no
                          user wants stayed in the store
-    no leaks             values, sessions or client state remain at the end of the run
-    failure reporting    a failure was reported without a fault, or a loss was not reported once
+    no leaks             records, sessions or client state remain at the end of the run
+    failure reporting    a failure was reported without a fault, or the callback for a lost lease
+                         did not run exactly once
     no unexpected error  an operation raised an error that it must not raise
     termination          the run exceeded its step limit (raised by the scheduler)
 
 A ticket is a request's entry in a VM's record. A slot (sync, agent or async) holds one granted
-ticket. A token is the number of a grant. A mask lists the sync jobs that an async job admits.
+ticket. A token is the number of a grant. A lease is a granted job as its user sees it. It is valid
+while the user is running it and the client considers it held, unless it was revoked: the job was
+evicted, or the store lost its data. The resource stands for a VM's disk. Each write to it carries a
+fence, a set of tokens by which the resource rejects stale holders.
+
+A sync job is short. An async job is long, and its holder is called its owner. Its mask lists the
+sync jobs that it admits, and a nested job is a sync job of the owner. An owner can detach the job,
+which gives it up without ending it. Another user can then adopt the job and become its owner.
 """
 
 from __future__ import annotations
@@ -81,7 +90,11 @@ class Checker(BaseChecker):
     def begin_started(
         self, machine: Machine, vm: str, spec: JobSpec, wait: float | None
     ) -> BeginCall:
-        """Record a begin or adopt call. The user must pass the result's ``spec`` to the client."""
+        """Record a begin or adopt call. ``wait`` is its timeout in seconds, or None for no wait.
+
+        The user must pass the result's ``spec`` to the client. That copy contains the call's name,
+        by which the checkers match a ticket in the store to its call.
+        """
         history = self.history
         call = BeginCall(machine, f"job{len(history.begins) + 1}", vm, spec, wait, self.cluster.now)
         history.begins[call.name] = call
@@ -116,7 +129,11 @@ class Checker(BaseChecker):
         return lease
 
     def begin_raised(self, call: BeginCall, error: BaseException) -> None:
-        """Check the error of a begin call that failed or was cancelled."""
+        """Check the error of a begin call that failed or was cancelled.
+
+        A refusal is valid if its reason was true at any moment during the call. `observe` records
+        the reasons that are true now in the call's ``saw_...`` fields.
+        """
         if call.machine.crashed:
             return
         self.observe(call.vm, [call])
@@ -158,7 +175,11 @@ class Checker(BaseChecker):
     # -- leases --------------------------------------------------------------------------------
 
     def write_resource(self, lease: Lease) -> None:
-        """Write to the guarded resource with the lease's fence, and check the outcome."""
+        """Write to the guarded resource with the lease's fence, and check the outcome.
+
+        If ``cluster.checks_leases`` is set, the holder has just checked its lease. The resource may
+        then reject the write only if the lease was revoked.
+        """
         fence, name = lease.held.fence, lease.call.name
         accepted = self.resource.write(lease)
         self.cluster.log(name, f"writes with {fence}", accepted)
@@ -187,8 +208,10 @@ class Checker(BaseChecker):
     def lease_lost(self, lease: Lease) -> None:
         """Record that a user got `LeaseLost` and stopped. Fail if the loss has no cause."""
         self.stats["lease lost"] += 1
+        # A loss that the user finds before calling end must also run the loss callback.
         lease.lost_in_use = lease.lost_in_use or not lease.finished
         lease.finished = True
+        # An end that raised `LeaseLost` does not count, so an async job may outlive its owner.
         lease.call.end_called = False
         if lease.held.ticket.id in self.history.evicted_at:
             self.stats["holder saw eviction"] += 1
