@@ -163,7 +163,7 @@ class AsyncRunner:
             # The operation does not see the exception if this coroutine was closed, or if a signal
             # handler raised between two steps. Closing the generator runs its cleanup.
             op.close()
-            if self.state.cleanup.pending:
+            if self.state.cleanup.pending:  # the callback loop then wakes the cleanup loop
                 self.state.outbox.callback_wakeup.set()
             raise
         finally:
@@ -237,7 +237,7 @@ class AsyncRunner:
 
 
 async def run_plan(plan: Plan[AsyncRunner, T]) -> T:
-    """Run a plan that spans several shards: a generator of ``(runner, operation)`` pairs."""
+    """Run a plan: a generator of ``(runner, operation)`` pairs that may span several stores."""
     reply: Any = None
     error: BaseException | None = None
     try:
@@ -277,7 +277,7 @@ class AsyncConnection:
         hooks: Iterable[Hook],
     ) -> None:
         """Validate the arguments, which are those of `AsyncClient`. Sends nothing to the store."""
-        if hasattr(store, "commit") and not hasattr(store, "settle"):  # written for distjob 0.1
+        if hasattr(store, "commit") and not hasattr(store, "settle"):  # a store for distjob 0.1
             from distjob._compat.store import adapt_async
 
             store = adapt_async(store)
@@ -365,7 +365,7 @@ class AsyncConnection:
                 state.lose_session(state.session, f"the task {name} has died, see the log")
             state.close()
             await self.runner.run(run_callbacks(state))
-        if state.dropped and not state.closing:
+        if state.dropped and not state.closing:  # the client was garbage-collected
             state.close()
             await _log_close_failure(self._shut_down())
 

@@ -74,7 +74,7 @@ def client_state(
         ttl=check_ttl(ttl),
         wait=check_wait(wait),
         max_queued=max_queued,
-        pushed=guarantees.wakes == "push",
+        pushed=guarantees.wakes == "push",  # the store sends notifications without being polled
         pauses=guarantees.pauses,  # the store suspends grants after it may have lost writes
         clock=clock,
         signal=new_event,
@@ -224,7 +224,7 @@ def nested_spec(parent: HeldJob, api: str) -> JobSpec:
 
 
 def many_specs(jobs: Mapping[str, object], api: str, labels: object = None) -> list[Part]:
-    """Describe the jobs of ``begin_many``, sorted by VM name, which is the locking order."""
+    """Describe the jobs of ``begin_many``, sorted by VM name: one order prevents deadlocks."""
     if not isinstance(jobs, Mapping):
         raise BadRequest(f"begin_many takes {{vm: job, ...}}, not {type(jobs).__name__}")
     if not jobs:

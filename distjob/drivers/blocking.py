@@ -308,7 +308,7 @@ class Runner:
 
 
 def run_plan(plan: Plan[Runner, T], cancellation: Cancellation | None = None) -> T:
-    """Run a plan that spans several shards: a generator of ``(runner, operation)`` pairs.
+    """Run a plan: a generator of ``(runner, operation)`` pairs that may span several stores.
 
     ``cancellation`` interrupts waits, but not the cleanup that follows an error.
     """
@@ -348,7 +348,7 @@ class Connection:
         hooks: Iterable[Hook],
     ) -> None:
         """Open a session, or close ``store`` and raise. The arguments are those of `Client`."""
-        if hasattr(store, "commit") and not hasattr(store, "settle"):  # written for distjob 0.1
+        if hasattr(store, "commit") and not hasattr(store, "settle"):  # a store for distjob 0.1
             from distjob._compat.store import adapt
 
             store = adapt(store)
@@ -451,7 +451,7 @@ class Connection:
                 state.close()
             self.runner.run(run_callbacks(state))
             raise
-        if state.dropped and not state.closing:
+        if state.dropped and not state.closing:  # the client was garbage-collected
             with self.runner.lock:
                 state.close()
             try:

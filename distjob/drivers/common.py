@@ -98,7 +98,7 @@ _open_clients: dict[ClientState, Callable[[], None] | None] = {}
 def register_for_exit(state: ClientState, close: Callable[[], None] | None) -> None:
     """Warn at interpreter exit if this client is still open, and end its session with ``close``.
 
-    Without that, its jobs would stay held until the TTL expires. An asyncio client passes None
+    Otherwise its jobs would stay held until the TTL expires. An asyncio client passes None
     because its event loop is gone by then. It is normally closed earlier, when `asyncio.run`
     cancels its tasks.
     """

@@ -1,11 +1,11 @@
 """Operations on the jobs of other clients: abort, discard and evict.
 
 Each one is a single commit by this client's current session. If that session ends meanwhile,
-`update_with_any_session` retries with a new one. The commit wakes the affected clients. If one of
-them later ends a job that it has lost, its end changes nothing.
+`update_with_any_session` retries with a new one. The commit notifies the affected clients. If one
+of them later ends a job that it has lost, the record does not change.
 
 A ticket id identifies one request for a job. The *owner* of an async (long-running) job is the
-client that holds it, and its *mask* lists the job types that may run meanwhile.
+client that holds it, and the job's *mask* lists the job types that may run meanwhile.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
         return record.remove([running.ticket.id], wall=state.clock.wall()), running
 
     expired_job: AsyncHolder | None = None
-    ended = NO_SESSIONS  # sessions known to have ended; the update applies that to their jobs
+    ended = NO_SESSIONS  # sessions known to have ended; the update removes or orphans their jobs
     while True:
         update = yield from update_with_any_session(state, vm, edit, ended)
         running, wall = update.result, state.clock.wall()
@@ -163,6 +163,7 @@ def evict(
 
     update = yield from update_with_any_session(state, vm, edit)
     evicted: dict[str, tuple[Holder, JobStatus]] = {}
+    # `maybe_applied`: earlier attempts whose reply was lost may have removed the tickets already.
     for result in (*update.maybe_applied, update.result):
         evicted |= result
     for holder, _ in evicted.values():

@@ -35,7 +35,8 @@ def update_job(
 ) -> Op[None]:
     """Write the mask, phase and labels (``more``), where given, and any pending progress.
 
-    ``timeout`` is the number of seconds to retry while the store is unreachable.
+    ``timeout`` is the number of seconds to retry while the store is unreachable. With 0, there is
+    only one retry.
 
     Raises:
         LeaseLost: The job was lost.
@@ -49,7 +50,8 @@ def update_job(
         # function has returned.
         yield from perform(Within(state.clock.monotonic() + timeout + GRACE))
     require_held(state, held)
-    # `used`: if the lease is garbage-collected, a job that may be orphaned is detached, not ended.
+    # `used`: if its lease is garbage-collected, a job that outlives its owner is detached, not
+    # ended.
     held.used, progress = True, held.pending_progress
 
     def edit(record: JobRecord) -> tuple[JobRecord, None]:

@@ -7,15 +7,16 @@ VM's record. The record's rules return a verdict:
     WAITING     the ticket is in the queue; wait until it is granted or the deadline passes
     any other   the request is refused
 
-A refusal is final only after a probe has shown that all sessions in the record are alive, including
-the caller's own. So an expired session never causes a "busy" or "queue full" error.
+A refusal is final only after the store has confirmed (`probe`) that all sessions in the record, and
+the caller's own, are alive. So an expired session never causes a "busy" or "queue full" error.
 
 A ticket belongs to one session. If that session ends, the begin starts a new attempt with a new
 ticket, at the end of the queue. A begin that fails or is cancelled removes its ticket from the
 record: at once if possible, otherwise in the background.
 
 A *step* is a nested job of an async (long-running) job. An *orphan* is an async job that has
-outlived its owner's session. *Housekeeping* is the client's background cleanup loop.
+outlived its owner's session. *Housekeeping* is the client's background cleanup loop. A store that
+may have lost writes *pauses* (refuses) grants for a time.
 """
 
 from __future__ import annotations
@@ -146,9 +147,10 @@ def adopt(state: ClientState, vm: str, spec: JobSpec) -> Op[HeldJob]:
 
 
 def _begin(state: ClientState, vm: str, spec: JobSpec, wait: float | None) -> Op[HeldJob]:
-    """Make one attempt for each session. With ``wait=None``, never join the queue."""
+    """Request the job, again whenever the session ends. With ``wait=None``, never queue."""
     started_at = state.clock.monotonic()
     deadline = started_at + (GRACE if wait is None else wait)
+    # The deadline for all store requests. `GRACE` is the time allowed for retries during an outage.
     yield from perform(Within(started_at + (wait or 0.0) + 2 * GRACE))
     previous_id = ""
     while True:
@@ -207,7 +209,7 @@ class _Attempt:
         self.spec = spec
         self.ticket = new_ticket(state, session, spec)
         self.previous_id = previous_id
-        """The ticket of the previous attempt, which may have been evicted without noticing."""
+        """The previous attempt's ticket id. If that ticket was evicted, this attempt fails too."""
         self.wait = wait
         self.started_at = started_at
         self.deadline = started_at + (GRACE if wait is None else wait)
@@ -235,7 +237,7 @@ class _Attempt:
             held = self.accept_grant(snapshot)
             self.has_verdict = True
         except (SessionEnded, ClientClosed, JobTimeout):
-            if self.confirming:  # the job may be an orphan now
+            if self.confirming:  # a confirmed async job would stay behind as an orphan
                 self.abandon_later()
             raise  # otherwise the ticket ends with its session, or was already withdrawn
         except GeneratorExit:  # no further effect can be yielded
@@ -289,7 +291,7 @@ class _Attempt:
             if not snapshot.record.holder_of(self.ticket.id):
                 return (yield from self.acquire())  # the store has lost the grant
             if not self.session.is_valid(state.clock.monotonic()):
-                raise SessionEnded  # the grant came too late to be of use
+                raise SessionEnded  # the session's deadline has passed, so the job is already lost
         if state.clock.monotonic() >= self.spec.hold_until:  # this overrides any verdict
             msg = f"cannot begin a step: the async {self.spec.kind} has reached its hold limit"
             raise LeaseLost(f"VM {self.vm!r}: {msg}", vm=self.vm)
@@ -362,7 +364,8 @@ class _Attempt:
         update = yield from update_record(
             self.state, self.session, self.vm, edit, deadline=self.extended_deadline()
         )
-        # If the job was evicted meanwhile, return the grant: the lease then reports the loss.
+        # If the job was evicted meanwhile, return the grant: the lease then reports the loss. If
+        # the store can lose writes (`pauses`), return the new record, so that `acquire` retries.
         evicted = update.snapshot.record.owned(self.ticket.id) is None
         return granted if evicted and not self.state.pauses else update.snapshot
 
@@ -422,7 +425,8 @@ class _Attempt:
         fence = fence_of(snapshot.record, self.ticket.id)
         held = HeldJob(self.vm, holder, fence, self.session, state.clock.monotonic(), spec.adopts)
         state.holdings.add(held)
-        # In this order, all jobs without a limit share one float object, saving 32 bytes each.
+        # On a tie `min` returns its first argument, so all jobs without a limit share one infinity
+        # object, which saves 32 bytes each.
         state.holdings.set_hold_limit(held, min(spec.hold_until, held.granted_at + spec.hold))
         spec.on_granted(held)
         missed_wakeup = state.cache.pop_early_wakeup(self.vm) > snapshot.version
@@ -454,7 +458,7 @@ class _Attempt:
         )
 
     def is_in_queue(self) -> bool:
-        """Return whether the ticket has joined the queue, even if only by an append so far."""
+        """Return whether the ticket has joined the queue, even if `request` has not returned."""
         snapshot = self.state.cache.snapshots.get(self.vm, IDLE)
         return self.queued or snapshot.record.waits(self.ticket.id)
 
@@ -472,11 +476,11 @@ class _Attempt:
         self.emit_gave_up()
         name, wall = job_name(ticket), state.clock.wall()
         if notice := eviction_of(record, ticket.id, self.previous_id):
-            state.schedule_cleanup(vm, notice.ticket)  # the notice has served its purpose
+            state.schedule_cleanup(vm, notice.ticket)  # remove the notice from the record
             text = evicted_text(vm, ticket, notice, wall)
             raise JobEvicted(text, vm=vm, job=name, by=notice.by, reason=notice.reason)
         if self.spec.adopts:
-            if verdict is Verdict.BUSY:
+            if verdict is Verdict.BUSY:  # for an adoption, this means that grants are paused
                 raise BackendUnavailable(f"VM {vm!r}: {name} was not adopted: {_pause_text(state)}")
             text = unadoptable_text(vm, record, ticket, self.spec.last_ticket, wall)
             raise (NotOwner if verdict is Verdict.NOT_OWNER else WrongJob)(text)

@@ -105,8 +105,9 @@ def _begin_next(
 ) -> Plan[R, None]:
     """Begin the job at ``index`` and add it to ``held``.
 
-    Held jobs that could cause a deadlock are kept if the new job is granted before their time in
-    ``keep_until``. Otherwise they are ended, and the wait continues until ``deadline``.
+    Held jobs that could cause a deadlock (those later in the order, and those that block steps)
+    are kept only if the new job is granted before their time in ``keep_until``. Otherwise they are
+    ended, and the wait continues until ``deadline``.
     """
     runner, (vm, spec) = part
 
@@ -125,7 +126,7 @@ def _begin_next(
         try:
             return (yield from begin_by(release_at))
         except (JobTimeout, BackendUnavailable, OutcomeUnknown):
-            pass  # the caller's deadline has not passed: the next request waits for it
+            pass  # the caller's deadline has not passed: the request below waits until then
         yield from _release(held, keep_until)
     return (yield from begin_by(deadline))
 
@@ -144,7 +145,7 @@ def _blocks_steps(state: ClientState, job: HeldJob) -> bool:
 def _release(held: dict[int, Held[R]], indexes: Collection[int]) -> Plan[R, None]:
     """End the jobs at ``indexes`` and remove them from ``held``."""
     yield from _roll_back([held[index] for index in sorted(indexes)])
-    for index in indexes:  # last, so that an interrupted plan still ends them
+    for index in indexes:  # only now, so that an interrupted plan still finds and ends the jobs
         del held[index]
 
 

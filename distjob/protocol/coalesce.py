@@ -1,8 +1,9 @@
 """Run one operation on behalf of many concurrent callers of the same client.
 
-A thousand waiters that time out together need two commits, and all waiters for one VM share a read
-of its record. Unlike single-flight, a caller never uses a run that started before its call: that
-run may have read the state before the caller changed it. The caller waits for the next run instead.
+A thousand waiters that time out together need two commits: one for the first, one for the rest. All
+waiters for one VM share a read of its record. Unlike single-flight, a caller never uses a run that
+started before its call: that run may have read the state before the caller changed it. The caller
+waits for the next run instead.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ def coalesce(
     Raises:
         CoalesceTimeout: Another caller's run has not finished by ``deadline``.
     """
-    started_before = state.coalesced.started
+    started_before = state.coalesced.started  # runs with a higher number start after this call
     while True:
         run = state.coalesced.by_key.get(key)
-        # the caller that ran it was interrupted by a signal
+        # `leader()` is None if the run's caller is gone: a signal handler interrupted its cleanup.
         if run is None or run.leader() is None:
             return (yield from _lead(state, key, operation))
         if (timeout := deadline - state.clock.monotonic()) <= 0:

@@ -1,8 +1,8 @@
 """The effects that the protocol can request, and the interface of the drivers that perform them.
 
 An operation is a generator. It yields an effect, the driver sends back the reply or throws the
-error, and finally the operation returns its result. **The steps between two yields are atomic**: a
-driver runs them one at a time for each client, so operations share state without locks.
+error, and finally the operation returns its result. **The code between two yields is atomic**: a
+driver runs one such step at a time for each client, so operations share state without locks.
 
 An effect that is named after a `distjob.store.Store` method calls that method. The class names of
 these effects are metric labels and must not change.
@@ -136,6 +136,8 @@ class Commit(Effect[Reply], frozen=True):
 
 
 class Append(Effect[Versioned | Gone | Settled], frozen=True):
+    """Append ``line`` to the record without a version check, as the session ``author``."""
+
     vm: str
     line: bytes
     author: str
@@ -164,6 +166,8 @@ class Receive(Effect[Sequence[Event]], frozen=True):
 
 
 class Scan(Effect[Scanned], frozen=True):
+    """Read the values of all VMs."""
+
     def perform(self, io: DriverIO) -> Scanned | Awaitable[Scanned]:
         return io.scan()
 

@@ -8,7 +8,8 @@ User callbacks run in a loop of their own, because they may block.
 
 A *ticket* is a request's entry in a VM's record; it is *abandoned* if no caller owns it any more. A
 *sweep* removes the tickets of expired sessions from all VMs. A *hold limit* is the longest time for
-which a job may be held. The *receiver* is the one operation that reads the store's messages.
+which a job may be held. The *receiver* is the one operation that reads the store's messages: a
+*waiter* (a call that waits for a job) or housekeeping.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def housekeeping_loop(state: ClientState) -> Op[None]:
         except Exception as error:  # noqa: BLE001  the other tasks must go on after any error
             if not isinstance(error, EXPECTED_ERRORS):
                 yield from perform(Report("background cleanup", error))
-                dispatch(state, Missed())  # the error may have dropped a received message
+                dispatch(state, Missed())  # a message may have been dropped: check all jobs again
             yield from perform(Wait(state.ttl / 20, wakeup))
 
 
@@ -74,6 +75,7 @@ def _run_round(state: ClientState, session: Session) -> Op[None]:
         yield from perform(Spawn(periodic_sweep(state)))
     max_sleep = state.ttl / (RECEIVER_CHECKS_PER_TTL if state.waiting.by_vm else 3)
     due_times = [state.cleanup.sweep_at, now + max_sleep, now + expire_hold_limits(state)]
+    # `released_at`: when a lost session may be closed in the store.
     due_times += (lost.released_at for lost in state.sessions.lost if lost.released_at > now)
     due_times += (entry.due for entry in state.cleanup.pending.values())
     due_times += (held.progress_due for held in state.holdings.with_pending_progress)
@@ -91,7 +93,7 @@ def _must_receive(state: ClientState) -> bool:
     """Return whether housekeeping should become the receiver.
 
     Waiters receive for the whole client, unless they are stuck in requests that the store does not
-    answer. A store that has to be polled is polled only while this client holds a job.
+    answer. A store that does not push its messages is polled only while this client holds a job.
     """
     if state.waiting.by_vm:
         take_over_at = state.waiting.receive_stopped_at + state.ttl / RECEIVER_CHECKS_PER_TTL
@@ -106,7 +108,7 @@ def _receive(state: ClientState, session: Session, timeout: float) -> Op[None]:
         for event in (yield from perform(Receive(session.id, timeout))):
             dispatch(state, event)
     finally:
-        state.waiting.receiver = None  # first and inline: a signal handler can raise in any call
+        state.waiting.receiver = None  # before any call, in which a signal handler could raise
         state.waiting.receive_stopped_at = state.clock.monotonic()
         if state.waiting.by_vm:
             state.waiting.ensure_receiver()
@@ -128,7 +130,7 @@ def _remove_abandoned(state: ClientState, session: Session) -> Op[None]:
             return
         except (RecordError, CoalesceTimeout):
             continue
-    if session.in_doubt:
+    if session.in_doubt:  # there are commits whose reply was lost
         yield from settle(session)
 
 
@@ -163,7 +165,7 @@ def callback_loop(state: ClientState) -> Op[None]:
         while state.holdings.dropped:
             end_later(state, state.holdings.dropped.popleft())
         if (state.cleanup.pending or outbox.callbacks) and state.waiting.receiver is HOUSEKEEPING:
-            yield from perform(Interrupt())  # before the callbacks, because one of them may hang
+            yield from perform(Interrupt())  # wake housekeeping now: a callback below may hang
         yield from run_callbacks(state)
         timeout = min(state.ttl, expire_hold_limits(state))
         yield from perform(Wait(timeout, outbox.callback_wakeup))

@@ -2,7 +2,8 @@
 
 The keep-alive loop does nothing else, so that other background work cannot delay a renewal. It
 survives any error, whether from the store or from a bug. A failed renewal does not end the session:
-the loop retries, and declares the session lost only at its local deadline.
+the loop retries, and declares the session lost only at its *deadline*: a time on the local clock,
+shortly before the store can expire the session.
 """
 
 from __future__ import annotations
@@ -91,6 +92,7 @@ def _renew(state: ClientState, session: Session) -> Op[None]:
         yield from verify(state, session)
         session.epoch = reply
     if not reply:
+        # `Void`: the session was invalidated, although it may not have expired.
         reason = reply.why if isinstance(reply, Void) else ENDED_BY_STORE
         yield from lose_session(state, session, reason)
     elif state.clock.monotonic() < session.deadline:
@@ -98,5 +100,5 @@ def _renew(state: ClientState, session: Session) -> Op[None]:
         session.clear_failures()
         seconds = session.deadline - state.clock.monotonic()
         state.outbox.emit(Renewed(session=session.id, late=delay, ttl=session.ttl, seconds=seconds))
-    else:  # too late: a lease that may have been reported as lost must not become valid again
+    else:  # past the deadline: a lease that may have been reported as lost must stay lost
         yield from lose_session(state, session, session.timeout_reason)

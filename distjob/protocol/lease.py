@@ -5,8 +5,8 @@ A job is lost when its session passes its local deadline, when it is evicted, or
 session is still being renewed. The holder is notified first, by its own clock, and the client ends
 the job in the store a tenth of the TTL later. The holder has the same margin when its session ends.
 
-To *detach* an async job is to give it up without ending it. An *orphan* is an async job that has
-outlived its owner's session. *Housekeeping* is the client's background cleanup loop.
+To *detach* an async (long-running) job is to give it up without ending it. An *orphan* is an async
+job that has outlived its owner's session. *Housekeeping* is the client's background cleanup loop.
 """
 
 from __future__ import annotations
@@ -71,6 +71,7 @@ def not_held_error(held: HeldJob) -> NotOwner | LeaseLost | ClientClosed:
     name = f"VM {held.vm!r}: {job_name(held.ticket)} (token {held.token})"
     if held.ended:
         return NotOwner(f"{name} was ended already")
+    # The cause "hold" is the hold limit; "closed" means that the client was closed.
     if held.evicted or held.loss_cause == "hold" or held.session.loss_cause != "closed":
         return _lease_lost_error(held)
     return ClientClosed(f"{name} was given up when this client was closed")
@@ -169,7 +170,7 @@ def release(state: ClientState, held: HeldJob, edit: Edit[None], *, detaches: bo
         raise
     finally:
         state.holdings.remove(held)
-        if not held.ended:  # `lose_all` skips a job that is being ended, so report the loss here
+        if not held.ended:  # `Holdings.lose_all` skips a job that is being ended: report it here
             state.holdings.mark_lost(held, session.loss_reason, session.loss_cause)
         else:
             state.holdings.emit_ended(held)

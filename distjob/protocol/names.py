@@ -1,4 +1,7 @@
-"""Find the VMs that have a given libvirt name, in their placement or in the label of a job."""
+"""Find the VMs that have a given libvirt name, in their placement or in the label of a job.
+
+A *placement* lists the hosts on which a VM runs. It is stored under a key of its own.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ def find_named(state: ClientState, name: str) -> Op[set[str]]:
 
 
 def _names_in(key: str, stored: Versioned) -> set[str | None]:
-    if vm := placement.vm_of(key):
+    if vm := placement.vm_of(key):  # the key is that of a placement, not of a job record
         return {placement.decode(vm, stored.version, stored.value).name}
     record = codec.decode(key, stored.version, stored.value)
     tickets = (*(holder.ticket for _, holder in record.holders()), *record.queue)

@@ -27,7 +27,7 @@ def verify(state: ClientState, session: Session) -> Op[None]:
 
     def verify_vm(vm: str) -> Op[None]:
         jobs = state.holdings.by_vm.get(vm, ())
-        state.cache.reset(vm)  # a lost write has a higher version, and would hide the record
+        state.cache.reset(vm)  # a cached lost write would make the real record look outdated
         try:
             record = (yield from read_record(state, vm)).record
         except (BackendUnavailable, ClientClosed) as error:
@@ -39,7 +39,7 @@ def verify(state: ClientState, session: Session) -> Op[None]:
             for held in jobs:
                 if not held.ended and record.holder_of(held.ticket.id) is None:
                     state.holdings.mark_missing(held)
-        state.waiting.request_read(vm)
+        state.waiting.request_read(vm)  # the store may also have lost this client's waiters
         del errors[vm]
 
     if errors:

@@ -21,12 +21,12 @@ from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Left, Progre
 from distjob.store import ABSENT, Entry, Unreadable, Versioned
 
 PAGE = 200
-"""Records to process between two pauses. A page takes a few milliseconds."""
+"""Records to process between two sleeps. A page takes a few milliseconds."""
 PAGE_PAUSE = 0.001
 """Seconds to sleep between two pages.
 
 Without the sleep, a thread that waits for the GIL hardly ever gets it (CPython issue 52194). That
-would delay kazoo's thread, which delivers the reply to a renewal.
+would delay the thread of kazoo (the ZooKeeper client) that delivers the reply to a session renewal.
 """
 
 
@@ -162,6 +162,7 @@ def scan_statuses(state: ClientState) -> Op[list[VMStatus]]:
         return (yield from _build_statuses(state, jobs))
 
     results = yield from with_retries(state, read)
+    # `SWEEPER` is not a real VM: its job elects the client that cleans up after expired sessions.
     return sorted((result for result in results if result.vm != SWEEPER), key=attrgetter("vm"))
 
 
@@ -178,7 +179,7 @@ def unreadable_status(vm: str, error: RecordError) -> VMStatus:
 
 
 def _build_statuses(state: ClientState, entries: Sequence[Entry]) -> Op[list[VMStatus]]:
-    """Decode the records, probe all their sessions at once, and return statuses in any order."""
+    """Decode the records, ask which of their sessions are alive, and return unsorted statuses."""
     snapshots: list[tuple[str, Snapshot]] = []
     results: list[VMStatus] = []
     for index, (vm, stored) in enumerate(entries):
@@ -191,7 +192,7 @@ def _build_statuses(state: ClientState, entries: Sequence[Entry]) -> Op[list[VMS
             continue
         snapshots.append((vm, snapshot))
         if snapshot.version > state.cache.stale_up_to.get(vm, ABSENT):  # else it may be stale
-            state.reconcile(vm, snapshot.record)
+            state.reconcile(vm, snapshot.record)  # clean up our tickets that no caller owns
     yield from interrupt_if_needed(state)
     sessions = frozenset[str]().union(*(snapshot.record.sessions() for _, snapshot in snapshots))
     remaining = (yield from perform(Remaining(sessions))) if sessions else {}

@@ -32,7 +32,7 @@ PERIOD = 60.0
 PERIOD_IN_TTLS = 6
 """Minimum time between two sweeps, in session TTLs."""
 PERIOD_IN_SCANS = 100
-"""Minimum time between two sweeps, as a multiple of the duration of the last scan."""
+"""Minimum time between two sweeps, in durations of the last scan: scans take at most 1 %."""
 _SWEEPER_SPEC = JobSpec("sweep", job=Job.MODIFY)
 
 
@@ -52,7 +52,7 @@ def periodic_sweep(state: ClientState) -> Op[None]:
     scan_duration = 0.0
     try:
         if SWEEPER in state.holdings.by_vm or (yield from begin_now(state, SWEEPER, _SWEEPER_SPEC)):
-            yield from perform(Within(inf))  # lift the short deadline that the begin has set
+            yield from perform(Within(inf))  # lift the deadline that `begin_now` set for requests
             started_at = state.clock.monotonic()
             try:
                 candidates = yield from _find_candidates(state)
@@ -76,7 +76,7 @@ def next_sweep(state: ClientState, scan_duration: float = 0.0) -> float:
 
 
 def _find_candidates(state: ClientState) -> Op[list[VMStatus]]:
-    """Return the VMs with expired tickets, listing only those, and the idle VMs with a record."""
+    """Return the VMs with expired tickets (listing only these), and the idle VMs with a record."""
     statuses = yield from scan_statuses(state)
     pairs = [(status, _only_expired(status)) for status in statuses if not status.unreadable]
     return [expired for status, expired in pairs if status.idle or not expired.idle]

@@ -67,13 +67,13 @@ ENDED_BY_STORE = "the store ended the session"
 """The loss reason of a session that the store no longer knows."""
 
 GRACE = 1.0
-"""Seconds for which a call that does not wait for a job retries while the store is unreachable."""
+"""Seconds for which a call retries while the store is unreachable, unless it waits for a job."""
 RETRY_PERIOD = 2.0
 """Seconds for which `with_retries` retries: about the time that a cluster needs for an election."""
 LONG_QUEUE = 4
-"""The number of waiters from which a queue counts as long."""
+"""The number of waiters from which the heuristics for contention treat a queue as long."""
 MAX_DROPPED_WAKEUPS = 32
-"""How many of the sessions that a commit drops for lack of room it wakes.
+"""A commit that drops waiters for lack of room wakes at most this many of their sessions.
 
 Wake-ups count towards the size of a commit. The other sessions poll within half a TTL.
 """
@@ -138,6 +138,7 @@ def update_record(
     """
     token = LockToken()
     try:
+        # The local lock only saves conflicts. If it is taken, `acquire` returns an event to await.
         if lock_free := state.locks.acquire(vm, token):
             yield from perform(Wait(max(0.0, deadline - state.clock.monotonic()), lock_free))
             if require_lock and not state.locks.is_owner(vm, token):
@@ -176,7 +177,7 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
             wall = state.clock.wall()
             old = pause(snapshot.record) if state.paused() else snapshot.record
             record = old.evict(ended, wall=wall) if ended else old
-            new, result = edit(record.promote(wall))  # appended requests may be ready to start
+            new, result = edit(record.promote(wall))  # first grant the waiters that can start
             # The edit changes nothing. Trust that only for a record from the store.
             if new is old and not retry.must_rewrite(old) and not retry.must_notify(snapshot):
                 # Another operation's commit may have become in doubt since the read.
@@ -212,7 +213,7 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
             state.note_pause(reply.seconds, reply.why)
         elif isinstance(reply, Settled):
             continue  # another operation settled the session; nothing was changed
-        elif session.id in reply.sessions:  # the reply lists ended sessions
+        elif session.id in reply.sessions:  # the reply is `Gone`, which lists ended sessions
             raise SessionEnded(retry.maybe_applied)
         else:
             ended |= reply.sessions
@@ -254,7 +255,7 @@ class RetryState(Generic[R]):
         self.maybe_applied: tuple[R, ...] = ()
         """See `UpdateResult.maybe_applied`."""
         self.unreplicated: AsyncHolder | None = None
-        """The async job of the last commit that needs the replicas; see `must_rewrite`."""
+        """The async job of the last commit that must reach the replicas; see `must_rewrite`."""
         self.conflicts = 0
         """The weighted number of conflicts; see `note_conflict`."""
         self.appended = False
@@ -276,7 +277,7 @@ class RetryState(Generic[R]):
 
         Clock skew can mislead this estimate, which costs one round trip.
         """
-        window = 2 * (self.state.clock.wall() - sent_at)
+        window = 2 * (self.state.clock.wall() - sent_at)  # two round trips
         grant_window = max(window, MAX_RECORD_AGE) if len(record.queue) >= LONG_QUEUE else window
         if not record.queue:  # a request that arrives just after a grant may be the only one
             grant_window = window / 8
@@ -348,7 +349,7 @@ class RetryState(Generic[R]):
     ) -> Append | Commit:
         """Return the request that turns ``snapshot`` into ``new``. It wakes none of ``ended``."""
         author = self.session.id
-        # Waiters that a pause keeps waiting must know it: they claim their jobs when it ends.
+        # Wake the waiters that only a pause blocks: they must grant themselves their jobs after it.
         delayed = due(new) if self.state.pauses else ()
         if (
             not delayed
@@ -379,7 +380,7 @@ class RetryState(Generic[R]):
         return not joins or len(snapshot.value or b"") < self.state.max_record_size / 2
 
     def _encode(self, old: JobRecord, new: JobRecord) -> bytes | None:
-        """Encode ``new``. For a store that can lose writes, mark what the value needs from it."""
+        """Encode ``new``. If the store can lose writes, flag grants and changes to replicate."""
         value = encode(new)
         if value is None or not self.state.pauses:
             return value

@@ -9,7 +9,8 @@ Messages are only hints. The next commit checks their content, and a lost messag
 
 A *ticket* is a request's entry in a VM's record. To *probe* a session is to ask the store whether
 it is alive. During a *pause*, a store that may have lost writes refuses grants (rules/pause.py).
-*Housekeeping* is the client's background cleanup loop.
+*Housekeeping* is the client's background cleanup loop. The *receiver* is the one operation of the
+client that reads the store's messages.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ PROBE_DELAY = 0.005
 TRUST_PERIOD = 0.5
 """Seconds for which a session that has just joined the queue is assumed to be alive.
 
-This is half of the one second by which a dead controller's jobs may outlast its session.
+A dead client's jobs may outlast its session by one second; this delay uses half of that time.
 """
 
 
@@ -92,7 +93,7 @@ def wait_in_queue(
                 snapshot = yield from _reread(state, session, vm, waiter, deadline, is_poll=is_poll)
                 continue
             claim_at = _claim_at(state, snapshot.record, ticket_id)
-            if now >= claim_at:
+            if now >= claim_at:  # no commit marks the end of a pause: the waiter grants its own job
                 snapshot = yield from _advance_queue(state, session, vm, NO_SESSIONS, deadline)
                 continue
             wake_at = min(deadline, probe_at, waiter.poll_at, session.deadline, claim_at)
@@ -108,7 +109,7 @@ def wait_in_queue(
 
 
 def _claim_at(state: ClientState, record: JobRecord, ticket_id: str) -> float:
-    """Return when a waiter that only a pause keeps waiting grants itself the job; else infinity."""
+    """Return the end of the pause if nothing else blocks this waiter, otherwise infinity."""
     if state.pauses and any(ticket.id == ticket_id for ticket in due(record)):
         return state.paused_until
     return inf
@@ -150,7 +151,7 @@ def _wait_for_wakeup(
             if not events:
                 return
     finally:
-        waiting.receiver = None  # first and inline: a signal handler can raise in any call
+        waiting.receiver = None  # before any call, in which a signal handler could raise
         waiting.receive_stopped_at = state.clock.monotonic()
 
 
@@ -168,7 +169,7 @@ def _reread(
         if not is_poll:
             return snapshot
         ended = yield from find_expired(state, snapshot.record)
-        # After a pause, the waiter that should claim its job may be stuck, too.
+        # After a pause, the waiter that should grant itself the job may be stuck, too.
         if ended or (state.pauses and due(snapshot.record)):
             snapshot = yield from _advance_queue(state, session, vm, ended, deadline)
         for local_waiter in state.waiting.by_vm.get(vm, {}).values():
@@ -216,7 +217,7 @@ def find_expired(state: ClientState, record: JobRecord) -> Op[frozenset[str]]:
 def _probe_watched(
     state: ClientState, waiter: Waiter, sessions: frozenset[str]
 ) -> Op[tuple[frozenset[str], float]]:
-    """Like `probe`, but use the liveness cache unless the waiter has a reason to distrust it."""
+    """Like `probe`, but use cached results unless ``waiter.needs_probe`` demands a fresh one."""
     if not waiter.needs_probe and (alive_for := state.liveness.alive_for(sessions)) > 0:
         return NO_SESSIONS, alive_for
     waiter.needs_probe = False
@@ -247,7 +248,7 @@ def dispatch(state: ClientState, event: Event) -> None:
 def _on_wakeup(state: ClientState, vm: str, version: int, value: bytes | None) -> None:
     """Process a change of a record. ``value`` is None if the message does not carry the record."""
     cache = state.cache
-    if vm in state.locks:
+    if vm in state.locks:  # an update is in progress, and its reply may be older than this message
         cache.note_early_wakeup(vm, version)
     is_tracked = vm in state.waiting.by_vm or vm in cache.snapshots
     is_new = version > cache.stale_up_to.get(vm, ABSENT)

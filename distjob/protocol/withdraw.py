@@ -39,7 +39,7 @@ class Withdrawal(NamedTuple):
     before: JobRecord
     """The record before the tickets were removed."""
     abandoned: frozenset[str]
-    """The ids of the abandoned tickets that the edit has covered."""
+    """The ids of the abandoned tickets that are gone after the edit, or were gone before it."""
 
 
 def withdraw_tickets(
@@ -48,7 +48,7 @@ def withdraw_tickets(
     """Remove all timed-out and abandoned tickets of this client from the record of ``vm``.
 
     Concurrent callers share one commit and its outcome. If a waiter has timed out, the commit also
-    removes expired sessions, which may be all that blocks it.
+    removes expired sessions: if only they block the waiter, it gets its job after all.
 
     ``deadline`` limits the retries while the store is unreachable. ``timeout`` is the number of
     seconds to wait for another caller's commit. Raises `CoalesceTimeout` after that, and the errors

@@ -6,7 +6,7 @@ an async job that has outlived its owner's session.
 
 These are pure functions on a `JobRecord`. `amend` and `detach` take the id of the owner's *ticket*
 (its request), and return None if the job has ended, was orphaned or has another owner. A function
-that changes nothing returns the record that it was given.
+that changes nothing returns the record that it was given. ``wall`` is the wall-clock time.
 
 Source: libvirt 9.0.0 ``virDomainObjSetAsyncJobMask``, ``qemuDomainObjSetJobPhase``,
 ``qemuDomainObjReleaseAsyncJob``, ``qemuDomainObjStartJobPhase``. Orphans correspond to the jobs
@@ -75,6 +75,7 @@ def find_async_job(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
 
 def same_job(running: AsyncHolder | None, other: AsyncHolder) -> bool:
     """Return whether ``running`` is the same job as ``other``, even if its owner has changed."""
+    # Adoption replaces the ticket and the token, but keeps the start time.
     return running is not None and running.since == other.since
 
 
@@ -126,7 +127,7 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
         return Verdict.WRONG_JOB, record
     if not running.owner_gone:
         return Verdict.NOT_OWNER, record
-    if record.paused:
+    if record.paused:  # the store refuses grants for now, and an adoption is a grant
         return Verdict.BUSY, record
     policy = running.ticket.on_owner_loss
     new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy, more=running.ticket.more)

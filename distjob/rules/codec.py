@@ -1,8 +1,8 @@
 """The stored format of a record: ``distjob/<format> <crc32> <JSON>``.
 
 The format number comes first, so that any version can read it. The checksum covers the JSON. Log
-entries may follow on further lines; see tail.py. Bytes that fail any check are refused, because a
-job must never be granted on a guess.
+entries (waiters that joined or left since) may follow on further lines; see tail.py. Bytes that
+fail any check are refused, because a job must never be granted on a guess.
 
 **Two consecutive releases can share a record.** Data that an older release may ignore goes into a
 ``more`` field, which the older release preserves. Any other unknown field or enum value makes a
@@ -42,7 +42,7 @@ class _StoredRecord(
     rename={"async_": "async"},
     forbid_unknown_fields=True,
 ):
-    """The stored form of a `JobRecord`. Without a queue, both encode to the same JSON."""
+    """The stored form of a `JobRecord`. Without a queue, both types give the same JSON."""
 
     sync: Holder | None = None
     agent: Holder | None = None
@@ -128,7 +128,8 @@ def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
 def sessions_to_notify(vm: str, value: bytes | None) -> frozenset[str]:
     """Return the sessions that a commit must wake when it replaces the log entries of ``value``.
 
-    ``value`` must have passed `decode`.
+    These are the waiters whose predecessor in the queue has left by a log entry. ``value`` must
+    have passed `decode`.
     """
     committed, _, tail = (value or b"").partition(b"\n")
     if not tail or not has_leaves(tail):

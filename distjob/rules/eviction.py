@@ -19,7 +19,10 @@ from distjob.rules.ticket import Eviction, Owner
 def evict_tickets(
     record: JobRecord, ticket_ids: Collection[str], by: Owner, reason: str, *, wall: float
 ) -> JobRecord:
-    """Remove these tickets like `JobRecord.remove`, and leave a notice for each removed waiter."""
+    """Remove these tickets like `JobRecord.remove`, and leave a notice for each removed waiter.
+
+    ``by`` is the client that evicts, and ``wall`` the wall-clock time.
+    """
     new = record.remove(ticket_ids, wall=wall)
     # A job whose grant is not committed yet has token 0. Its client still believes that it waits.
     just_granted = {

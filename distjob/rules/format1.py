@@ -30,10 +30,10 @@ def decode_body(body: bytes, version: int) -> JobRecord:
 
 
 def strip_version_line(tail: bytes) -> bytes:
-    """Return ``tail`` (the lines after the JSON) without the line that a migration appended.
+    """Return ``tail`` (the lines after the JSON) without a backend's version line, if any.
 
-    Tokens are filled in from the record's version, which changes when a backend moves the record.
-    The backend therefore appends an empty line, which starts with the original version.
+    Fencing tokens are filled in from the record's version, which changes when a backend migrates
+    the record. The backend therefore appends a line with only the original version.
     """
     first_line, _, rest = tail.partition(b"\n")
     return tail if first_line.partition(b" ")[2] else rest

@@ -92,6 +92,7 @@ Mask = tuple[Job, ...]
 """The sync jobs that may begin while an async job runs, in the order of `Job`."""
 
 PLAIN_JOBS: Mask = tuple(job for job in Job if job not in (Job.ASYNC, Job.ASYNC_NESTED))
+"""The sync jobs that a caller may request, and that a mask may contain."""
 DEFAULT_MASK: Mask = (Job.QUERY, Job.DESTROY, Job.ABORT)
 
 

@@ -1,7 +1,8 @@
 """Labels: short texts that describe a job, such as the name of its domain.
 
-They are stored in a ticket's extension data as ``{"labels": {KEY: VALUE}}``, which earlier releases
-preserve without reading it. A ticket without labels has no extension data.
+They are stored as ``{"labels": {KEY: VALUE}}`` in the extension data (``more``) of a *ticket*, the
+stored request for the job. Earlier releases preserve that data without reading it. A ticket without
+labels has no extension data.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from distjob.rules.ticket import NO_EXTENSION
 
 # The keys with which distjob's own commands and wrappers describe libvirt's work.
 CALL = "call"
-"""The label for the libvirt call in progress. A job that was detached without it is a hand-over."""
+"""The label for the libvirt call in progress. A job detached without it is meant for adoption."""
 SOURCE, TARGET = "source", "target"
-"""The labels for the names of the hosts. Only a migration has a target."""
+"""The labels for the names of the source and target hosts. Only a migration has a target."""
 SOURCE_ID, TARGET_ID = "_source", "_target"
-"""The labels for the identities of the daemons. A peer-to-peer migration has only the first."""
+"""The labels for the ids of their libvirt daemons. A peer-to-peer migration has only the first."""
 PLACED = "_placed"
 """The label for the source's name in the placement record, if there was one when the call began."""
 SOURCE_STATE = "_source_state"

@@ -173,7 +173,7 @@ def full_text(vm: str, record: JobRecord, ticket: Ticket, limit: int, wall: floa
         f"blocked by {describe_holder(slot, holder, wall)}"
         for slot, holder in record.blockers(ticket)
     ]
-    # Limit 0 means no limit. Async jobs and destroy jobs are exempt.
+    # `limit` is max_queued; 0 means no limit. Async jobs and destroy jobs are exempt.
     if 0 < limit <= record.count() and not ticket.exempt:
         cause = f"max_queued is {limit}"
     elif len(record.queue) >= MAX_QUEUE_LENGTH:

@@ -1,8 +1,8 @@
 """The compact stored form of the queue.
 
 A queue may have thousands of tickets (waiting requests) that come from a few hosts and request
-nearly the same job. Controllers, sessions and requests are therefore stored once, in tables, and
-each ticket refers to them by index.
+nearly the same job. Controllers (client processes), sessions and job descriptions (`Request`) are
+therefore stored once, in tables, and each ticket refers to them by index.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class PackedQueue(msgspec.Struct, frozen=True, gc=False, forbid_unknown_fields=T
     tickets: tuple[tuple[_Index, str, _Index, float], ...]
     """Rows of (session index, ticket id, request index, time of the request), oldest first.
 
-    A ticket id that starts with a dot is stored without its prefix, the session id.
+    A ticket id of the form ``<session id>.<n>`` is stored as ``.<n>``.
     """
 
 

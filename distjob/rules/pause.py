@@ -1,7 +1,7 @@
 """The rules for a store that can lose acknowledged writes, as Redis can at a fail-over.
 
-A lost grant has a holder that the record does not show. Such a store therefore pauses grants until
-that holder's lease has expired. All other changes continue: jobs end, requests join and leave the
+If a grant is lost, a client holds a job that the record omits. Such a store pauses grants until
+that client's lease has expired. All other changes continue: jobs end, requests join and leave the
 queue. A record can then have waiters that are *due*: only the pause keeps them waiting.
 
 A holder with token 0 has a new grant that has not been committed yet.
@@ -49,7 +49,7 @@ def grants(new: JobRecord) -> bool:
 
 
 def needs_replicas(old: JobRecord, new: JobRecord) -> bool:
-    """Return whether the loss of this change would still matter after a pause.
+    """Return whether this change must reach the replicas, since a pause cannot cover its loss.
 
     This is so if an async job starts to outlive its owner's session, is given up without being
     ended (detached), or allows fewer sync jobs than before (its mask).

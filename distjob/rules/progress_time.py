@@ -1,8 +1,8 @@
 """The time at which an async job's progress last changed. It is for display only.
 
 It is stored in the job's extension data as ``{"progress": [TIME, DONE]}``, which earlier releases
-preserve without reading it. Such a release can adopt the job and change the progress but not the
-time, so the time is valid only while ``DONE`` matches the progress.
+preserve without reading it. Such a release can take over the job and change the progress but not
+the time, so the time is valid only while ``DONE`` equals `Progress.done`.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 A VM has three slots (sync, agent, async), each empty or holding one job, and a queue of waiting
 tickets, oldest first. Each function takes a record and returns the next one. A function that frees
 a slot also grants the oldest waiters that can then start. A stored record therefore has no waiter
-that could run, except during a pause (pause.py) or before its log entries are committed (tail.py).
+that could run, except while the store pauses grants (pause.py), or if the waiter was appended
+without a commit (tail.py).
 
 A *ticket* is one request for a job. An async job is long-running: its *mask* lists the sync jobs
 that it allows, and a *step* is a nested job that its owner begins. The *pending commit* is the one
@@ -226,7 +227,7 @@ class JobRecord(
         return held if held is not self else self.withdraw(ticket_id, wall=wall)
 
     def evict(self, ended: Collection[str], *, wall: float) -> JobRecord:
-        """Remove the jobs, waiters and notices of the ``ended`` sessions. Return self if none.
+        """Remove the jobs, waiters and eviction notices of ``ended`` sessions; self if none.
 
         An async job that outlives its owner becomes an orphan instead.
         """
@@ -280,8 +281,9 @@ class JobRecord(
 
         One pass is enough, because a grant frees nothing. All grants take effect at the same
         moment. So a younger async request also starts if its mask (``lets_in``) allows the sync job
-        that was just granted, as if it had come first (libvirt trace 2113). It does not start if
-        its mask would block an older waiter.
+        that was just granted, as if it had come first (trace 2113 in
+        tests/vectors/libvirt-9.0.0-traces.json). It does not start if its mask would block an older
+        waiter.
         """
         if not self.queue:
             return self

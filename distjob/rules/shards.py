@@ -7,13 +7,14 @@ from hashlib import blake2b
 
 
 def shard_of(vm: str, shards: int, placement: str = "rendezvous") -> int:
-    """Return the index of the shard that stores ``vm``. The result must never change.
+    """Return the index of the shard that stores ``vm``. All releases must agree on the result.
 
     This is rendezvous hashing: each shard has a weight for each VM, and the highest weight wins.
     Adding a shard moves VMs only to the new shard. Source: Thaler and Ravishankar, "Using
     name-based mappings to increase hit rates", 1998.
 
-    The ``placement`` "crc32" is that of distjob 0.1.0, which a migrated namespace keeps.
+    ``shards`` is the number of shards. ``placement`` selects the hash: "crc32" is that of distjob
+    0.1.0, which a namespace that was created by that release keeps.
     """
     name = vm.encode()
     if placement == "crc32":

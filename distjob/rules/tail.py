@@ -7,8 +7,8 @@ conflict. The next commit writes the record with the entries applied.
 
 An append wakes no client. So if a ticket (a waiter's entry) leaves this way, the waiter behind it
 still watches that ticket's session for expiry. The next commit wakes these waiters (`unnotified`).
-A client that appends and finds any of them sends that commit itself; if the commit is stale, the
-later writer has the same duty.
+A client that appends and finds any of them sends that commit itself; if that commit conflicts,
+the later writer has the same duty.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def log_entry_for(old: JobRecord, new: JobRecord, author: str) -> bytes | None:
 
 
 def committed_at(tail: bytes) -> int:
-    """Return the version of the commit that precedes the tail. Every entry starts with it."""
+    """Return the version of the commit that precedes the tail. The store puts it on each line."""
     return int(tail.partition(b" ")[0])
 
 

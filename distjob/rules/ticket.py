@@ -98,7 +98,7 @@ class Verdict(Enum):
     NOT_OWNER = auto()
     """The caller does not own the parent of its step, or the job to adopt still has an owner."""
     WRONG_JOB = auto()
-    """The parent of the step has another type, or there is no such async job to adopt."""
+    """The parent of the step has another type, or there is no such async job to adopt or abort."""
     EVICTED = auto()
     """The request was waiting and was evicted."""
 
@@ -118,7 +118,7 @@ class Holder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_u
         """Return this holder with its token filled in from ``version``, unless it has one."""
         if self.token:
             return self
-        # int() drops a backend's int subclass
+        # A backend's version may be a subclass of int with extra data; a token is a plain int.
         return msgspec.structs.replace(self, token=int(version))
 
 
@@ -166,6 +166,7 @@ class AsyncHolder(Holder, frozen=True, gc=False, omit_defaults=True, forbid_unkn
     progress: Progress | None = None
     abort: AbortRequest | None = None
     owner_gone: Left | None = msgspec.field(default=None, name="left")
+    """Why the job has no owner; None while it has one."""
     outlives: bool = False
     """Whether the job survives its owner's session. The owner sets this after the grant."""
 

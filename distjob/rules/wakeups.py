@@ -3,15 +3,16 @@
 To *wake* a session is to notify it of a changed record. A *ticket* is one request for a job.
 
 As in ZooKeeper's lock recipe, the first waiter watches the holders and every other waiter watches
-its predecessor. So each expiry is noticed by one client, and none watches more than three sessions.
+its predecessor. So each expiry is noticed by one client, and none watches more than three sessions
+(a VM has at most three holders).
 
 A commit wakes:
 
 - the waiters that it grants, and those that must watch another session from now on;
 - the sessions from which it removes a ticket by force;
 - the owner of an async job that is asked to abort;
-- every session with an unread eviction notice. Waking fails if that session has expired, which is
-  how its notice gets cleaned up although it blocks no waiter;
+- every session with an unread eviction notice. If that session has expired, the store refuses the
+  commit, and the retry removes the notice. No waiter watches such a session;
 - the holders, if a waiter joins a short queue. They then know the current record, and the
   compare-and-set that ends their job succeeds at the first attempt.
 """
@@ -110,8 +111,8 @@ def _dropped(old: JobRecord, new: JobRecord) -> list[Ticket]:
 def _truncate_queues(old: JobRecord, new: JobRecord) -> tuple[JobRecord, JobRecord]:
     """Shorten both queues to the waiters that the change can affect, to save time.
 
-    Usually one waiter has joined or the first has left. All from the third on then keep their
-    predecessor.
+    Usually one waiter has joined or the first has left. The waiters from the third on then keep
+    their predecessor.
     """
     if len(old.queue) > 2 and (new.queue[:-1] == old.queue or new.queue == old.queue[1:]):
         return replace(old, queue=old.queue[:2]), replace(new, queue=new.queue[:2])
