@@ -98,7 +98,7 @@ class BaseHost:
         self.interrupted = False
         """True if the current or next receive must return at once, even without events."""
         self.missed_events = False
-        """True if events may have been lost. The next receive then starts with `Missed`."""
+        """True if events may have been lost. The next receive then reports `Missed` first."""
         self.receiver: Receiver | None = None
 
     @property

@@ -5,7 +5,8 @@ there is not repeated here. It is simple, slow and mutable. It knows nothing abo
 which sessions are alive.
 
 A VM has three slots (sync, agent and async) and a queue. A ticket is one request for a job. A
-running async job admits only the sync jobs in its mask, and its own nested jobs.
+running async (long) job admits only the sync (short) jobs in its mask, and its owner's nested jobs.
+The job loses its owner if the owner gives it up (detached) or the owner's session ends (orphaned).
 """
 
 from __future__ import annotations
@@ -66,13 +67,14 @@ class ModelRecord:
     """The jobs of one VM, decoded from a stored value. No value means that the VM is idle."""
 
     def __init__(self, value: bytes | None = None) -> None:
+        # A value is a record, followed by one line for each append (a change to the queue only).
         head, *log_entries = (value or b"{}").split(b"\n")
         raw = msgspec.json.decode(head[head.index(b"{") :])
         holders = {slot: raw[slot] for slot in ("sync", "agent", "async") if raw.get(slot)}
         self.slots: dict[str, ModelTicket] = {slot: holders[slot]["ticket"] for slot in holders}
         """The ticket in each occupied slot."""
         self.tokens: dict[str, int] = {slot: holders[slot].get("token", 0) for slot in holders}
-        """The stored token of each slot. It is 0 in the value written by the granting commit."""
+        """The token (grant number) of each slot. The granting commit stores 0 for its version."""
         stored = holders.get("async", {})
         self.async_state: dict[str, Any] = {
             name: stored.get(name, default) for name, default in _NEW_ASYNC_STATE.items()

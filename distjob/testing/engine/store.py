@@ -71,7 +71,7 @@ class SimServer(MemoryServer):
     def watch_sessions(
         self, sessions: frozenset[str], watcher: str, ttl: float
     ) -> dict[str, float]:
-        """Answer a `Remaining` request like a store that reports expiry with `Ended` events.
+        """Return the sessions' remaining seconds, like a store that sends `Ended` on expiry.
 
         Such a store cannot say when a session will expire, so every live session is reported with
         the upper bound ``ttl``. The session ``watcher`` is subscribed to the `Ended` events.

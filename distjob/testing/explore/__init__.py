@@ -18,7 +18,7 @@ The search skips four kinds of schedules, without missing any behavior:
 - *A fault of a controller or of the store is injected only right after a step that involves it.*
   Injecting it later, but before the next such step, would have the same observable result.
 - *A late commit is not delivered if it would change nothing*, because it is stale, or its session
-  was settled or has ended. No client would see the reply.
+  has ended or was settled (had its writes in transit invalidated). No client would see the reply.
 - *A run stops at a state that was reached before with at least as many deviations left.* A state
   consists of the store's contents, the order and times of all replies that tasks received, the
   pending steps and the timers. It determines the rest of the run. States are compared by a 64-bit

@@ -99,7 +99,8 @@ class Checker:
         if kind in failures and (controller.first_fault or controller.state.closing):
             return
         if kind in ("NotOwner", "WrongJob", "LeaseLost") and controller.first_fault:
-            return  # The fault may have cost the async job that the operation refers to.
+            return  # The fault may have ended the async job that the operation refers to.
+        # The target is empty for a discard, and a ticket id for an evict.
         evict_called = any(target for _, target in self.history.force_calls)
         if kind in ("LeaseLost", "JobEvicted") and evict_called:
             return
@@ -285,7 +286,7 @@ class Checker:
                 self.fail("no abandoned tickets", message)
 
     def check_closed(self) -> set[str]:
-        """Check the records after all clients have closed. Return the VMs that have an orphan."""
+        """Check the records after all clients have closed. Return the VMs with ownerless jobs."""
         orphan_vms = set[str]()
         for vm, record in self._records.items():
             job = record.async_job
@@ -307,8 +308,8 @@ class Checker:
             return any(lease.released_by == "detach" for lease in leases)
         own_leases = [lease for lease in leases if lease.held.ticket.id == job["id"]]
         if self._host(job["session"]).first_fault:
-            # The fault may have occurred during end, or between the confirming commit and the
-            # return of begin.
+            # The fault may have occurred during end, or after the commit that set ``outlives`` but
+            # before begin returned.
             return bool(own_leases) or record.outlives
         return any(lease.released_by != "end" for lease in own_leases)
 
@@ -343,6 +344,7 @@ def _is_tracked(controller: Controller, vm: str, ticket_id: str, call: BeginCall
         return True
     state = controller.state
     assert state.session is not None
+    # `in_doubt` has the VMs with a commit whose outcome the client does not know yet.
     if vm in state.session.in_doubt or (vm, ticket_id) in state.cleanup.pending:
         return True
     return any(held.ticket.id == ticket_id for held in state.holdings.being_ended())

@@ -10,7 +10,7 @@ A plan lists deviations with their step numbers, as in ``--plan "9 early; 17 cra
     late [N]      the write times out, and arrives at step N or never
     surprise      a background task gets an error of an unexpected type instead of its reply
     deaf          the event is lost silently
-    missed        the event is lost, and the client receives `Missed` instead
+    missed        the event is lost, and the client is told that it may have missed events
     twice         the event is delivered twice
     cancel TASK   the task's operation is cancelled
     drop TASK     the task's operation is garbage-collected
@@ -75,7 +75,11 @@ def parse_plan(text: str) -> Plan:
 
 
 def possible_deviations(driver: Driver, users: Sequence[User]) -> Iterator[Deviation]:
-    """Yield the deviations that are worth trying at the current step, and reset ``touched``."""
+    """Yield the deviations that are worth trying at the current step.
+
+    Faults apply only to ``driver.touched``, the parts that steps have involved since the last call.
+    This function clears that set.
+    """
     pending, touched = driver.pending, driver.touched
     for index in range(1, len(pending)):
         if any(pending[index].conflicts(earlier) for earlier in pending[:index]):

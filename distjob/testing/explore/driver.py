@@ -109,7 +109,7 @@ class Driver(Scheduler):
         """Create a task for an operation and queue its first step."""
         task = Task(controller, name, op, background=background)
         controller.tasks.append(task)
-        self.add(Step("resume", controller, task, 0))
+        self.add(Step("resume", controller, task, 0))  # A new task is in generation 0.
         return task
 
     def run_step(self, step: Step) -> None:
@@ -152,7 +152,7 @@ class Driver(Scheduler):
         controller = task.controller
         task.done = True
         if controller.state.cleanup.pending:
-            # The real drivers do this after each operation.
+            # Leftover requests await removal. The real drivers set this after a failed operation.
             controller.state.outbox.callback_wakeup.set()
         if task.background:
             controller.background_tasks -= 1
@@ -171,7 +171,7 @@ class Driver(Scheduler):
                     self.set_timer(task.name, seconds, lambda: self.add(resume))
             case Receive(session, timeout):
                 self._receive(task, session, timeout)
-            case Interrupt():
+            case Interrupt():  # Make a `Receive` in progress return early.
                 controller.interrupted = True
                 self.network.wake_receiver(controller)
                 self.add(resume)
@@ -179,12 +179,12 @@ class Driver(Scheduler):
                 self.spawn(controller, "spawned", op)
                 self.resume(task)
             case Within():
-                self.resume(task)  # Simulated requests have their own timeouts.
+                self.resume(task)  # Ignore this deadline: the network has its own timeouts.
             case Call(callbacks):
                 for callback in callbacks:
                     callback()
                 self.add(resume)
-            case Report(context, error):
+            case Report(context, error):  # A background loop caught an unexpected error.
                 if not isinstance(error, UnexpectedError):
                     self.checker.fail("no unexpected error", f"{task.name}: {context}: {error!r}")
                 self.add(resume)
@@ -194,6 +194,7 @@ class Driver(Scheduler):
     def _send(self, task: Task, effect: Effect[Any]) -> None:
         request = Step("request", task.controller, task, task.generation, effect)
         if isinstance(effect, Commit | Append):
+            # The store rejects the write if its session is settled (see `SimServer`) meanwhile.
             request = request._replace(settle_count=self.server.settle_counts[effect.author])
         self.add(request)
 

@@ -1,7 +1,8 @@
 """The explorer's network: delivers requests, replies and events, and fails them on demand.
 
 A step is the unit of scheduling: a task runs, or a request or an event is delivered. A write's
-author is the session that sent it. Once that session is settled, the store rejects the write.
+author is the session that sent it. A client settles its session to make the store reject the
+session's writes that are still in transit.
 """
 
 from __future__ import annotations
@@ -112,6 +113,7 @@ class Network:
     def fail_request(self, request: Step, deviation: str, arrival_step: int) -> None:
         """Fail a request as the deviation ``refused``, ``lost``, ``unheard`` or ``late`` says.
 
+        With ``unheard``, the store applies the request but the reply is lost.
         ``arrival_step`` is the step at which a late write arrives, or 0 if it never does.
         """
         request.controller.record_fault(deviation)
@@ -164,7 +166,7 @@ class Network:
             elif version == expected:
                 self.possible_arrivals.append((timeout_step, step_number))
             elif expected:
-                # Only version 0, which means that the VM is idle, can come back.
+                # The write can never succeed: only version 0 (an idle VM) can occur again.
                 del self.late_writes[timeout_step]
 
     # -- events --------------------------------------------------------------------------------
@@ -208,6 +210,7 @@ class Network:
         sessions = self.server.live_sessions()
         for session in sessions:
             self._send_events(session)
+        # `quiet_for` is the time until the first session that a session watches expires.
         next_expiry = min(map(self.server.quiet_for, sessions), default=math.inf)
         if next_expiry < math.inf:
             self.scheduler.set_timer("store", next_expiry + EXPIRY_EVENT_DELAY, self._report_expiry)

@@ -133,7 +133,7 @@ class Schedule(Driver):
         self.checker.check_empty()
 
     def _clean_up(self, user: User, orphan_vms: set[str]) -> Op[None]:
-        """Discard the orphans, prove that every VM with a record is free, and close the client."""
+        """End the ownerless jobs, prove that every VM with a record is free, and close."""
         while user.state.session is None:
             yield from perform(Wait(0.01))
         for vm, _ in self.server.scan():
@@ -141,7 +141,7 @@ class Schedule(Driver):
                 # The empty ticket id tells the checker that the call is a discard.
                 self.checker.history.force_calls.append((user.controller, ""))
                 yield from admin.discard(user.state, vm)
-            # This job can start only when all three slots are free.
+            # This job can start only when the VM runs no job of any type.
             lease = yield from user.begin(vm, kind=AsyncJob.START, agent=AgentJob.QUERY, wait=1.0)
             if lease is None:
                 self.checker.fail("no leaks", f"{vm}: a new client cannot begin a job")

@@ -1,6 +1,7 @@
 """The explorer's scripts: scenarios of a few users, short enough to run all their schedules.
 
-A schedule is one order of the users' requests and replies, possibly with faults.
+A schedule is one order of the users' requests and replies, possibly with faults. An async job is a
+long job, and a nested job is a short job of its owner. Times are in virtual seconds.
 """
 
 from __future__ import annotations
@@ -137,7 +138,7 @@ def _evict(user: User) -> Op[None]:
 
 
 def _hang(user: User) -> Op[None]:
-    """Begin a job with a hold limit and never end it, so that the client has to release it."""
+    """Begin a job with a time limit and never end it, so that the client has to release it."""
     lease = yield from user.begin("vm", Job.MODIFY, hold_limit=0.5)
     yield from user.hold(lease, 30.0)
 

@@ -47,12 +47,12 @@ class Explorer:
     def _run(self, plan: Plan) -> list[Plan]:
         """Run one plan, and return the new plans that branch off from it."""
         self.runs += 1
-        budget = self.depth - len(plan)
+        budget = self.depth - len(plan)  # the number of deviations that may still be added
         branches: list[Plan] = []
 
         def on_state(schedule: Schedule) -> None:
             if not budget and schedule.pending:
-                return  # Hashing is slow, and states without pending steps give most of the gain.
+                return  # Hashing is slow, and most runs are pruned where no step is pending.
             fingerprint = schedule.fingerprint()
             if self._visited.get(fingerprint, -1) >= budget:
                 raise StopRun
@@ -77,7 +77,7 @@ class Explorer:
 
 
 def _with_late_arrival(plan: Plan, timeout_step: int, arrival_step: int) -> Plan:
-    """Return ``plan``, changed so that the late write of one step arrives at ``arrival_step``."""
+    """Return ``plan``, changed so that a timed-out write still arrives, at ``arrival_step``."""
     return tuple(
         (step, Deviation("late", number=arrival_step) if step == timeout_step else deviation)
         for step, deviation in plan

@@ -32,7 +32,7 @@ class Step(NamedTuple):
     controller: Controller
     task: Task | None
     generation: int
-    """The task's generation when the step was created."""
+    """The task's generation (count of resumptions) when the step was created."""
     payload: Any = None
     """The reply of a ``resume``, the effect of a ``request``, or the (session, event) pair."""
     error: BaseException | None = None
@@ -40,7 +40,9 @@ class Step(NamedTuple):
     is_reply: bool = False
     """Whether the step delivers the outcome of a request."""
     settle_count: int = 0
-    """For a commit or append: how often its session had been settled when it was sent."""
+    """For a commit or append: how often its session had been settled when it was sent. A settle
+    makes the store reject the session's writes that are still in transit.
+    """
 
     @property
     def stale(self) -> bool:
@@ -112,7 +114,7 @@ class Controller(BaseHost):
     ) -> None:
         self._scheduler = scheduler
         state = ClientState(
-            Owner(name, f"host-{name}", 1),
+            Owner(name, f"host-{name}", 1),  # controller, host, process id
             ttl=TTL,
             wait=30.0,
             max_queued=max_queued,
@@ -131,11 +133,11 @@ class Controller(BaseHost):
         self.background_stopped = Signal(scheduler.wake)
         """Set when the last background loop has returned."""
         self.first_fault = ""
-        """The name of the first fault that affected it. Its calls may then report failures."""
+        """The name of the controller's first fault. After a fault, its calls may fail."""
         self.lost_event = False
         """True if an event for this controller was lost silently."""
         self.input_hash = 0
-        """A hash of all inputs that its tasks received. These determine the client's state."""
+        """A hash of all inputs that the tasks received. These determine the client's state."""
 
     def monotonic(self) -> float:
         """Return the monotonic time, which is used for deadlines."""

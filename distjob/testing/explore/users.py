@@ -3,6 +3,8 @@
 Each method of `User` runs a real protocol operation and reports its outcome to the checker. The
 methods do not raise when the operation fails or is cancelled, and they accept None for a lease that
 was not granted. A script therefore needs no error handling.
+
+A sync job is short. An async job is long, and its holder is called its owner.
 """
 
 from __future__ import annotations
@@ -83,7 +85,7 @@ class User:
         elif kind:
             job = Job.ASYNC
         spec = JobSpec(
-            "",
+            "",  # `add_begin` fills in the call's name.
             job=job,
             agent=agent,
             kind=kind,
@@ -170,7 +172,7 @@ class User:
         yield from self._run("discard", admin.discard(self.state, vm), ("WrongJob", "NotOwner"))
 
     def evict(self, vm: str) -> Op[None]:
-        """Evict all holders and waiters of the VM."""
+        """Remove all holders and waiters of the VM by force."""
         vm_status = yield from self._run("status", status(self.state, vm))
         if vm_status is not None and not vm_status.idle:
             tickets = [job.ticket for job in (*vm_status.holders, *vm_status.waiters)]

@@ -1,9 +1,10 @@
 """A simulated user thread that also operates on async jobs (long jobs, such as a migration).
 
 As the owner of such a job, it sets the phase, the progress and the mask (the types of sync jobs
-that may run meanwhile). It runs nested jobs, waits for abort requests, and ends the job or detaches
-it (gives it up without ending it). It also acts on the jobs of other workers: it aborts them (asks
-the owner to stop), adopts or discards ownerless ones, and evicts them (removes them by force).
+that may run meanwhile). It runs nested jobs (the owner's own sync jobs), waits for abort requests,
+and ends the job or detaches it (gives it up without ending it). It also acts on the jobs of other
+workers: it aborts them (asks the owner to stop), adopts (takes over) or discards (ends) ownerless
+ones, and evicts them (removes them by force).
 """
 
 from __future__ import annotations
@@ -83,6 +84,7 @@ class AsyncJobWorker(Worker):
 
     def _set_mask(self, lease: Lease) -> Op[None]:
         mask = mask_of(job for job in PLAIN_JOBS if self.rng.random() < 0.5)
+        # `GRACE` is the time for which a call retries while the store is unreachable.
         op = async_job.update_job(self.state, lease.held, mask=mask, timeout=GRACE)
         if (yield from self._update(lease, op)):
             self.sim.stats["mask set"] += 1
@@ -99,7 +101,7 @@ class AsyncJobWorker(Worker):
 
     def _set_progress(self, lease: Lease) -> Op[None]:
         progress = Progress(round(self.rng.random(), 6), 1.0)
-        lease.progress = None
+        lease.progress = None  # If the call fails, the checkers cannot know the stored value.
         op = async_job.set_progress(self.state, lease.held, progress, timeout=GRACE)
         if (yield from self._update(lease, op)):
             lease.progress = progress

@@ -36,7 +36,9 @@ class Cluster(Scheduler):
         self.has_orphans = False
         """True if async jobs without an owner remain after all clients have closed."""
         self.resent_vms = set[str]()
-        """VMs for which a commit was sent twice. No backend does that, but a lower layer might."""
+        """VMs for which a commit was sent twice, as a client library might do. For these VMs, the
+        checkers accept a lost lease and an inexact result of an evict.
+        """
 
     def disturb(self, seconds: float, *machines: Machine) -> None:
         """Record that a fault affects ``machines`` and may delay jobs for the next ``seconds``."""

@@ -2,12 +2,13 @@
 
 Replication stalls, and later the replica is promoted with the data that it had. Some controllers
 keep using the old primary for a while. The store behaves as the Redis backend does: the old primary
-renews no session, the new one pauses grants, and some writes must be confirmed by a replica.
+renews no session, the new one pauses grants (grants no job until the leases that it may have lost
+have expired), and some writes must be confirmed by a replica.
 
 The usual checkers compare each commit with the one before it, which does not work when writes are
 lost. These runs therefore look only for problems that users can observe:
 
-    mutual exclusion     two leases for one slot are valid at the same moment
+    mutual exclusion     two leases for one slot (a VM's place for a job) are valid at once
     owner loss           a job that outlives its owner was acknowledged, but no replica has it
     liveness             a waiter is not granted a free slot, although no fault or pause prevents it
     no unexpected error  an operation raises an error that is not a `DistjobError`
@@ -160,7 +161,7 @@ class FailoverNetwork(Network):
         if isinstance(effect, OpenSession):
             self._session_epochs[reply] = self.epoch
         elif isinstance(effect, KeepAlive) and self._session_epochs[effect.session] != self.epoch:
-            return reply and Recovered(self.epoch)
+            return reply and Recovered(self.epoch)  # renewed, but writes may have been lost
         return reply
 
     def _commit(self, effect: Commit, settle_count: int) -> Any:
@@ -168,6 +169,8 @@ class FailoverNetwork(Network):
         if server.settled_since(effect.author, settle_count):
             return Settled()
         pause = server.paused_until - sim.now
+        # The client marks a value as `exclusive` if it is safe only when no write was lost, and as
+        # `replicated` if it matters after its session has ended.
         if isinstance(value, Marked) and value.exclusive and pause > 0:
             sim.stats["paused"] += 1
             return Paused(pause, "the simulated store has failed over")
@@ -280,6 +283,7 @@ class FailoverSimulation(Simulation):
             if machine.up and held.is_valid(machine.clock.monotonic())
         ]
         for first, second in combinations(valid, 2):
+            # `fence.own` lists the slots that a job holds.
             if first.vm == second.vm and set(first.fence.own) & set(second.fence.own):
                 tickets = f"{first.ticket.id} and {second.ticket.id}"
                 self.fail("mutual exclusion", f"{first.vm}: the leases of {tickets} are both valid")
@@ -299,7 +303,7 @@ class FailoverSimulation(Simulation):
             for vm, stored in primary.scan()
             for ticket in due(decode(vm, stored.version, stored.value))  # waiters that may start
             if primary.alive(ticket.session)
-            # A failover can bring back a withdrawn ticket. The next commit removes it again.
+            # Only begin calls in progress count: a failover can bring back a withdrawn request.
             and (vm, ticket.id) in self.session_hosts[ticket.session].state.cleanup.in_flight
         ]
         self._grantable_since = {t.id: self._grantable_since.get(t.id, self.now) for t in grantable}

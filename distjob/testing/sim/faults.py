@@ -4,7 +4,7 @@ The run's profile limits how many of each `schedule_faults` injects, and the see
 where. `maybe_disrupt_owner` adds faults beyond these limits. All faults are over before the run's
 final checks. Faults of single requests and events are in `network`.
 
-Two calls relax the checks after a fault. Setting ``sim.unclean`` allows jobs of expired
+Two things relax the checks after a fault. Setting ``sim.unclean`` allows jobs of expired
 sessions to remain in the store. ``sim.disturb`` allows errors and delays on the affected machines.
 """
 
@@ -22,7 +22,7 @@ Fault = Callable[[Simulation, Machine], None]
 def crash(sim: Simulation, machine: Machine) -> None:
     """Kill the machine's process between two scheduler callbacks."""
     sim.unclean = True
-    sim.disturb(sim.ttl, machine)
+    sim.disturb(sim.ttl, machine)  # Its jobs block others until its session expires.
     machine.crash()
     sim.checker.machine_crashed(machine)
 
@@ -100,8 +100,8 @@ def _inject_anywhere(sim: Simulation, name: str, fault: Fault) -> None:
 def maybe_disrupt_owner(sim: Simulation, machine: Machine, probability: float) -> None:
     """With ``probability``, crash, suspend or partition ``machine`` within the next 0.3 s.
 
-    Workers call this just before they change or end an async job, because faults at random times
-    rarely hit these moments. Only faults that the run's profile includes are used.
+    Workers call this just before they change or end a long (async) job, because faults at random
+    times rarely hit these moments. Only faults that the run's profile includes are used.
     """
     profile = sim.profile
     faults: list[tuple[int, str, Fault]] = [

@@ -6,7 +6,8 @@ of the VM's record while the call was running.
 
 A ticket is a request's entry in the record. An async job is a long job, and its holder is called
 its owner. Its mask lists the sync jobs that it admits. Evict removes another controller's ticket,
-and discard ends an async job that has no owner.
+and discard ends an async job that has no owner. An owner can detach its job (give it up without
+ending it), and another user can then adopt it. A token is the number of a grant.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class BeginCall(UserCall):
         self.updating = False
         """True while the owner updates the async job or waits for an abort request."""
         self.saw_busy = False
-        """The job could not start."""
+        """The job could not start: a slot was occupied, or the mask did not admit the job."""
         self.saw_queue_full = False
         """The queue limit rejected the job."""
         self.lease: Lease | None = None
@@ -80,7 +81,10 @@ class BeginCall(UserCall):
 
     @property
     def time_limit(self) -> float:
-        """Seconds within which the call must return: its wait plus two updates with retries."""
+        """Seconds within which the call must return: its wait plus two updates of the record.
+
+        An update retries for `GRACE` seconds while the store is unreachable.
+        """
         return (GRACE if self.wait is None else self.wait) + 2 * (GRACE + 0.5) + 6 * REQUEST_TIMEOUT
 
 

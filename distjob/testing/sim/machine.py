@@ -17,7 +17,7 @@ from distjob.testing.engine.host import WALL_CLOCK_START, BaseHost, BaseTask, Si
 from distjob.testing.sim.scheduler import Scheduler
 
 BACKGROUND_TASKS = 3
-"""Every client runs a keep-alive loop, a housekeeping loop and a callback loop."""
+"""Every client runs three loops: keep-alive, housekeeping (cleanup) and callbacks."""
 
 
 class SimClock:
@@ -101,11 +101,11 @@ class Machine(BaseHost):
         self.perform = perform
         self.clock = SimClock(scheduler, 1.0 + scheduler.rng.uniform(-drift, drift))
         state = ClientState(
-            Owner(name, f"host-{name}", 1),
+            Owner(name, f"host-{name}", 1),  # controller, host, process id
             ttl=ttl,
             wait=30.0,
             max_queued=max_queued,
-            pushed=scheduler.rng.random() < 0.7,
+            pushed=scheduler.rng.random() < 0.7,  # Otherwise the client polls for events.
             clock=self.clock,
             signal=lambda: Signal(self._resume_soon),
             reports_ends=reports_expiry,
@@ -135,7 +135,7 @@ class Machine(BaseHost):
         """Start an operation in a new task."""
         task = Task(self, name, op)
         self.tasks.append(task)
-        self._resume_soon(task, 0)
+        self._resume_soon(task, 0)  # A new task is in generation 0.
         return task
 
     def update_settle_counts(self, counts: dict[str, int]) -> None:

@@ -2,6 +2,8 @@
 
 It carries requests, replies and wake-up events with random delays. It also loses, delays and
 duplicates them at the rates of the run's `Profile`, and implements partitions and store outages.
+
+A commit replaces a VM's record by compare-and-set. An append only joins or leaves the VM's queue.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from distjob.testing.sim.machine import Machine, Task
 from distjob.testing.sim.profiles import REQUEST_TIMEOUT
 
 MAX_WRITE_DELAY = 12.0
-"""The longest delay of a late write, in TTLs. That is longer than any run lasts."""
+"""The longest delay of a late write, in TTLs. It far exceeds every timeout of the client."""
 
 
 class Network:
@@ -43,7 +45,7 @@ class Network:
         """Cleared near the end of a run. No new faults of any kind start after that."""
         self.store_down = False
         self.reports_expiry = cluster.rng.random() < 0.5
-        """Whether the store sends `Ended` events. If so, it reports no exact expiry times."""
+        """Whether the store sends `Ended` when a session ends, instead of exact expiry times."""
         self._next_expiry_check: dict[str, float] = {}
         """The time of the next scheduled `_report_expiry` call, by watching session."""
 
@@ -217,7 +219,7 @@ class Network:
             machine.wake_receiver()
 
     def _watch_sessions(self, watcher: str, sessions: frozenset[str]) -> dict[str, float]:
-        """Answer a `Remaining` request, and subscribe ``watcher`` to the sessions' expiry."""
+        """Return the sessions' remaining seconds, and subscribe ``watcher`` to their expiry."""
         remaining = self.server.watch_sessions(sessions, watcher, self.cluster.ttl)
         if watcher:
             self._report_expiry(watcher)
@@ -227,6 +229,7 @@ class Network:
         """Send the `Ended` events that are due, and run again when the next one may be due."""
         self._send_events(watcher)
         now = self.cluster.now
+        # `quiet_for` is the time until the first watched session expires. Look just after that.
         due = now + self.server.quiet_for(watcher) + 0.001
         # The margin keeps rounding from making the current call look like a future one.
         already_scheduled = now + 1e-6 < self._next_expiry_check.get(watcher, 0.0) <= due

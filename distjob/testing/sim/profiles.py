@@ -25,11 +25,13 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     lost_replies: float = 0.0
     """The request times out but is applied."""
     late_writes: float = 0.0
-    """A commit or append is applied after it has timed out."""
+    """A write to a VM's record (a commit or an append) is applied after it has timed out."""
     resent_commits: float = 0.0
     """The client library sends a commit twice. The caller gets the second reply."""
     lost_events: float = 0.0
-    """A wake-up event is lost. Half of the losses are silent, and half are reported as `Missed`."""
+    """A wake-up event, which tells a client that a record has changed, is lost. Half of the losses
+    are silent, and half are reported as `Missed`.
+    """
     slow_events: float = 0.0
     """A wake-up event is delayed by up to one TTL."""
     duplicate_events: float = 0.0

@@ -32,7 +32,7 @@ class Scheduler:
         )
         """Entries of the form (time, actor, action, result)."""
         self._queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
-        self._sequence = 0
+        self._sequence = 0  # Keeps callbacks with the same time in the order of scheduling.
 
     def after(self, seconds: float, callback: Callable[..., None], *args: Any) -> None:
         """Schedule ``callback(*args)`` to run after ``seconds`` of virtual time."""

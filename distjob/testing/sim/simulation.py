@@ -92,7 +92,7 @@ class Simulation(Cluster, ABC):
                 self.after(delay + self.jitter(), task.resume, task.generation)
             case Receive():
                 self.network.receive(task, effect)
-            case Interrupt():
+            case Interrupt():  # Make a `Receive` in progress return early.
                 machine.interrupted = True
                 self.after(0.0, machine.wake_receiver)
                 self.after(self.jitter(), task.resume, task.generation)
@@ -100,12 +100,12 @@ class Simulation(Cluster, ABC):
                 machine.spawn("spawned", op)
                 task.resume(task.generation)
             case Within():
-                task.resume(task.generation)  # Simulated requests have their own timeouts.
+                task.resume(task.generation)  # Ignore this deadline: the network times out.
             case Call(callbacks):
                 for callback in callbacks:
                     callback()
                 self.after(self.jitter(), task.resume, task.generation)
-            case Report(context, error):
+            case Report(context, error):  # A background loop caught an unexpected error.
                 raise AssertionError(f"{task.name}: {context}: {error!r}") from error
             case _:
                 self.network.send(task, effect)

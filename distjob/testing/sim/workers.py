@@ -4,8 +4,9 @@ A worker runs the real protocol operations and cancels some of them. It reports 
 result to the checker, which decides whether the result is correct. The subclass in `async_jobs`
 adds the operations on async jobs.
 
-To detach an async job is to give it up without ending it, so that another worker can adopt it. An
-orphan is an async job that has outlived its owner's session.
+An async job is a long job, such as a migration. To detach it is to give it up without ending it, so
+that another worker can adopt it. An orphan is an async job that has outlived its owner's session.
+The guarded resource stands for a VM's disk, and rejects writes from superseded holders.
 """
 
 from __future__ import annotations
@@ -59,7 +60,10 @@ class Worker:
             yield from self.end(lease)
 
     def random_spec(self) -> JobSpec:
-        """Return the arguments for a random async, agent, sync, or sync and agent job."""
+        """Return the arguments for a random async, agent, sync, or sync and agent job.
+
+        The first field is the operation's name. It stays empty here, because the checker sets it.
+        """
         rng, roll = self.rng, self.rng.random()
         if roll < 0.25:
             policy = rng.choice(list(OnOwnerLoss))

@@ -1,7 +1,7 @@
 """Starts and closes the controllers of a simulation run, with their workers and other tasks.
 
 A controller is a process with one client. Housekeeping is the client's background cleanup task. A
-VM has three slots, one each for a sync, an agent and an async job.
+VM has three slots, one each for a short (sync), a guest agent and a long (async) job.
 """
 
 from __future__ import annotations
@@ -107,14 +107,14 @@ def _sweep_periodically(sim: Simulation, state: ClientState) -> Op[None]:
     """Sweep all VMs (remove the jobs of expired sessions) until well after the last fault."""
     while sim.now < 2 * FAULT_PERIOD and not state.closing:
         yield from perform(Wait(state.ttl / 4))
-        with suppress(*SHARED_ERRORS):
+        with suppress(*SHARED_ERRORS):  # such as an unreachable store or a closed client
             sim.stats["swept"] += len((yield from sweep(state)))
 
 
 def _close(sim: Simulation, machine: Machine) -> Op[None]:
     state = machine.state
     if machine.requests_in_flight:
-        # Such a request may be applied after close has read the record but before the session ends.
+        # Such a request may add a job after close has read the record, so close would miss the job.
         sim.unclean = True  # Tells the final checks that jobs may remain in the store.
     state.close()
     machine.interrupted = True

@@ -41,7 +41,7 @@ class RandomSimulation(Simulation):
         self.checker.liveness.check_periodically()
         self.run_until(300.0, lambda: self.now > FAULT_PERIOD and workload.all_workers_done(self))
 
-        # Stop the faults, and give sessions time to expire and housekeeping time to finish.
+        # Stop the faults. Give sessions time to expire, and clients time for background cleanup.
         self.network.faults_enabled = False
         self.run_until(max(self.now, self.disturbed_until) + 2.2 * self.ttl + 4.0)
         final_state.check_idle()
@@ -53,7 +53,7 @@ class RandomSimulation(Simulation):
         self.run_until(self.now + 2 * self.ttl + 5.0, lambda: not any(m.up for m in self.machines))
         final_state.check_closed()
 
-        # Let a new controller remove orphans and the tickets of expired sessions.
+        # Let a new controller remove ownerless jobs and the requests of expired sessions.
         self.run_until(self.now + 2 * self.ttl)
         if self.unclean or self.has_orphans:
             cleaner = workload.start_cleanup_controller(self)

@@ -34,7 +34,10 @@ class AbortChecker(BaseChecker):
         return call
 
     def check_commit(self, vm: str, old: ModelRecord, new: ModelRecord, diff: CommitDiff) -> None:
-        """Check a commit that changed the abort request of a running async job."""
+        """Check a commit that changed the abort request of a running async job.
+
+        A worker sends its call's name as the reason, so the reason identifies the call.
+        """
         job, request = new.async_job, new.async_state["abort"] or {}
         calls = self.history.aborts.get(vm, ())
         call = next((call for call in calls if call.name == request.get("reason")), None)
@@ -44,7 +47,7 @@ class AbortChecker(BaseChecker):
         if call.machine is not diff.machine or call.aborted_job not in (None, job_id):
             message = f"{vm}: {call.name} aborted {call.aborted_job}, and now {job_id}"
             self.fail("abort delivery", message)
-        # Compare job ids and not ticket ids, because the job may have been adopted.
+        # Compare job ids and not ticket ids, because a new owner of the job has a new ticket.
         if call.target and self.history.job_id(call.target) != job_id:
             self.fail("abort delivery", f"{vm}: {call.name} targets {call.target}, not {job}")
         if "abort" not in old.async_state["mask"]:

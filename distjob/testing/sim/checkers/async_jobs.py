@@ -1,7 +1,7 @@
 """Checks the life cycle of async jobs: ownership, adoption, and their mask, phase and progress.
 
-An async job loses its owner in one of two ways. It is *detached* when the owner gives it up, and
-*orphaned* when the owner's session ends and the job was confirmed to outlive that session.
+An async (long) job loses its owner in one of two ways. It is *detached* when the owner gives it up,
+and *orphaned* when the owner's session ends after the owner has stored the flag ``outlives``.
 
 Another client can then *adopt* the job. The mask lists the sync jobs that the job admits. A ticket
 is a request's entry in the VM's record, and a commit's author is the session that sent it.
@@ -44,6 +44,7 @@ class AsyncJobChecker(BaseChecker):
         job = old.async_job
         assert job is not None
         call = self.history.begin_of(job)
+        # A begin that the store applied twice has two tokens (grant numbers).
         granted_twice = len(self.history.tokens[job["id"]]) > 1
         unwanted = (
             call.lease is None or call.end_called or granted_twice or call.lease.hold_limit_reached
@@ -106,7 +107,7 @@ class AsyncJobChecker(BaseChecker):
             if call.end_called and not call.releasing and job["session"] == diff.author:
                 self.fail("owner loss", f"{vm}: the owner called end but left an orphan: {old}")
         elif new.owner_gone == "detached":
-            # The client itself detaches an unused adoption, and a job at its hold limit.
+            # The client itself detaches an unused adoption, and a job held past its time limit.
             unused_adoption = call.spec.adopts and (call.lease is None or call.lease.finished)
             at_limit = call.lease is not None and call.lease.hold_limit_reached
             if not (from_owner and (call.detach_called or unused_adoption or at_limit)):
@@ -127,6 +128,7 @@ class AsyncJobChecker(BaseChecker):
             self.fail("owner loss", message)
         if not old.owner_gone and not old.outlives:
             self.fail("owner loss", f"{vm}: {old_job['id']} was adopted but ends with its owner")
+        # ``left`` says why the job has no owner, so the adoption must clear it.
         expected = {**old.async_state, "left": "", "outlives": may_outlive(new_job)}
         if (
             new.async_state != expected

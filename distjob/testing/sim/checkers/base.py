@@ -1,7 +1,8 @@
 """The base class of all checkers, and the description of a commit that they share.
 
 A ticket is a request's entry in a VM's record. An orphan is an async job that has outlived its
-owner's session. A hold limit is the longest time for which a job may be held.
+owner's session. An async job is a long job, and its mask lists the job types that it admits. A hold
+limit is the longest time for which a job may be held.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class CommitDiff(NamedTuple):
     expired: set[str]
     """Removed tickets of other controllers' expired sessions."""
     ended_or_expired: set[str]
-    """Removed tickets of the same controller's other sessions, which may count as either."""
+    """Removed tickets of the same controller's other sessions: either `ended` or `expired`."""
     forced: set[str]
     """Tickets removed by force."""
 

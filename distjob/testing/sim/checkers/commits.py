@@ -46,7 +46,7 @@ class CommitChecker(BaseChecker):
         if not self.alive(author):
             self.fail("session expiry", f"{vm}: the expired session {author} made a commit")
         if vm == SWEEPER:
-            return  # Clients take this lock themselves, so no user call belongs to it.
+            return  # Not a VM but the clients' own cleanup lock, so no user call belongs to it.
         calls = self.history.calls_on(vm)
         self.observe(vm, calls)
         old, new = self._store_record(vm, author, value)
@@ -218,6 +218,7 @@ def _predict(
     else:
         record.remove(ended)
     if new.async_job and record.async_job and new.async_job["id"] == record.async_job["id"]:
+        # ``left`` (why the job has no owner) is the only field that the model predicts here.
         record.async_state = {**new.async_state, "left": record.owner_gone}
     if diff.adopter:
         record.adopt(diff.adopter)

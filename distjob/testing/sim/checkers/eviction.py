@@ -4,7 +4,7 @@ An evicted waiter gets a notice in the VM's record. The notice must stay there u
 client has seen it, so that the waiter fails with `JobEvicted` and does not queue again.
 
 Evict removes tickets, which are the entries of holders and waiters in the record. Discard ends an
-async job that has no owner. Both are called force calls here.
+async (long) job that has no owner. Both are called force calls here.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ class EvictionChecker(BaseChecker):
             reported_jobs = {self.history.job_id(ticket_id) for ticket_id in reported}
             job = self.history.record(call.vm).async_job
             gone = job is None or self.history.job_id(job["id"]) not in reported_jobs
+            # After a fault, the client may not know whether its own commit removed the job.
             valid = call.removed >= reported or call.saw_released or (had_fault and gone)
         else:
             unreported = call.removed - call.ambiguous - reported

@@ -21,7 +21,8 @@ class FinalStateChecker(BaseChecker):
     def check_idle(self) -> None:
         """Check the state after all users have finished and housekeeping has had time to run.
 
-        Async jobs without an owner may remain. This method also updates ``cluster.unclean``.
+        Long (async) jobs without an owner may remain. If a running client has lost a session that
+        wrote a record, this sets ``cluster.unclean``, which allows tickets of ended sessions.
         """
         cluster, history = self.cluster, self.history
         expired = [session for session in history.writers if not self.alive(session)]
@@ -77,7 +78,7 @@ class FinalStateChecker(BaseChecker):
     def check_empty(self) -> None:
         """Check that the store is empty after the final cleanup."""
         for vm, stored in self.cluster.server.scan():
-            # The next sweep removes the sweeper's lock of a crashed controller.
+            # A crashed controller's sweeper lock is no leak: the next sweeper removes it.
             if vm != SWEEPER:
                 self.fail("no leaks", f"{vm}: {ModelRecord(stored.value)} remains")
         if sessions := self.cluster.server.live_sessions():

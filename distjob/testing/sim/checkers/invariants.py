@@ -211,7 +211,7 @@ class Checker(BaseChecker):
         # A loss that the user finds before calling end must also run the loss callback.
         lease.lost_in_use = lease.lost_in_use or not lease.finished
         lease.finished = True
-        # An end that raised `LeaseLost` does not count, so an async job may outlive its owner.
+        # An end that raised `LeaseLost` counts as not called, so the job may outlive its owner.
         lease.call.end_called = False
         if lease.held.ticket.id in self.history.evicted_at:
             self.stats["holder saw eviction"] += 1

@@ -4,8 +4,8 @@ Every half second the checker looks for stalls: states that the protocol must re
 waiter that has not noticed its grant. A stall fails the run if it lasts longer than its time limit,
 counted from the end of the last fault.
 
-A ticket is a request's entry in a VM's record. An orphan is an async job that has outlived its
-owner's session.
+A ticket is a request's entry in a VM's record. An orphan is an async (long) job that has outlived
+its owner's session. An eviction removes a ticket by force, and leaves a notice for a waiter.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ class LivenessChecker(BaseChecker):
                     self.check_time_limit(call)
         stalls = dict(self._find_stalls())
         self._first_seen = {key: self._first_seen.get(key, cluster.now) for key in stalls}
+        # If requests can fail, the protocol needs more time for its retries.
         allowance = 1.0 + CHECK_INTERVAL + (3.0 if cluster.profile.lossy else 0.0)
         for key, stall in stalls.items():
             since = max(self._first_seen[key], cluster.disturbed_until)
