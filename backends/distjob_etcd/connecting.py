@@ -48,7 +48,8 @@ async def connected(
     """Connect to the cluster, check it, and return its source.
 
     A namespace of distjob 0.1.0 is migrated first. After an error, all channels that distjob
-    created are closed.
+    created are closed. Each step has its own timeout, so a slow link or login that is good enough
+    for jobs is good enough for connecting.
 
     Raises:
         ConfigError: The settings are unusable, or etcd is too old.
@@ -57,21 +58,18 @@ async def connected(
     identity = identity or Identity(namespace, ttl)
     cluster, layout = Cluster.from_settings(settings, world), Layout(namespace)
     cluster.prefix = layout.prefix.decode()
-    deadline = cluster.deadline()
     try:
         try:
-            await _handshake(cluster, layout, identity, deadline)
+            await _handshake(cluster, layout, identity)
         except OldLayout:
             await migrate(cluster, namespace)
-            deadline = cluster.deadline()
-            await _handshake(cluster, layout, identity, deadline)
-        voters = await _count_voters(cluster, deadline)
+            await _handshake(cluster, layout, identity)
+        voters = await _count_voters(cluster)
         # More endpoints than voting members suggests separate clusters. Otherwise skip the check:
         # it would wait for members that are down.
         if voters < len(cluster.members):
             await check_same_cluster(cluster, layout, cluster.deadline())
-            deadline = cluster.deadline()
-        guarantees = await _detect_guarantees(cluster, voters, deadline)
+        guarantees = await _detect_guarantees(cluster, voters)
     except BaseException:
         await cluster.close()
         raise
@@ -95,34 +93,32 @@ async def connected(
     return EtcdSource(cluster, layout, guarantees, identity, proxied=voters == 0)
 
 
-async def _handshake(cluster: Cluster, layout: Layout, identity: Identity, deadline: float) -> None:
+async def _handshake(cluster: Cluster, layout: Layout, identity: Identity) -> None:
     """Log in, then check etcd's version, the namespace and the user's permissions.
 
     Creates the namespace if it is missing. Raises `ConfigError` or `Fault`.
     """
-    await cluster.log_in(deadline)
+    await cluster.log_in(cluster.deadline())
     try:
-        check_version(
-            await cluster.request(STATUS, rpc.StatusRequest(), deadline=deadline), cluster.name
-        )
+        check_version(await cluster.request(STATUS, rpc.StatusRequest()), cluster.name)
     except EtcdFault as fault:
         if not fault.failure.forbidden:  # 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11 require root
             raise
-    await ensure_identity(cluster, layout, identity, deadline)
-    await ensure_namespace(cluster, layout, deadline)
+    await ensure_identity(cluster, layout, identity, cluster.deadline())
+    await ensure_namespace(cluster, layout, cluster.deadline())
     # etcd checks the permissions of a whole transaction before it evaluates the comparisons. This
     # one belongs to a session that does not exist, so it tests the permissions and writes nothing.
     fake_session = session_id("0" * 16, new_lease(), ttl=1.0)
     dry_run = Commit(layout, "", ABSENT, b"", fake_session, (fake_session,)).request()
     dry_run.MergeFrom(settle_request(layout, fake_session, FIRST))
     dry_run.MergeFrom(Append(layout, "", b"", fake_session).request())
-    await cluster.request(TXN, dry_run, change=True, deadline=deadline)
+    await cluster.request(TXN, dry_run, change=True)
 
 
-async def _count_voters(cluster: Cluster, deadline: float) -> int:
+async def _count_voters(cluster: Cluster) -> int:
     """Return the number of voting members, or 1 if the user may not list them. See `voters_of`."""
     try:
-        response = await cluster.request(MEMBERS, rpc.MemberListRequest(), deadline=deadline)
+        response = await cluster.request(MEMBERS, rpc.MemberListRequest())
     except EtcdFault as fault:
         if not fault.failure.forbidden:
             raise
@@ -139,12 +135,12 @@ def voters_of(response: rpc.MemberListResponse) -> int:
     return sum(member.ID != 0 and not member.isLearner for member in response.members)
 
 
-async def _detect_guarantees(cluster: Cluster, voters: int, deadline: float) -> Guarantees:
+async def _detect_guarantees(cluster: Cluster, voters: int) -> Guarantees:
     """Return the cluster's guarantees. The shortest TTL is measured by requesting a 1 s lease."""
     lease = new_lease()
     grant = rpc.LeaseGrantRequest(ID=lease, TTL=1)
-    granted = await cluster.request(GRANT, grant, change=True, deadline=deadline)
-    await revoke(cluster, lease, deadline)
+    granted = await cluster.request(GRANT, grant, change=True)
+    await revoke(cluster, lease, cluster.deadline())
     guarantees = CLUSTER if voters > 1 else SINGLE
     return msgspec.structs.replace(guarantees, shortest_ttl=float(granted.TTL))
 

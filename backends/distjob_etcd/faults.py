@@ -7,13 +7,34 @@ applied only if etcd is known to have rejected it, or if it was never sent.
 from __future__ import annotations
 
 import re
-from typing import Any, Literal, NamedTuple, TypeAlias
-
-import grpc
+from enum import IntEnum
+from typing import Literal, NamedTuple, TypeAlias
 
 from distjob.backend.source import Fault
 
-Code = grpc.StatusCode
+
+class Code(IntEnum):
+    """The status codes of gRPC."""
+
+    OK = 0
+    CANCELLED = 1
+    UNKNOWN = 2
+    INVALID_ARGUMENT = 3
+    DEADLINE_EXCEEDED = 4
+    NOT_FOUND = 5
+    ALREADY_EXISTS = 6
+    PERMISSION_DENIED = 7
+    RESOURCE_EXHAUSTED = 8
+    FAILED_PRECONDITION = 9
+    ABORTED = 10
+    OUT_OF_RANGE = 11
+    UNIMPLEMENTED = 12
+    INTERNAL = 13
+    UNAVAILABLE = 14
+    DATA_LOSS = 15
+    UNAUTHENTICATED = 16
+
+
 Applied: TypeAlias = Literal["no", "unknown"]
 
 PREFIX = "distjob/<namespace>/"
@@ -47,10 +68,18 @@ _STALE_TOKEN = ("invalid auth token", "revision of auth store is old", "user nam
 _WRONG_PROTOCOL = re.compile(
     "Socket closed|reset by peer|Handshake read failed|HTTP/2|WRONG_VERSION"
 )
-"""Matches gRPC's errors for a port that speaks another protocol, such as TLS instead of plain."""
+"""Matches grpcio's errors for a port that speaks another protocol, such as TLS instead of plain."""
 _TLS_ADVICE = "make etcd.endpoints begin with https:// if, and only if, the members use TLS"
-_UNREACHABLE_ADVICE = "check that etcd is running and that etcd.endpoints is correct"
-_CONNECT_ERRORS = ("failed to connect to all addresses", "DNS resolution failed")
+_DNS_ERRORS = ("DNS resolution failed", "errors resolving")
+_CONNECT_ERRORS = ("failed to connect to all addresses", *_DNS_ERRORS)
+"""The beginnings of grpcio's errors for a request that had no connection, in all its releases."""
+UNREACHABLE_ADVICE = "check that etcd is running and that etcd.endpoints is correct"
+DNS_ADVICE = "check the host names in etcd.endpoints, and this host's DNS"
+SILENT_ADVICE = "check that etcd is running, and that no firewall drops its traffic"
+CUT_ADVICE = "check that etcd is running behind the proxy or load balancer, if there is one"
+NOT_ETCD_ADVICE = "use the client port of etcd in etcd.endpoints; a proxy must forward gRPC"
+FILE_ADVICE = "correct the file or the setting"
+CLIENT_CERTIFICATE_ADVICE = "set etcd.cert_file and etcd.key_file to one that etcd's CA has signed"
 _NO_LEADER = "etcdserver: no leader"
 _REJECTION_CODES = frozenset(
     {
@@ -84,17 +113,12 @@ class Failure(NamedTuple):
 
     code: Code
     text: str
-
-    @classmethod
-    def from_error(cls, error: grpc.RpcError) -> Failure:
-        """Copy the code and text from ``error`` without keeping a reference to it."""
-        # The error may be the call object itself, and its traceback would form a reference cycle.
-        error.__traceback__ = None
-        call: Any = error  # the error is also a grpc.Call, although its type does not say so
-        code, text = getattr(call, "code", None), getattr(call, "details", None)
-        if code is None or text is None:
-            return cls(Code.UNKNOWN, str(error))
-        return cls.from_status(code() or Code.UNKNOWN, text() or "")
+    before_send: bool = False
+    """Whether distjob's own channel knows that the server has not processed the request."""
+    advice: str = ""
+    """The advice for the user, if distjob's own channel knows the cause."""
+    permanent: bool = False
+    """Whether connecting fails until the operator changes something."""
 
     @classmethod
     def from_status(cls, code: Code, text: str) -> Failure:
@@ -109,8 +133,10 @@ class Failure(NamedTuple):
 
     @property
     def unsent(self) -> bool:
-        """Whether the request was certainly never sent, because no connection could be made."""
-        return self.code is Code.UNAVAILABLE and self.text.startswith(_CONNECT_ERRORS)
+        """Whether the request was certainly never sent, usually for lack of a connection."""
+        return self.before_send or (
+            self.code is Code.UNAVAILABLE and self.text.startswith(_CONNECT_ERRORS)
+        )
 
     @property
     def unchanged(self) -> bool:
@@ -170,7 +196,7 @@ class Failure(NamedTuple):
 
     @property
     def untrusted(self) -> bool:
-        """Whether the server's certificate failed verification."""
+        """Whether grpcio has rejected the server's certificate."""
         return "CERTIFICATE_VERIFY_FAILED" in self.text or "Hostname Verification" in self.text
 
     def fault(self, where: str, *, change: bool, prefix: str = PREFIX) -> EtcdFault:
@@ -182,16 +208,28 @@ class Failure(NamedTuple):
             prefix: The key prefix on which the user's role needs permissions.
         """
         text, advice = f"etcd at {where}: {self.text}", ""
-        if self.rejected:
+        wrong_server = self.code is Code.UNIMPLEMENTED
+        if self.before_send:
+            advice = self.advice
+        elif wrong_server:
+            advice = NOT_ETCD_ADVICE
+        elif self.rejected:
             advice = _advice(self.text).format(prefix=prefix)
         elif self.untrusted:
             advice = _CERTIFICATE_ADVICE
         else:
             text = f"etcd at {where}: {self.code.name.lower().replace('_', ' ')}: {self.text}"
-            if self.unsent:
-                advice = _TLS_ADVICE if _WRONG_PROTOCOL.search(self.text) else _UNREACHABLE_ADVICE
-        permanent = self.untrusted or (
-            self.rejected and _advice(self.text) in (_LOGIN_ADVICE, _PERMISSION_ADVICE)
+            if self.text.startswith(_DNS_ERRORS):
+                advice = DNS_ADVICE
+            elif self.unsent:
+                advice = _TLS_ADVICE if _WRONG_PROTOCOL.search(self.text) else UNREACHABLE_ADVICE
+            elif self.code is Code.DEADLINE_EXCEEDED:
+                advice = "check the network and the load of etcd, or raise etcd.timeout"
+        permanent = (
+            self.permanent
+            or wrong_server
+            or self.untrusted
+            or (self.rejected and _advice(self.text) in (_LOGIN_ADVICE, _PERMISSION_ADVICE))
         )
         # `made` says whether the write was applied: "no", or "unknown" if it may have been.
         made: Applied = "unknown" if change and not self.unchanged else "no"
@@ -221,7 +259,7 @@ NO_LEADER = Failure(Code.UNAVAILABLE, _NO_LEADER)
 def channel_closed(where: str, error: Exception) -> Fault:
     """Return the fault for a call on a closed channel. Nothing was sent.
 
-    gRPC reports this case with a ValueError or UsageError instead of an RpcError.
+    grpcio reports this case with a ValueError or UsageError instead of an RpcError.
     """
     return Fault(f"etcd at {where}: the channel was closed: {error}")
 

@@ -1,4 +1,4 @@
-"""The guarantees of the etcd backend. This module can be imported without grpcio."""
+"""The guarantees of the etcd backend. This module can be imported without the etcd extra."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The keys of the ``etcd`` settings section, with their types, bounds and defaults.
 
-This module does not import grpcio, so settings can be validated and their schema printed without
-it.
+This module imports no client library, so settings can be validated and their schema printed without
+one.
 
 In a field's ``extra``, "right" describes a valid value for error messages, and "also" lists wrong
 key names for which this key is suggested.
@@ -15,7 +15,7 @@ from typing import Annotated, Any
 import msgspec
 
 from distjob.backend.sections import Mistake, host_and_port
-from distjob.backend.transport import CertFile, File, KeyFile, Private, Word, check_tls_keys
+from distjob.backend.transport import CaFile, CertFile, KeyFile, Private, Word, check_tls_keys
 
 _Endpoint = Annotated[
     str,
@@ -57,10 +57,7 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         ),
     ] = ""
     password: Annotated[Word, msgspec.Meta(description="The password of `user`.")] = ""
-    ca_file: Annotated[
-        File,
-        msgspec.Meta(description="TLS: the CA certificate (PEM). If empty, gRPC's CAs are used."),
-    ] = ""
+    ca_file: CaFile = ""
     cert_file: CertFile = ""
     key_file: KeyFile = ""
     server_name: Annotated[

@@ -13,7 +13,7 @@ that tells it from a namespace of the same name in another store.
 controllers are running. etcd has then forgotten all grants since the backup. So all sessions of
 this client are treated as lost, even if their keys are in the backup.
 
-**Every read includes the identity of the namespace**, because gRPC reconnects without notice. A
+**Every read includes the identity of the namespace**, because channels reconnect without notice. A
 write needs no such check: it depends on the session's key, which no other cluster has.
 """
 

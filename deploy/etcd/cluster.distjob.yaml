@@ -30,7 +30,7 @@ etcd:
   # The user's role needs readwrite on the prefix "distjob/prod/".
   user: distjob
   password: "${ETCD_PASSWORD}"        # or password_file: /run/secrets/distjob-etcd
-  # TLS, for https:// endpoints. Default: gRPC's CAs and no client certificate.
+  # TLS, for https:// endpoints. Default: the system's CAs and no client certificate.
   # ca_file: /etc/distjob/tls/ca.pem
   # cert_file: /etc/distjob/tls/client.pem
   # key_file: /etc/distjob/tls/client.key

@@ -456,9 +456,7 @@ def test_tickets_of_crashed_controllers_expire_within_ttl_plus_one_second(client
 
 
 @pytest.mark.forks
-def test_client_and_lease_raise_client_closed_in_a_forked_child(clients, request):
-    if "etcd" in (kind := request.node.callspec.params["open_store"]) and "asyncio" in kind:
-        pytest.skip("gRPC's asyncio does not survive a fork: see docs/howto/asyncio.md")
+def test_client_and_lease_raise_client_closed_in_a_forked_child(clients):
     a = clients("a")
     lease = a.begin("vm", "modify")
     read, write = os.pipe()

@@ -13,24 +13,14 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import grpc
-import grpc.aio
-
-from distjob.backend.transport import stays_here
+from distjob.backend.credentials import current
+from distjob.backend.greenlets import refuse
+from distjob.backend.transport import stays_here, tls_context
 from distjob.backend.world import World
 from distjob.deadline import left
 from distjob_etcd import rpc_pb2 as rpc
-from distjob_etcd.client.calls import AioCalls, BlockingCalls, Calls
-from distjob_etcd.client.members import (
-    AUTHENTICATE,
-    RANGE,
-    STATUS,
-    TXN,
-    Member,
-    Metadata,
-    create_members,
-    wrap_user_client,
-)
+from distjob_etcd.client.channel import Http2Channel
+from distjob_etcd.client.members import AUTHENTICATE, RANGE, STATUS, TXN, Member, Metadata, shuffled
 from distjob_etcd.faults import NO_LEADER, PREFIX, EtcdFault, Failure
 from distjob_etcd.settings import EtcdRecipe, EtcdSettings
 
@@ -45,9 +35,7 @@ _MIN_TIMEOUT = 0.005
 class Cluster:
     """Tries the members in turn until one responds, and keeps using that member."""
 
-    def __init__(
-        self, members: Sequence[Member], calls: Calls, settings: EtcdSettings, world: World
-    ) -> None:
+    def __init__(self, members: Sequence[Member], settings: EtcdSettings, world: World) -> None:
         self.members = members
         self.timeout = settings.timeout
         """Timeout of one request in seconds, shared by all members that are tried."""
@@ -61,7 +49,6 @@ class Cluster:
         """The latest revision that a quorum has confirmed."""
         self.on_revision_drop: Callable[[], None] = lambda: None
         """Called when a quorum reports an earlier revision, as after a restore from backup."""
-        self._calls = calls
         self.world = world
         self._index = 0
         self._credentials = (settings.user, settings.password) if settings.user else None
@@ -74,21 +61,28 @@ class Cluster:
         """Create the cluster's channels without sending anything.
 
         Raises:
-            ConfigError: The TLS files or the user's client cannot be used.
+            ConfigError: The TLS files or the user's channel cannot be used, or the process is
+                patched by eventlet or gevent.
             Fault: `grpc.aio` cannot be used in this forked process.
         """
+        refuse("etcd", "eventlet", "gevent")
+        if settings.ca_file or settings.cert_file:
+            tls_context(settings, "etcd")  # only to validate the files
         recipe = settings if isinstance(settings, EtcdRecipe) else EtcdRecipe()
-        if recipe.client is not None:
-            member, metadata = wrap_user_client(recipe.client, world)
-            cluster = cls([member], BlockingCalls(owned=False), settings, world)
-            cluster._user_metadata = metadata
-        elif world.kind == "tasks":
-            calls = AioCalls()
-            cluster = cls(create_members(settings, grpc.aio), calls, settings, world)
+        names = shuffled(settings.names)  # so that clients spread over the members
+        if recipe.client is None and recipe.make is None:
+            members = [Member(name, Http2Channel(name, settings, world)) for name in names]
+            return cls(members, settings, world)
+        from distjob_etcd.client import supplied  # imports grpcio
+
+        if recipe.client is None and (make := recipe.make) is not None:
+            members = [supplied.make_member(make, name, world) for name in names]
+            cluster = cls(members, settings, world)
         else:
-            cluster = cls(create_members(settings, grpc), BlockingCalls(), settings, world)
-        if recipe.client is not None or recipe.make is not None:
-            cluster.secure = None
+            member, metadata = supplied.wrap_user_client(recipe.client, world)
+            cluster = cls([member], settings, world)
+            cluster._user_metadata = metadata
+        cluster.secure = None
         return cluster
 
     @property
@@ -115,7 +109,7 @@ class Cluster:
         async with self._login_lock:
             if self._token != old_token:  # another caller has already replaced it
                 return
-            user, password = self._credentials
+            user, password = map(current, self._credentials)
             request = rpc.AuthenticateRequest(name=user, password=password)
             try:
                 response = await self.request(
@@ -155,6 +149,7 @@ class Cluster:
         idempotent = idempotent or not change
         deadline = deadline or self.deadline()
         untried, token_renewed, retried = len(self.members), False, False
+        failures: list[tuple[Member, Failure]] = []
         while True:
             member, token, known = self.members[self._index], self._token, self.revision
             remaining = max(deadline - self.world.monotonic(), _MIN_TIMEOUT)
@@ -167,7 +162,7 @@ class Cluster:
             else:
                 metadata = self._request_metadata() if with_token else _REQUIRE_LEADER
                 timeout = per_member if idempotent else remaining
-                response = await self._calls.call(member, method, request, timeout, metadata)
+                response = await member.channel.call(method, request, timeout, metadata)
             if not isinstance(response, Failure):
                 member.responsive = True
                 if sent and method in (RANGE, TXN):  # other methods do not involve a quorum
@@ -188,6 +183,7 @@ class Cluster:
                 continue
             if failure.try_next_member:
                 self.fail_over(member)
+                failures.append((member, failure))
                 untried -= 1
                 safe_to_resend = not sent or idempotent or failure.unchanged
                 if (
@@ -200,6 +196,8 @@ class Cluster:
                     # The connection was closing. Retry the read once on a new connection.
                     retried, untried = True, 1
                     continue
+            if failure.before_send:
+                member, failure = _most_specific(failures)
             raise failure.fault(member.name, change=change and sent, prefix=self.prefix)
 
     def current(self) -> tuple[Member, Metadata]:
@@ -218,8 +216,8 @@ class Cluster:
         for index, member in enumerate(self.members):
             per_member = max(deadline - self.world.monotonic(), _MIN_TIMEOUT) / len(self.members)
             if index != current_index:
-                response = await self._calls.call(
-                    member, method, request, per_member, self._request_metadata()
+                response = await member.channel.call(
+                    method, request, per_member, self._request_metadata()
                 )
                 if not isinstance(response, Failure):
                     responses.append((member.name, response))
@@ -231,8 +229,8 @@ class Cluster:
         The auth token is sent, because etcd 3.5.28 and later require a user for this call. Releases
         3.5.28 to 3.5.31 require root.
         """
-        return await self._calls.call(
-            member, STATUS, rpc.StatusRequest(), timeout, self._auth_metadata()
+        return await member.channel.call(
+            STATUS, rpc.StatusRequest(), timeout, self._auth_metadata()
         )
 
     def fail_over(self, member: Member) -> None:
@@ -245,7 +243,8 @@ class Cluster:
 
     async def close(self) -> None:
         """Close the channels that distjob created, which cancels their calls in flight."""
-        await self._calls.close(self.members)
+        for member in self.members:
+            await member.channel.close()
 
     def _check_revision(self, known: int, revision: int) -> None:
         """Record the ``revision`` of a response, and detect a revision that went backwards.
@@ -283,3 +282,14 @@ class Cluster:
 
     def _auth_metadata(self) -> Metadata:
         return (("token", self._token),) if self._token else self._user_metadata()
+
+
+def _most_specific(failures: Sequence[tuple[Member, Failure]]) -> tuple[Member, Failure]:
+    """Choose the failure to report after the last member could not be reached.
+
+    A wrong setting is reported in preference to an outage. It is permanent only if all members
+    show one: otherwise the request can succeed as soon as another member is back.
+    """
+    wrong = [(member, failure) for member, failure in failures if failure.permanent]
+    member, failure = (wrong or failures)[-1]
+    return member, failure._replace(permanent=len(wrong) == len(failures))

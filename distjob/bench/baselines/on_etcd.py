@@ -1,46 +1,42 @@
-"""The etcd baseline: a transaction with one put, on a gRPC channel configured like distjob's."""
+"""The etcd baseline: a transaction with one put, on distjob's own etcd client."""
 
 from __future__ import annotations
 
-import grpc
-
+from distjob.backend.threads import Threads
+from distjob.backend.world import now
 from distjob.bench.baselines import VALUE
 from distjob.config import Settings
-from distjob_etcd import EtcdSettings
 from distjob_etcd import rpc_pb2 as rpc
-from distjob_etcd.client.members import AUTHENTICATE, STATUS, TXN, create_members
+from distjob_etcd.client.cluster import Cluster
+from distjob_etcd.client.members import STATUS, TXN
 
 _PREFIXES = ("", "/", "distjob/", "/locks/", "/tooz/locks")
 """The key prefixes that distjob and the other libraries put before the namespace."""
+_CLEAR_TIMEOUT = 60.0
 
 
 class EtcdBaseline:
     """The `distjob.bench.baselines.Baseline` for etcd."""
 
-    library = "grpc"
+    library = "h2"
 
     def __init__(self, settings: Settings) -> None:
-        section: EtcdSettings = settings.section
-        self._member, *others = create_members(section, grpc)
-        for member in others:
-            member.channel.close()
+        self._world = Threads()
+        self._cluster = Cluster.from_settings(settings.section, self._world)
         self._namespace = settings.namespace
-        self._metadata: tuple[tuple[str, str], ...] = ()
-        if section.user:
-            login = rpc.AuthenticateRequest(name=section.user, password=section.password)
-            self._metadata = (("token", self._member.calls[AUTHENTICATE](login).token),)
+        now(self._cluster.log_in(self._cluster.deadline()))
         put = rpc.PutRequest(key=f"distjob/{self._namespace}/bare".encode(), value=VALUE)
         self._write = rpc.TxnRequest(success=[rpc.RequestOp(request_put=put)])
 
     @property
     def server(self) -> str:
         """The server's name and version, from the Status call."""
-        status = self._member.calls[STATUS](rpc.StatusRequest(), metadata=self._metadata)
+        status = now(self._cluster.request(STATUS, rpc.StatusRequest()))
         return f"etcd {status.version}"
 
     def write(self) -> object:
         """Run one transaction with one put."""
-        return self._member.calls[TXN](self._write, metadata=self._metadata)
+        return now(self._cluster.request(TXN, self._write, change=True))
 
     def clear_namespace(self) -> None:
         """Delete the namespace under every known prefix, in one transaction."""
@@ -50,8 +46,11 @@ class EtcdBaseline:
             range_end = key[:-1] + bytes([key[-1] + 1])
             delete = rpc.DeleteRangeRequest(key=key, range_end=range_end)
             deletes.append(rpc.RequestOp(request_delete_range=delete))
-        self._member.calls[TXN](rpc.TxnRequest(success=deletes), metadata=self._metadata)
+        request = rpc.TxnRequest(success=deletes)
+        deadline = self._world.monotonic() + _CLEAR_TIMEOUT
+        now(self._cluster.request(TXN, request, change=True, deadline=deadline))
 
     def close(self) -> None:
         """Close the channel."""
-        self._member.channel.close()
+        now(self._cluster.close())
+        self._world.close()

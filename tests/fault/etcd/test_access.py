@@ -268,7 +268,7 @@ def test_tls_verifies_ca_and_server_name_and_accepts_a_supplied_channel(
     with connected(tls_server, server_name="127.0.0.1", **ca, **client_cert) as store:
         exercise(store)
     with pytest.raises(ConfigError, match=r"etcd\.ca_file"), connected(tls_server, **client_cert):
-        pass  # the certificate is not signed by one of gRPC's default CAs
+        pass  # the certificate is not signed by one of the system's CAs
     with (
         pytest.raises(ConfigError, match=r"etcd\.server_name"),
         connected(tls_server, server_name="elsewhere.example", **ca, **client_cert),

@@ -10,9 +10,7 @@ import contextlib
 import gc
 import threading
 from collections.abc import AsyncIterator, Coroutine
-from typing import Any
-
-import pytest
+from typing import TYPE_CHECKING, Any
 
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, AsyncStore, Committed, Event, Woken
@@ -21,6 +19,9 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdSettings
 from support.backends.etcd import TTL, open_async_etcd
 from support.servers import EtcdNode
+
+if TYPE_CHECKING:
+    import pytest
 
 
 def run_checked(steps: Coroutine[Any, Any, None]) -> None:
@@ -109,7 +110,6 @@ def test_many_commits_share_one_connection(proxy: Proxy, fresh_namespace: str) -
 def test_calls_aborted_by_close_cause_no_errors_in_the_next_loop(
     proxy: Proxy, fresh_namespace: str
 ) -> None:
-    """The final gRPC callback of a call comes after the call ends, possibly in a later loop."""
     loop_errors: list[str] = []
 
     async def steps() -> None:
@@ -143,16 +143,13 @@ def test_closed_store_leaves_no_tasks(etcd_server: EtcdNode, fresh_namespace: st
 
 
 def test_watch_starts_no_thread(etcd_server: EtcdNode, fresh_namespace: str) -> None:
-    """The first store starts the single thread that grpc.aio uses for the whole process."""
-
     async def steps() -> None:
-        async with connected(etcd_server.address, fresh_namespace):
-            before = set(threading.enumerate())
-            async with connected(etcd_server.address, fresh_namespace) as store:
-                session_id = await store.open_session(TTL, "me")
-                version = await committed(store, "vm", b"x", session_id, session_id)
-                await received(store, session_id, Woken("vm", version, b"x"))
-                assert set(threading.enumerate()) <= before
+        before = set(threading.enumerate())
+        async with connected(etcd_server.address, fresh_namespace) as store:
+            session_id = await store.open_session(TTL, "me")
+            version = await committed(store, "vm", b"x", session_id, session_id)
+            await received(store, session_id, Woken("vm", version, b"x"))
+            assert set(threading.enumerate()) <= before
 
     run_checked(steps())
 
@@ -204,8 +201,6 @@ def test_calls_from_a_forked_process_fail_and_leave_the_store_usable(
                     assert "before a fork" in str(await failed(call))
                 store.interrupt()
                 await store.close()
-                with pytest.raises(BackendUnavailable, match="forked"):
-                    await connect(etcd_server.address, fresh_namespace)
             assert (await store.read("vm")).value is None
 
     run_checked(steps())

@@ -34,7 +34,7 @@ Connect = Callable[..., Store]
 @pytest.fixture(autouse=True)
 def _fixed_member_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the store try the members in the order in which the test lists them."""
-    monkeypatch.setattr("distjob_etcd.client.members.shuffled", list)
+    monkeypatch.setattr("distjob_etcd.client.cluster.shuffled", list)
 
 
 @pytest.fixture

@@ -45,8 +45,8 @@ def test_large_value_with_many_wakeups_fits_in_one_request(connect: Connect) -> 
 def test_commit_for_too_many_waiters_wakes_the_first_hundred(connect: Connect) -> None:
     """An etcd transaction is limited to 128 operations. The commit must succeed anyway."""
     store, other = connect(), connect()
-    session = store.open_session(TTL, "me")
-    waiters = [other.open_session(TTL, "waiter") for _ in range(140)]
+    session = store.open_session(120.0, "me")  # nothing renews these sessions
+    waiters = [other.open_session(120.0, "waiter") for _ in range(140)]
     reply = store.commit("vm", ABSENT, b"x", session, waiters)
     assert isinstance(reply, Committed)
     expected_event = Woken(vm="vm", version=reply.version, value=b"x")

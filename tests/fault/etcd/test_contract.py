@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -19,8 +18,6 @@ CERTIFICATES = ("server.crt", "server.key", "ca.crt")
 class EtcdHarness(Harness):
     # The abilities that this harness lacks. Tests that need one are skipped.
     cannot = {"small": "a full etcd may apply a rejected commit: see tests/fault/etcd/test_full.py"}  # noqa: RUF012
-    # The accepted exit codes of a forked child. It normally exits with 7.
-    ends_of_a_forked_child = (7, -signal.SIGSEGV)  # gRPC's asyncio may crash in os.fork
 
     def __init__(self, node: EtcdNode, secure: Callable[[], EtcdNode], files: Path) -> None:
         self._node = node
@@ -53,14 +50,6 @@ class EtcdHarness(Harness):
 
 
 class TestEtcdFaults(FaultContract):
-    @pytest.mark.xfail(
-        reason="known fault: gRPC's asyncio can abort a process that forks while a store is open",
-        raises=AssertionError,
-        strict=False,  # the abort depends on what gRPC's threads do at the moment of the fork
-    )
-    def test_forked_child_cannot_use_asyncio_store(self, harness: Harness, namespace: str) -> None:
-        super().test_forked_child_cannot_use_asyncio_store(harness, namespace)
-
     @pytest.fixture
     def harness(
         self, etcd_server: EtcdNode, request: pytest.FixtureRequest, certificates: Path

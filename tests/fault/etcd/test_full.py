@@ -19,7 +19,6 @@ from functools import partial
 from typing import Any
 
 import pytest
-from grpc import StatusCode
 
 from distjob import Client, Job, Lease
 from distjob.backend.opened import Blocking
@@ -32,7 +31,7 @@ from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend, quota
 from distjob_etcd.commit import Commit
 from distjob_etcd.connecting import parse_version
-from distjob_etcd.faults import EtcdFault, Failure
+from distjob_etcd.faults import Code, EtcdFault, Failure
 from support.backends.etcd import open_async_etcd, open_etcd, source_of
 from support.servers import EtcdNode
 from support.wait import until
@@ -180,7 +179,7 @@ OWN_VALUE, OTHER_VALUE, REMOVED = b"mine", b"others", None
 def resolve(store: Store, expected: int) -> Reply:
     """Resolve a commit of `OWN_VALUE` as if etcd had rejected it with NOSPACE; return its reply."""
     source = source_of(store)
-    refusal = Failure(StatusCode.RESOURCE_EXHAUSTED, NO_SPACE).fault("here:1", change=True)
+    refusal = Failure(Code.RESOURCE_EXHAUSTED, NO_SPACE).fault("here:1", change=True)
     commit = Commit(source._layout, "vm", expected, OWN_VALUE, "me", ())
     # `now` runs a coroutine synchronously.
     return now(quota.resolve_commit(source.cluster, commit, refusal, source.cluster.deadline()))

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 
 from distjob.store import ABSENT
-from distjob_etcd import EtcdSettings, backend
+from distjob_etcd import EtcdRecipe, EtcdSettings, backend
 from support.backends.etcd import TTL, commit_waking, open_async_etcd, open_etcd
 from support.servers import EtcdNode
 from support.wait import until
@@ -21,11 +21,14 @@ from support.wait import until
 def test_close_frees_the_watch_call_without_garbage_collection(
     etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    """At shutdown, gRPC's threads are gone, so finalizing a call may deadlock on its lock."""
+    """At shutdown, grpcio's threads are gone, so finalizing a call may deadlock on its lock."""
     before = {id(call) for call in live_grpc_calls()}
     gc.disable()
     try:
-        section = EtcdSettings(endpoints=(etcd_server.address,))
+        section = EtcdRecipe(
+            endpoints=(etcd_server.address,),
+            make=lambda module, name: module.insecure_channel(name),
+        )
         with contextlib.closing(open_etcd(section, fresh_namespace)) as store:
             session = store.open_session(TTL, "me")
             commit_waking(store, session)
@@ -43,7 +46,7 @@ def live_grpc_calls() -> list[Any]:
 
 # The script makes the assertions. A child that passes exits with 7.
 _FORK_SCRIPT = """
-import asyncio, os, signal, sys
+import asyncio, os, sys
 from distjob.config import load, open_backend_async
 from distjob.errors import BackendUnavailable
 settings = load({"backend": "etcd", "namespace": sys.argv[2], "etcd": {"endpoints": [sys.argv[1]]}})
@@ -60,22 +63,20 @@ async def fails(words, *verbs):
         else:
             raise AssertionError
 
-CRASHES = -signal.SIGSEGV, -signal.SIGABRT  # the second by a check of gRPC's poller
-
 async def one():
     store = await connect()
     await store.read("vm")
     await store.close()
 
-def ended(child, *how):
+def ended(child):
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    assert code in (7, *how), code
+    assert code == 7, code
 
-def forked(does, *how):
+def forked(does):
     if not (child := os.fork()):
         asyncio.run(does())
         os._exit(7)
-    ended(child, *how)
+    ended(child)
 
 async def parent():
     store = await connect()
@@ -87,14 +88,14 @@ async def parent():
         store.interrupt()
         await store.close()
         os._exit(7)
-    ended(child, *CRASHES)
+    ended(child)
     reply = await store.commit("vm", 0, b"x", me, (me,))
     assert [event.version for event in await store.receive(me, 5.0)] == [reply.version]
     await store.close()
 
 forked(one)
 asyncio.run(parent())
-forked(lambda: fails("forked", connect()), *CRASHES)
+forked(one)
 """
 
 
@@ -121,14 +122,9 @@ def test_loop_that_ends_with_an_open_store_prints_no_traceback(
     assert "Traceback" not in result.stderr
 
 
-def test_forked_child_gets_an_error_from_the_asyncio_store(
+def test_forked_child_cannot_use_the_asyncio_store_of_its_parent_but_can_open_its_own(
     etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    """A child that was forked before its parent opened a store may open its own.
-
-    gRPC may crash later children in `os.fork`, before they get the error. They must neither hang
-    nor affect the parent.
-    """
     command = [sys.executable, "-c", _FORK_SCRIPT, etcd_server.address, fresh_namespace]
     subprocess.run(command, timeout=60, check=True, capture_output=True)
 

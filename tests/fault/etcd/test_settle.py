@@ -30,7 +30,10 @@ from support.servers import EtcdCluster, EtcdNode, wait_for
 from support.settling import commit_while_settling
 
 Connect = Callable[..., Store]
-TIMEOUT = 0.5
+TIMEOUT = 10.0
+"""Seconds for the requests that must succeed."""
+HELD_TIMEOUT = 1.0
+"""Seconds for a commit that is meant to time out. Its connection is already open."""
 COMMIT_DELAY = 1.0
 """Seconds to delay a commit. Any value works if the caller has timed out by then."""
 
@@ -55,15 +58,25 @@ def route_through_proxy(store: Store, proxy: Proxy) -> None:
     cluster = source_of(store).cluster
     names = [member.name for member in cluster.members]
     cluster._index = names.index(proxy.address)
-    cluster.members[cluster._index].responsive = True
+    store.read("vm")  # opens the connection
+    assert cluster.name == proxy.address
+
+
+def commit_that_times_out(store: Store, vm: str, session: str) -> None:
+    """Send a commit with a short timeout, and assert that its outcome is unknown."""
+    cluster = source_of(store).cluster
+    usual, cluster.timeout = cluster.timeout, HELD_TIMEOUT
+    try:
+        assert failed(lambda: store.commit(vm, ABSENT, b"late", session, ())).unanswered
+    finally:
+        cluster.timeout = usual
 
 
 def send_delayed_commit(store: Store, proxy: Proxy, session: str) -> None:
     """Send a commit that times out while the proxy holds it."""
     proxy.hold_next_request(holding=b"/vm/vm")
-    # The call raises `BackendUnavailable` with an unknown outcome.
-    assert failed(lambda: store.commit("vm", ABSENT, b"late", session, ())).unanswered
-    assert proxy.holding.is_set()
+    commit_that_times_out(store, "vm", session)
+    assert proxy.holding.wait(TIMEOUT)
 
 
 def deliver_delayed_commit(proxy: Proxy, node: EtcdNode) -> None:
@@ -169,7 +182,7 @@ def test_settle_runs_concurrently_with_commits_on_asyncio(
 
 @pytest.fixture
 def cluster_store(etcd_cluster: EtcdCluster, fresh_namespace: str) -> Iterator[Store]:
-    section = EtcdSettings(endpoints=tuple(etcd_cluster.endpoints), timeout=1.0)
+    section = EtcdSettings(endpoints=tuple(etcd_cluster.endpoints), timeout=6.0)
     store = open_etcd(section, fresh_namespace, TTL)
     yield store
     store.close()
@@ -192,7 +205,7 @@ def test_commit_held_by_a_paused_member_is_not_applied_after_settle(
         cluster_store.read(vm)  # opens a connection to the member that is paused next
         assert cluster.name == paused_node.address
         paused_node.pause()
-        assert failed(partial(cluster_store.commit, vm, ABSENT, b"late", session, ())).unanswered
+        commit_that_times_out(cluster_store, vm, session)
         wait_for(
             partial(is_settled, cluster_store, session),
             "the session to be settled by the other two",

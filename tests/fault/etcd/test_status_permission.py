@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
 from click.testing import CliRunner
 
@@ -23,9 +22,9 @@ from distjob.cli.app import cli
 from distjob.config import load, open_backend, open_backend_async
 from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend
-from distjob_etcd.client.calls import BlockingCalls
-from distjob_etcd.client.members import ALARM, MEMBERS, STATUS, Member, Metadata
-from distjob_etcd.faults import Failure
+from distjob_etcd.client.channel import Http2Channel
+from distjob_etcd.client.members import ALARM, MEMBERS, STATUS, Metadata
+from distjob_etcd.faults import Code, Failure
 from support.backends.etcd import open_etcd
 from support.servers import EtcdCluster, EtcdNode
 from support.servers.plan import NEWER_ETCD
@@ -135,11 +134,10 @@ def test_store_opens_if_only_root_may_list_the_members(
 ) -> None:
     """Simulates 3.5.28, which is no longer packaged, by injecting the permission errors."""
     called_methods: set[str] = set()
-    call = BlockingCalls.call
+    call = Http2Channel.call
 
     async def denying_call(
-        calls: BlockingCalls,
-        member: Member,
+        channel: Http2Channel,
         method: str,
         request: Any,
         seconds: float,
@@ -147,10 +145,10 @@ def test_store_opens_if_only_root_may_list_the_members(
     ) -> Any:
         called_methods.add(method)
         if method in (STATUS, MEMBERS, ALARM):
-            return Failure(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
-        return await call(calls, member, method, request, seconds, metadata)
+            return Failure(Code.PERMISSION_DENIED, "etcdserver: permission denied")
+        return await call(channel, method, request, seconds, metadata)
 
-    monkeypatch.setattr(BlockingCalls, "call", denying_call)
+    monkeypatch.setattr(Http2Channel, "call", denying_call)
     settings = EtcdSettings(endpoints=tuple(etcd_cluster.endpoints), timeout=5.0)
     store = open_etcd(settings, fresh_namespace, 10.0)
     try:

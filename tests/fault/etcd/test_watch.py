@@ -159,9 +159,9 @@ def test_crashed_watch_reader_is_reported_and_replaced(
 
 def test_ended_sessions_are_no_longer_watched(connect: Connect) -> None:
     store, other = connect(), connect()
-    session = store.open_session(TTL, "me")
+    session = store.open_session(120.0, "me")  # nothing renews these sessions
     for _ in range(30):
-        other_session = other.open_session(TTL, "x")
+        other_session = other.open_session(120.0, "x")
         assert store.remaining([other_session, "no such"])[other_session] > 0
         other.close_session(other_session)
         assert list(store.receive(session, 5.0)) == [Ended(other_session)]

@@ -23,8 +23,9 @@ if TYPE_CHECKING:
     from xdist.workermanage import WorkerController
 
 LAST = "etcd+asyncio"
-"""After grpc.aio has been used, a forked child may crash. A worker that ran this group therefore
-gets no further group, and every test that forks belongs to a group, `FORKS` if to no other.
+"""After the tests of `EtcdRecipe` have used grpc.aio, a forked child may crash. A worker that ran
+this group therefore gets no further group, and every test that forks belongs to a group, `FORKS` if
+to no other.
 """
 FORKS = "forks"
 ORDER = (  # the longest group first

@@ -5,12 +5,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-import grpc
-
 from distjob.backend.threads import Threads
-from distjob_etcd.client.calls import BlockingCalls
 from distjob_etcd.client.cluster import Cluster
-from distjob_etcd.client.members import Member
 from distjob_etcd.settings import EtcdSettings
 
 if TYPE_CHECKING:
@@ -20,9 +16,8 @@ if TYPE_CHECKING:
 def test_revision_drop_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     """Responses that arrive out of order do not count as a drop."""
     drops: list[int] = []
-    with grpc.insecure_channel("127.0.0.1:1") as channel, caplog.at_level(logging.WARNING):
-        member = Member("here:1", channel)
-        cluster = Cluster([member], BlockingCalls(), EtcdSettings(), Threads())
+    with caplog.at_level(logging.WARNING):
+        cluster = Cluster.from_settings(EtcdSettings(endpoints=("here:1",)), Threads())
         cluster.on_revision_drop = lambda: drops.append(cluster.revision)
         for known, reported in ((0, 10), (10, 12), (10, 11), (12, 12)):
             cluster._check_revision(known, reported)

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-import grpc
 import pytest
 
+from distjob.backend.threads import Threads
+from distjob_etcd import EtcdSettings
 from distjob_etcd import rpc_pb2 as rpc
+from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import Member
 from distjob_etcd.doctor import _check_version
 
 
 @pytest.fixture
-def member() -> Iterator[Member]:
-    with grpc.insecure_channel("127.0.0.1:1") as channel:
-        yield Member("here:1", channel)
+def member() -> Member:
+    return Cluster.from_settings(EtcdSettings(endpoints=("here:1",)), Threads()).members[0]
 
 
 @pytest.mark.parametrize(

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import grpc
 import pytest
 
-from distjob_etcd.faults import EtcdFault, Failure, channel_closed, watch_refused
-
-Code = grpc.StatusCode
+from distjob_etcd.faults import Code, EtcdFault, Failure, channel_closed, watch_refused
 
 MAYBE_APPLIED = (
     (Code.DEADLINE_EXCEEDED, "Deadline Exceeded"),
@@ -26,6 +23,7 @@ MAYBE_APPLIED = (
 NOT_APPLIED = (
     (Code.UNAVAILABLE, "failed to connect to all addresses; last error: UNKNOWN: refused"),
     (Code.UNAVAILABLE, "DNS resolution failed for nowhere:2379"),
+    (Code.UNAVAILABLE, "errors resolving nowhere:2379: [field:hostname lookup error:not found]"),
     (Code.UNAVAILABLE, "etcdserver: no leader"),
     (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests"),
     (Code.PERMISSION_DENIED, "etcdserver: permission denied"),
@@ -116,7 +114,7 @@ def test_next_member_is_tried_after_ambiguous_connection_and_no_leader_errors() 
     for code, text in MAYBE_APPLIED:
         assert Failure(code, text).try_next_member
     retried = [text for code, text in NOT_APPLIED if Failure(code, text).try_next_member]
-    assert retried == [NOT_APPLIED[0][1], NOT_APPLIED[1][1], NOT_APPLIED[2][1]]
+    assert retried == [text for _, text in NOT_APPLIED[:4]]
 
 
 def test_permission_error_names_the_missing_grant() -> None:

@@ -6,14 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-import grpc
 import msgspec
 import pytest
 
+from distjob.backend.threads import Threads
 from distjob.config import load
 from distjob.errors import ConfigError
 from distjob_etcd import EtcdRecipe, EtcdSettings
-from distjob_etcd.client.members import create_members
+from distjob_etcd.client.cluster import Cluster
 from support.backends.etcd import open_etcd
 
 SECRET = "s3cret-p@ss"
@@ -103,7 +103,6 @@ def test_missing_ca_file_raises_config_error() -> None:
 
 
 def test_ca_file_that_is_not_pem_raises_config_error(tmp_path: Path) -> None:
-    """Without this check, gRPC would notice only when it connects, and would only log the error."""
     file = tmp_path / "ca.pem"
     file.write_text("no certificate", encoding="utf-8")
     settings = read(endpoints=["https://127.0.0.1:1"], ca_file=str(file), timeout=0.3)
@@ -117,10 +116,8 @@ def test_each_client_shuffles_the_members() -> None:
     settings = read(endpoints=[*endpoints, "http://h3:2379/"])
     orders = set()
     for _ in range(10):
-        members = create_members(settings, grpc)
+        members = Cluster.from_settings(settings, Threads()).members
         orders.add(tuple(member.name for member in members))
-        for member in members:
-            member.channel.close()
     assert all(sorted(order) == endpoints for order in orders)
     assert len(orders) > 1
 
@@ -138,7 +135,7 @@ def test_recipe_keys_are_rejected_in_a_file_and_repr_hides_the_password(tmp_path
 def test_settings_and_promises_load_without_grpcio() -> None:
     script = (
         "import sys\n"
-        "sys.modules['grpc'] = sys.modules['google.protobuf'] = None\n"
+        "sys.modules['grpc'] = sys.modules['h2'] = sys.modules['google.protobuf'] = None\n"
         "from distjob_etcd import backend\n"
         "backend.settings(); print(sorted(backend.promises))\n"
     )

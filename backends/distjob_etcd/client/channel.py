@@ -1,0 +1,212 @@
+"""The channel to one etcd member: its calls, their timeouts, and the connection that they share.
+
+distjob speaks gRPC itself instead of through grpcio, whose C threads make child processes abort or
+hang after a fork. `distjob_etcd.client.supplied` adapts the grpcio channels that a user supplies.
+
+A request is sent at most once. It moves to a new connection only if the old one certainly did not
+process it. After a request has timed out, all connections to the member are retired, so that the
+next request resolves the name, reads the TLS files and connects again. Other requests in flight
+keep their own timeouts.
+
+Jobs use only transactions. All other requests, which include renewals, are urgent: they are sent
+first, and get a separate connection if the shared one has no free stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import queue
+import threading
+from functools import partial
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from distjob import clock
+from distjob.backend.world import World
+from distjob_etcd import rpc_pb2 as rpc
+from distjob_etcd.client.connection import Connection, LoopConnection, ThreadConnection
+from distjob_etcd.client.dial import Dialer
+from distjob_etcd.client.members import KEEP_ALIVE, METHODS, TXN, WATCH, Metadata, Watch
+from distjob_etcd.client.wire import BUSY, REFUSED, Call, Headers
+from distjob_etcd.faults import CANCELLED, SILENT_ADVICE, Code, Failure
+from distjob_etcd.settings import EtcdSettings
+
+_ATTEMPTS = 4
+"""The most connections that are tried for a request that each of them refuses."""
+_CLOSED = Failure(Code.CANCELLED, "the channel was closed", before_send=True)
+
+
+class _ThreadResults:
+    """The results of one call, for which a thread waits."""
+
+    def __init__(self) -> None:
+        self._results: queue.SimpleQueue[bytes | Failure] = queue.SimpleQueue()
+        self.put = self._results.put
+
+    async def get(self, seconds: float | None) -> bytes | Failure | None:
+        try:
+            return self._results.get(timeout=seconds)
+        except queue.Empty:
+            return None
+
+
+class _TaskResults:
+    """The results of one call, for which a task waits."""
+
+    def __init__(self) -> None:
+        self._results: asyncio.Queue[bytes | Failure | None] = asyncio.Queue()
+        self.put = self._results.put_nowait
+
+    async def get(self, seconds: float | None) -> bytes | Failure | None:
+        if seconds is None:
+            return await self._results.get()
+        timer = asyncio.get_running_loop().call_later(seconds, self.put, None)
+        try:
+            return await self._results.get()
+        finally:
+            timer.cancel()
+
+
+class Http2Channel:
+    """A `Channel` to the endpoint ``name`` that connects on first use, and again when necessary."""
+
+    def __init__(self, name: str, settings: EtcdSettings, world: World) -> None:
+        on_loop = world.kind == "tasks"
+        self._results_class = _TaskResults if on_loop else _ThreadResults
+        self._connection_class = LoopConnection if on_loop else ThreadConnection
+        self._dialer = Dialer(name, settings)
+        self._scheme = "https" if settings.secure else "http"
+        self._lock = threading.RLock()  # reentrant, because a signal handler may use the store
+        self._shared: Connection | None = None
+        self._connections: list[Connection] = []
+        """The shared connection, and the others that still have calls in flight."""
+        self._closed = False
+
+    async def call(self, method: str, request: Any, timeout: float, metadata: Metadata) -> Any:
+        """Send ``request`` once, and return the response or a `Failure`."""
+        deadline = clock.monotonic() + timeout
+        headers, message = self._headers(method, metadata), request.SerializeToString()
+        result: bytes | Failure = REFUSED
+        for _ in range(_ATTEMPTS):
+            separate = result is BUSY  # a renewal must not wait for a stream
+            if (connection := self._connection(separate=separate)) is None:
+                return _CLOSED
+            results = self._results_class()
+            call = Call(headers, results.put, message, urgent=method != TXN)
+            call.stays_open = method == KEEP_ALIVE
+            outcome = None
+            try:
+                connection.post(partial(connection.wire.start, call))
+                outcome = await results.get(max(0.0, deadline - clock.monotonic()))
+            finally:
+                if outcome is None:
+                    sent = _cancel(connection, call)
+                if separate:
+                    connection.close()
+            if outcome is None:
+                return self._timed_out(connection, timeout, sent=sent)
+            if (result := outcome) is not REFUSED and result is not BUSY:
+                break
+            if clock.monotonic() >= deadline:
+                return self._timed_out(connection, timeout, sent=False)
+        return _decode(METHODS[method][1], result)
+
+    def watch(self, metadata: Metadata) -> Watch:
+        """Start a watch stream, without blocking."""
+        results = self._results_class()
+        call = Call(self._headers(WATCH, metadata), results.put, None, urgent=True)
+        return _Http2Watch(self._connection(separate=False), call, results)
+
+    async def close(self) -> None:
+        """Close all connections, which cancels the calls in flight."""
+        with self._lock:
+            self._closed = True
+        for connection in self._connections:
+            connection.close()
+
+    def _headers(self, method: str, metadata: Metadata) -> Headers:
+        return (
+            (":method", "POST"),
+            (":scheme", self._scheme),
+            (":path", method),
+            (":authority", self._dialer.authority),
+            ("content-type", "application/grpc"),
+            ("te", "trailers"),
+            *metadata,
+        )
+
+    def _connection(self, *, separate: bool) -> Connection | None:
+        """Return the shared connection, or a ``separate`` new one. None after `close`."""
+        shared = self._shared
+        if not (separate or self._closed) and shared is not None and shared.usable:
+            return shared
+        with self._lock:
+            if self._closed:
+                return None
+            if self._shared is not shared and not separate:  # another thread has replaced it
+                return self._shared
+            connection = self._connection_class(self._dialer)
+            self._connections = [*(old for old in self._connections if not old.ended), connection]
+            connection.open()
+            if not separate:
+                self._shared = connection
+            return connection
+
+    def _timed_out(self, connection: Connection, timeout: float, *, sent: bool) -> Failure:
+        """Return the failure of a call that timed out, and retire the connections if it was sent.
+
+        An attempt to connect has its own timeout, so that short requests do not keep aborting it.
+        """
+        if not sent:
+            step = "waiting behind other requests" if connection.established else self._dialer.step
+            text = f"timed out after {timeout:.2g} s while {step}"
+            return Failure(Code.DEADLINE_EXCEEDED, text, before_send=True, advice=SILENT_ADVICE)
+        if not connection.retired:  # otherwise the newer connections are not suspect
+            for suspect in self._connections:
+                suspect.retire()
+        return Failure(Code.DEADLINE_EXCEEDED, f"no reply within {timeout:.2g} s")
+
+
+class _Http2Watch:
+    """A `Watch` on ``connection``, which is None if the channel is closed."""
+
+    def __init__(
+        self, connection: Connection | None, call: Call, results: _ThreadResults | _TaskResults
+    ) -> None:
+        self._connection = connection
+        self._call = call
+        self._results = results
+        if connection is None:
+            results.put(_CLOSED)
+        else:
+            connection.post(partial(connection.wire.start, call))
+
+    def send(self, request: rpc.WatchRequest) -> None:
+        if (connection := self._connection) is not None:
+            connection.post(partial(connection.wire.send, self._call, request.SerializeToString()))
+
+    async def receive(self) -> Any:
+        return _decode(rpc.WatchResponse, await self._results.get(None))
+
+    def cancel(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            self._results.put(CANCELLED)
+            _cancel(connection, self._call)
+
+
+def _cancel(connection: Connection, call: Call) -> bool:
+    """Give up ``call``, and return whether it may have been sent."""
+    if sent := not call.claim():
+        connection.post(partial(connection.wire.cancel, call))
+    return sent
+
+
+def _decode(response_type: Any, result: bytes | Failure | None) -> Any:
+    if not isinstance(result, bytes):
+        return result
+    with contextlib.suppress(DecodeError):
+        return response_type.FromString(result)
+    return Failure(Code.INTERNAL, f"the reply is not a valid {response_type.__name__}")

@@ -1,0 +1,271 @@
+"""Open a socket to an etcd member, and classify the ways in which that can fail.
+
+Every attempt resolves the name and reads the TLS files again. An attempt succeeds when the server
+has begun to speak HTTP/2, because with TLS 1.3 a server rejects a client certificate only after the
+client's handshake has finished.
+
+A failure is permanent only if the server has said what is wrong. A connection that is closed
+without a reply may be an outage behind a proxy, but etcd also does that if one side uses TLS and
+the other does not. To tell these apart, the same address is tried once with the other protocol.
+That probe carries no request and no password.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import select
+import socket
+import ssl
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
+
+import msgspec
+
+from distjob import clock
+from distjob.backend.transport import tls_context
+from distjob.errors import ConfigError
+from distjob_etcd import faults
+from distjob_etcd.faults import Code, Failure
+from distjob_etcd.settings import EtcdSettings
+
+T = TypeVar("T")
+Wait: TypeAlias = Callable[[socket.socket, int, float], object]
+"""Waits at most some seconds for `select.poll` events of a socket. It may return early."""
+
+READ_SIZE = 1 << 16
+"""More than a TLS record, so that no decrypted data remains where `select.poll` cannot see it."""
+_SETTINGS_FRAME = b"\x04\x00\x00\x00\x00\x00"
+"""Bytes 3 to 8 of the first frame of every HTTP/2 server."""
+_TLS_ALERT = b"\x15\x03"
+_NOT_YET_VALID = 9
+_WRONG_NAME = (62, 64)
+"""OpenSSL's verification codes for a host name or IP address that the certificate lacks."""
+_NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
+_CLIENT_CERTIFICATE_ALERTS = ("CERTIFICATE", "UNKNOWN_CA", "ACCESS_DENIED", "DECRYPT_ERROR")
+_TLS_OPTION_ALERTS = ("HANDSHAKE_FAILURE", "PROTOCOL", "INSUFFICIENT_SECURITY", "UNRECOGNIZED_NAME")
+
+
+class DialError(Exception):
+    """No connection was made. ``failure`` has the cause and the advice."""
+
+    def __init__(self, text: str, advice: str, *, permanent: bool = False) -> None:
+        super().__init__(text)
+        self.failure = Failure(
+            Code.UNAVAILABLE, text, before_send=True, advice=advice, permanent=permanent
+        )
+
+
+class Dialer:
+    """Connects to the endpoint ``name``, which is ``host:port``."""
+
+    def __init__(self, name: str, settings: EtcdSettings) -> None:
+        host, _, port = name.rpartition(":")
+        self._host, self._port = host.strip("[]"), int(port)
+        self._settings = settings
+        self._server_name = settings.server_name or self._host.partition("%")[0]
+        self._tried: list[Any] = []
+        """The addresses that were tried, the most recent one last."""
+        self.step = "connecting"
+        """The step of the latest attempt, for the message after a timeout."""
+
+    @property
+    def authority(self) -> str:
+        """The value of HTTP/2's ``:authority`` header."""
+        name = self._server_name
+        return f"[{name}]:{self._port}" if ":" in name else f"{name}:{self._port}"
+
+    def dial(self, preface: bytes, wait: Wait) -> tuple[socket.socket, bytes]:
+        """Connect and send ``preface``. Return the non-blocking socket and the first bytes read.
+
+        Raises:
+            DialError: The attempt failed.
+            TimeoutError: The server did not answer within the timeout of the settings.
+        """
+        context = self._context() if self._settings.secure else None
+        addresses = self._resolve()
+        deadline = clock.monotonic() + self._settings.timeout
+        errors: list[DialError | TimeoutError] = []
+        # A silent address leaves time for one more. The next attempt begins with the others.
+        share = self._settings.timeout / min(len(addresses), 2)
+        for address in addresses:
+            self._tried = [*(old for old in self._tried[-20:] if old != address), address]
+            try:
+                return self._dial(_Attempt(address, preface, wait, share), context)
+            except (DialError, TimeoutError) as error:
+                errors.append(error)
+            if clock.monotonic() >= deadline:
+                break
+        # "localhost" may be refused on IPv6 and show the real problem on IPv4.
+        permanent = (e for e in errors if isinstance(e, DialError) and e.failure.permanent)
+        raise next(permanent, errors[-1])
+
+    def _context(self) -> ssl.SSLContext:
+        settings = self._settings
+        if not settings.ca_file and (roots := os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH")):
+            settings = msgspec.structs.replace(settings, ca_file=roots)
+        try:
+            context = tls_context(settings, "etcd")
+        except (ConfigError, OSError) as error:
+            raise DialError(str(error), faults.FILE_ADVICE, permanent=True) from None
+        # Python 3.13 turns this on, and would reject private CAs that etcd's own client accepts.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        context.set_alpn_protocols(["h2"])
+        return context
+
+    def _resolve(self) -> list[Any]:
+        """Return the addresses of the name. Those that were tried most recently come last."""
+        self.step = "resolving the name"
+        try:
+            found = socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+        except UnicodeError:
+            text = f"{self._host!r} is not a valid host name"
+            raise DialError(text, "correct etcd.endpoints", permanent=True) from None
+        except OSError as error:  # not permanent: the name of a pod appears when the pod is ready
+            text = f"the name cannot be resolved ({error.strerror})"
+            raise DialError(text, faults.DNS_ADVICE) from None
+        order = {address: index for index, address in enumerate(self._tried)}
+        return sorted(found, key=lambda address: order.get(address, -1))
+
+    def _dial(
+        self, attempt: _Attempt, context: ssl.SSLContext | None
+    ) -> tuple[socket.socket, bytes]:
+        with contextlib.ExitStack() as closing:
+            closing.callback(attempt.close)
+            self.step = "connecting"
+            try:
+                attempt.connect()
+            except TimeoutError:
+                raise
+            except OSError as error:
+                text = f"cannot connect ({error.strerror})"
+                raise DialError(text, faults.UNREACHABLE_ADVICE) from None
+            try:
+                if context is not None:
+                    self.step = "in the TLS handshake"
+                    attempt.start_tls(context, self._server_name)
+                self.step = "waiting for the server's first reply"
+                reply = attempt.greet()
+            except TimeoutError:
+                raise
+            except (OSError, ValueError) as error:
+                raise _tls_error(error) or self._closed_early(attempt) from None
+            if reply.startswith(_TLS_ALERT):
+                raise _wrong_scheme(server_uses_tls=True)
+            if reply[3:9] != _SETTINGS_FRAME:
+                text = f"the server does not speak gRPC; its reply begins with {reply[:24]!r}"
+                raise DialError(text, faults.NOT_ETCD_ADVICE, permanent=True)
+            closing.pop_all()
+            return attempt.socket, reply
+
+    def _closed_early(self, attempt: _Attempt) -> DialError:
+        """Return the error for a connection that was closed without a reply."""
+        secure, other_protocol = self._settings.secure, False
+        try:
+            attempt.close()
+            attempt.connect()
+            if secure:
+                other_protocol = attempt.greet()[3:9] == _SETTINGS_FRAME
+            else:  # this context trusts no CA, so a TLS server causes a verification error
+                attempt.start_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), self._server_name)
+        except OSError as error:
+            other_protocol = isinstance(error, ssl.SSLCertVerificationError)
+        if other_protocol:
+            return _wrong_scheme(server_uses_tls=not secure)
+        return DialError(f"the connection was closed while {self.step}", faults.CUT_ADVICE)
+
+
+class _Attempt:
+    """The steps of connecting to one address, which must all finish within ``seconds``."""
+
+    socket: socket.socket
+
+    def __init__(self, address: Any, preface: bytes, wait: Wait, seconds: float) -> None:
+        self._family, _, _, _, self._address = address
+        self._preface = preface
+        self._wait = wait
+        self._deadline = clock.monotonic() + seconds
+
+    def connect(self) -> None:
+        self.socket = socket.socket(self._family)
+        self.socket.settimeout(0)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._finish(self._try_connect, select.POLLOUT)
+
+    def start_tls(self, context: ssl.SSLContext, name: str) -> None:
+        self.socket = secure = context.wrap_socket(
+            self.socket, server_hostname=name, do_handshake_on_connect=False
+        )
+        self._finish(secure.do_handshake, select.POLLIN)
+
+    def greet(self) -> bytes:
+        """Send the preface of HTTP/2, and return the beginning of the reply."""
+        with contextlib.suppress(OSError):  # a TLS alert that explains the error may be readable
+            self.socket.sendall(self._preface)  # it fits into an empty send buffer
+        reply = b""
+        while len(reply) < 9 and not reply.startswith(_TLS_ALERT):
+            if not (data := self._finish(partial(self.socket.recv, READ_SIZE), select.POLLIN)):
+                raise ConnectionResetError
+            reply += data
+        return reply
+
+    def close(self) -> None:
+        if hasattr(self, "socket"):
+            self.socket.close()
+
+    def _try_connect(self) -> None:
+        """Start connecting, or report the progress of the first call."""
+        if (code := self.socket.connect_ex(self._address)) not in (0, errno.EISCONN):
+            raise OSError(code, os.strerror(code))
+
+    def _finish(self, operation: Callable[[], T], event: int) -> T:
+        """Repeat a non-blocking ``operation`` until it succeeds or the deadline passes."""
+        while True:
+            try:
+                return operation()
+            except ssl.SSLWantWriteError:
+                awaited = select.POLLOUT
+            except (BlockingIOError, ssl.SSLWantReadError):
+                awaited = event
+            if (seconds := self._deadline - clock.monotonic()) <= 0:
+                raise TimeoutError
+            self._wait(self.socket, awaited, seconds)
+
+
+def _wrong_scheme(*, server_uses_tls: bool) -> DialError:
+    if server_uses_tls:
+        return DialError("the server uses TLS", "use https:// in etcd.endpoints", permanent=True)
+    advice = "remove https:// from etcd.endpoints, or turn on TLS in etcd"
+    return DialError("the server does not use TLS", advice, permanent=True)
+
+
+def _tls_error(error: OSError | ValueError) -> DialError | None:
+    """Return the error for a failed handshake, or None if the peer only closed the connection."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        text = f"the server's certificate was rejected ({error.verify_message.rstrip('.')})"
+        advice = "set etcd.ca_file to the CA that signed it"
+        if error.verify_code in _WRONG_NAME:
+            advice = "use a name from the certificate in etcd.endpoints or etcd.server_name"
+        elif "expired" in error.verify_message:
+            advice = "renew the certificate, or correct this host's clock"
+        elif error.verify_code == _NOT_YET_VALID:
+            return DialError(text, "wait until it is valid, or correct this host's clock")
+        return DialError(text, advice, permanent=True)
+    if not isinstance(error, OSError):
+        text = f"the TLS server name is invalid ({error})"
+        return DialError(text, "correct etcd.server_name", permanent=True)
+    reason = getattr(error, "reason", None) or ""
+    if not reason or "EOF" in reason:
+        return None
+    if reason in _NOT_TLS:
+        return _wrong_scheme(server_uses_tls=False)
+    if "ALERT" in reason and any(part in reason for part in _CLIENT_CERTIFICATE_ALERTS):
+        text = f"the server requires a valid client certificate ({reason})"
+        return DialError(text, faults.CLIENT_CERTIFICATE_ADVICE, permanent=True)
+    text = f"the TLS handshake failed ({reason})"
+    if any(part in reason for part in _TLS_OPTION_ALERTS):
+        advice = "check etcd.cert_file, and the server's TLS versions and cipher suites"
+        return DialError(text, advice, permanent=True)
+    return DialError(text, "check the log of etcd, or of the proxy in front of it")

@@ -1,0 +1,209 @@
+"""Every way in which connecting to etcd can fail, with its error class and its advice.
+
+`ConfigError` is only for what the operator must change, and `BackendUnavailable` only for what may
+pass. Each cause and its message is also recorded as a property in pytest's JUnit report.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import socketserver
+import ssl
+import threading
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trustme
+
+from distjob.errors import BackendUnavailable, ConfigError
+from distjob_etcd import EtcdSettings
+from support.servers import EtcdNode
+from support.servers.machine import free_port
+
+Check = Callable[..., None]
+Spawn = Callable[..., EtcdNode]
+SECRET = "s3cret-p@ss"
+
+
+@pytest.fixture
+def fails(open_store: Any, record_property: Any) -> Check:
+    """Return a function that connects, and asserts the error's class and parts of its message."""
+
+    def fails(cause: str, kind: type[Exception], words: str, *endpoints: str, **keys: Any) -> None:
+        section = EtcdSettings(endpoints=endpoints, **{"timeout": 20.0, **keys})
+        with pytest.raises(kind, match=words) as caught:
+            open_store(section, "ns", 60.0).close()
+        assert not getattr(caught.value, "unanswered", False)
+        assert SECRET not in str(caught.value)
+        record_property(cause, f"{kind.__name__}: {caught.value}")
+
+    return fails
+
+
+@contextlib.contextmanager
+def serving(handle: Callable[[socket.socket], object]) -> Iterator[str]:
+    """Call ``handle`` with each connection to the yielded address, and then close it."""
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            with contextlib.suppress(OSError):
+                handle(self.request)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            yield f"127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
+            thread.join()
+
+
+def test_network_failures_may_pass(fails: Check, monkeypatch: pytest.MonkeyPatch) -> None:
+    refused = f"127.0.0.1:{free_port()}"
+    fails("nothing listens", BackendUnavailable, "refused.*etcd is running", refused)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        words = "timed out.*firewall"
+        fails("the server is silent", BackendUnavailable, words, address, timeout=0.3)
+        fails("the handshake hangs", BackendUnavailable, words, f"https://{address}", timeout=0.3)
+    for handle in (lambda _: None, lambda connection: connection.recv(1)):
+        with serving(handle) as address:
+            words = "was closed.*behind the proxy"
+            fails("a proxy closes the connection", BackendUnavailable, words, address)
+            fails("a proxy cuts the TLS handshake", BackendUnavailable, words, f"https://{address}")
+    # With this flag the resolver rejects every name without asking a DNS server.
+    numeric = partial(socket.getaddrinfo, flags=socket.AI_NUMERICHOST)
+    monkeypatch.setattr(socket, "getaddrinfo", numeric)
+    fails("the name is unknown", BackendUnavailable, "resolved.*DNS", "etcd.test:2379")
+    fails("the name is invalid", ConfigError, "not a valid host name", "etcd..test:2379")
+
+
+def test_server_of_another_protocol_is_a_wrong_setting(fails: Check, etcd_server: EtcdNode) -> None:
+    https = f"https://{etcd_server.address}"
+    fails("https:// without TLS in etcd", ConfigError, "does not use TLS: remove https", https)
+
+    def answer_http(connection: socket.socket) -> None:
+        connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        while connection.recv(4096):
+            pass
+
+    with serving(answer_http) as address:
+        fails("an HTTP/1 server or proxy", ConfigError, "HTTP/1.1 400.*client port", address)
+        fails("https:// to HTTP/1", ConfigError, "does not use TLS", f"https://{address}")
+
+
+def test_wrong_setting_may_pass_while_another_member_is_down(
+    fails: Check, etcd_server: EtcdNode, certificates: Path
+) -> None:
+    """The members are tried in random order, which must not change the error."""
+    endpoints = f"https://{etcd_server.address}", f"https://127.0.0.1:{free_port()}"
+    cause, ca_file = "one member is wrong, one is down", str(certificates / "ca.crt")
+    for _ in range(8):
+        fails(cause, BackendUnavailable, "not use TLS", *endpoints, ca_file=ca_file)
+
+
+def test_unusable_tls_files_are_wrong_settings(
+    fails: Check, certificates: Path, tmp_path: Path
+) -> None:
+    address = f"https://127.0.0.1:{free_port()}"
+    (text := tmp_path / "text").write_text("no PEM")
+    cert, key = str(certificates / "client.crt"), str(certificates / "client.key")
+    missing, other_key = str(tmp_path / "missing"), str(certificates / "server.key")
+    for cause, words, keys in (
+        ("ca_file is missing", "ca_file.*No such file", {"ca_file": missing}),
+        ("ca_file is unreadable", "ca_file.*cannot be read", {"ca_file": str(tmp_path)}),
+        ("ca_file is not PEM", "ca_file.*no PEM", {"ca_file": str(text)}),
+        ("cert_file is missing", "cert_file.*No such", {"cert_file": missing, "key_file": key}),
+        ("key_file is missing", "key_file.*No such", {"cert_file": cert, "key_file": missing}),
+        (
+            "the key does not match",
+            "key_file.*MISMATCH",
+            {"cert_file": cert, "key_file": other_key},
+        ),
+    ):
+        fails(cause, ConfigError, words, address, **keys)
+
+
+def issue(ca: trustme.CA, stem: Path, name: str, **validity: datetime) -> dict[str, str]:
+    """Write a certificate for ``name`` to ``stem``.crt and .key, and return the client settings."""
+    issued = ca.issue_cert(name, common_name=stem.name, **validity)  # type: ignore[arg-type]
+    issued.cert_chain_pems[0].write_to_path(cert := stem.with_suffix(".crt"))
+    issued.private_key_pem.write_to_path(key := stem.with_suffix(".key"))
+    return {"cert_file": str(cert), "key_file": str(key)}
+
+
+EXPIRED = {"not_after": datetime(2001, 1, 1, tzinfo=UTC)}
+FUTURE = {"not_before": datetime(2999, 1, 1, tzinfo=UTC)}
+
+
+@pytest.mark.parametrize("spawner", ["spawn_etcd", "spawn_newer_etcd"])
+def test_tls_failures_name_the_side_that_is_wrong(
+    fails: Check, spawner: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    ca = trustme.CA()
+    ca.cert_pem.write_to_path(tmp_path / "ca.crt")
+    issue(ca, tmp_path / "server", "127.0.0.1")
+    node = request.getfixturevalue(spawner)(
+        *("--cert-file={dir}/server.crt", "--key-file={dir}/server.key"),
+        *("--trusted-ca-file={dir}/ca.crt", "--client-cert-auth"),
+        scheme="https",
+        files=[tmp_path / name for name in ("server.crt", "server.key", "ca.crt")],
+    )
+    https, trust = f"https://{node.address}", {"ca_file": str(tmp_path / "ca.crt")}
+    good = issue(ca, tmp_path / "good", "client.test")
+    fails("no https:// with TLS in etcd", ConfigError, "uses TLS: use https", node.address)
+    fails("the server's CA is unknown", ConfigError, "issuer.*etcd.ca_file", https, **good)
+    wrong_name = {"server_name": "other.test", **trust, **good}
+    fails("the server's name differs", ConfigError, "mismatch.*server_name", https, **wrong_name)
+    for cause, identity in (
+        ("no client certificate", {}),
+        ("the client's CA is unknown", issue(trustme.CA(), tmp_path / "foreign", "client.test")),
+        ("the client's certificate expired", issue(ca, tmp_path / "old", "c.test", **EXPIRED)),
+    ):
+        fails(cause, ConfigError, "client certificate.*etcd.cert_file", https, **trust, **identity)
+
+
+def test_tls_failures_of_a_proxy_are_classified(fails: Check, tmp_path: Path) -> None:
+    ca = trustme.CA()
+    ca.cert_pem.write_to_path(tmp_path / "ca.crt")
+    for cause, kind, words, validity in (
+        ("the server's certificate expired", ConfigError, "expired.*renew", EXPIRED),
+        ("the server's certificate is early", BackendUnavailable, "not yet valid.*clock", FUTURE),
+        ("a TLS proxy has no backend", BackendUnavailable, "closed.*behind the proxy", {}),
+        ("no cipher suite is shared", ConfigError, "HANDSHAKE_FAILURE.*cipher", None),
+    ):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(*issue(ca, tmp_path / "s", "127.0.0.1", **validity or {}).values())
+        if validity is None:
+            context.maximum_version = ssl.TLSVersion.TLSv1_2
+            context.set_ciphers("ECDHE-RSA-AES128-GCM-SHA256")  # the certificate has no RSA key
+
+        def shake_hands(connection: socket.socket, context: ssl.SSLContext = context) -> None:
+            context.wrap_socket(connection, server_side=True).close()
+
+        with serving(shake_hands) as address:
+            fails(cause, kind, words, f"https://{address}", ca_file=str(tmp_path / "ca.crt"))
+
+
+def test_refused_login_and_missing_rights_are_wrong_settings(
+    fails: Check, spawn_etcd: Spawn
+) -> None:
+    node = spawn_etcd("--bcrypt-cost=4")
+    for command in (
+        *("user add root:root", "role add root", "user grant-role root root"),
+        *(f"user add plain:{SECRET}", "auth enable"),
+    ):
+        node.cli(*command.split())
+    for cause, words, keys in (
+        ("no user", "etcd.user", {}),
+        ("a wrong password", "etcd.password", {"user": "plain", "password": f"{SECRET}x"}),
+        ("an unknown user", "etcd.user", {"user": "nobody", "password": SECRET}),
+        ("no rights", "readwrite on the prefix distjob/ns/", {"user": "plain", "password": SECRET}),
+    ):
+        fails(cause, ConfigError, words, node.address, **keys)

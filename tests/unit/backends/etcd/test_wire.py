@@ -1,0 +1,182 @@
+"""gRPC on HTTP/2, against the server side of h2: above all, which failed calls count as unsent."""
+
+from __future__ import annotations
+
+import struct
+
+import pytest
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.settings import SettingCodes
+
+from distjob_etcd.client.wire import BUSY, REFUSED, Call, Wire
+from distjob_etcd.faults import ENDED, Code, Failure
+
+HEADERS = ((":method", "POST"), (":scheme", "http"), (":path", "/x"), (":authority", "etcd"))
+LOST = Failure(Code.UNAVAILABLE, "lost")
+
+
+def framed(message: bytes) -> bytes:
+    return struct.pack(">BI", 0, len(message)) + message
+
+
+def goaway(last_stream_id: int) -> bytes:
+    """Return a GOAWAY frame. h2 would refuse to send anything after its own."""
+    return b"\x00\x00\x08\x07\x00\x00\x00\x00\x00" + struct.pack(">II", last_stream_id, 0)
+
+
+class Peer:
+    """A `Wire` that is connected to a server, and the results of its calls by name."""
+
+    def __init__(self, streams: int = 100) -> None:
+        self.wire = Wire()
+        self.server = H2Connection(H2Configuration(client_side=False))
+        self.server.initiate_connection()
+        self.server.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: streams})
+        self.results: dict[str, list[bytes | Failure]] = {}
+        self.seen: list[events.Event] = []
+        self.exchange()
+
+    def exchange(self) -> None:
+        """Move all bytes in both directions; those for the client arrive one at a time."""
+        for _ in range(3):
+            for byte in self.server.data_to_send():
+                self.wire.receive_data(bytes([byte]))
+            self.seen += self.server.receive_data(self.wire.data_to_send())
+
+    def start(self, name: str, request: bytes | None = b"?", *, urgent: bool = False) -> Call:
+        call = Call(HEADERS, self.results.setdefault(name, []).append, request, urgent=urgent)
+        self.wire.start(call)
+        self.exchange()
+        return call
+
+    def reply(self, call: Call, data: bytes, status: str = "0", text: str = "") -> None:
+        self.server.send_headers(call.stream_id, [(":status", "200")])
+        self.server.send_data(call.stream_id, data)
+        trailers = [("grpc-status", status), ("grpc-message", text)]
+        self.server.send_headers(call.stream_id, trailers, end_stream=True)
+        self.exchange()
+
+    def streams(self, kind: type[events.Event]) -> list[int]:
+        return [event.stream_id for event in self.seen if isinstance(event, kind)]  # type: ignore[attr-defined]
+
+
+def test_lost_connection_leaves_only_waiting_calls_unsent() -> None:
+    peer = Peer(streams=1)
+    peer.start("sent"), peer.start("waiting")
+    peer.wire.fail(LOST)
+    peer.start("late")
+    assert peer.results == {"sent": [LOST], "waiting": [REFUSED], "late": [REFUSED]}
+    assert (LOST.unsent, REFUSED.unsent) == (False, True)
+
+
+def test_call_that_its_caller_has_claimed_is_never_sent() -> None:
+    peer = Peer(streams=1)
+    first, abandoned, last = peer.start("first"), peer.start("abandoned"), peer.start("last")
+    assert (first.claim(), abandoned.claim()) == (False, True)
+    peer.reply(first, framed(b"!"))
+    assert peer.streams(events.RequestReceived) == [first.stream_id, last.stream_id]
+
+
+def test_goaway_refuses_later_streams_and_lets_earlier_ones_finish() -> None:
+    peer = Peer()
+    peer.start("watch", None)
+    early = peer.start("early")
+    peer.start("late")
+    peer.wire.receive_data(goaway(2**31 - 1))
+    assert peer.results == {"watch": [ENDED], "early": [], "late": []}
+    peer.wire.receive_data(goaway(early.stream_id))
+    peer.start("new")
+    assert not peer.wire.finished
+    peer.reply(early, framed(b"!"))
+    assert peer.results == {"watch": [ENDED], "early": [b"!"], "late": [REFUSED], "new": [REFUSED]}
+    assert peer.wire.finished
+
+
+@pytest.mark.parametrize("code", list(ErrorCodes))
+def test_reset_means_unsent_only_with_refused_stream(code: ErrorCodes) -> None:
+    peer = Peer()
+    peer.server.reset_stream(peer.start("call").stream_id, code)
+    peer.exchange()
+    [failure] = peer.results["call"]
+    assert isinstance(failure, Failure)
+    assert failure.unchanged == (code is ErrorCodes.REFUSED_STREAM)
+
+
+@pytest.mark.parametrize(
+    ("data", "status", "text", "code", "unchanged"),
+    [
+        (b"", "7", "etcdserver:%20permission denied", Code.PERMISSION_DENIED, True),
+        (b"", "2", "etcdserver: permission denied", Code.PERMISSION_DENIED, True),
+        (framed(b"!"), "14", "etcdserver: request timed out", Code.UNAVAILABLE, False),
+        (b"", "99", "new", Code.UNKNOWN, False),
+        (b"", "0", "", Code.INTERNAL, False),
+        (framed(b"cut")[:-1], "0", "", Code.INTERNAL, False),
+        (b"\x01" + framed(b"compressed")[1:], "0", "", Code.INTERNAL, False),
+    ],
+)
+def test_reply_without_success_and_a_whole_message_is_a_failure(
+    data: bytes, status: str, text: str, code: Code, unchanged: bool
+) -> None:
+    peer = Peer()
+    peer.reply(peer.start("call"), data, status, text)
+    [failure] = peer.results["call"]
+    assert isinstance(failure, Failure)
+    assert (failure.code, failure.unchanged) == (code, unchanged)
+
+
+@pytest.mark.parametrize(("status", "permanent"), [("404", True), ("503", False)])
+def test_http_error_of_a_proxy_leaves_the_outcome_unknown(status: str, permanent: bool) -> None:
+    peer = Peer()
+    peer.server.send_headers(peer.start("call").stream_id, [(":status", status)], end_stream=True)
+    peer.exchange()
+    [failure] = peer.results["call"]
+    assert isinstance(failure, Failure)
+    fault = failure.fault("here:1", change=True)
+    assert (fault.made, fault.unfit, status in str(fault)) == ("unknown", permanent, True)
+
+
+def test_protocol_violation_ends_all_calls_with_an_unknown_outcome() -> None:
+    peer = Peer()
+    peer.start("call")
+    peer.wire.receive_data(b"\x00\x00\x01\x00\x00\x00\x00\x00\x00x")  # DATA on stream 0
+    [failure] = peer.results["call"]
+    assert isinstance(failure, Failure)
+    assert not failure.unchanged
+    assert peer.wire.finished
+
+
+def test_urgent_call_waits_neither_for_a_stream_nor_behind_other_data() -> None:
+    peer = Peer(streams=2)
+    peer.start("large", bytes(200_000))
+    urgent = peer.start("urgent", urgent=True)
+    peer.start("third", urgent=True)
+    assert peer.results["third"] == [BUSY]
+    peer.server.increment_flow_control_window(10)
+    peer.server.increment_flow_control_window(10, stream_id=1)
+    peer.exchange()
+    assert peer.streams(events.StreamEnded) == [urgent.stream_id]
+
+
+def test_call_that_stays_open_ends_its_side_after_the_response() -> None:
+    peer = Peer()
+    results: list[bytes | Failure] = []
+    call = Call(HEADERS, results.append, b"?", urgent=True)
+    call.stays_open = True
+    peer.wire.start(call)
+    peer.exchange()
+    assert peer.streams(events.StreamEnded) == []
+    peer.server.send_headers(call.stream_id, [(":status", "200")])
+    peer.server.send_data(call.stream_id, framed(b"!"))
+    peer.exchange()
+    assert (results, peer.streams(events.StreamEnded)) == ([b"!"], [call.stream_id])
+
+
+def test_connection_is_retired_when_its_stream_ids_run_out() -> None:
+    peer = Peer()
+    peer.wire._http.highest_outbound_stream_id = 2**31 - 1
+    peer.start("call")
+    assert peer.results == {"call": [REFUSED]}
+    assert peer.wire.finished
