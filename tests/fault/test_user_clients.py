@@ -25,6 +25,7 @@ import distjob_zookeeper
 from distjob import Job
 from distjob.config import Settings
 from distjob.errors import ConfigError
+from support.backends.redis import StreamingProvider
 from support.servers import EtcdNode, RedisServer, ZookeeperNode
 
 Use = Callable[[Any], None]
@@ -118,20 +119,29 @@ def sharing(client: Any, server: RedisServer, namespace: str) -> Settings:
     return Settings(backend="redis", namespace=namespace, section=section)
 
 
+@pytest.fixture(params=["plain", "streaming"])
+def options(request: pytest.FixtureRequest, redis_server: RedisServer) -> dict[str, Any]:
+    """Return the arguments of a Redis client, without and with a provider of rotating tokens."""
+    provider = StreamingProvider() if request.param == "streaming" else None
+    address = {"host": redis_server.host, "port": redis_server.port}
+    return {**address, "protocol": 2, "max_connections": 5, "credential_provider": provider}
+
+
 def test_factory_that_returns_the_applications_redis_client_keeps_its_connection(
-    redis_server: RedisServer, fresh_namespace: str
+    redis_server: RedisServer, fresh_namespace: str, options: dict[str, Any]
 ) -> None:
-    with redis.Redis.from_url(redis_server.url, protocol=2) as client:
+    with redis.Redis(**options) as client:
         connection_id = client.client_id()
         use_blocking(sharing(client, redis_server, fresh_namespace))
         assert client.client_id() == connection_id
+        assert client.connection_pool.max_connections == 5
 
 
 def test_factory_that_returns_the_applications_asyncio_redis_client_keeps_its_connection(
-    redis_server: RedisServer, fresh_namespace: str
+    redis_server: RedisServer, fresh_namespace: str, options: dict[str, Any]
 ) -> None:
     async def steps() -> None:
-        async with redis.asyncio.Redis.from_url(redis_server.url, protocol=2) as client:
+        async with redis.asyncio.Redis(**options) as client:
             connection_id = await client.client_id()
             with pytest.raises(ConfigError, match="RedisRecipe"):
                 await use_async(client)

@@ -14,6 +14,24 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from redis.credentials import StreamingCredentialProvider
+
+
+class _TokenRelay:
+    """Replaces a pool's ``re_auth_callback``, to pass new tokens to our connections as well.
+
+    A streaming credential provider has only one listener, which serves the pool's own connections.
+    """
+
+    def __init__(self, callback: Callable[[Any], Any]) -> None:
+        self._callback = callback
+        self.connections: set[Any] = set()
+
+    def __call__(self, token: Any) -> Any:
+        for connection in self.connections.copy():
+            connection.set_re_auth_token(token)
+        return self._callback(token)
+
 
 class _Connector:
     """Creates a new connection object for each connection.
@@ -26,9 +44,20 @@ class _Connector:
     def __init__(self, pool: Any, login: Callable[[], Mapping[str, Any]]) -> None:
         self._pool = pool
         self._login = login
+        self._token_receivers: set[Any] = set()
+        """The open connections. With a streaming provider, the pool's relay has the same set."""
+        provider = pool.connection_kwargs.get("credential_provider")
+        if isinstance(provider, StreamingCredentialProvider):
+            if not isinstance(pool.re_auth_callback, _TokenRelay):
+                pool.re_auth_callback = _TokenRelay(pool.re_auth_callback)
+            self._token_receivers = pool.re_auth_callback.connections
 
     def _create(self) -> Any:
-        return self._pool.connection_class(**{**self._pool.connection_kwargs, **self._login()})
+        # After a failed health check, redis-py would reconnect without our checks of the server.
+        options = {**self._pool.connection_kwargs, **self._login(), "health_check_interval": 0}
+        connection = self._pool.connection_class(**options)
+        self._token_receivers.add(connection)
+        return connection
 
 
 class BlockingConnector(_Connector):
@@ -53,11 +82,13 @@ class BlockingConnector(_Connector):
     def release(self, connection: Any) -> None:
         """Forget a connection that has been closed."""
         self._open.discard(connection)
+        self._token_receivers.discard(connection)
 
     def disconnect(self) -> None:
         """Close all connections, including those in use."""
         for connection in self._open.copy():
             connection.disconnect()
+            self.release(connection)
 
 
 class AsyncConnector(_Connector):
@@ -80,12 +111,14 @@ class AsyncConnector(_Connector):
         try:
             await connection.connect()
         except BaseException:
+            await self.release(connection)
             await connection.disconnect(nowait=True)
             raise
         return connection
 
     async def release(self, connection: Any) -> None:
-        """Do nothing, because connections are not reused."""
+        """Forget a connection that has been closed."""
+        self._token_receivers.discard(connection)
 
     async def disconnect(self, *, inuse_connections: bool) -> None:
         """Do nothing, because there are no idle connections."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import ssl
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -14,7 +13,6 @@ import redis
 import redis.asyncio
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
-from redis.credentials import StreamingCredentialProvider
 from redis.retry import Retry
 
 from distjob.backend.credentials import current
@@ -44,7 +42,7 @@ class ServerFactory:
         self.world = world
         self._url = connection_of(settings)
         self._login_url = parse_url(settings.url)
-        """The last valid content of ``url_file``."""
+        """The last valid content of ``url_file`` that names the same server."""
         self._make = settings.make if isinstance(settings, RedisRecipe) else None
         self._group = ServerGroup(world)
         is_asyncio = world.kind == "tasks"
@@ -94,9 +92,14 @@ class ServerFactory:
         return self._create(self._tcp_options(address), lambda: _login(sentinel, Url()))
 
     def _data_login(self) -> dict[str, Any]:
-        """Return the present credentials for the data servers. A new address is not followed."""
+        """Return the present credentials for the data servers.
+
+        A URL with a new address is ignored, because its password belongs to another server.
+        """
         with suppress(Mistake):  # the file may be half written
-            self._login_url = parse_url(current(self.settings.url))
+            new, old = parse_url(current(self.settings.url)), self._login_url
+            if (new.host, new.port, new.path) == (old.host, old.port, old.path):
+                self._login_url = new
         return _login(self.settings, self._login_url)
 
     def _tcp_options(self, address: Address) -> dict[str, Any]:
@@ -151,15 +154,10 @@ class ServerFactory:
             raise ConfigError(msg)
         pool = client.connection_pool
         given = pool.connection_kwargs
-        if isinstance(given.get("credential_provider"), StreamingCredentialProvider):
-            connector = None  # redis-py passes new tokens only to the connections of its pool
-            if not isinstance(pool, self._module.BlockingConnectionPool):
-                pool.max_connections = sys.maxsize
-        else:
-            has_own_login = given.get("credential_provider") or any(
-                given.get(name) != value for name, value in first_login.items()
-            )
-            connector = self._connector_class(pool, dict if has_own_login else login)
+        has_own_login = given.get("credential_provider") or any(
+            given.get(name) != value for name, value in first_login.items()
+        )
+        connector = self._connector_class(pool, dict if has_own_login else login)
         server = self._server_class(client, check_connection, connector, self._group)
         self._group.servers.append(server)
         return server

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from redis.auth.token import SimpleToken
 from redis.credentials import CredentialProvider
 
 import distjob.aio
@@ -21,6 +23,7 @@ from support.backends.redis import (
     SECRET,
     TTL,
     Connect,
+    StreamingProvider,
     assert_password_hidden,
     commit_and_wake,
     open_store,
@@ -151,6 +154,29 @@ def test_recipe_that_returns_a_client_of_the_other_api_is_refused(
     other = redis if api == "asyncio" else redis.asyncio
     with pytest.raises(ConfigError, match=r"it must return a redis(\.asyncio)?\.Redis"):
         connect(kind=RedisRecipe, make=lambda _, options: other.Redis(**options | {"retry": None}))
+
+
+def test_health_checks_of_the_client_are_not_run(connect: Connect, proxy: Proxy) -> None:
+    """After a failed check, redis-py would reconnect without a check of the server's identity."""
+    make = RecordingFactory(health_check_interval=1e-9)
+    store = connect(f"redis://{proxy.address}/0", ttl=300.0, kind=RedisRecipe, make=make)
+    assert store.read("vm").version == ABSENT
+    assert not [start for start in proxy.request_starts if b"PING" in start]
+
+
+def test_new_token_is_sent_on_the_open_blocking_connections(
+    redis_server: RedisServer, fresh_namespace: str, acl_login: str, admin: redis.Redis
+) -> None:
+    """test_tasks_cut_off.py has the test for the other API."""
+    assert acl_login
+    provider = StreamingProvider()
+    make = RecordingFactory(credential_provider=provider)
+    section = RedisRecipe(url=redis_server.url, timeout=TTL, make=make)
+    with closing(open_store("threads", section, fresh_namespace)) as store:
+        assert "distjob" not in {client["user"] for client in admin.client_list()}
+        provider.send_token(SimpleToken(SECRET, -1, 0, {"oid": "distjob"}))
+        assert store.read("vm").version == ABSENT
+        assert "distjob" in {client["user"] for client in admin.client_list()}
 
 
 def test_size_limit_of_the_pool_does_not_apply(connect: Connect) -> None:

@@ -21,7 +21,7 @@ from distjob.testing.contract.faults.proxy import Proxy
 from support.aio import EVENT_TIMEOUT
 from support.backends.redis import Connect, commit_and_wake, open_store, run_command
 from support.backends.redis_tls import OwnServer
-from support.servers import RedisSentinel, RedisServer, wait_for
+from support.servers import RedisSentinel, RedisServer, free_port, wait_for
 
 LONG_TTL = 300.0
 """A TTL with which no subscription is pinged during a test."""
@@ -205,6 +205,22 @@ def test_replaced_password_is_used_by_new_connections(
         admin.execute_command("ACL", "SETUSER", "default", "resetpass", ">new")
         admin.client_kill_filter(_type="normal", skipme=True)
     assert try_until(lambda: store.keep_alive(session))
+
+
+def test_password_in_a_replaced_url_of_another_server_is_not_used(
+    own: OwnServer, open_with: Open
+) -> None:
+    """The new URL is meant for the next start, and its password for the other server."""
+    url, file = own.start(), own.folder / "url"
+    with redis.Redis.from_url(url, protocol=2) as admin:
+        admin.execute_command("ACL", "SETUSER", "default", "resetpass", ">old")
+        file.write_text(url.replace("//", "//:old@"))
+        store = open_with(url_file=str(file))
+        session = store.open_session(LONG_TTL, "me")
+        file.write_text(f"redis://:new@127.0.0.1:{free_port()}/0")
+        admin.client_kill_filter(_type="normal", skipme=True)
+        assert try_until(lambda: store.keep_alive(session))
+        assert admin.acl_log() == []
 
 
 def test_replaced_sentinel_password_is_used_by_new_connections(

@@ -7,7 +7,7 @@ import threading
 from typing import Any
 
 import pytest
-from redis.credentials import CredentialProvider, StreamingCredentialProvider
+from redis.credentials import CredentialProvider
 
 from distjob import clock
 from distjob.errors import BackendUnavailable
@@ -16,7 +16,7 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings
 from distjob_redis.client import aio as aio_client
 from distjob_redis.client.aio import AsyncServer
-from support.backends.redis import TTL, open_async_store, source_of
+from support.backends.redis import TTL, StreamingProvider, open_async_store, source_of
 from support.backends.redis_aio import (
     TASK_COUNT,
     async_store,
@@ -230,24 +230,6 @@ def test_blocked_loop_does_not_time_out_a_reply_that_has_arrived(
             assert isinstance(await tasks[0], Committed)
 
     run_on_loop(test)
-
-
-class StreamingProvider(StreamingCredentialProvider):
-    """A provider that can announce a new token, like that of a cloud."""
-
-    send_token: Any
-
-    async def get_credentials_async(self) -> tuple[str, str]:
-        return "default", "any password is accepted"
-
-    def on_next(self, callback: Any) -> None:
-        self.send_token = callback
-
-    def on_error(self, callback: Any) -> None:
-        """Do nothing: this provider never fails."""
-
-    def is_streaming(self) -> bool:
-        return True
 
 
 def test_connection_with_old_credentials_is_replaced_after_its_last_reply(

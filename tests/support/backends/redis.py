@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, cast
 
 import redis
+from redis.credentials import StreamingCredentialProvider
 
 from distjob.backend.opened import Blocking
 from distjob.config import backends
@@ -98,3 +99,24 @@ def assert_password_hidden(error: BaseException, settings: RedisSettings | None 
         cause = cause.__cause__
     for secret in (SECRET, URL_SECRET):
         assert not [text for text in texts if secret in text]
+
+
+class StreamingProvider(StreamingCredentialProvider):
+    """A provider that can announce a new token, like that of a cloud."""
+
+    send_token: Any
+
+    def get_credentials(self) -> tuple[str, str]:
+        return "default", "any password is accepted"
+
+    async def get_credentials_async(self) -> tuple[str, str]:
+        return self.get_credentials()
+
+    def on_next(self, callback: Any) -> None:
+        self.send_token = callback
+
+    def on_error(self, callback: Any) -> None:
+        """Do nothing: this provider never fails."""
+
+    def is_streaming(self) -> bool:
+        return True
