@@ -3,6 +3,7 @@ PYTHON ?= python3
 COUNT ?= 1000
 DEPTH ?= 1
 SECONDS ?= 600
+OPERATIONS ?= 200
 SEED ?= 1
 TTL ?= 3
 FOLDER ?= build/campaigns
@@ -50,6 +51,10 @@ campaign:  ## kill, freeze and partition real processes for SECONDS on STORE (re
 	DISTJOB_CAMPAIGN="SECONDS=$(SECONDS) SEED=$(SEED) TTL=$(TTL) FOLDER=$(FOLDER)" \
 	$(BIN)/python -m pytest -n 0 -q -s "tests/fault/test_campaign.py::test_guarantees_hold_under_faults[$(or $(STORE),$(error STORE is required, as in make campaign STORE=redis))]"
 
+libvirt-campaign:  ## run OPERATIONS starts, stops and migrations with faults on two libvirt daemons (needs root)
+	DISTJOB_LIBVIRT_CAMPAIGN="OPERATIONS=$(OPERATIONS) SEED=$(SEED) STORE=$(or $(STORE),redis)" \
+	$(BIN)/python -m pytest -n 0 -q -s tests/fault/libvirt/test_campaign.py
+
 matrix:  ## test the oldest and newest client libraries on the installed Pythons
 	$(PYTHON) .ci/matrix.py
 
@@ -65,4 +70,4 @@ package:  ## build dist/ and run the demo from the wheel; TAG=v1.2.3 also checks
 	$(PYTHON) -m venv build/user && build/user/bin/pip -q install "$$(ls dist/*.whl)[cli]"
 	cd build && user/bin/distjob demo
 
-.PHONY: help venv lint types fast test test-all docs links bench worlds explore campaign matrix newest package
+.PHONY: help venv lint types fast test test-all docs links bench worlds explore campaign libvirt-campaign matrix newest package
