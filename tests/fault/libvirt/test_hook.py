@@ -30,7 +30,7 @@ class HookRunner:
     def __init__(self, daemon: Libvirtd, folder: Path, **settings: str) -> None:
         guest = require_libvirt().open(daemon.uri("test")).lookupByName("test")
         self.vm = guest.UUIDString()
-        self._xml = guest.XMLDesc()
+        self.xml = guest.XMLDesc()
         (folder / "qemu.d").mkdir()
         self._hook = shutil.copy(HOOK, folder / "qemu.d" / "distjob")
         self.definition = folder / "test.xml"
@@ -45,17 +45,20 @@ class HookRunner:
         (folder / "distjob.conf").write_text("".join(lines))
 
     def run(self, operation: str, name: str = "test") -> tuple[int, str]:
-        """Run the hook and return its exit status and stderr. It must not write to stdout."""
+        """Run the hook and return its exit status and stderr. Only ``migrate`` may change `xml`."""
         result = subprocess.run(
             [self._hook, name, *operation.split(), "-"],
-            input=self._xml,
+            input=self.xml,
             env={"LC_ALL": "C", "PATH": "/usr/bin:/bin", "HOME": "/"},
             capture_output=True,
             text=True,
             check=False,
             timeout=60,
         )
-        assert result.stdout == ""
+        if operation.startswith("migrate"):
+            self.xml = result.stdout
+        else:
+            assert result.stdout == ""
         return result.returncode, result.stderr
 
 
@@ -127,7 +130,7 @@ def test_the_placement_check_can_be_turned_off(libvirtd, tmp_path, config, jobs)
     assert jobs.placement(hook.vm).hosts == ("host-a",)
 
 
-@pytest.mark.parametrize("between", ["saved", "released", "other thread", "11 s"])
+@pytest.mark.parametrize("between", ["failed", "saved", "released", "other thread", "11 s"])
 def test_a_start_that_only_follows_a_migration_is_refused(
     libvirtd, tmp_path, config, jobs, between
 ) -> None:
@@ -135,12 +138,15 @@ def test_a_start_that_only_follows_a_migration_is_refused(
     settings = {"DISTJOB_HOOK_REQUIRE_JOB": "no", "DISTJOB_HOOK_NO_STORE": "allow"}
     hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **settings)
     Host(jobs, "host-a").start(hook.vm, "test")
+    definition = hook.xml
     with ThreadPoolExecutor(1) as pool:
         if between == "other thread":
             assert pool.submit(hook.run, "migrate begin").result() == (0, "")
         else:
             assert hook.run("migrate begin") == (0, "")
-        if between == "saved":
+        if between == "failed":
+            hook.xml = definition
+        elif between == "saved":
             hook.definition.touch()
         elif between == "released":
             assert hook.run("release end") == (0, "")

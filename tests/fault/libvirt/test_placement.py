@@ -107,6 +107,43 @@ def test_a_start_after_an_offline_migration_is_refused(lab: Lab) -> None:
         assert "'host-a'" in lab.refusal(copy)
 
 
+def test_a_start_after_a_migration_that_failed_early_is_refused(lab: Lab) -> None:
+    """The target cannot create the disk, so it calls the hook for "migrate" and nothing else."""
+    (disk := lab.a.daemon.folder / "disk.raw").write_bytes(bytes(1 << 20))
+    disk.chmod(0o666)
+    on_a, on_b = lab.define(
+        devices=f"<disk type='file'><source file='{disk}'/><target dev='vda'/></disk>"
+    )
+    on_a.create()
+    xml = on_a.XMLDesc(lab.libvirt.VIR_DOMAIN_XML_MIGRATABLE)
+    parameters = {
+        "destination_xml": xml.replace("disk.raw", "missing.raw"),
+        "migrate_uri": lab.b.migration_uri(),
+        "disks_uri": lab.b.migration_uri(),
+    }
+    for requests in range(5):  # one of them makes the migration's worker thread do the start
+        with pytest.raises(lab.libvirt.libvirtError, match="storage"):
+            on_a.migrate3(
+                lab.b.conn, parameters, lab.live | lab.libvirt.VIR_MIGRATE_NON_SHARED_DISK
+            )
+        for _ in range(requests):
+            on_b.isActive()
+        assert "'host-a'" in lab.refusal(on_b)
+
+
+def test_live_migrations_keep_the_guests_metadata_and_leave_one_mark(lab: Lab) -> None:
+    on_a, on_b = lab.define()
+    element = lab.libvirt.VIR_DOMAIN_METADATA_ELEMENT
+    on_a.setMetadata(element, "<owner>a\\n &amp; b</owner>", "app", "urn:app")
+    on_a.setMetadata(lab.libvirt.VIR_DOMAIN_METADATA_DESCRIPTION, "x\n  <metadata>", None, None)
+    on_a.create()
+    on_a.migrate3(lab.b.conn, {"migrate_uri": lab.b.migration_uri()}, lab.live)
+    on_b.migrate3(lab.a.conn, {"migrate_uri": lab.a.migration_uri()}, lab.live)
+    assert on_a.metadata(element, "urn:app") == "<owner>a\\n &amp; b</owner>"
+    assert on_a.XMLDesc().count("<distjob:migration ") == 1
+    assert "distjob:migration" not in on_a.XMLDesc(lab.libvirt.VIR_DOMAIN_XML_INACTIVE)
+
+
 def test_sync_during_a_migration_changes_and_reports_nothing(lab: Lab) -> None:
     guest, _ = lab.define(ballast=lab.a.ballast(200))
     guest.create()
