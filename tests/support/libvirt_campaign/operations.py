@@ -27,12 +27,11 @@ KINDS = (START, SECOND_START, STOP, PEER_TO_PEER, MANAGED, OFFLINE, ABORTED)
 TOOLS = ("wrapper", "virsh")
 ENVIRONMENT = os.environ | {"LC_ALL": "C", "LIBVIRT_AUTOSTART": "0"}
 _OUTCOMES = {
-    "refused": r"is on host '",
+    "refused": r"is on host '|error: WrongHost",  # by the hook, or already by the wrapper
     "aborted": r"canceled by client",
     "job not granted": r"error: JobTimeout",
     "lease lost": r"error: LeaseLost",
     "store unreachable": r"error: (BackendUnavailable|OutcomeUnknown)|cannot read the state of",
-    "wrong host": r"error: WrongHost",
     "libvirt error": r"(?m)^error: (libvirtError|[a-z]|[A-Z][a-z]+ )",
     "other error": r"",
 }

@@ -88,7 +88,7 @@ class Campaign:
             self._stores = {name: self._behind_proxy(name, ground) for name in names}
             daemons = {host.name: host.daemon.folder for host in hosts}
             self.observer = stack.enter_context(closing(Observer(folder / "qmp", daemons)))
-            direct = {**ground.settings, "session": {"ttl": 60}}
+            direct = {**ground.settings, "session": {"ttl": 40}}
             self.client = stack.enter_context(distjob.connect(direct))
             for host in hosts:
                 self._configure(host)
@@ -152,7 +152,7 @@ class Campaign:
                     missing.remove(wanted)
                 if wanted:
                     operations.append(self._plan(rng, guest, *wanted))
-            with self._launched(operations, ttl=60, wait=TIMEOUT) as running:
+            with self._launched(operations, ttl=40, wait=TIMEOUT) as running:
                 outcomes = self._finish(running, abort_through_store=True)
             self._await_quiet()
             for operation, outcome in zip(operations, outcomes, strict=True):
