@@ -1,6 +1,6 @@
 """Advice on installing an optional part of distjob (an "extra").
 
-pipx and ``uv tool`` give each command a private environment, which ``pip install`` does not reach.
+pipx and ``uv tool`` give each command a private environment, which pip does not reach.
 """
 
 from __future__ import annotations
