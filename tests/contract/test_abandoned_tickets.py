@@ -65,6 +65,6 @@ def test_lost_detach_is_repeated(clients: Clients, open_store: Opener) -> None:
 
 
 def why_ownerless(client: Client) -> Any:
-    """Return why the async job has no owner; None if it has one or there is no such job."""
+    """Return why the async job (``long``) has no owner; None if it has one or does not exist."""
     async_job = client.status("vm").long
     return async_job and async_job.left

@@ -1,5 +1,6 @@
 """Tests of the life cycle of an async job, as seen by its owner and by others, on every store.
 
+An async job is a long job made of steps (nested jobs), such as a migration.
 ``clients(name)`` opens a client on the store. In a status, ``long`` is the async job, and its
 ``left`` says why it has no owner: it was detached, or orphaned when the owner's session ended. The
 mask lists the sync jobs that the async job allows. A ticket is the id of a job or request.
@@ -190,6 +191,7 @@ def test_detached_job_keeps_its_state_and_is_adopted_by_one_client(clients, pool
 
 def test_close_releases_or_orphans_async_jobs_by_their_policy(clients):
     a, b = clients("a"), clients("b")
+    # `keep` holds a reference, because a garbage-collected lease ends its job.
     keep(a.begin_async("freed", MIGRATION_OUT)).set_phase("perform")
     job = a.begin_async("kept", AsyncJob.BACKUP, on_owner_loss="orphan")
     job.set_phase("copy")

@@ -1,8 +1,9 @@
 """Tests of the client API, as a controller uses it, on every store.
 
 ``clients(name)`` opens a client on the store, and ``open_store()`` a raw connection to it.
-`EVENT_TIMEOUT` is the number of seconds after which a wait counts as a hang. A mask lists the sync
-jobs that an async job allows.
+`EVENT_TIMEOUT` is the number of seconds after which a wait counts as a hang. An async job is a long
+job, such as a migration; its mask lists the sync (short) jobs that it allows meanwhile. `keep`
+holds a reference to a lease, because a garbage-collected lease ends its job.
 """
 
 from __future__ import annotations

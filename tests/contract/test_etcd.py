@@ -147,7 +147,7 @@ class TestEtcdOnAsyncio(OnAsyncio, TestEtcd):
 
 @pytest.mark.second_tier
 class TestEtcdOnAsyncioWithRecipe(OnAsyncio, TestEtcd):
-    """The user's function creates the channels, with gRPC's defaults."""
+    """The user's function (``make`` of `EtcdRecipe`) creates the channels, with gRPC's defaults."""
 
     @pytest.fixture
     def section(self, endpoints: list[str]) -> EtcdSettings:

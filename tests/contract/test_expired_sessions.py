@@ -84,6 +84,7 @@ def trigger_sweep(client: Client) -> None:
     client._state.cleanup.sweep_at = 0.0
     client._state.cleanup.housekeeping_wakeup.set()
     client._store.interrupt()
+    # The attempt has finished when the next one is scheduled.
     until(lambda: 0.0 < client._state.cleanup.sweep_at < inf)
 
 
@@ -95,7 +96,7 @@ def test_locally_lost_session_is_closed_in_the_store(clients: Clients) -> None:
     session = client._state.session
     assert session is not None
     client._state.lose_session(session, "as if it could not be renewed in time")
-    client._store.interrupt()  # Otherwise the receiver would only notice after a third of the TTL.
+    client._store.interrupt()  # Otherwise its thread may stay in `receive` for a third of the TTL.
     until(lambda: not other.status("vm").holders[0].alive)
     assert lease.lost
 

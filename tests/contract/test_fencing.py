@@ -121,7 +121,7 @@ def test_expired_nested_job_is_refused_after_its_async_job_is_adopted(
 
 
 def test_expired_owner_of_an_orphan_is_refused_after_a_query(clients, guards, expire_holder):
-    """The orphan has no owner, but still blocks the jobs that its mask excludes."""
+    """An orphan outlives its owner's session, and still blocks the jobs that it does not allow."""
     a, b = clients("a"), clients("b")
     migration = keep(a.begin_async("vm", MIGRATION_OUT, on_owner_loss=OnOwnerLoss.ORPHAN))
     expire_holder(b)

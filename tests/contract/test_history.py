@@ -171,6 +171,7 @@ class History:
         self.log_status()
 
     def expired_sessions(self) -> None:
+        """Write a holder and a waiter directly into the record, then end their sessions."""
         store, owner = self.open_store(), Owner("dead", "host", 1)
         sessions = [store.open_session(10.0, "dead") for _ in range(2)]
         for session in sessions:

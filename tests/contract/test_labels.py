@@ -26,6 +26,7 @@ def test_holders_and_waiters_show_their_own_labels(clients):
             assert lease.labels == {"a": ""}
     labels = [job.labels for job in (*status.holders, *status.waiters)]
     assert labels == [{"name": 'w"é\\b'}, {"name": "agent"}, {"a": ""}]
+    # A status with labels is hashable, and equal to its unpickled copy.
     assert len({status, pickle.loads(pickle.dumps(status))}) == 1
     assert msgspec.to_builtins(status)["waiters"][0]["labels"] == {"a": ""}
     with pytest.raises(TypeError, match="read-only"):

@@ -44,7 +44,7 @@ def test_metrics_count_every_outcome_of_a_job(
     with pytest.raises(QueueFull):
         measured.begin("vm", "suspend")
     assert samples("refused_total", type="suspend") == 1
-    # Exported as 0, because a query that adds both counters needs both series.
+    # Exported as 0, because a PromQL sum of refusals and timeouts needs both series.
     assert samples("timed_out_total", type="suspend") == 0
     lease.end()
     call.result(TIMEOUT).end()

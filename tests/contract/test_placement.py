@@ -1,4 +1,8 @@
-"""Placements on every store, through both clients. Hosts use the blocking client, as hooks do."""
+"""Test placements on every store, with the blocking and asyncio APIs.
+
+A placement lists the hosts on which a VM's process exists. `Host.start` adds the host's entry, its
+claim, which never expires. Hosts use the blocking client, as libvirt's hook does.
+"""
 
 from __future__ import annotations
 

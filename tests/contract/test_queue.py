@@ -59,7 +59,7 @@ def queued(client):
 def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
     store, leaver, clients, pool, monkeypatch
 ):
-    # Append, as after repeated conflicts.
+    # Make the clients append log entries, as they do after repeated commit conflicts.
     monkeypatch.setattr(RetryState, "is_contended", lambda *_: True)
     waiter = clients("waiter", ttl=15.0)
     holder = store.open_session(LONG, "holder")
@@ -127,7 +127,7 @@ def test_end_succeeds_after_appends_have_passed_the_size_limit(store, clients):
     after = stored(store)
     assert after.sync.ticket == before[0]
     assert after.queue == before[1 : len(after.queue) + 1]
-    # The end drops the newest waiters so that the record fits, but must keep a good part.
+    # The end drops the newest waiters so that the record fits, but must not empty the queue.
     assert len(after.queue) > len(before) / 3
 
 

@@ -46,7 +46,7 @@ class TestRedis(StoreContract):
 
     @pytest.fixture
     def restart(self, redis_server: RedisServer, admin: redis.Redis) -> Callable[[], None]:
-        # makes the store claim `durable`; lasts until the restart
+        # Until the restart, this makes the store guarantee `durable`: restarts lose no commit.
         admin.config_set("appendfsync", "always")
 
         def restart() -> None:

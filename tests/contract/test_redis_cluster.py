@@ -67,7 +67,8 @@ class TestRedisCluster(StoreContract):
 
     @pytest.fixture
     def restart(self, redis_cluster: RedisCluster) -> Callable[[], None]:
-        for node in redis_cluster.nodes:  # makes the store claim `durable`; lasts until the restart
+        # Until the restart, this makes the store guarantee `durable`: restarts lose no commit.
+        for node in redis_cluster.nodes:
             node.ask("CONFIG", "SET", "appendfsync", "always")
 
         def restart() -> None:

@@ -54,7 +54,7 @@ class TestRedisSentinel(StoreContract):
 
     @pytest.fixture
     def restart(self, redis_sentinel: RedisSentinel) -> Callable[[], None]:
-        # makes the store claim `durable`; lasts until the restart
+        # Until the restart, this makes the store guarantee `durable`: restarts lose no commit.
         for node in redis_sentinel.redises:
             node.ask("CONFIG", "SET", "appendfsync", "always")
 

@@ -85,6 +85,7 @@ class TestSqlite(StoreContract):
         stores += [backends.connect("sqlite", settings, name, 30.0) for name in ("one", "two")]
         sessions = [store.open_session(30.0, "me") for store in stores]
         for store, session, value in zip(stores, sessions, (b"1", b"2"), strict=True):
+            # The expected version 0 means that the VM has no record yet.
             store.commit("vm", 0, value, session, ())
         assert [store.read("vm").value for store in stores] == [b"1", b"2"]
         assert [len(list(store.scan())) for store in stores] == [1, 1]
@@ -142,7 +143,10 @@ class TestSqlite(StoreContract):
 
 
 def track_started_commits(store: Any) -> threading.Semaphore:
-    """Return a semaphore that is released whenever a commit has read its settle marker."""
+    """Return a semaphore that is released whenever a commit has read its settle marker.
+
+    A later `settle` replaces the session's marker, which makes the store reject that commit.
+    """
     settling: Any = getattr(store, "verbs", getattr(store, "store", None)).source._settling
     started, mark = threading.Semaphore(0), settling.mark
 

@@ -156,6 +156,7 @@ def test_late_signals_do_not_cause_fast_polling(settings, monkeypatch):
             while number % 2 and delayed_signals:
                 send_signal(*delayed_signals.pop())
             assert store.receive(session, 30.0)
+        # `pause` is the time until the next poll, which must still be the long interval.
         assert store.verbs.source._feed.pause() == feed._FALLBACK_POLL_INTERVAL
 
 

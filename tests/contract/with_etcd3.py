@@ -40,7 +40,7 @@ def client_of(node: EtcdNode, **login: str) -> Any:
 
 
 class TestEtcdWithEtcd3Client(test_etcd.TestEtcd):
-    """All stores share one etcd3 client."""
+    """All stores share one etcd3 client, which `EtcdRecipe` passes to the backend."""
 
     @pytest.fixture
     def section(self, etcd_server: EtcdNode) -> Iterator[EtcdSettings]:

@@ -16,6 +16,8 @@ def test_overlapping_begin_many_calls_all_succeed(config: Path) -> None:
     processes, rounds = 5, 4
     summary = cross(config, processes=processes, rounds=rounds, wait=60.0)
     longest = summary.pop("longest")
+    # "nobody named": timeouts that name no blocker. "too late": calls that returned long after
+    # their deadline. "left": VMs that still have a record.
     assert summary == {
         "done": processes * rounds,
         "timed out": 0,

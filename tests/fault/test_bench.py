@@ -75,7 +75,7 @@ def leftovers(settings: Settings) -> Collection[str]:
 
 @pytest.mark.timeout(600)
 def test_all_measures_run_with_all_peer_locks(config: Path, tmp_path: Path) -> None:
-    """A Go or Java lock whose toolchain is missing is reported with the reason."""
+    """Peers are other libraries' locks. One without its Go or Java toolchain reports the reason."""
     json_file, plot_dir = tmp_path / "results" / "bench.json", tmp_path / "plots"
     json_file.parent.mkdir()
     args = ("--quick", "--peers", "--json", json_file, "--plot", plot_dir, "--config", config)
@@ -121,6 +121,7 @@ def test_cleanup_succeeds_when_it_takes_longer_than_the_ttl(
         for number in range(200):
             store.commit(f"vm-{number}", ABSENT, b"x", session, ())
         with monkeypatch.context() as slow:
+            # Each reading of the clock advances it by 0.1 seconds.
             slow.setattr(clock, "monotonic", count(clock.monotonic(), 0.1).__next__)
             baseline.clear_namespace()
         assert list(store.scan()) == []
@@ -158,7 +159,7 @@ def test_ctrl_c_leaves_no_processes_or_data(
         os.killpg(bench.pid, signal.SIGINT)
         assert bench.stderr
         assert re.fullmatch(r"(distjob: .*\n)*distjob: interrupted\n", bench.stderr.read())
-        assert bench.wait(60) == 130
+        assert bench.wait(60) == 130  # 128 + SIGINT
         until(lambda: not processes_in_session(bench.pid), 30)
         assert leftovers(settings) == []
     finally:

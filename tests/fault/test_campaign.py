@@ -1,5 +1,8 @@
 """Run a short fault-injection campaign on each kind of store.
 
+Worker processes contend for jobs while faults (`Blow`) hit the store (`Ground`). `judged` then
+checks the workers' journals; its verdict "held" means that no guarantee was violated.
+
 `make campaign STORE=etcd-cluster SECONDS=600` runs the same test for longer. It passes its options
 in the environment variable DISTJOB_CAMPAIGN.
 """
@@ -54,7 +57,7 @@ def test_guarantees_hold_under_faults(kind: str, ground: Ground, tmp_path: Path)
     file = write_report(folder, text, outcome.played)
     print(f"\n{text}\n{file}")
     assert outcome.played.faults
-    assert outcome.operations["begin", ""] > 0
+    assert outcome.operations["begin", ""] > 0  # "" is the error name of a successful call
     assert outcome.verdict == "held", f"see {file}; repeat with: {command}"
 
 
@@ -62,7 +65,10 @@ def test_guarantees_hold_under_faults(kind: str, ground: Ground, tmp_path: Path)
 @pytest.mark.timeout(SECONDS * 4 + 900)
 @pytest.mark.parametrize("kind", ["redis-sentinel", "redis-cluster"])
 def test_no_leases_overlap_at_forced_failovers(kind: str, ground: Ground, tmp_path: Path) -> None:
-    """With ``PAUSE=false`` in DISTJOB_CAMPAIGN, a longer run shows that this test can fail."""
+    """After a failover, the store pauses grants until the old leases have expired.
+
+    With ``PAUSE=false`` in DISTJOB_CAMPAIGN, a longer run shows that this test can fail.
+    """
     ground.settings["redis"]["failover_pause"] = OPTIONS.get("PAUSE") != "false"
     name = f"{kind}-failovers-{SEED}"
     folder = Path(FOLDER).resolve() / name if FOLDER else tmp_path / "campaign"
@@ -88,7 +94,7 @@ class RecordLosingStore(Ground):
         self._database = database
 
     def faults(self) -> Sequence[Blow]:
-        return [Blow("records vanish", self._delete_records, 3.0, 3.0)]
+        return [Blow("records vanish", self._delete_records, 3.0, 3.0)]  # lasts three TTLs
 
     @contextmanager
     def _delete_records(self, _: Random) -> Iterator[str]:
@@ -109,7 +115,7 @@ class RecordLosingStore(Ground):
 
 
 def test_campaign_reports_violation_when_store_loses_records(tmp_path: Path) -> None:
-    """A job is granted twice. The guard does not use the store, so no update is lost."""
+    """A job is granted twice, but the guard at the resource still prevents lost updates."""
     (tmp_path / "campaign").mkdir()
     campaign = Campaign(RecordLosingStore(tmp_path / "jobs.db"), tmp_path / "campaign", vms=1)
     outcome = judged(tmp_path / "campaign", campaign.run(SECONDS))

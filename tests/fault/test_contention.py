@@ -84,7 +84,8 @@ def test_end_wakes_at_most_two_waiters(
     holder = clients("lead", ttl=30)
     lease = holder.begin("vm", Job.MODIFY)
     futures, tokens = start_waiters(waiter_pool, waiter_clients, holder)
-    # New waiters delay their first probe. It is a cost of joining, so it must not be counted.
+    # New waiters delay their first probe (a check that their blockers' sessions are alive). Wait
+    # for these probes, so that they are not counted as a cost of the ends.
     until(lambda: len(probed) == WAITERS)
     new_commands()
     lease.end()
@@ -154,7 +155,8 @@ def test_a_thousand_held_jobs_need_no_extra_requests_or_threads(clients, new_com
     new_commands()
     threading.Event().wait(1.5)
     commands = new_commands()
-    # A renewal is one PEXPIRE, and one script that reads the epoch and writes it once per TTL.
+    # A renewal is one PEXPIRE, and one script that reads the epoch (the key that reveals a
+    # failover) and writes it once per TTL.
     renewal = ("pexpire", "evalsha", "get", "set")
     assert all(commands.get(name, 0) <= 5 for name in renewal)
     assert not any(commands[name] for name in commands.keys() - {*renewal, "info", "ping", "time"})

@@ -126,6 +126,7 @@ def test_a_thousand_vms_share_round_trips(admin: redis.Redis, settings: dict[str
             )
 
     commits, reads, connections = asyncio.run(run())
+    # One commit for each begin and each end. `reads` counts the server's socket reads.
     assert commits == 2 * 3 * TASKS
     assert reads < commits / 4
     assert connections <= 2
@@ -154,6 +155,7 @@ def test_waiters_that_give_up_together_leave_the_queue_in_few_commits(
         async with aio.connect(settings) as jobs, aio.connect(settings) as other:
             holder = await other.begin("vm", Job.MODIFY)
             tasks: list[asyncio.Task[Any]] = []
+            # Queueing takes longer on a busy machine, so retry with longer timeouts.
             for wait in (4.0, 16.0, WAIT_TIMEOUT):
                 tasks = tasks or await queue_waiters(
                     jobs, WAIT_TIMEOUT if outcome == "cancelled" else wait
@@ -205,7 +207,7 @@ def test_short_wait_under_contention_raises_job_timeout_with_the_blocker(
 def test_cancellation_at_any_step_leaves_nothing_behind(
     blocked: bool, after: bool, admin: redis.Redis, settings: dict[str, Any]
 ) -> None:
-    """No ticket, session or connection remains on a real server."""
+    """No record or session remains. ``after`` cancels after each awaited call, not before it."""
 
     async def work(jobs: AsyncClient) -> None:
         async with jobs.begin("vm", Job.MODIFY):
@@ -226,6 +228,7 @@ def test_cancellation_at_any_step_leaves_nothing_behind(
                 blocker=block_vm if blocked else None,
             )
             assert steps >= 2
+            # Only the session of `other` is left.
             assert sum(b":session:" in key for key in remaining_keys(admin, settings)) == 1
         assert not asyncio.all_tasks() - {asyncio.current_task()}
 

@@ -1,4 +1,8 @@
-"""Run the fault contract on the stores that have no server: SQLite and memory."""
+"""Run the fault contract on the stores that have no server: SQLite and memory.
+
+The tests are inherited from `FaultContract`. A harness opens the store with the parameters in `At`.
+Tests that need an ability listed in its ``cannot`` are skipped.
+"""
 
 from __future__ import annotations
 

@@ -120,10 +120,9 @@ def test_contract_detects_mishandled_lost_reply(
 ) -> None:
     with pytest.raises(TEST_FAILURES):
         CONTRACT.test_commit_with_lost_reply_is_unanswered_and_applied_once(
-            # "silent": the proxy drops the reply but keeps the connection open.
             lambda _, timeout: connect(broken, timeout),
             proxy,
-            "silent",
+            "silent",  # the proxy drops the reply but keeps the connection open
         )
 
 

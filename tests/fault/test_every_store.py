@@ -82,4 +82,5 @@ def count_connections() -> int:
     open_files = {file.resolve().name for file in Path("/proc/self/fd").iterdir()}
     tables = [Path(f"/proc/self/net/{name}").read_text() for name in ("tcp", "tcp6")]
     rows = [line.split() for table in tables for line in table.splitlines()[1:]]
+    # Column 3 is the state ("01" is established), and column 9 the socket's inode.
     return sum(row[3] == "01" and f"socket:[{row[9]}]" in open_files for row in rows)

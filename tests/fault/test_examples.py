@@ -69,6 +69,7 @@ def test_a_migration_passes_from_source_to_destination(run: Run, config: Path) -
     assert last == "handed over"
     with distjob.connect(config) as jobs:
         [orphan] = jobs.orphans()
+        # `long` is the VM's async job, and `left` says why it has no owner.
         assert orphan.long is not None
         assert (orphan.long.phase, orphan.long.left) == ("finish", "detached")
     resumed, finished = finish(run("migration.py", "destination", config, "vm"))

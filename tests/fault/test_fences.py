@@ -2,6 +2,9 @@
 
 The tests stop `distjob run` together with its watchdog and its command, as if the host had frozen.
 The command resumes first. It checks each write with `distjob guard`, as a user's script would.
+
+Each grant comes with a fence. The guard, at the resource, refuses a fence that a later holder's
+fence has made stale.
 """
 
 from __future__ import annotations
@@ -155,7 +158,7 @@ def test_guard_refuses_a_command_that_was_stopped_beyond_its_ttl(
     new.send_line("by the next")
     assert new.read_line() == "wrote"
     assert old.resume() == "refused: 1"
-    assert old.process.wait(60) == 70
+    assert old.process.wait(60) == 70  # the exit code of `distjob run` for a lost lease
     new.send_line("and again")
     assert new.read_line() == "wrote"
     assert (tmp_path / "disk").read_text().splitlines() == ["in time", "by the next", "and again"]

@@ -1,6 +1,8 @@
 """Test a guard that several processes share, also when they are killed.
 
-The highest admitted token never decreases, and `exclusively` blocks never overlap.
+A guard admits a change to a resource unless its token (the number of its grant) is stale. The
+highest admitted token never decreases, and `exclusively` blocks never overlap. A `Fence` takes the
+job's slots, then the lowest valid token of the sync, agent and async slot.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from distjob.fencing import Fence, Guard
 from distjob.rules.jobs import Slot
 
 TIMEOUT = 30.0
+# Admits and prints rising tokens. Each process uses its own: those equal to offset modulo step.
 ADMIT_PROGRAM = """
 import sys
 from distjob.fencing import Fence, Guard

@@ -143,6 +143,7 @@ def test_store_outage_reports_failed_renewals_before_the_lost_lease(
             journal.origin = clock.monotonic()
             redis_server.kill()
             try:
+                # `poll` returns None; it only records the sources during the wait.
                 until(lambda: poll() or samples("session_up") == 0)
                 assert lease.lost
                 until(lambda: journal.has("ls", "Redis"))

@@ -76,7 +76,8 @@ def test_waiter_gets_the_job_after_a_server_restart(
     call = pool.submit(b.begin, "vm", Job.MODIFY, wait=WAIT_TIMEOUT)
     until(lambda: len(a.status("vm").waiters) == 1)
     restart(kind, request)
-    # Before the client has reconnected, `end` could run out of time and raise OutcomeUnknown.
+    # Before the client has reconnected, `end` could run out of time and raise OutcomeUnknown. So
+    # wait until the lease is lost or has been renewed since the restart.
     restarted = clock.monotonic()
     lease_duration = 0.9 * TTL  # a lease lasts this long from the request that renewed it
     until(lambda: lease.lost or clock.monotonic() + lease.remaining > restarted + lease_duration)
@@ -163,6 +164,7 @@ def test_holder_of_an_ended_session_is_notified_without_a_renewal(
     lease = a.begin("vm", Job.MODIFY)
     lost = threading.Event()
     lease.on_lost(lost.set)
+    # Wait until the background loop is receiving the store's events.
     until(lambda: a._state.waiting.receiver is HOUSEKEEPING)
     with a._router.first.runner.lock:
         session = a._state.session

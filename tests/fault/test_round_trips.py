@@ -24,7 +24,7 @@ NETWORK_STORES = [kind for kind in REAL if kind != "sqlite"]
 _SCRIPT_COMMANDS = {"evalsha": 1, "get": 3, "time": 1}
 """The Redis commands of one commit. Redis also counts the commands that a script calls.
 
-A grant also reads the epoch.
+A grant also reads the epoch, the key that reveals a failover.
 """
 EXPECTED_REQUESTS = {
     "redis": ({**_SCRIPT_COMMANDS, "get": 4, "set": 2}, {**_SCRIPT_COMMANDS, "set": 1, "del": 1}),
@@ -98,7 +98,7 @@ def count_wakeups(settings: Settings, count_requests: RequestCounter) -> int:
         return counts.get("publish", 0) + counts.get("spublish", 0)
     if settings.backend == "etcd":
         member = settings.section.endpoints[0]
-        # A follower counts a put when it applies it. A linearizable read waits until it has.
+        # A follower counts only the puts that it has applied. A linearizable read waits for them.
         urllib.request.urlopen(f"http://{member}/v3/kv/range", b'{"key": "eA=="}').close()
         with urllib.request.urlopen(f"http://{member}/metrics") as page:
             metrics = page.read().decode()

@@ -68,7 +68,7 @@ def test_password_is_not_in_logs_errors_events_or_reprs(
         lease = jobs.begin("vm", "modify")
         proxy.cut()
         texts.append(_begin_error_text(jobs))
-        proxy.stall()
+        proxy.stall()  # stops all traffic until `flow`, so the session cannot be renewed
         until(lambda: lease.lost)
         with pytest.raises(DistjobError) as caught:
             lease.end()
@@ -78,7 +78,7 @@ def test_password_is_not_in_logs_errors_events_or_reprs(
         proxy.refuse()
         texts.append(_begin_error_text(jobs))
         proxy.accept()
-        with contextlib.suppress(BackendUnavailable):  # etcd's client may not have noticed yet
+        with contextlib.suppress(BackendUnavailable):  # etcd's client may not have reconnected yet
             jobs.__exit__(None, None, None)
     assert records
     assert events

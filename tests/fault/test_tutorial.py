@@ -27,6 +27,7 @@ def _run_tutorial(text: str, store: str) -> None:
             k: v for k, v in os.environ.items() if not k.startswith(("DISTJOB_", "PYTHON"))
         }
         environ = clean_environ | {"TERM": "xterm"}
+        # `follow` returns the number of code blocks that it ran; `limit` is the seconds for each.
         assert (
             follow(
                 INSTALL_COMMANDS.sub("true\n", text), folder, store=store, environ=environ, limit=40
@@ -56,6 +57,7 @@ def test_runner_detects_a_failed_command_and_wrong_output(tmp_path: Path) -> Non
 
 def test_redis_variant_differs_only_in_settings_and_one_command() -> None:
     text = PAGE.read_text()
+    # `fences` yields the language, terminal or file name, and text of each code block.
     sqlite, redis = (list(fences(text, store)) for store in ("sqlite", "redis"))
     redis_only = [block[:2] for block in redis if block not in sqlite]
     assert redis_only == [("sh", ""), ("yaml", "distjob.yaml")]

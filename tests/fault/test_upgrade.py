@@ -77,7 +77,7 @@ def grants(file: Path) -> list[tuple[int, str]]:
 
 
 def handovers(folder: Path) -> int:
-    """Count how often a slot passed from one version to the other."""
+    """Count how often consecutive grants in a contenders' log went to different versions."""
     pairs = (pair for file in folder.glob("*.grants") for pair in pairwise(grants(file)))
     return sum(previous != following for (_, previous), (_, following) in pairs)
 
@@ -115,6 +115,7 @@ def test_release_neither_shows_nor_changes_a_placement(
             print(distjob.__file__, list(jobs.sweep()), list(jobs.list()), list(jobs.orphans()))
     """
     with distjob.connect(settings) as client:
+        # Records in the VM's placement that its process is on host "a".
         Host(client, "a").start("vm", "web-1")
         before = client.placements()
         command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
@@ -204,7 +205,9 @@ def test_rolling_upgrade_and_downgrade_lose_no_job_and_grant_none_twice(
         complaints=[errors] if any(word in errors for word in TROUBLE) else [],
     )
     outcome = judged(folder, played)
+    # "held": the workers' journals show no violated guarantee.
     assert outcome.verdict == "held", outcome
+    # Counts the calls of `allow` that raised no error ("").
     assert outcome.operations["allow", ""], "no mask was changed"
     journals = "".join(file.read_text() for file in folder.glob("*.jsonl"))
     loss_reasons = re.findall('^{"lost": "([^"]*)"', journals, re.MULTILINE)

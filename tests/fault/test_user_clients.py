@@ -1,5 +1,6 @@
-"""An application's redis-py, etcd3 or kazoo client: distjob shows a recipe, and never closes it.
+"""Test that distjob never closes an application's own redis-py, etcd3 or kazoo client.
 
+`connect` refuses such a client with a message that shows a recipe: the settings to pass instead.
 pyetcd is a fork of etcd3 for current protobuf. tests/contract/with_etcd3.py tests the original.
 """
 

@@ -23,6 +23,7 @@ from distjob.testing.sim.profiles import Profile
 from distjob.testing.sim.workers import Worker
 from distjob.testing.sim.world import RandomSimulation
 
+# A profile is a mix of faults; this one has none.
 CALM = Profile(name="crossing")
 VMS = [f"vm{number}" for number in range(10)]
 CLIENTS, ROUNDS = 20, 4

@@ -168,4 +168,5 @@ def test_simultaneous_waiters_join_and_leave_with_three_requests_each(
         )
         assert queue_length(world) == expected_length
         counts = world.network.request_counts
+        # An `Append` adds a log entry to the record. Unlike a commit, it cannot conflict.
         assert counts[Commit] + counts[Append] + counts[Read] <= 3 * waiters + 3

@@ -45,7 +45,7 @@ def test_invariants_hold_in_every_schedule_with_one_deviation(name: str) -> None
     explorer.explore()
     assert not explorer.violations, explorer.violations[:1]
     assert explorer.runs >= MIN_RUNS.get(name, 80)
-    assert explorer.pruned > 0
+    assert explorer.pruned > 0  # some runs stopped at a state that was already explored
 
 
 def test_there_are_four_main_scripts() -> None:
@@ -66,6 +66,7 @@ def test_same_plan_gives_the_same_trace() -> None:
 
 def test_error_after_timers_delay_a_renewal_past_the_deadline_is_no_violation() -> None:
     lines: list[str] = []
+    # "early" fires the next timer although steps are still pending.
     Schedule(BY_NAME["discard"], parse_plan("15 early; 18 early"), trace=lines.append).run()
     # `Gone` is the store's reply to a commit that involves an ended session.
     assert any("Gone(" in line for line in lines)
@@ -117,6 +118,7 @@ def expired_sessions_not_detected(patch: Patch) -> None:
 
 
 def unknown_outcomes_not_settled(patch: Patch) -> None:
+    """Make a client forget that a commit without a reply may still be applied."""
     patch.setattr(Session, "mark_in_doubt", lambda self, vm: None)
 
 

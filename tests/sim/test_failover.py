@@ -35,7 +35,7 @@ def test_no_two_leases_are_valid_together(part):
     event_counts = Counter()
     for seed in range(part * SEEDS_PER_PART, (part + 1) * SEEDS_PER_PART):
         event_counts += FailoverSimulation(seed).run().stats
-    # "due": a waiter could be granted. "survived": a lease stayed valid through a failover.
+    # "due": a waiter was ready for its grant. "survived": a lease stayed valid through a failover.
     for event in ("lost writes", "paused", "due", "survived", "not replicated"):
         assert event_counts[event] > 0, event
 
@@ -50,6 +50,7 @@ def test_leases_overlap_if_a_surviving_session_does_not_verify_its_jobs(monkeypa
 
 
 def test_an_orphaning_job_is_lost_if_no_replica_confirms_it(monkeypatch):
+    """Such a job outlives its owner's session, so no pause can make up for its loss."""
     monkeypatch.setattr(update, "needs_replicas", lambda *_: False)
     assert violates("owner loss")
 

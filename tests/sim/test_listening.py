@@ -25,6 +25,7 @@ from support.virtual_time import Cancelled, SimTask, SimWorld
 
 SILENCE_TIMEOUT = 1.0
 FAULT_DURATION = 60.0
+"""The virtual seconds for which a run injects faults and sends events."""
 
 
 class Scheduler:
@@ -121,6 +122,7 @@ class SimFeed:
         return None
 
     def pause(self) -> float:
+        """Return the time until the next poll: never, as ``bell`` wakes the receiver."""
         return float("inf")
 
     async def close(self) -> None:

@@ -107,7 +107,7 @@ same_worker = pytest.mark.xdist_group("simulation")
 
 @pytest.mark.parametrize("profile", PROFILES)
 def test_invariants_hold_in_a_sample_of_runs(profile: str) -> None:
-    """The second tier runs many more seeds, and checks that every fault occurs in them."""
+    """The slow ``second_tier`` tests run many more seeds, and check that every fault occurs."""
     for seed in range(1000, 1015):
         run(seed, profile)
 
