@@ -67,7 +67,7 @@ async def cancel_at_each_step(
         other: A second client, which observes the store.
         connect: Opens the store for each new client.
         after: Whether to cancel after each awaited call instead of before it.
-        in_the_way: Begins a job that blocks ``work``, and returns a function that ends it.
+        blocker: Begins a job that blocks ``work``, and returns a function that ends it.
         ttl: The session TTL of each new client, in seconds.
 
     Returns:

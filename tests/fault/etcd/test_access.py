@@ -223,9 +223,9 @@ host, _, port = sys.argv[1].rpartition(":")
 client = pyetcd.client(host=host, port=int(port), user="distjob", password=sys.argv[2])
 section = EtcdRecipe(client=client)
 store = open_backend(Settings(backend="etcd", namespace="ns", section=section))
-me = store.open_session(10.0, "me")
-reply = store.commit("vm", 0, b"x", me, (me,))
-assert [event.version for event in store.receive(me, 5.0)] == [reply.version]
+session = store.open_session(10.0, "me")
+reply = store.commit("vm", 0, b"x", session, (session,))
+assert [event.version for event in store.receive(session, 5.0)] == [reply.version]
 store.close()
 assert client.metadata
 """

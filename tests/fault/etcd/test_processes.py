@@ -80,17 +80,17 @@ def forked(does):
 
 async def parent():
     store = await connect()
-    me = await store.open_session(10.0, "me")
+    session = await store.open_session(10.0, "me")
     child = os.fork()
     if not child:
-        await fails("before a fork", store.read("vm"), store.receive(me, 5.0))
+        await fails("before a fork", store.read("vm"), store.receive(session, 5.0))
         await fails("a forked child must start its own", connect())
         store.interrupt()
         await store.close()
         os._exit(7)
     ended(child)
-    reply = await store.commit("vm", 0, b"x", me, (me,))
-    assert [event.version for event in await store.receive(me, 5.0)] == [reply.version]
+    reply = await store.commit("vm", 0, b"x", session, (session,))
+    assert [event.version for event in await store.receive(session, 5.0)] == [reply.version]
     await store.close()
 
 forked(one)
@@ -106,8 +106,8 @@ settings = load({"backend": "etcd", "namespace": sys.argv[2], "etcd": {"endpoint
 
 async def main():
     store = await open_backend_async(settings)
-    me = await store.open_session(10.0, "me")
-    await store.commit("vm", 0, b"x", me, (me,))
+    session = await store.open_session(10.0, "me")
+    await store.commit("vm", 0, b"x", session, (session,))
 
 for _ in range(3):
     asyncio.run(main())

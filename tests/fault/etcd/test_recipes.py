@@ -261,9 +261,9 @@ host, _, port = sys.argv[1].rpartition(":")
 client = pyetcd.client(host=host, port=int(port))
 section = EtcdRecipe(client=client)
 store = open_backend(Settings(backend="etcd", namespace=sys.argv[2], section=section))
-me = store.open_session(10.0, "me")
-reply = store.commit("vm", 0, b"x", me, (me,))
-assert [event.version for event in store.receive(me, 5.0)] == [reply.version]
+session = store.open_session(10.0, "me")
+reply = store.commit("vm", 0, b"x", session, (session,))
+assert [event.version for event in store.receive(session, 5.0)] == [reply.version]
 store.close()
 client.put("distjob-test", "still open")
 assert client.get("distjob-test")[0] == b"still open"
