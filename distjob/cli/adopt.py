@@ -3,7 +3,8 @@
 An adopted job ends only if the command succeeds. In every other case it is detached again, so that
 it can be adopted later.
 
-To detach a job is to give it up without ending it. A ticket is the unique id of one job.
+An async job is a long job, such as a migration. To detach it is to give it up without ending it. A
+ticket is the unique id of one job.
 """
 
 from __future__ import annotations

@@ -129,7 +129,7 @@ def _check_records(store: Store) -> Iterator[Finding]:
     try:
         for vm, stored in store.scan():
             try:
-                if vm_of(vm) is None:  # `distjob placement ls` reports unreadable placements
+                if vm_of(vm) is None:  # else the key is a placement; see `distjob placement ls`
                     decode_snapshot(vm, stored)
             except RecordError as error:
                 errors.append(str(error))

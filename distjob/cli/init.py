@@ -1,4 +1,8 @@
-"""``distjob init``: create the identity of a namespace, or restore the pinned one."""
+"""``distjob init``: create the identity of a namespace, or restore the pinned one.
+
+The identity is a random id in the store. Clients pin it with the setting ``store_id``, and then
+refuse a store that has another identity or none.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +59,6 @@ def init(source: Source, force: bool) -> None:
 
 
 def _open_all(settings: Settings, identities: list[Identity]) -> None:
-    """Connect to every shard, which writes its identity as its `Identity` directs and checks it."""
+    """Connect to every shard. That writes its identity as its `Identity` directs, and checks it."""
     for shard, identity in enumerate(identities):
         open_backend(settings, shard, identity).close()

@@ -3,6 +3,9 @@
 The VM, the job, its start time, its host and the details are always shown. Further columns are
 added while they fit. If the terminal is too narrow, host names lose their domain, and the details
 are cut off at the end. ``distjob status`` shows every value in full.
+
+rows.py builds the rows, in which ``-`` is an empty value. ``left`` says why an async (long) job has
+no owner, and ``place`` is a waiter's position in the queue.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ _RIGHT_ALIGNED = ("token", "seconds", "pid")
 _NARROW_LIMITS = {"vm": 36, "job": 20, "host": 12}
 """The maximum widths on a terminal that is too narrow. A UUID has 36 characters."""
 _LONG_DETAILS = 90
-"""Details that are wider than this do not keep optional columns out."""
+"""The most characters reserved for the details before optional columns get the rest."""
 
 
 class JobList:
@@ -68,7 +71,7 @@ class JobList:
 
 
 def distinct_jobs(rows: Sequence[Row]) -> list[Row]:
-    """Return one row for each job. A job that holds two slots has two adjacent rows."""
+    """Return one row for each job. A combined sync and agent job has two adjacent rows."""
     return [next(group) for _, group in groupby(rows, lambda row: (row["vm"], row["ticket"]))]
 
 

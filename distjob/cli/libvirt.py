@@ -1,4 +1,8 @@
-"""``distjob libvirt``: the commands that run on a libvirt host, beside the hook."""
+"""``distjob libvirt``: the commands that run on a libvirt host, beside the hook.
+
+The hook is the script that libvirt calls when a guest starts or stops. It maintains the host's
+claims: entries in the store that say that this host runs a guest.
+"""
 
 from __future__ import annotations
 
@@ -133,6 +137,7 @@ def _read_hook_settings(file: Path) -> dict[str, str]:
     """Return the environment after a shell has read ``file``, as the hook does."""
     if not file.exists():
         return dict(os.environ)
+    # -a exports every variable that the file sets. Its own output goes to stderr.
     shell = subprocess.run(  # noqa: S603  the file is the administrator's
         ["/bin/sh", "-auc", '. "$0" >&2; exec env -0', file.absolute()],
         capture_output=True,
@@ -162,6 +167,7 @@ def _open_libvirt(uri: str) -> Iterator[Any]:
 
 
 def _warn_about_store(guarantees: Guarantees) -> None:
+    # `reach`: who can share the store. `durable`: its data survives a restart.
     if guarantees.reach != "network":
         print_message("other hosts cannot see the claims in this store; use a store with a server")
     elif not guarantees.durable:

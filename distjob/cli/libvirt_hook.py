@@ -2,7 +2,8 @@
 
 Usage: ``distjob libvirt hook OPERATION UUID NAME``, with the hook's settings in the environment.
 The operations are ``start``, ``incoming`` (the start of a live migration's target), ``reconnect``
-and ``release``.
+(libvirt has found a running guest) and ``release``. The first three claim the guest: they record in
+the store that this host runs it. ``release`` removes that claim.
 
 The verdict, ``allow`` or ``refuse``, is printed on stdout before the client is closed, so that a
 store that fails afterwards cannot change it. No verdict means that the store could not be used.
@@ -26,6 +27,7 @@ from distjob.protocol.status import JobStatus
 from distjob.rules.ticket import Left
 
 _OPERATIONS = ("start", "incoming", "reconnect", "release")
+# The jobs whose holder may start a guest, as `JobStatus.job` names them.
 _START_JOBS = frozenset(
     (
         "async start",
@@ -102,7 +104,10 @@ def _run(client: Client, operation: str, vm: str, name: str) -> str:
 
 
 def _allows_start(job: JobStatus) -> bool:
-    """Return whether a guest may start under ``job``. An operator's hold has no session."""
+    """Return whether a guest may start under ``job``.
+
+    ``distjob hold`` makes a maintenance job without an owner, so that job needs no live session.
+    """
     on_hold = job.job == "async maintenance" and job.left is Left.DETACHED
     return on_hold or (job.alive and job.job in _START_JOBS)
 

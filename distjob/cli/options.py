@@ -348,4 +348,4 @@ def vms_argument() -> Callable[[F], F]:
 ticket_option = click.option(
     "--ticket", metavar="ID", help='Act only on the job with this ticket (see "distjob status").'
 )
-"""Restricts a command to the job that the user has inspected, in case another has begun since."""
+"""Restricts a command to the job with this id, in case another has begun since the user looked."""

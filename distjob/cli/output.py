@@ -38,7 +38,8 @@ from distjob.validation import suggestion
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-# Exit codes. Most names and values follow sysexits.h.
+# Exit codes. Most names and values follow sysexits.h. EX_LOST: the job was lost, or its command was
+# stopped. EX_EVICTED: the request was removed by force while it waited.
 EX_USAGE = 2
 EX_DATAERR = 65
 EX_LOST = 70
@@ -119,7 +120,7 @@ class Group(click.Group):
             notes = getattr(error, "__notes__", ())
             fail("; ".join((str(error), *notes)), exit_code(error))
         except KeyboardInterrupt:
-            fail("interrupted", 130)
+            fail("interrupted", 130)  # 128 + SIGINT, as shells report it
 
 
 def exit_code(error: DistjobError) -> int:
@@ -234,7 +235,8 @@ def mute(matches: Callable[[logging.LogRecord], bool]) -> None:
 def quiet_on_success() -> Iterator[None]:
     """Defer the logged warnings, and drop them if the block succeeds or exits with 0.
 
-    cron mails any output of a job. Nothing is deferred on a terminal or with ``-v``.
+    Otherwise cron would mail them after every run. Nothing is deferred on a terminal or with
+    ``-v``.
     """
     if logging.getLogger().level < logging.WARNING or os.isatty(2):
         yield

@@ -1,4 +1,7 @@
-"""``distjob placement``: show the hosts on which guests run, and release a dead host's claims."""
+"""``distjob placement``: show the hosts on which guests run, and release a dead host's claims.
+
+A placement is the stored record of one guest's claims. The code calls a guest a VM.
+"""
 
 from __future__ import annotations
 

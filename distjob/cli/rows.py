@@ -25,7 +25,7 @@ from distjob.rules.ticket import Progress
 Row = Mapping[str, str]
 """One job as text, keyed by column name. An empty value is ``-``.
 
-The keys ``amount`` and ``percent`` are no columns: they have the progress for the tables.
+The keys ``amount`` and ``percent`` are not columns: they hold the progress for terminal tables.
 """
 
 COLUMNS = (
@@ -54,9 +54,9 @@ COLUMNS = (
 EXTRA_COLUMNS = ("name", "source", "target", "started", "progress_seconds")
 """The columns that tab-separated output has only if ``--columns`` names them."""
 ON_HOLD = "held by a person"
-"""The value of ``left`` for a manual hold."""
+"""The value of ``left`` for a manual hold: an ownerless job made by ``distjob hold``."""
 STALE_PROGRESS = 10.0
-"""Seconds without a change after which a table shows the age of the progress, as the page does."""
+"""Seconds without a change after which a table, like the web page, shows the progress's age."""
 _EMPTY_ROW = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, "amount", "percent"), "-")
 _SIZE_UNITS = (("TiB", 2**40), ("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10))
 _TIME_UNITS = (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1))

@@ -152,6 +152,7 @@ def print_transposed(rows: Sequence[Sequence[str]]) -> None:
     console = Console()
     titles, *stores = rows
     title_width = max(map(len, titles))
+    # The titles get at most 30 characters, and each store about 16.
     stores_per_table = max(1, (console.width - min(title_width, 30)) // 16)
     for start in range(0, len(stores), stores_per_table):
         part = stores[start : start + stores_per_table]
@@ -187,7 +188,7 @@ def _notes(row: Row, *, api: bool) -> Iterator[str]:
     hidden = set() if api and not row["job"].endswith(row["api"]) else {"api"}
     if is_hold or row["on_owner_loss"] == OnOwnerLoss.RELEASE:  # omit the default
         hidden.add("on_owner_loss")
-    # abort, adopt and discard need only this ticket; evict lists the others
+    # A ticket is a job's id. abort, adopt and discard need only that of the async job.
     if row["slot"] != Slot.ASYNC:
         hidden.add("ticket")
     for label, name in _NOTES:

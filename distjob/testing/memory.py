@@ -271,6 +271,7 @@ class MemorySource:
 
     async def _unless_settled(self, author: str, change: Callable[[], T]) -> T | Settled:
         """Run ``change``, or return `Settled` if ``author`` was settled in the meantime."""
+        # Each settle replaces the session's mark.
         mark = self._settling.mark(author)
         return await self._run_locked(
             lambda: change() if mark is self._settling.mark(author) else Settled()
@@ -302,7 +303,7 @@ class MemorySource:
             with self._server.changed:
                 return call()
 
-        # `aside` runs a blocking function without blocking the event loop.
+        # `aside` runs a blocking function off the event loop; one lane keeps its calls in order.
         return await self._world.aside(locked, lane="memory")
 
     def _forget(self, session: str) -> None:
@@ -345,7 +346,7 @@ class MemoryFeed(Feed):
     async def open(self) -> bool:
         with self._server.changed:
             self._server.changed.bells.add(self._world.bell)
-        return False
+        return False  # no event was missed: the server queues them
 
     async def take(self) -> Sequence[tuple[str, Event]]:
         events: list[tuple[str, Event]] = []

@@ -92,7 +92,7 @@ class Actor:
         self._pool = pool
 
     def begin(self, vm: str, op: str, args: list[str], api: str) -> None:
-        """Start the begin call ``op`` in another thread, because the call may block."""
+        """Start ``op``, a request for a job, in another thread, because the call may block."""
         self.slot = {"begin_agent": "agent", "begin_async": "async"}.get(op, "sync")
         self.progress = progress = SimpleQueue[str]()
         self.call = self._pool.submit(self._begin, vm, op, args, api)

@@ -145,7 +145,7 @@ class OnLoop:
             if self._owns_thread:
                 self._thread.close()
             raise
-        if not hasattr(self.store, "settle"):
+        if not hasattr(self.store, "settle"):  # a store written for distjob 0.1.0
             from distjob._compat.store import adapt_async
 
             self.store = adapt_async(self.store)

@@ -39,6 +39,7 @@ from distjob.errors import DistjobError
 from distjob.rules.jobs import Job, Slot
 
 TTL = 2.5
+"""The session TTL in seconds. It is short because two scenarios wait for an expiry."""
 _ROUNDS = 2
 _SYNC = Slot.SYNC.value
 
@@ -78,6 +79,7 @@ class _Demo:
     def run(self) -> bool:
         """Run all scenarios, print the summary, and return whether all checks passed."""
         with connect(self.settings) as client:
+            # `grace`: how long the store may keep a session past its TTL. 1 s is slack.
             self.max_takeover = (
                 max(TTL, client.guarantees.shortest_ttl) + client.guarantees.grace + 1
             )

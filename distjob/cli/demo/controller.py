@@ -68,6 +68,7 @@ class Controller:
         self._record_grant(Slot.SYNC, job.nested())
 
     def allow(self, jobs: list[str]) -> None:
+        """Set the job types that the async job allows while it runs."""
         job = self._leases[Slot.ASYNC]
         if not isinstance(job, AsyncJobLease):
             raise TypeError("no async job")

@@ -32,6 +32,7 @@ _JOB_VARIABLES = re.compile(
 )
 """Variables that an enclosing ``run`` or ``adopt`` sets for its own job. They are not inherited."""
 _EXEC_EXIT_CODES = {errno.ENOENT: 127, errno.ENOTDIR: 127}
+"""As in shells: 127 if the program is not found. Any other failure of exec gives 126."""
 
 
 def require_linux() -> None:

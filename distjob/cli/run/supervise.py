@@ -114,7 +114,7 @@ def supervise(
         # raises OSError, whereas a raw descriptor number could have been reused.
         lease.on_lost(lambda: _wake(wakeup_writer))
         for async_lease in abortable:
-            with suppress(LeaseLost):  # the watchdog's deadline covers this case
+            with suppress(LeaseLost):  # already lost: the deadline stops the command anyway
                 async_lease.on_abort(lambda _: _wake(wakeup_writer))
         with child_end:
             process = subprocess.Popen(  # noqa: S603  the user's own command

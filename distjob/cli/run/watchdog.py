@@ -15,7 +15,8 @@ not start (``late``, ``failed``), why it is being stopped (``lease``, ``hold``, 
 ``left`` for leftover background processes), that background processes remain (``waiting``), and how
 it ended (``overdue``, ``exited``).
 
-The TTL is the time after its last renewal at which the parent's session in the store expires.
+The TTL is the time after its last renewal at which the parent's session in the store expires. The
+lease is the parent's right to its job; the deadline is when it ends unless the session is renewed.
 """
 
 from __future__ import annotations
@@ -53,11 +54,12 @@ _SURVIVED_SIGNALS = (
     signal.SIGALRM,
     signal.SIGCHLD,
 )
-"""Signals sent to a whole cgroup or session must not terminate or stop the watchdog."""
+"""Signals that must not end or stop the watchdog when sent to a whole cgroup or Unix session."""
 _RESET_SIGNALS = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGTTOU)
 """Signals that Python or the watchdog ignores. The command gets their default action."""
 _TERMINATING_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 _RESCAN_INTERVAL = 0.02
+"""Seconds between rounds of SIGKILL. One round can miss a process that has just been forked."""
 _REPORT_DELAY = 1.0
 """Seconds for which the watchdog waits for background processes before it reports them."""
 _NEVER = float("inf")
@@ -291,9 +293,10 @@ class Watchdog:
         return True
 
     def only_daemons_remain(self) -> bool:
-        """Return whether all remaining processes have closed inherited files and left the session.
+        """Return whether all remaining processes have closed the marker and called setsid.
 
-        Helpers such as ssh's ControlPersist master do both. They do not keep flock's lock either.
+        Helpers such as ssh's ControlPersist master do both. They do not keep the job held,
+        just as they would not keep the lock of flock(1).
         """
         if not wait_readable([self.marker], 0):
             return False

@@ -16,7 +16,8 @@ Each field belongs to one component, and operations change it through that compo
 that spans components is a method of `ClientState`. The objects inside a component (`Session`,
 `HeldJob`, `Waiter`) are plain records that the operation working on them also updates.
 
-The state needs no locks, because drivers run the code between two yields of an operation
+Operations are generators that yield their I/O to a driver, which uses threads or asyncio.
+The state needs no thread locks, because drivers run the code between two yields of an operation
 atomically (see effects.py). A signal handler can still raise on entry to any function. For that
 reason, a few assignments in ``try`` and ``finally`` blocks set a component's field directly; do not
 turn them into method calls.

@@ -37,7 +37,7 @@ class Snapshot(msgspec.Struct, frozen=True, gc=False):
     version: int
     record: JobRecord
     value: bytes | None = None
-    """The stored bytes, including appended log entries.
+    """The stored bytes, including log entries: lines appended to the record since its last commit.
 
     None after this client's own commit, which leaves no log entries.
     """
@@ -53,14 +53,17 @@ class RecordCache:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.snapshots: dict[str, Snapshot] = {}
-        """By VM, the records that contain the current session."""
+        """By VM, the records in which the current session has an entry, such as a job."""
         self.stale_up_to: dict[str, int] = {}
         """By VM, a version at which the record no longer contained the current session.
 
         A reply or wake-up with this version or an older one has arrived out of order.
         """
         self.early_wakeups: dict[str, int] = {}
-        """By VM, the version of a wake-up that arrived while a commit awaited its reply."""
+        """By VM, the version of a wake-up that arrived while a commit awaited its reply.
+
+        If it is newer than a grant in that reply, the job may already have been evicted.
+        """
         self._recent: dict[str, tuple[Snapshot, float]] = {}
         """By VM, a record without the current session, and when it was seen."""
 

@@ -1,8 +1,9 @@
 """Work for the housekeeping loop: tickets to remove from the store, and the next sweep.
 
 *Housekeeping* is the client's background cleanup. A *ticket* is a request's entry in a VM's record.
-A *sweep* removes the tickets of expired sessions from all VMs. An *orphan* is an async job that has
-outlived its owner's session; to *detach* such a job is to give it up without ending it.
+A *sweep* removes the tickets of expired sessions from all VMs. An *async job* is a long job, such
+as a migration. It becomes an *orphan* if it outlives its owner's session. To *detach* it is to give
+it up without ending it. In both cases another client can *adopt* it: become its owner.
 """
 
 from __future__ import annotations
@@ -98,7 +99,7 @@ class Cleanup:
         }
 
     def request_interrupt(self) -> None:
-        """Set `interrupt_needed`."""
+        """Set `interrupt_needed`, so that a blocked receive does not delay the new work."""
         self.interrupt_needed = True
 
     def clear_interrupt(self) -> None:

@@ -1,7 +1,8 @@
 """`ClientState`: a client's settings, its components, and the transitions that span them.
 
 A *ticket* is a request's entry in a VM's record. A *wake-up* is the store's message that a record
-has changed. *Housekeeping* is the client's background cleanup loop.
+has changed. *Housekeeping* is the client's background cleanup loop. The *driver* runs the client's
+operations and does their I/O, with threads or with asyncio.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class ClientState:
         signal: Creates an event of the driver's kind.
         callback_signal: Creates the event that wakes the callback loop; defaults to ``signal``.
         has_hooks: The user has installed hooks, so all events must be queued.
-        reports_ends: The store reports the end of every session that this client has probed.
+        reports_ends: The store reports the end of every session that this client has asked about.
         pauses: The store pauses grants after it may have lost writes; see rules/pause.py.
         max_record_size: The store's limit for a value, in bytes.
     """
@@ -109,7 +110,10 @@ class ClientState:
         return session
 
     def lose_session(self, session: Session, reason: str, cause: How = "session") -> None:
-        """Give up a session that has ended or passed its deadline, and report its jobs as lost."""
+        """Give up a session that has ended or passed its deadline, and report its jobs as lost.
+
+        ``reason`` is text for messages; ``cause`` is the category that hooks receive.
+        """
         if not session.alive:
             return
         if cause == "closed" and self.clock.monotonic() >= session.deadline:
@@ -156,7 +160,8 @@ class ClientState:
     def drop(self, held: HeldJob) -> bool:
         """Queue the end of a job whose lease was garbage-collected. Return whether it was held.
 
-        Finalizers call this between any two bytecodes of any thread, outside the atomic steps.
+        Finalizers call this between any two bytecodes of any thread, so it only appends to a
+        deque, which the callback loop empties.
         """
         if self.closing or not held.is_valid(self.clock.monotonic()):
             return False
@@ -200,7 +205,7 @@ class ClientState:
             self.reconcile(vm, snapshot.record)
         else:
             self.cache.put_recent(vm, snapshot, stale_up_to=max(version, old.version))
-        # Version 0 (ABSENT) cannot be compared with a grant.
+        # Without a version (0, ABSENT), the record may be older than the grant of a held job.
         if vm in self.holdings.by_vm and version:
             self.holdings.apply_record(vm, snapshot.record, version)
         if waiters := self.waiting.by_vm.get(vm):
@@ -232,6 +237,7 @@ class ClientState:
                 # `stays`: the ticket's async job outlives its owner's session.
                 self.schedule_cleanup(vm, ticket.id, detaches=detaches, may_orphan=ticket.stays)
                 self.cleanup.request_interrupt()
+        # A notice tells a waiter that it was evicted. Remove those that no begin call will read.
         for notice in record.evicted:
             if notice.session == session.id and not self.cleanup.is_tracked(vm, notice.ticket):
                 self.schedule_cleanup(vm, notice.ticket)

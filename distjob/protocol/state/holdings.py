@@ -1,7 +1,8 @@
 """The jobs that a client holds, and the notifications when one is lost or asked to abort.
 
 *Housekeeping* is the client's background cleanup loop. A *step* is a nested job of an async
-(long-running) job. To *detach* an async job is to give it up without ending it.
+(long-running) job. To *detach* an async job is to give it up without ending it. A *ticket* is a
+job's entry in the VM's *record* in the store. To *evict* a job is to remove that entry by force.
 """
 
 from __future__ import annotations
@@ -78,7 +79,10 @@ class HeldJob:
         self.watchers: tuple[Signal, ...] = ()
         """Signals to set when the job is lost, ends, or is asked to abort."""
         self.used = False
-        """Whether the owner of an async job has changed it or begun a step."""
+        """Whether the owner of an async job has changed it or begun a step.
+
+        If so, and the job may outlive its owner, a garbage-collected lease detaches the job.
+        """
         self.phase = ""
         self.progress: Progress | None = None
         self.abort: AbortRequest | None = None
@@ -208,7 +212,8 @@ class Holdings:
             return
         session = held.session
         if self._clock.monotonic() >= session.deadline:
-            # After a freeze, the new record can arrive before the keep-alive notices the expiry.
+            # After this process was frozen, the new record can arrive before the keep-alive loop
+            # notices the expiry. That is not an eviction.
             self.mark_lost(held, session.loss_reason or session.timeout_reason, session.loss_cause)
         else:
             held.evicted = True
@@ -231,7 +236,7 @@ class Holdings:
         for held in self.by_vm.get(vm, ()):
             # A job's token is the version of the record that granted it.
             if held.token >= version or held.ended:
-                continue  # the record is no newer than the grant, or the end call reports
+                continue  # the record is no newer than the grant, or the end call reports a loss
             if record.holder_of(held.ticket.id) is None:
                 self.mark_missing(held)
             elif held.abort is None and (owned := record.owned(held.ticket.id)) and owned.abort:
@@ -277,7 +282,7 @@ class Holdings:
 
     def expire_hold_limits(self, now: float, margin: float, end: Callable[[HeldJob], None]) -> None:
         """Report jobs as lost at their hold limit, and pass them to ``end`` ``margin`` s later."""
-        if now < self.next_limit:  # so a job that ends in time costs at most one scan of all jobs
+        if now < self.next_limit:  # skip the scan of all jobs until a limit may be due
             return
         jobs = [held for held in self.jobs() if not held.ended]
         for held in jobs:

@@ -1,8 +1,8 @@
 """Hook events and user callbacks that await delivery.
 
 User code must not run inside an operation, whose code between two yields is atomic. So operations
-only queue it here. Drivers deliver the events at the next yield, and the callback loop runs the
-callbacks.
+only queue it here. The driver, which runs the operations, delivers the events at the next yield.
+The callback loop, a background loop of the client, runs the callbacks.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ class Outbox:
         """Queue the event that this client has removed another client's job or request.
 
         ``how`` is "orphaned" for an async job that stays in the record and has only lost its owner.
-        ``since`` is the wall-clock time of the grant. For a waiter it is the time of the request,
-        and ``token`` is 0.
+        ``since`` is the wall-clock time of the grant, and ``token`` is the grant's number. For a
+        waiter, they are the time of the request and 0.
         """
         seconds = max(0.0, self._clock.wall() - since)
         self.emit(

@@ -51,7 +51,7 @@ class Session:
         self.id = session_id
         self.ttl = ttl
         self.interval = ttl / 3
-        """Seconds between two renewals."""
+        """Seconds between two renewals. A third of the TTL leaves time to retry a failed one."""
         self.alive = True
         self.loss_reason = ""
         """Why the session ended, as text for error messages."""
@@ -68,14 +68,15 @@ class Session:
         self.detached_tickets: deque[str] = deque(maxlen=1000)
         """Tickets of async jobs that were recently given up without being ended (detached).
 
-        If the store loses such a write, they are detached again.
+        If the store loses such a write, the job is detached again instead of being ended.
         """
         self.suspected_at = -inf
         """When a message from the store last suggested that the session has ended."""
         self.epoch: Renewal = True
         """The store's reply to the renewal after which the held jobs were last verified.
 
-        A different reply means that the store may have lost writes since then.
+        It starts as True, the plain reply "renewed". A different reply means that the store may
+        have lost writes since then.
         """
         self.recoveries = 0
         """How often a renewal has reported that the store may have lost writes."""
@@ -162,7 +163,7 @@ class Sessions:
         self.keepalive_wakeup = keepalive_wakeup
         """Set when the keep-alive loop must act before its next scheduled renewal."""
         self.lost: deque[Session] = deque(maxlen=8)
-        """Recently lost sessions. The store may keep them for longer than their TTL."""
+        """Lost sessions to close in the store, which may keep them and their jobs past the TTL."""
 
     def retire(self, session: Session) -> None:
         """Move ``session``, the current one, to the lost sessions."""

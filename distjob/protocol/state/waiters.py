@@ -58,7 +58,7 @@ class Waiter:
         self.wake()
 
     def request_probe(self) -> None:
-        """Wake the waiter and make it check the sessions that it watches."""
+        """Wake the waiter and make it check whether the sessions ahead of it are alive."""
         self.needs_probe = True
         self.wake()
 
@@ -78,7 +78,8 @@ class Waiters:
         self.receive_stopped_at = clock.monotonic()
         """When the last receiver stopped.
 
-        A waiter that cannot reach its VM does not receive, so housekeeping takes over after a time.
+        A waiter that is stuck on its VM's record does not receive, so housekeeping takes over when
+        there has been no receiver for a while.
         """
 
     def register(self, vm: str, ticket_id: str) -> Waiter:
@@ -94,7 +95,7 @@ class Waiters:
     def unregister(self, vm: str, ticket_id: str, *, retry: bool = False) -> None:
         """Remove a waiter, and pass its pending read and its receiver role to another one.
 
-        ``retry`` means that an earlier call was interrupted at an unknown point.
+        ``retry`` means that an earlier call of this method was interrupted at an unknown point.
         """
         waiters = self.by_vm.get(vm)
         if waiters is None and not retry:

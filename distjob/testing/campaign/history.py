@@ -34,7 +34,10 @@ WITHDRAW_GRACE = 0.9
 background cleanup.
 """
 PAUSE_SLACK = 0.5
-"""Seconds by which a client may start to count a pause of grants later than the journal does."""
+"""Seconds by which a client may start to count a pause of grants later than the journal does.
+
+A store pauses grants after it may have lost writes. A refusal then does not mean a busy VM.
+"""
 NO_JOB_ERRORS = frozenset(
     ("BackendUnavailable", "JobEvicted", "JobTimeout", "NotOwner", "WrongJob")
 )
@@ -139,7 +142,10 @@ def _build_history(calls: list[Entry], max_delay: float) -> list[Op]:
 
 
 def _call_ops(call: Entry, max_delay: float) -> Iterator[Op]:
-    """Yield the model operations for one call. A call that certainly had no effect yields none."""
+    """Yield the model operations for one call. A call that certainly had no effect yields none.
+
+    ``sure=False`` marks an operation that may never have taken effect. See `Op` for ``more``.
+    """
     result, kind, slots = call["result"], call["what"], tuple(call.get("slots", ()))
     error = result.get("error", "")
     op = Op(kind, call["at"], result["at"], slots, result.get("token", 0), who=call.get("who", ""))
@@ -159,6 +165,7 @@ def _call_ops(call: Entry, max_delay: float) -> Iterator[Op]:
     elif kind == "discard" and error not in NO_JOB_ERRORS:
         yield (unknown if error else op)._replace(slots=("async",))
     elif kind == "allow" and error in ("", "OutcomeUnknown", "killed"):
+        # The mask lists the job types that an async job allows. It always includes "destroy".
         mask = frozenset((*call["mask"], "destroy"))
         yield (unknown if error else op)._replace(token=call["of"], more=mask)
     elif kind in ("end", "detach", "holds") and not error:
@@ -177,6 +184,7 @@ def _begin_ops(call: Entry, op: Op, unknown: Op, error: str) -> Iterator[Op]:
     fields: dict[str, Any] = {"what": kind, "job": call.get("job", ""), "more": details}
     if op.token:
         yield op._replace(**fields)
+        # "several" is `begin_many`, which may give up a job after this delay and begin it again.
         if op.what == "several" and op.returned - op.began >= MAX_STEP_DELAY:
             yield op._replace(**fields, token=0, sure=False)
     elif op.what == "several" and error in NO_JOB_ERRORS:

@@ -77,7 +77,7 @@ class Journal:
         return result
 
     def note_pause(self, record: logging.LogRecord) -> bool:
-        """Record a pause of grants, during which an idle VM may be refused.
+        """Record that the store pauses grants after a possible data loss, even for idle VMs.
 
         This method is a logging filter that lets every record pass.
         """

@@ -2,7 +2,7 @@
 
 The model has no queue; the simulation and the explorer check first-come-first-served order. A job
 is identified by its slot and its token, because two grants in one commit have the same token. A
-grant that no worker observed gets `UNKNOWN_TOKEN`, and can only account for a refusal.
+grant that no worker observed gets `UNKNOWN_TOKEN`, and serves only to explain a refused begin.
 
 A slot is a place for one job, and a VM has three: sync, agent and async. A token is the number of a
 grant. The mask lists the types of sync jobs that the async job allows.
@@ -199,6 +199,7 @@ def _grant(state: State, op: Op) -> State | None:
         return state._replace(long=token, left=False, last=last) if state.left else None
     if "async" in op.slots:
         mask_allows = op.more is None or not state.job or state.job in op.more
+        # One commit can grant an async job and a sync job that its mask allows.
         same_commit = state.sync == op.token != 0 and mask_allows
         if state.long or (state.sync and not same_commit):
             return None

@@ -42,6 +42,7 @@ def _lines(title: str, outcome: Outcome, command: str, folder: Path) -> Iterator
 def _summary(outcome: Outcome) -> Iterator[str]:
     """Yield the list items with the totals of each check."""
     played = outcome.played
+    # `judged`: the linearizability result of each VM. `outside`: calls during a fail-over.
     checked = sum(result.checked for result in outcome.judged.values())
     unchecked = sum(result.outside for result in outcome.judged.values())
     yield f"- {played.ended - played.began:.0f} s, {len(played.faults)} faults"
@@ -56,6 +57,7 @@ def _summary(outcome: Outcome) -> Iterator[str]:
         for op in result.unfinished:
             yield f"- NOT FINISHED: {vm}: step limit reached at {_format_op(op, played.began)}"
     yield f"- {outcome.writes} writes to registers, {len(outcome.lost)} lost updates"
+    # `refused`: the writes that the guard refused. `forced`: tokens that may have been evicted.
     known_lost = sum(write["lost"] for write in outcome.refused)
     evicted = sum(
         write["token"] in outcome.forced for write in outcome.refused if not write["lost"]

@@ -33,7 +33,10 @@ grant on an idle VM. It is generous because the host may be overloaded.
 AFTER = 1.0
 """Safety margin in seconds at each end of a fail-over, for the new leader and its clients."""
 PROBES = [f"probe-{number}" for number in range(32)]
-"""Idle VMs on which a pause of grants is measured. There are enough to cover all eight shards."""
+"""Idle VMs on which to measure how long the store refuses grants after a fail-over.
+
+Each shard (part of the namespace) pauses separately. There are enough VMs to cover all eight.
+"""
 TROUBLE = ("Traceback", "ResourceWarning", "never retrieved", "never awaited", "left in the loop")
 """Strings that indicate a failure if they appear in a worker's standard error."""
 
@@ -345,9 +348,9 @@ class Campaign:
         while jobs.status(vm).long and clock.monotonic() < deadline:
             try:
                 jobs.discard(vm)
-            except WrongJob:
+            except WrongJob:  # the job has ended meanwhile
                 return
-            except NotOwner:
+            except NotOwner:  # its owner's session is still alive
                 pause.wait(0.1)
 
     def _worker_errors(self) -> Iterator[str]:

@@ -30,8 +30,8 @@ from distjob.testing.sync_adapter import LoopThread, Proxy
 
 JOBS = (Job.QUERY, Job.MODIFY, Job.DESTROY, Job.SUSPEND)
 EXCLUSIVE_JOBS = frozenset((Job.MODIFY, Job.SUSPEND))
-"""Job types that write the shared register. They and async jobs exclude each other, unless a mask
-allows them.
+"""Job types that write the shared register. They and async jobs exclude each other, unless the
+async job's mask allows them.
 """
 
 
@@ -96,7 +96,10 @@ class Workload:
                 self._act_on_other_job()
 
     def _call(self, kind: str, call: Callable[[], Any], **fields: Any) -> Any:
-        """Run and journal a call on the current VM. Return its result, or None if it failed."""
+        """Run and journal a call on the current VM. Return its result, or None if it failed.
+
+        ``fields`` go into the journal. ``of`` is the token (grant number) of the job acted on.
+        """
         return self.journal.record_call(kind, self.vm, call, who=self.name, **fields)
 
     def _call_with_timeout(self, kind: str, call: Callable[..., Any], **fields: Any) -> Any:

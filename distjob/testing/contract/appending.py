@@ -1,9 +1,9 @@
 """Contract tests for `Store.append`, which adds a log entry (a line) to the end of a value.
 
-The author of a write is the session that sends it.
-
-The last arguments of `commit` and `committed` are the session that writes and the sessions to wake
-(notify). A value of None deletes the VM's value.
+``commit(vm, expected_version, value, author, wake)`` is a compare-and-set.
+``committed(store, vm, value, author, *wake)`` overwrites a value and returns its new version.
+``author`` is the session that writes, and ``wake`` names the sessions to notify.
+A value of None deletes the VM's value.
 """
 
 from __future__ import annotations

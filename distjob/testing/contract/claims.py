@@ -1,7 +1,12 @@
 """Contract tests that check a store's behaviour against the claims in its `Guarantees`.
 
-The last arguments of `commit` and `committed` are the session that writes and the sessions to wake
-(notify). A value of None deletes the VM's value.
+``reach`` says who can share the store: one process, one host or the network. ``grace`` is the most
+seconds by which a session may outlive its TTL.
+
+``commit(vm, expected_version, value, author, wake)`` is a compare-and-set.
+``committed(store, vm, value, author, *wake)`` overwrites a value and returns its new version.
+``author`` is the session that writes, and ``wake`` names the sessions to notify.
+A value of None deletes the VM's value.
 """
 
 from __future__ import annotations

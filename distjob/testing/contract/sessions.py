@@ -1,10 +1,11 @@
 """Contract tests for opening, renewing and ending sessions, and for commits that name them.
 
-A commit names its author (the session that writes) and the sessions to wake (to notify of the
-change). The reply `Gone` lists those of them that have ended.
+The reply `Gone` lists the sessions that a commit names and that have ended. ``guarantees.grace`` is
+the most seconds by which a session may outlive its TTL.
 
-The last arguments of `commit` and `committed` are the session that writes and the sessions to wake
-(notify).
+``commit(vm, expected_version, value, author, wake)`` is a compare-and-set.
+``committed(store, vm, value, author, *wake)`` overwrites a value and returns its new version.
+``author`` is the session that writes, and ``wake`` names the sessions to notify.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ class StoreContract(Claims, WakeUps, Settling, Sessions, Appending, Values):
 
     @pytest.fixture(autouse=True)
     def _skip_methods_added_after_0_1_0(self, request: pytest.FixtureRequest) -> None:
-        """Skip the tests of ``append`` and ``settle`` for a store that relies on the adapter."""
+        """Skip the tests of ``append`` and ``settle`` for a 0.1.0 store that lacks them."""
         for tests, method in ((Appending, "append"), (Settling, "settle")):
             if request.function.__name__ in vars(tests) and not hasattr(
                 request.getfixturevalue("store"), method

@@ -1,10 +1,11 @@
 """Contract tests for wake-ups: which sessions a commit wakes, and when `receive` returns.
 
-A wake-up is an event that notifies a session of a changed value. A commit's author is the session
-that writes.
+A wake-up is an event that notifies a session of a changed value.
 
-The last arguments of `commit` and `committed` are the session that writes and the sessions to wake
-(notify). A value of None deletes the VM's value.
+``commit(vm, expected_version, value, author, wake)`` is a compare-and-set.
+``committed(store, vm, value, author, *wake)`` overwrites a value and returns its new version.
+``author`` is the session that writes, and ``wake`` names the sessions to notify.
+A value of None deletes the VM's value.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class WakeUps:
     """Wake-ups for a VM arrive in order and only at the named sessions. The last one always does.
 
     The fixtures come from `StoreContract`. ``own_session`` is the id of a live session on
-    ``store``. The arguments of ``committed`` after the author are the sessions to wake.
+    ``store``.
     """
 
     def test_commit_wakes_exactly_the_named_sessions(self, connect: Connect) -> None:

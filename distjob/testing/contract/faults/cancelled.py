@@ -2,8 +2,9 @@
 
 `settle` makes the store reject a session's commits that are still in transit.
 
-The last arguments of `commit` are the session that writes and the sessions to wake (notify). A
-value of None deletes the VM's value.
+``commit(vm, expected_version, value, author, wake)`` is a compare-and-set.
+``author`` is the session that writes, and ``wake`` names the sessions to notify.
+A value of None deletes the VM's value.
 """
 
 from __future__ import annotations

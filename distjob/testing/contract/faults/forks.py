@@ -1,6 +1,7 @@
 """Fault tests for ``fork``: a child process must not use or disturb its parent's store.
 
-The last arguments of `commit` are the session that writes and the sessions to wake (notify).
+``commit(vm, expected_version, value, author, wake)`` is a compare-and-set.
+``author`` is the session that writes, and ``wake`` names the sessions to notify.
 """
 
 from __future__ import annotations
@@ -86,7 +87,8 @@ asyncio.run(parent())
 class Forks(FaultFixtures):
     """A child that uses an inherited store gets an error, and the parent keeps working.
 
-    Each test runs a script in a new process.
+    Each test runs a script in a new process. In the scripts, version 0 means "no value", and exit
+    code 7 shows that the child ran to its end.
     """
 
     @pytest.mark.parametrize("action", ["exit", "use", "reopen"])

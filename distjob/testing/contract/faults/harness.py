@@ -52,8 +52,8 @@ class Harness:
     ends_of_a_forked_child: Sequence[int] = (7,)
     """The accepted exit codes of a child that is forked while an asyncio store is open.
 
-    The child normally exits with 7. Add other codes if the client library can crash during the
-    fork.
+    The test script makes the child exit with 7. Add other codes if the client library can crash
+    during the fork.
     """
 
     def section(self, at: At) -> tuple[str, Mapping[str, Any]]:

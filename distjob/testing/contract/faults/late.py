@@ -1,6 +1,7 @@
 """Fault tests for delayed requests: a change that arrives after `Store.settle` is not applied.
 
-The last arguments of `commit` are the session that writes and the sessions to wake (notify).
+``commit(vm, expected_version, value, author, wake)`` is a compare-and-set.
+``author`` is the session that writes, and ``wake`` names the sessions to notify.
 """
 
 from __future__ import annotations

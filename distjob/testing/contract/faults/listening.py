@@ -2,7 +2,8 @@
 
 A wake-up (`Woken`) is an event that notifies a session of a changed value.
 
-The last arguments of `committed` are the session that writes and the sessions to wake (notify).
+``committed(store, vm, value, author, *wake)`` overwrites a value and returns its new version.
+``author`` is the session that writes, and ``wake`` names the sessions to notify.
 """
 
 from __future__ import annotations

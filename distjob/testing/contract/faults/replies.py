@@ -2,7 +2,8 @@
 
 `BackendUnavailable.unanswered` must be true if a change may have been applied, and false otherwise.
 
-The last arguments of `commit` are the session that writes and the sessions to wake (notify).
+``commit(vm, expected_version, value, author, wake)`` is a compare-and-set.
+``author`` is the session that writes, and ``wake`` names the sessions to notify.
 """
 
 from __future__ import annotations
