@@ -41,6 +41,6 @@ backend = Backend(
     promises={"single": SINGLE, "cluster": CLUSTER},
     examine=later("distjob_etcd.doctor:examine"),
     urls={"etcd": _parse_url},
-    identifies=True,
+    identifies=True,  # stores and checks a UUID for each namespace, to detect a wrong store
     pending_migration=later("distjob_etcd.migration:pending"),
 )

@@ -59,8 +59,8 @@ class Commit(NamedTuple):
     def sessions_to_wake(self) -> list[str]:
         """The sessions to wake, limited to what fits into one transaction.
 
-        The limit is reached only if many sessions expire at once. A session that is left out polls
-        the record within half a TTL.
+        The limit is reached only if many sessions expire at once. A session that is left out still
+        sees the change, because it polls the record within half a TTL.
         """
         return sorted(dict.fromkeys(self.wake))[:MAX_SESSIONS_PER_TXN]
 
@@ -95,6 +95,7 @@ class Commit(NamedTuple):
         txn = rpc.TxnRequest()
         compare, on_success, on_failure = txn.compare.add, txn.success.add, txn.failure.add
         compare(key=key, target=_MOD, mod_revision=committed)
+        # No log entry (see `Append`) may be newer than the expected version.
         compare(
             key=log_keys[0],
             range_end=log_keys[1],

@@ -45,7 +45,7 @@ async def connected(
     *,
     identity: Identity | None = None,
 ) -> EtcdSource:
-    """Connect to the cluster, check it, and return its source.
+    """Connect to the cluster, check it, and return its source, which has the store operations.
 
     A namespace of distjob 0.1.0 is migrated first. After an error, all channels that distjob
     created are closed. Each step has its own timeout, so a slow link or login that is good enough
@@ -65,8 +65,8 @@ async def connected(
             await migrate(cluster, namespace)
             await _handshake(cluster, layout, identity)
         voters = await _count_voters(cluster)
-        # More endpoints than voting members suggests separate clusters. Otherwise skip the check:
-        # it would wait for members that are down.
+        # More endpoints than voting members suggests separate clusters. Check only in that case,
+        # because the check waits for members that are down.
         if voters < len(cluster.members):
             await check_same_cluster(cluster, layout, cluster.deadline())
         guarantees = await _detect_guarantees(cluster, voters)
@@ -96,7 +96,8 @@ async def connected(
 async def _handshake(cluster: Cluster, layout: Layout, identity: Identity) -> None:
     """Log in, then check etcd's version, the namespace and the user's permissions.
 
-    Creates the namespace if it is missing. Raises `ConfigError` or `Fault`.
+    Creates the namespace if it is missing. ``identity`` checks the namespace's UUID, to detect a
+    wrong store. Raises `ConfigError` or `Fault`.
     """
     await cluster.log_in(cluster.deadline())
     try:

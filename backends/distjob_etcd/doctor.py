@@ -194,7 +194,10 @@ def _read(cluster: Cluster, method: str, request: Any, subject: str) -> Any:
 
 
 def _check_access(cluster: Cluster) -> Iterator[Finding]:
-    """Check whether the connection is encrypted and the server requires authentication."""
+    """Check whether the connection is encrypted and the server requires authentication.
+
+    The error of a dummy login tells whether authentication is on.
+    """
     local = cluster.is_local
     if not local and cluster.secure is False:
         yield warning(

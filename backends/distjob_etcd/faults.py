@@ -114,7 +114,10 @@ class Failure(NamedTuple):
     code: Code
     text: str
     before_send: bool = False
-    """Whether distjob's own channel knows that the server has not processed the request."""
+    """Whether the server certainly did not process the request.
+
+    Only distjob's own gRPC client (its "channel") can know this; grpcio does not say.
+    """
     advice: str = ""
     """The advice for the user, if distjob's own channel knows the cause."""
     permanent: bool = False

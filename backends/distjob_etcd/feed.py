@@ -23,7 +23,10 @@ from distjob_etcd.watches import Requests, Watches, WatchRejected
 
 
 class EtcdFeed(Feed):
-    """Watches wake-ups and session ends, and resumes after a disconnect without losing any."""
+    """Watches wake-ups and session ends, and resumes after a disconnect at the last event seen.
+
+    ``client`` is the prefix of this client's session ids.
+    """
 
     def __init__(self, cluster: Cluster, layout: Layout, client: str) -> None:
         self._cluster = cluster
@@ -85,16 +88,17 @@ class EtcdFeed(Feed):
             if (remaining := deadline - self._world.monotonic()) <= 0:
                 self._cluster.fail_over(member)
                 raise Fault(f"etcd at {member.name}: timed out waiting for the watch to start")
-            # This may consume a signal meant for other callers. They check for events before they
-            # wait.
+            # This may consume a signal meant for other callers. That is safe, because they check
+            # for events before they wait.
             await self._world.bell.wait(remaining)
         if stream.end_reason is not None:
             raise self._fault(stream, stream.end_reason)
         return lost
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
-        """Return the queued events, or None if nothing has arrived. Raise `Fault` after a
-        disconnect.
+        """Return the queued events, or None if no response has arrived since the last call.
+
+        An empty result shows that the stream works. Raises `Fault` after a disconnect.
         """
         with self._lock:
             events = self._watches.take()

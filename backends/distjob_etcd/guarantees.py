@@ -19,7 +19,8 @@ SINGLE = Guarantees(
     # etcd counts in whole seconds and raises a TTL to 1.5 times its election timeout (1 s by
     # default). The real value is measured at connect.
     shortest_ttl=2.0,
-    # TTLs are rounded up, and the leader checks for expired leases twice a second.
+    # The seconds by which a session can outlive its TTL: TTLs are rounded up, and the leader checks
+    # for expired leases twice a second.
     grace=2.0,
     largest_value=MAX_VALUE_BYTES,
 )

@@ -11,7 +11,9 @@ All keys start with ``distjob/{namespace}/``::
                            session's settle number (see `distjob_etcd.commit`)
 
 Both keys of a session are attached to the session's etcd lease. A namespace that was migrated from
-layout 1 uses ``record/`` instead of ``vm/``; see `distjob_etcd.migration`.
+layout 1 uses ``record/`` instead of ``vm/``; see `distjob_etcd.migration`. A *wake-up* tells a
+session that a record has changed. Incrementing a *settle number* cancels that session's commits in
+transit.
 
 **A record's version is the version base plus the etcd revision of the write.** The base is the
 wall-clock time in microseconds at which the namespace was created. A wiped cluster restarts its
@@ -42,9 +44,9 @@ FORMAT = 3
 LAYOUT_1, MIGRATING = b"1", b"1 migrating"
 """The values of the key ``format`` before and during a migration."""
 _MIGRATED = b"%d-migrated" % FORMAT
-"""Replaces the number after a migration. distjob 0.2.0 writes no placeholders, and refuses it."""
+"""The layout's number after a migration. It locks out 0.2.0, which would write no `PLACEHOLDER`."""
 PLACEHOLDER = b"distjob/2"
-"""The value of a VM's old key in a migrated namespace, while the VM has a record."""
+"""The value of a VM's layout 1 key while it has a migrated record. It keeps 0.1.0 off that VM."""
 
 _MAX_WAKEUP_VALUE_BYTES = 64 * 1024
 """Bytes. A larger value is not included in a wake-up."""

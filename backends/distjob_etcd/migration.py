@@ -1,8 +1,9 @@
 """Migration of a namespace from layout 1 (distjob 0.1.0).
 
-Layout 1 kept a VM's record at ``vm/<name>``. A controller of 0.1.0 that is already connected can
-open a session at any time, and its commits compare only that key. So a migrated namespace keeps
-its records under ``record/``, and every VM that has a record also has a placeholder at the old key:
+Layout 1 kept a VM's record (its jobs and waiters) at ``vm/<name>``. A controller (client process)
+of 0.1.0 that is already connected can open a session at any time, and its commits compare only that
+key. So a migrated namespace keeps its records under ``record/``, and every VM that has a record
+also has a placeholder at the old key:
 
 - 0.1.0 reads the placeholder as a record of a newer format, and begins no job on that VM.
 - A commit that creates a record requires that the old key is absent. If 0.1.0 has written a record
@@ -85,7 +86,8 @@ async def move_record(cluster: Cluster, layout: Layout, vm: str) -> None:
         if value == PLACEHOLDER:  # an operator has deleted the record
             txn.success.add().request_delete_range.key = old_key
         else:
-            # The empty log entry preserves the record's version, from which its tokens are derived.
+            # Appending an empty log entry stores the old version inside the value. The record's
+            # fencing tokens are derived from that version, so the move must not change it.
             txn.success.append(put_op(key=new_key, value=appended(value, revision, b"")))
             txn.success.append(put_op(key=old_key, value=PLACEHOLDER))
         if (await cluster.request(TXN, txn, change=True, idempotent=True)).succeeded:
@@ -99,7 +101,7 @@ async def infer_format(cluster: Cluster, layout: Layout) -> bytes:
     in layout 1, or to the VM "a" in the current layout.
     """
     base, has_old_keys = round(wall() * 1e6), False
-    # Read sessions first: one that ends meanwhile has written its records by then.
+    # Read sessions before records: if a session ends in between, its records are still found.
     # etcd 3.7 omits the lease from keys-only reads.
     async for kv in _scan(cluster, (layout.sessions, layout.sessions_end), keys_only=False):
         # A session id of 0.1.0 starts with its lease. A newer one starts with the client's id.

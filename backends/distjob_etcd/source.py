@@ -139,6 +139,8 @@ class EtcdSource:
         A partitioned leader keeps renewing leases until it notices the partition, and the new
         leader does not learn of those renewals. So a renewal counts only if a later quorum read of
         the session's key has the same Raft term, which proves that no other leader was elected.
+
+        Returns False if the session has ended, or `Void` if it is invalid after etcd lost writes.
         """
         if not (lease := lease_of(session)):  # the id contains no lease
             return False
@@ -151,7 +153,7 @@ class EtcdSource:
                 idempotent=True,
                 deadline=deadline,
             )
-            # A TTL of 0 comes from a lagging leader, or the lease has expired.
+            # A TTL of 0 means a lagging leader or an expired lease. The read below tells which.
             extended = renewed.TTL > 0 and await self._lasts_full_ttl(session, deadline)
             response = await self.cluster.request(
                 RANGE, self._layout.session_request(session), deadline=deadline
@@ -178,8 +180,8 @@ class EtcdSource:
     async def settle(self, session: str) -> None:
         """Increment the session's settle number, so that its commits in flight are rejected.
 
-        It is enough if a concurrent call has already incremented it. This is a write, so etcd
-        rejects it while its quota is exceeded, and in-doubt commits stay in doubt until then.
+        An increment by a concurrent call has the same effect. The increment is a write, so etcd
+        rejects it while its quota is exceeded. Unanswered commits stay unresolved that long.
         """
         number = self._settle_numbers.of(session)
         request = settle_request(self._layout, session, number)
@@ -284,8 +286,8 @@ class EtcdSource:
     async def _lasts_full_ttl(self, session: str, deadline: float) -> bool:
         """Return whether the session's lease has a full TTL left after a successful keep-alive.
 
-        Only a proxy can break this. It may answer a keep-alive with etcd's delayed response to an
-        earlier one, and the client would then rely on the lease for longer than etcd keeps it.
+        Without a proxy it always has. A proxy may answer a keep-alive with etcd's delayed response
+        to an earlier one, and the client would then rely on the lease longer than etcd keeps it.
         """
         if not self._proxied:
             return True
@@ -321,7 +323,8 @@ class EtcdSource:
     async def _rebase(self) -> None:
         """Set a new version base after etcd's revision went back.
 
-        Otherwise fencing tokens would repeat, and a guard could accept the old holder of a job.
+        Otherwise fencing tokens would repeat, and a resource that checks them could accept the old
+        holder of a job.
         """
         response = await self.cluster.request(RANGE, self._layout.format_request())
         if request := self._layout.rebase_request(response, self._outdated_base, new_base()):

@@ -7,7 +7,7 @@ queried.
 
 On a new stream, each watch resumes after the last revision that it saw, and no event is lost. If
 etcd has compacted that part of its history, this module queues a `Missed` event. If etcd has lost
-it, `Watches.begin` tells its caller.
+that history, as after a restore, `Watches.begin` tells its caller.
 
 ``etcd grpc-proxy`` supports only a part of the watch protocol. Most releases ignore the ids that a
 client chooses, and none answers a progress request: those of 3.4 crash on it. So watches get the
@@ -167,7 +167,10 @@ class Watches:
         return []
 
     def _queue_event(self, watch: _Watch, event: rpc.Event) -> None:
-        """Convert an etcd event to a wake-up or a session end, and queue it."""
+        """Convert an etcd event to a wake-up or a session end, and queue it with its recipient.
+
+        The recipient `EVERYBODY` stands for all sessions of this client.
+        """
         session = event.kv.key[len(self._layout.sessions) :].decode(errors="surrogatepass")
         if watch is self._wakeups:
             if (woken := self._layout.decode_wakeup(event.kv)) is not None:

@@ -32,6 +32,6 @@ backend = Backend(
     promises=GUARANTEES,
     examine=later("distjob_redis.doctor:examine"),
     urls=dict.fromkeys(("redis", "rediss", "unix"), lambda url: {"url": url}),
-    identifies=True,
+    identifies=True,  # stores and checks a UUID for each namespace, to detect a wrong store
     pending_migration=later("distjob_redis.connecting:pending_migration"),
 )

@@ -1,7 +1,9 @@
 """Write and check the identity and format that all controllers of a namespace share.
 
-In a cluster the format includes the number of shards and the command that wakes a session.
-Controllers with different numbers of shards would look for the same VM in different slots.
+The *identity* is a random UUID that reveals a wrong or emptied store. The *format* is the number of
+the key layout. In a cluster it includes the number of shards (one hash slot each) and the command
+that wakes a session. Controllers with different numbers of shards would look for the same VM in
+different slots.
 
 Every shard has its own copy of both keys, so a shard can be opened while other nodes are down, and
 a node that restarts empty does not erase the agreement. The keys in the namespace's own slot decide
@@ -44,7 +46,7 @@ class Agreement:
         self.has_spublish = False
         """Whether all nodes have SPUBLISH. Set it before `establish`."""
         self.crc32_placement: bool | None = None
-        """Whether the namespace has the placement of 0.1.0; None until a format is accepted."""
+        """Whether VMs are assigned to shards as in 0.1.0; None until a format is accepted."""
 
     async def check_connection(self, address: Address, execute: Execute) -> None:
         """Check the identity on a new connection, before anything else uses it. Raises `Fault`."""
@@ -83,7 +85,8 @@ class Agreement:
     async def establish(self, router: Router, down: dict[Server, Fault]) -> None:
         """Check both keys, and write those that are missing. Raises `Fault`.
 
-        ``down`` holds the nodes that have just failed. They are not waited for again.
+        ``down`` holds the nodes that have just failed. They are not waited for again. The
+        identity's *proposal* is the UUID to write; it is empty if this client may not write one.
         """
         where, identity = f"Redis at {router.name}", self._identity
         proposal, agreed = identity.proposal(), self._format()
@@ -194,7 +197,7 @@ class Agreement:
         self._check_placement(found, router)
 
     def _check_placement(self, found: bytes, router: Router) -> None:
-        """Adopt the placement in the first format, and raise `Fault` if it changes later."""
+        """Adopt the VM-to-shard hash of the first format seen; raise `Fault` if it changes."""
         crc32 = found.endswith(CRC32_PLACEMENT)
         if self.crc32_placement not in (None, crc32):
             text = f"Redis at {router.name}: this namespace now assigns VMs to other shards"

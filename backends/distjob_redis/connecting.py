@@ -44,7 +44,7 @@ MIN_VERSION = (6, 2)
 
 
 class VerifiedSource(RedisSource):
-    """A source that checks the agreement for every new session.
+    """A source that checks the namespace's format and identity (its UUID) for every new session.
 
     A store that loses its data loses all sessions, so every client notices the loss here.
     """
@@ -164,7 +164,8 @@ async def _test_commands(router: Router, layout: Layout, name: str) -> None:
     """Try every command once, so that a missing permission fails now and not while a job is held.
 
     Uses one round trip, a temporary session with the suffix 0, and a VM with an empty name that
-    gets no value. INFO and the discovery commands have been sent already; SUBSCRIBE follows.
+    gets no value. The session's TTL is 1000 ms, and `OVERDUE` gets a higher limit so as not to end
+    it. INFO and the discovery commands have been sent already; SUBSCRIBE follows.
     """
     session = f"{name}.0"
     key = layout.session(session)

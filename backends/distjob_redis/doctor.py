@@ -23,7 +23,10 @@ from distjob_redis.safety import credentials_of, exposure_problem, is_local
 OLDEST_MAINTAINED = (7, 0)
 """Older versions no longer receive upstream fixes."""
 MAX_CLOCK_SKEW = 1.0
-"""The tolerated clock difference in seconds: about the duration of the fastest fail-over."""
+"""The tolerated clock difference in seconds: about the duration of the fastest fail-over.
+
+Fencing tokens can decrease if a new primary's clock is behind by more than the fail-over takes.
+"""
 _PROBE_CONNECTIONS = 8
 """The number of connections opened to detect a load balancer.
 

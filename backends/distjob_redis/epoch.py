@@ -2,8 +2,9 @@
 
 An *epoch* is a period in which Redis has lost no writes; its start time is its id. When the scripts
 detect a possible loss, they start a new epoch and pause the commits that grant jobs for the longest
-session TTL in use, so that forgotten leases run out first; see epoch.lua. This module registers the
-client's TTL for that, and waits for the replicas where a pause is not enough.
+session TTL in use, so that the leases (held jobs) that Redis forgot run out first; see epoch.lua.
+This module registers the client's TTL for that. It also waits for the replicas after a write that
+must outlive its session, which a pause cannot protect.
 """
 
 from __future__ import annotations

@@ -90,7 +90,10 @@ class Channel(Feed):
         return True
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
-        """Return the new events, or None if nothing has arrived. Raises `Fault` if disconnected."""
+        """Return the new events, or None if no reply has arrived. Raises `Fault` if disconnected.
+
+        An empty result, as after the reply to a ping, shows that the connection works.
+        """
         self.subscriber.check()
         if self._reset_count != self._server.reset_count:
             raise Fault(

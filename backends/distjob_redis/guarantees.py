@@ -1,7 +1,7 @@
 """The guarantees of each Redis topology, assuming that servers sync each write before replying.
 
 Replication is asynchronous, so a Sentinel or cluster fail-over may lose the last acknowledged
-writes. Grants then pause; see `distjob_redis.epoch`.
+writes. No job is then granted until forgotten ones have expired; see `distjob_redis.epoch`.
 
 This module does not import redis-py, so the docs can be built without it.
 """

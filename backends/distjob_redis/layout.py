@@ -55,7 +55,7 @@ _ENDED_PREFIX = b"ended:"
 _APPENDED = 1
 """The first item of the reply to a successful `APPEND`."""
 REPLICATED_COMMIT = b"made"
-"""The first item of the reply to a commit of a replicated value."""
+"""The first item of the reply to a commit that the client must wait for the replicas to confirm."""
 SETTLED, _PAUSED = -1, -2
 """The first items of the replies to a commit that was rejected by a settle, or paused."""
 PAUSE_REASON = "Redis has restarted or failed over, and may have lost grants that are still in use"
@@ -135,8 +135,9 @@ class Layout:
     ) -> tuple[Any, ...]:
         """Return the EVAL arguments for `COMMIT`.
 
-        ``sessions`` is the author, followed by the sessions to wake. ``number`` is the author's
-        settle number.
+        ``sessions`` is the author (the session that writes), followed by the sessions to wake.
+        ``number`` is the author's settle number. A `Marked` value sets flags: "x" rejects the
+        commit while grants are paused after a data loss, and "r" makes it wait for the replicas.
         """
         flags = b""
         if isinstance(value, Marked):

@@ -1,8 +1,8 @@
 """Migration of a namespace from layout 1 (distjob 0.1.0): rewrite the key ``format``.
 
 Records and the version counter have the same keys in both layouts, so the migration is one write.
-In a cluster, 0.1.0 chose a VM's shard by CRC-32. A migrated namespace keeps that placement, and
-says so in its format.
+In a cluster, 0.1.0 chose a VM's shard (its hash slot) by CRC-32. A migrated namespace keeps that
+*placement*, so that no record has to move, and says so in its format.
 
 0.1.0 is then refused at connect, but a controller that is already connected can still open a
 session. It cannot hold a job together with a newer controller: both compare and set the same key,
@@ -72,7 +72,7 @@ async def has_lost_old_format(
         tag, brace, rest = key.partition(b"}:")
         kind, _, name = rest.partition(b":")
         record = (value or b"").partition(b":")[2]
-        if kind == b"session" and value is not None:
+        if kind == b"session" and value is not None:  # a session of 0.1.0 stores no TTL
             is_old, expected = ttl_of(value) == math.inf, own_prefixes
         elif kind == b"vm" and record.startswith(_RECORD):
             is_old = record.startswith(_OLD_RECORD)

@@ -1,8 +1,8 @@
 """The store operations (`distjob.backend.source.Source`) for one Redis shard.
 
 Each operation takes one round trip, with two exceptions. Before a session is opened or renewed,
-the sentinels or other cluster nodes confirm the primary. A replicated value waits for the replicas.
-`distjob_redis.layout` defines the keys and parses the replies.
+the sentinels or other cluster nodes confirm the primary. A commit whose value must outlive its
+session waits for the replicas. `distjob_redis.layout` defines the keys and parses the replies.
 
 The *author* is the session that writes. Each write checks the author's *settle number*, so that
 increasing it cancels the writes in transit. An *epoch* is a period in which Redis has lost no
@@ -134,7 +134,12 @@ class RedisSource:
         return session
 
     async def renew(self, session: str) -> Renewal:
-        """Renew a session. End it instead if the server's clock has jumped: expiry follows it."""
+        """Renew a session. Return False if it has ended.
+
+        Keys expire by the server's clock. If that clock has jumped, end the session and return
+        `Void`. Return `Recovered` if the session is alive, but a new epoch has begun since it
+        opened.
+        """
         ttl = self._ttls.get(session, self.ttl)
         alive, clock_step, registered = await self._send_with_checks(
             ("PEXPIRE", self._layout.session(session), milliseconds(ttl)), ttl

@@ -36,6 +36,6 @@ backend = Backend(
     where=_describe_location,
     examine=later("distjob_sqlite.doctor:examine"),
     urls={"sqlite": _section_from_url},
-    identifies=True,
+    identifies=True,  # stores and checks a UUID for each namespace, to detect a wrong store
     pending_migration=later("distjob_sqlite.migration:pending"),
 )

@@ -52,7 +52,7 @@ class ForeignSessions:
     def purge(self, conn: sqlite3.Connection) -> list[str]:
         """Update the observations, delete the expired sessions, and return their ids.
 
-        Call it inside a transaction. A deleted session can never be renewed.
+        Call it inside a transaction. Deleting makes the expiry final: a late renewal finds no row.
         """
         now = clock.monotonic()
         conn.execute(_OBSERVE, (self._clock_name, now, self._clock_name))

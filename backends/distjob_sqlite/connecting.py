@@ -1,4 +1,7 @@
-"""Open the SQLite file, creating it if necessary, and build the source and its feed."""
+"""Open the SQLite file, creating it if necessary, and build the source and its feed.
+
+The source has the store operations. The feed receives the notices that a VM's record has changed.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +46,7 @@ async def open_source(
     opening, abandoned = threading.Lock(), threading.Event()
 
     def open_twice() -> None:
+        # Without a proposal, this client expects a stored UUID and may not write one.
         if not identity.proposal() and not os.path.lexists(path):
             identity.check(None, str(path))  # raises before an empty file is created
         create_default_directory(settings.path)

@@ -70,7 +70,8 @@ class Database(SqliteFile):
     Args:
         path: The database file.
         timeout: The maximum seconds to wait for other writers.
-        check_identity: Checks the identity of the namespace. Called for every new connection.
+        check_identity: Checks the namespace's UUID, which reveals a wrong file. Called for every
+            new connection.
     """
 
     application_id = 0x446A6F62  # "Djob"
@@ -79,7 +80,7 @@ class Database(SqliteFile):
     # later versions are still larger, because they follow the wall clock.
     synchronous = "NORMAL"
     layout = _LAYOUT
-    reserve_bytes = 2**19
+    reserve_bytes = 2**19  # free space kept inside the file, for writes on a full disk
 
     def __init__(
         self,

@@ -9,7 +9,7 @@ If the FIFO could not be created, or wake-ups keep arriving without a signal, th
 change, between 1 ms and 25 ms.
 
 Rows are deleted by the session's next renewal after they were delivered. So polling never writes,
-an error loses nothing, and this feed never has to report `Missed`.
+an error loses nothing, and this feed never has to report lost wake-ups (`Missed`).
 """
 
 from __future__ import annotations
@@ -109,7 +109,8 @@ class SqliteFeed(Feed):
                         self._delivered[session] = event.version
             else:
                 self.remove_session(session)
-        # Count the signals, because a late one may arrive together with the next wake-up's.
+        # Subtract every signal: a late one may arrive together with the next wake-up's signal, and
+        # then cancels the earlier wake-up that seemed unsignaled.
         if self._unsignaled < _MAX_UNSIGNALED:
             woken = any(isinstance(event, Woken) for _, event in events)
             self._unsignaled = max(0, self._unsignaled + woken - signals)

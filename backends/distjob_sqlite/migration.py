@@ -35,6 +35,7 @@ _OLD_OWNERS = """
         OR EXISTS (SELECT 1 FROM record WHERE substr(value, 1, 10) = CAST('distjob/1 ' AS BLOB)
                    AND instr(value, CAST(session.id AS BLOB))))"""
 _LOCK_OUT = (
+    # The boot id "none" makes 0.1.0 try to delete this row. The TTL of 1e300 s never passes.
     "INSERT INTO session VALUES ('refuse_0_1_0', '', 'distjob migrate', 'none', 1e300, 0.0)",
     # 0.1.0 reports this error as damage, and advises to move the file away.
     """CREATE TRIGGER refuse_0_1_0 BEFORE DELETE ON session WHEN OLD.id = 'refuse_0_1_0' BEGIN
@@ -47,7 +48,7 @@ _LOCK_OUT = (
 def migrating(path: Path, conn: sqlite3.Connection) -> Iterator[None]:
     """Migrate the file if it needs that, in one transaction with the body.
 
-    After an error the caller must close ``sql``, which rolls the transaction back.
+    After an error the caller must close ``conn``, which rolls the transaction back.
 
     Raises:
         Fault: A controller of 0.1.0 has a session.

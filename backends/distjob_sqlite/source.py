@@ -255,7 +255,8 @@ class SqliteSource:
     ) -> _WriteState | Gone | Settled:
         """Read the state of VM ``name`` for a write, or return why ``author`` may not write.
 
-        ``mark`` is the author's `Settling.mark` from the start of the call. A settle replaces it.
+        ``mark`` is the author's `Settling.mark` from the start of the call. A settle replaces that
+        object, so a different one means that the write was cancelled.
         """
         now = clock.monotonic()  # not earlier: the transaction may have waited for the lock
         row = conn.execute(

@@ -37,6 +37,6 @@ backend = Backend(
     promises=PROMISES,
     examine=later("distjob_zookeeper.doctor:examine"),
     urls={"zookeeper": _parse_url},
-    identifies=True,
+    identifies=True,  # stores and checks a UUID for each namespace, to detect a wrong store
     pending_migration=later("distjob_zookeeper.migration:pending"),
 )

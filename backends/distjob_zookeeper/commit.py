@@ -49,7 +49,10 @@ thousand names could exceed the server's request limit, and then no commit would
 
 
 class Commit:
-    """One compare-and-set with its wake-ups. The caller adds the author's check before it.
+    """One compare-and-set with its wake-ups.
+
+    The caller first adds the *author's check*, which fails if the writing session has ended or has
+    cancelled its commits in transit.
 
     Args:
         layout: The namespace's paths.
@@ -181,8 +184,8 @@ def compaction_multi(layout: Layout, vm: str, current: Versioned) -> Callable[[A
     meantime.
 
     Returns:
-        None if the result would be too large, or if no entry nodes are left. In that case another
-        client has compacted them, and the version of the last commit is no longer known.
+        None if the result would be too large, or if no entry nodes are left. In the latter case
+        another client has compacted them, and the version of the last commit is no longer known.
     """
     path, old, value = layout.vm(vm), current.version, current.value
     if value is None or not isinstance(old, Version) or not old.entry_nodes:

@@ -91,7 +91,10 @@ def can_stall(version: tuple[int, ...]) -> bool:
 
 
 def _check_topology(modes: dict[Server, str], configured: int, addresses: int) -> Iterator[Finding]:
-    """Check the modes of the reachable servers against the numbers of hosts and addresses."""
+    """Check the modes of the reachable servers against the numbers of hosts and addresses.
+
+    ``configured`` counts the entries of ``hosts``, and ``addresses`` what they resolve to.
+    """
     # The addresses of one name may be those of a load balancer, and lead to the same server.
     leaders = {(server.name, server.address[1]) for server in modes if modes[server] == "leader"}
     if "standalone" in modes.values() and configured > 1:

@@ -28,9 +28,9 @@ from distjob_zookeeper.sessions import ANY_VERSION, Sessions
 BATCH_SIZE = 250
 """Requests per batch: enough to hide the round trips, few enough for the servers' queues."""
 MIN_REMAINING = 0.001
-"""Seconds. The least remaining time that is reported for a live session of this client."""
+"""The fewest seconds that are reported for a live session of this client; 0 would mean ended."""
 MAX_FOLLOWED = 8
-"""A query for at most this many sessions comes from a waiter, so their heartbeats are watched.
+"""Heartbeats are watched after a query for at most this many sessions, as a waiter for a job makes.
 
 A larger query is treated as a one-off listing.
 """

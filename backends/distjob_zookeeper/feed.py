@@ -90,7 +90,10 @@ class ZookeeperFeed(Feed):
         """Guards the event queue. It is held briefly and never across an await."""
         self._events: list[tuple[str, Event]] = []
         self._generation = -1
-        """The `Connection.generation` on which all watches are set; -1 if they are not."""
+        """The `Connection.generation` on which all watches are set; -1 if they are not.
+
+        The generation increases whenever the connection, and with it every watch, is lost.
+        """
         self._last_read_at = 0.0
         """The time of the connection's last read, as of the previous `take`."""
         self._pinged_at = 0.0

@@ -15,12 +15,13 @@ from distjob_zookeeper.layout import MAX_VALUE_BYTES
 TTL_FACTOR, LAG = 1.8, 2.0
 """A ZooKeeper session timeout must be `TTL_FACTOR` times the TTL plus `LAG` seconds.
 
-The ephemeral nodes must exist as long as a holder relies on them: 0.9 TTL from sending a renewal.
+The ephemeral nodes must exist as long as a client relies on its jobs: 0.9 TTL from sending a
+renewal (the last tenth is a safety margin).
 The leader expires a ZooKeeper session one timeout after it last heard of the client. It hears
 through the client's server, up to half a tick late (1.5 s with the default tickTime), or never if
 that server dies first. The leader then knows only the previous renewal, which is up to another 0.9
-TTL older, because an owner gives up a session after a longer gap. No older message matters, because
-a new session is opened on a recent connection.
+TTL older, because a client gives up a session after a longer gap. Hence the factor 2 * 0.9. No
+older message matters, because a new session is opened on a recent connection.
 """
 
 
@@ -43,7 +44,8 @@ def longest_renewal_gap(ttl: float, granted: float) -> float:
     """Return the seconds after a renewal within which the next one must be sent to be safe.
 
     The leader may only know of the earlier renewal, and ends the ZooKeeper session ``granted``
-    seconds after that. The lease from the later renewal, 0.9 TTL, must be over by then.
+    seconds after that. The 0.9 TTL for which the client relies on the later renewal must be over by
+    then. ``granted`` is the session timeout that the server has granted.
     """
     # At the full timeout, the gap needs no extra limit. 0.999 allows for rounding to milliseconds.
     return math.inf if granted >= full_timeout(ttl) * 0.999 else granted - 0.9 * ttl - LAG
@@ -60,7 +62,7 @@ def for_topology(*, ensemble: bool) -> Guarantees:
         # raises the zxid by 2**32, which puts them 72 minutes ahead of the clock.
         versions_survive_loss=not ensemble,
         failover="quorum" if ensemble else "none",
-        grace=1.0,
+        grace=1.0,  # the seconds by which an unrenewed session may outlive its TTL
         largest_value=MAX_VALUE_BYTES,
     )
 

@@ -31,7 +31,10 @@ import msgspec
 MAX_OWN_WRITES = 64
 """How many of this client's own writes (renewals, three per TTL) are remembered."""
 FOLLOW_TTLS = 1.5
-"""TTLs for which a heartbeat is watched after a query. A waiter queries once per TTL."""
+"""TTLs for which a heartbeat is watched after a query.
+
+A client that waits for the session's job queries once per TTL, so its watch has no gaps.
+"""
 
 
 class _Observation(msgspec.Struct):

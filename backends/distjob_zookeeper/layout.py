@@ -9,7 +9,8 @@ All paths start with ``distjob/<namespace>/``::
     vm/<name>/+<entry><seq>   a log entry that has not been compacted yet
     session/<id>              the owner's name; its data version is the settle number
     beat/<id>                 the heartbeat: empty; its data version counts renewals
-    wake/<id>                 the latest wake-up; its data version counts wake-ups
+    wake/<id>                 the latest wake-up (a notice of a changed record); its data version
+                              counts wake-ups
 
 **A VM without a record has no node.** ZooKeeper restarts the data version at 0 when a node is
 deleted and created again, so a data version alone could match another client's write by chance.
@@ -171,7 +172,8 @@ class Layout:
                 "delete the node recursively while no job runs on the VM"
             )
             raise RecordError(msg)
-        # cversion counts both the creations and the deletions of children.
+        # cversion counts both the creations and the deletions of children, so the quotient is the
+        # number ever created. One of those is the incarnation node.
         entry_count = (stat.cversion + stat.numChildren) // 2 - 1
         committed = self.base + stat.mzxid
         entry_nodes = [node for node in children if node.startswith("+")]

@@ -1,7 +1,8 @@
 """Migration of a namespace from layout 1 (distjob 0.1.0).
 
 In layout 1 a VM's node holds "=<value>", or nothing if the VM is idle, and has no children. Every
-commit checks the node ``epoch``. The migration has three steps, and any client can resume it:
+commit checks the node ``epoch``. The migration has three steps, which use multis (ZooKeeper's
+transactions), and any client can resume it:
 
 1. If 0.1.0 has no session, one multi writes the new format, deletes ``epoch`` and creates the node
    ``migrating``. While ``epoch`` is absent, 0.1.0 has no session that can commit.
@@ -139,7 +140,7 @@ async def _old_owners(connection: Connection, layout: Layout) -> tuple[tuple[str
     ):
         (node,) = await connection.request(get_data(f"{layout.sessions}/{session}"))
         if not isinstance(node, NoNodeError):
-            # A wake-up replaces the owner's name in the node.
+            # 0.1.0 overwrites the owner's name to notify the session; the data version shows that.
             owner = (
                 f"session {session}"
                 if node[1].version
@@ -206,7 +207,8 @@ def _convert(layout: Layout, path: str, old_data: bytes, stat: Any, transaction:
     transaction.delete(_epoch(layout))
     transaction.delete(path, stat.version)
     if old_data:
-        # The empty log entry preserves the record's version, from which its tokens are derived.
+        # Appending an empty log entry stores the old version inside the value. The record's fencing
+        # tokens are derived from that version, so the conversion must not change it.
         child, value = secrets.token_hex(12), appended(old_data[1:], stat.mzxid, b"")
         transaction.create(path, encode_record(child, value))
         transaction.create(f"{path}/{child}")

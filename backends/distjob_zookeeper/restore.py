@@ -66,11 +66,12 @@ async def catch_up(connection: Connection, layout: Layout) -> None:
 
 
 def _raise_base(layout: Layout, base: int, version: int, cversion: int, txn: Any) -> None:
-    """Write ``base``, provided that no session was created since the folder was seen empty.
+    """Write ``base``, provided that no session was created since their folder was seen empty.
 
     A multi cannot compare the children of a node. But a sequential node is named after the number
     of children ever created, so deleting it by its expected name fails if there was another one.
     In an empty folder, ``cversion`` has counted each child twice; it is a signed 32-bit number.
+    ``version`` is the expected data version of the format node.
     """
     txn.create(f"{layout.sessions}/~", sequence=True)
     txn.delete(f"{layout.sessions}/~{cversion % 2**32 // 2:010d}")

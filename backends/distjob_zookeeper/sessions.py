@@ -148,11 +148,12 @@ class Sessions:
         return results
 
     async def verify_connection(self, *, urgent: bool = False) -> None:
-        """On a new connection, check the store's identity and look for a rollback.
+        """On a new connection, check the store's identity (its UUID) and look for a rollback.
 
         Restored servers may know this client's sessions, but hold other data under the same data
-        versions, and they reuse zxids. A heartbeat version below the last confirmed one reveals
-        that.
+        versions, and they reuse zxids. A heartbeat version (the count of a session's renewals)
+        below the last confirmed one reveals that. ``urgent`` requests bypass the limit on requests
+        in flight.
         """
         generation, now = self.connection.generation, self.world.monotonic()
         if self._verified_generation == generation:
@@ -254,7 +255,7 @@ class Sessions:
 
         Returns:
             True if renewed, False if the session has ended or belongs to another client, or `Void`
-            after a rollback.
+            (false, with a reason) after a rollback.
         """
         own = self.own.get(session)
         # A foreign or expired session is not renewed, so the connection needs no check for it.
@@ -278,7 +279,7 @@ class Sessions:
             return False
         granted = self.connection.sockets.granted_timeout
         if sent_at - own.renewed_at > longest_renewal_gap(self.ttl, granted):
-            # The session is not ended here: its leases are valid until their deadline.
+            # Do not end the session: its jobs remain held until the previous renewal runs out.
             raise Fault(
                 f"{self.connection.where}: a renewal after {sent_at - own.renewed_at:.1f} s is too "
                 f"late for the session timeout of {granted:g} s",

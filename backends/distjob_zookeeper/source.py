@@ -105,7 +105,8 @@ class ZookeeperSource:
         self.guarantees = guarantees.PROMISES["single"]
         """`connected` replaces these if the server is part of an ensemble."""
         self.layout = layout
-        # kept short: every job and request in a record contains it
+        # The prefix of this client's session ids. It is short because every job and request in a
+        # record contains it.
         self._name = secrets.token_hex(12)
         self._incarnation_serials = itertools.count(1)
         self._last_versions = OrderedDict[str, Version]()
@@ -157,8 +158,8 @@ class ZookeeperSource:
             return Gone(frozenset({author}))
         await self._sessions.end_own_expired(wake)
         if expected != ABSENT and not isinstance(expected, Version):
-            # A plain int lacks the node state to compare. Fail, so that the reply has a full
-            # version.
+            # A plain int lacks the node state to compare. Make the commit fail, so that the `Stale`
+            # reply gives the caller a `Version` to retry with.
             expected = UNMATCHED_VERSION
         incarnation = f"{self._name[:16]}-{next(self._incarnation_serials)}"
         try:
@@ -205,7 +206,7 @@ class ZookeeperSource:
         if self._sessions.expired(author):
             return Gone(frozenset({author}))
         path = self.layout.vm(vm)
-        for _ in range(2):
+        for _ in range(2):  # the second attempt reads the incarnation instead of using the cache
             last = self._last_versions.get(vm) or (await self.read(vm)).version
             if not isinstance(last, Version):
                 break

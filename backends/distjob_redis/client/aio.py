@@ -5,7 +5,8 @@ the event loop, and is then sent with all others that have been queued. Replies 
 of the commands. No command is ever sent twice: when the connection is lost, the commands already
 sent fail, and those still in the outbox are sent on the next connection.
 
-Renewals have a second pipeline. Each subscription has its own connection and reader task.
+Session renewals have a second pipeline, so that other calls cannot delay them. Each subscription
+has its own connection and reader task.
 """
 
 from __future__ import annotations
@@ -75,8 +76,8 @@ class AsyncChannel(Channel):
         try:
             if self._task is not None and self._task.done():
                 if replies:
-                    # Wake the listener again so that it sees the error; the signal for the task's
-                    # end is used up.
+                    # Return the replies first, and wake the listener again so that its next call
+                    # raises the error. It has already consumed the signal for the task's end.
                     self._world.bell.ring()
                 else:
                     self._task.result()

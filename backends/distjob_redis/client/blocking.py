@@ -39,7 +39,7 @@ class BlockingChannel(Channel):
         super().__init__(*args)
         self._connection: Any = None
         self._failure: RedisError | OSError | None = None
-        """The error that ended the connection. Reading on would reconnect without subscribing."""
+        """The error that ended the connection. Another read would reconnect without subscribing."""
 
     async def prod(self) -> None:
         """Ping the server."""
@@ -104,7 +104,8 @@ class BlockingServer(Server):
         reset_count, seconds = self._main.reset_count, self.timeout
         try:
             connection.send_packed_command([b"".join(map(pack_command, commands))])
-            seconds = max(0.0, left(self.timeout))  # redis-py would wait for the full timeout
+            # `left` caps the timeout at the caller's deadline, of which redis-py knows nothing.
+            seconds = max(0.0, left(self.timeout))
             if seconds < self.timeout * FULL_WAIT_FRACTION and not connection.can_read(
                 timeout=seconds
             ):

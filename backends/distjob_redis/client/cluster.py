@@ -87,7 +87,8 @@ class ClusterRouter(DiscoveringRouter):
     async def holders(self, unused_key: bytes) -> AsyncIterator[Server]:
         """Yield the slot's owner, and then each node to which keys may have moved in the meantime.
 
-        A node redirects a request for a missing key while the slot migrates, and afterwards.
+        ``unused_key`` never exists. A node redirects a request for such a key while the slot
+        migrates, and afterwards, which reveals the next node.
         """
         server, migrating_from = await self.server(), None
         for _ in range(MAX_REDIRECTIONS):
@@ -126,10 +127,11 @@ class ClusterRouter(DiscoveringRouter):
                 raise Fault(msg, advice, unfit=True)
 
     async def confirm_primary(self) -> None:
-        """Check that a majority of the primaries, its own node included, agree who has the slot.
+        """Check that at least half of the primaries, the owner included, agree who has the slot.
 
-        A replica is promoted by a majority, so at least one of them knows. The old primary itself
-        may accept writes for another ``cluster-node-timeout``. Raises `Fault`.
+        A replica is promoted by a majority, so at least one of those asked knows of a fail-over.
+        Asking the old primary alone is not enough: it may accept writes for another
+        ``cluster-node-timeout``. Raises `Fault`.
         """
         for _ in range(2):
             owner = await self.server()

@@ -1,7 +1,7 @@
 """Opening of redis-py connections with the options of a client's pool, but outside that pool.
 
-A pool has a size limit (100 by default in redis-py 8), for which renewals would compete with other
-calls. It also reuses connection objects, which keep their first password and certificates.
+A pool has a size limit (100 by default in redis-py 8), so other calls could starve the renewal of a
+session. A pool also reuses connection objects, which keep their first password and certificates.
 
 The connectors have the methods of a pool that `distjob_redis.client.server.Server` uses.
 """

@@ -22,6 +22,8 @@ from distjob_redis.url import Url
 def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> Fault | None:
     """Return the cause of the connect error ``error``, or None if the probes find none.
 
+    The fault is ``unfit`` if the setup is wrong, so that a retry cannot help.
+
     Args:
         error: The error from redis-py.
         address: The server's host and port.

@@ -55,7 +55,8 @@ class ServerFactory:
     def starting(self) -> Iterator[None]:
         """Check the TLS files, and diagnose connect errors in the block. Raises `ConfigError`.
 
-        A recipe gets neither: it may replace the files, or reach its servers through a tunnel.
+        Both are skipped if the user's ``RedisRecipe.make`` builds the redis-py client: that
+        function may replace the files, or reach its servers through a tunnel.
         """
         url, timeout = self._url, self.settings.timeout
         if self._make is None:
@@ -157,6 +158,7 @@ class ServerFactory:
         has_own_login = given.get("credential_provider") or any(
             given.get(name) != value for name, value in first_login.items()
         )
+        # `dict` returns no options, so a login that the user's client has set is kept.
         connector = self._connector_class(pool, dict if has_own_login else login)
         server = self._server_class(client, check_connection, connector, self._group)
         self._group.servers.append(server)

@@ -4,8 +4,8 @@ A replaced primary may keep responding before it learns of the fail-over. So a s
 primary only while a majority of the configured sentinels name it. This is checked for each new
 connection, and before a session is opened or renewed. Any two majorities overlap, so once one
 client uses the new primary, no client can renew a session on the old one. After a fail-over, grants
-pause until leases that Redis may have forgotten have expired (see `distjob_redis.epoch`). That
-pause relies on this check.
+of jobs pause until the jobs that Redis may have forgotten have expired (see `distjob_redis.epoch`).
+That pause would be too short if their sessions could still be renewed on the old primary.
 
 A *config epoch* is the sentinels' own counter, which increases with each fail-over.
 """

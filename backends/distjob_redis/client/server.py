@@ -153,7 +153,8 @@ class Server(Router):
         check_connection: Called for each new connection after authentication.
         connector: Opens the connections in place of the pool. `close` closes it.
         group: The servers whose connections are replaced when one connection times out.
-        main: Only for the second object, which has the connection for renewals: the first one.
+        main: Each server creates a twin that has the connection for session renewals. The twin gets
+            that server as ``main``; other callers omit it.
     """
 
     channel: type[Channel]
@@ -214,7 +215,7 @@ class Server(Router):
         self.drop_connections()
 
     def connection_lost(self, *, timed_out: bool) -> None:
-        """Replace the other connections after one has failed: they probably share its fault."""
+        """Replace the other connections after one has failed: they are probably broken too."""
         if timed_out and self._group is not None:
             self._group.reset_connections()
         else:

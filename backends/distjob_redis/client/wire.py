@@ -204,7 +204,7 @@ class PublicApiWire:
                 )
             except ResponseError as error:
                 reply = error
-            # None is a nil reply if it came early, and a read timeout if it did not.
+            # redis-py returns None for a nil reply and for a timeout. The elapsed time tells which.
             if reply is not None or clock() - started < _READ_TIMEOUT:
                 on_reply(reply)
 
