@@ -64,7 +64,7 @@ def read_calls(file: Path) -> list[Entry]:
             calls[entry["n"]] = entry
         elif "n" in entry:
             calls[entry["n"]]["result"] = entry
-        elif "lost" in entry:
+        elif "lost" in entry and "refused" not in entry:
             session_losses.append(entry["at"])
         elif "paused" in entry:
             pauses.append((entry["at"], entry["at"] + entry["paused"] + PAUSE_SLACK))

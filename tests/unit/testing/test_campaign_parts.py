@@ -172,6 +172,9 @@ def test_begin_may_have_been_granted_before_its_session_was_lost(
     worker1.add_call("end", 10, 11, {}, slots=["sync"], of=7)
     assert linearize(history(tmp_path)).verdict == "invalid"
     with worker1.file.open("a", encoding="utf-8") as file:
+        file.write(f"{json.dumps({'refused': 'stale', 'lost': False, 'at': 5})}\n")
+    assert linearize(history(tmp_path)).verdict == "invalid", "a refused write is no session loss"
+    with worker1.file.open("a", encoding="utf-8") as file:
         file.write(f"{json.dumps({'lost': 'it ended', 'at': 5})}\n")
     assert linearize(history(tmp_path)).verdict == "valid"
 
