@@ -60,7 +60,7 @@ def leftovers(settings: Settings) -> Collection[str]:
                     rpc.RangeRequest.SerializeToString,
                     rpc.RangeResponse.FromString,
                 )
-                response = range_call(rpc.RangeRequest(key=b"\0", range_end=b"\0"))
+                response = range_call(rpc.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True))
             return [str(kv.key) for kv in response.kvs if b"bench-" in kv.key]
     client = KazooClient(hosts=settings.section.hosts)
     client.start()

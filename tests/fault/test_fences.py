@@ -135,7 +135,7 @@ def start_writer(
             os.kill(pid, signal.SIGKILL)
 
 
-MIGRATE = ("run", "vm", "--async", "migration out", "--wait", "60")
+MIGRATE = ("run", "vm", "--async", "migration out", "--on-owner-loss", "release", "--wait", "60")
 MODIFY = ("run", "vm", "--job", "modify", "--wait", "60")
 
 
@@ -176,7 +176,7 @@ def test_guard_refuses_the_old_owners_nested_job_after_adoption(
     with distjob.connect(config) as jobs:
         until(jobs.orphans)
     new = start_writer("adopt", "vm", "migration out")
-    new.send_line("by the heir")
+    new.send_line("by the adopter")
     assert new.read_line() == "wrote"
     assert old.resume() == "refused: 1"
-    assert (tmp_path / "disk").read_text().splitlines() == ["in time", "by the heir"]
+    assert (tmp_path / "disk").read_text().splitlines() == ["in time", "by the adopter"]
