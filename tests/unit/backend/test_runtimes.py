@@ -1,4 +1,8 @@
-"""The thread and asyncio runtimes (`World`): wake-up events (`Bell`), locks and blocking calls."""
+"""The thread and asyncio runtimes (`World`): wake-up events (`Bell`), locks and blocking calls.
+
+``world.aside`` runs a blocking call, on asyncio in a worker thread. Calls in the same lane share a
+thread.
+"""
 
 from __future__ import annotations
 

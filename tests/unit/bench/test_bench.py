@@ -1,4 +1,8 @@
-"""Tests of the benchmark's metrics, comparisons and output, mostly with synthetic data."""
+"""Tests of the benchmark's metrics, comparisons and output, mostly with synthetic data.
+
+A fair turn is the time in which each contender gets the lock once. The positional fields of `Grant`
+are ``granted_at``, ``requested_at``, ``released_at`` and ``contender``.
+"""
 
 from __future__ import annotations
 
@@ -156,7 +160,7 @@ def test_markdown_option_rejects_invalid_report(text, message, report, tmp_path)
     if text is not None:
         file.write_text(text)
     result = CliRunner().invoke(bench, ["--markdown", str(file)])
-    assert result.exit_code == 65
+    assert result.exit_code == 65  # EX_DATAERR
     assert message in result.output
 
 

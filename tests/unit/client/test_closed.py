@@ -106,9 +106,7 @@ def server() -> MemoryServer:
 
 @pytest.fixture(params=APIS)
 def client(request: pytest.FixtureRequest, server: MemoryServer) -> Iterator[Any]:
-    """Yield a client of each API. `ProxyClient` makes blocking calls to an `AsyncClient`,
-    ``_target``.
-    """
+    """Yield a client of each API. `ProxyClient` blocks on an `AsyncClient`, its ``_target``."""
     if request.param == "blocking":
         client: Any = Client(HangingStore(server), ttl=2.0)
         yield client
@@ -288,6 +286,7 @@ def test_close_reports_a_loss_that_the_background_threads_have_not_seen(
     lease = client.begin("vm", "modify", hold=60)
     expiring = get_expiring(lease._held)
     setattr(expiring, "deadline" if cause == "session" else "hold_until", clock.monotonic())
+    # The client caches the earliest hold limit, so that must be due as well.
     client._state.holdings.next_limit = clock.monotonic()
     client.close()
     lost = [(event.how, event.why) for event in events if isinstance(event, Lost)]

@@ -72,6 +72,7 @@ def test_expired_hold_loses_the_lease_and_grants_the_next_waiter(
             with pytest.raises(LeaseLost, match=r"reached its time limit \(hold=0\.3\)"):
                 call()
         a.begin("vm", "modify").end()  # The session is still valid.
+        # `grave` events are logged as warnings.
         [event] = [event for event in events if isinstance(event, Lost)]
         assert (event.vm, event.how, event.grave) == ("vm", "hold", True)
 
@@ -242,7 +243,7 @@ def test_ended_job_is_not_lost_when_its_hold_expires() -> None:
 def test_expire_hold_limits_returns_the_time_to_the_earliest_limit() -> None:
     scenario = HolderScenario()
     assert expire_hold_limits(scenario.state) == 3.0
-    # A limit cannot be extended.
+    # A hold limit can be shortened, but not extended.
     scenario.state.holdings.set_hold_limit(scenario.held, scenario.now + 9.0)
     assert expire_hold_limits(scenario.state) == 3.0
     scenario.state.holdings.set_hold_limit(scenario.held, scenario.now + 1.0)

@@ -1,4 +1,7 @@
-"""A placement is stored on the shard of its VM's jobs, and both clients list all shards."""
+"""A placement is stored on the shard of its VM's jobs, and both clients list all shards.
+
+A placement lists the hosts that claim a VM, because they run it. ``Host.start`` adds a claim.
+"""
 
 from __future__ import annotations
 

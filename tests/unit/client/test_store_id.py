@@ -1,4 +1,7 @@
-"""Tests of the setting ``store_id``, which pins a client to one store's identity."""
+"""Tests of the setting ``store_id``, which pins a client to one store's identity.
+
+The identity is a random UUID that is stored in the namespace and printed by ``distjob init``.
+"""
 
 from unittest.mock import Mock
 

@@ -28,6 +28,7 @@ from support.config import TIMEOUT_TOO_LONG, Point, Section, error_of
 def test_open_backend_passes_valid_settings_to_the_source() -> None:
     settings = load({"backend": "test", "namespace": "n", "session": {"ttl": 3}})
     opened: Any = open_backend(settings)
+    # The fake backend records the URL, namespace and TTL that it was opened with.
     assert opened.verbs.source.asked == ("test://localhost", "n", 3.0)
     opened = open_backend(Settings(backend="test"))
     assert opened.verbs.source.asked == ("test://localhost", "default", 10.0)

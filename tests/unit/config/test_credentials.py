@@ -1,4 +1,7 @@
-"""Credentials from files are trimmed, and are read again for each login."""
+"""Credentials from files are trimmed, and are read again for each login.
+
+A loaded value keeps its original text; ``current(value)`` reads its file again.
+"""
 
 import copy
 import os

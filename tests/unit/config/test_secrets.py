@@ -1,4 +1,7 @@
-"""Secrets in the settings never appear in errors, log lines or reprs."""
+"""Secrets in the settings never appear in errors, log lines or reprs.
+
+`error_of` returns the message of a failed load, and asserts that the traceback lacks `SECRET`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A guard's file that is damaged, replaced, foreign, of an older version or badly located."""
+"""A guard's file that is damaged, replaced, foreign, of an older version or badly located.
+
+A guard refuses the fences of superseded jobs. Its file has a mark, the lowest valid token, for each
+VM and slot. ``marks_of`` returns the sync, agent and async marks; ``sync(n)`` is the fence of a
+sync job with token n.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A guard in a process that forks."""
+"""A guard in a process that forks.
+
+``sync(n)`` is the fence of a sync job with token n. Admitting it raises the guard's mark to n, so
+that lower tokens are refused.
+"""
 
 from __future__ import annotations
 

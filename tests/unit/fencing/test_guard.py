@@ -1,4 +1,10 @@
-"""Which fences a guard admits and rejects, in one thread and in several."""
+"""Which fences a guard admits and rejects, in one thread and in several.
+
+A fence has a floor, the lowest valid token, for each slot: ``Fence(own slots, sync, agent,
+async)``. A guard's marks are the highest floors that it has admitted; ``marks_of`` lists them in
+that order. ``fence(n, slot)`` and ``sync(n)`` have the token n in their own slot and the floor 1 in
+the others.
+"""
 
 from __future__ import annotations
 

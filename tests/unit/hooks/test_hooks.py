@@ -90,6 +90,7 @@ def test_client_call_in_a_hook_does_not_extend_the_callers_deadline(clients: Cli
     time_left: list[float] = []
     a, _ = clients.client("a")
     b, _, store = clients.client_and_store("b", lambda _: a.status("vm"))
+    # left(inf) is the time until the current deadline, or inf if there is none.
     store.at_receive = lambda: time_left.append(left(inf))
     with a.begin("vm", "modify"), pytest.raises(JobTimeout):
         b.begin("vm", "query", wait=0.05)

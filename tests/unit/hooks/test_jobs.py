@@ -1,4 +1,9 @@
-"""Job events: each is emitted exactly once, and when its documentation says."""
+"""Job events: each is emitted exactly once, and when its documentation says.
+
+``store.at_commit`` replaces the next commit, and gets a function that performs it. An event's
+``how`` is its cause, and a ``grave`` event is logged as a warning. ``keep`` holds a reference to a
+lease, whose job the garbage collector would otherwise end.
+"""
 
 from __future__ import annotations
 

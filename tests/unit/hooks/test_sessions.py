@@ -1,4 +1,8 @@
-"""Events about sessions and about failed store operations."""
+"""Events about sessions and about failed store operations.
+
+``store.at_keep_alive`` runs once, before the next renewal. A ``grave`` event is logged as a
+warning.
+"""
 
 from __future__ import annotations
 
@@ -67,6 +71,7 @@ def test_only_the_first_of_consecutive_renewal_failures_is_a_warning(
     assert [item.times for item in failed] == [1, 2, 3]
     assert [item.grave for item in failed] == [True, False, False]
     assert [item.error for item in failed] == ["no route to host"] * 3
+    # `seconds` is the time left until the lease deadline, which is 0.9 TTL after a renewal.
     assert 0 < failed[2].seconds < failed[0].seconds < 2.7
     assert {item.session for item in failed} == {
         renewed.session,
@@ -95,6 +100,6 @@ def test_unanswered_commit_emits_store_failed(clients: Clients) -> None:
         raise BackendUnavailable("cut off", unanswered=True)
 
     store.at_commit = drop_commit
-    a.begin("vm", "modify").end()  # The client settles the commit and retries it.
+    a.begin("vm", "modify").end()  # The client retries the lost commit.
     [failed] = listener.of_type(StoreFailed)
     assert failed == StoreFailed(verb="commit", error="cut off", unanswered=True)

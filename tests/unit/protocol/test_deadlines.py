@@ -74,7 +74,7 @@ def result(op, reply):
 
 def up_to_commit(op):
     """Advance an operation to its first commit and return the operation."""
-    assert isinstance(next(op), Within)
+    assert isinstance(next(op), Within)  # sets the deadline of the store requests
     assert isinstance(next(op), Commit)
     return op
 
@@ -107,6 +107,7 @@ def test_a_renewal_that_is_answered_after_the_deadline_loses_the_session(renewin
 
 @pytest.mark.parametrize("reply", [False, Void("the backup was restored")])
 def test_a_refused_renewal_loses_the_session(renewing, session, reply):
+    """`Void` means that the store invalidated the session, which may not have expired."""
     renewing.send(reply)
     assert not session.alive
 
@@ -175,9 +176,7 @@ def test_a_record_older_than_the_grant_does_not_evict_the_holder(state, held):
 
 
 def test_only_a_confirmed_job_outlives_its_expired_owner(state, session):
-    """The owner confirms the job after the grant. ``at(1)`` is the record as committed at version
-    1.
-    """
+    """The owner confirms in a second commit. ``at(1)`` is the record committed at version 1."""
     spec = JobSpec("x", job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
     ticket = new_ticket(state, session, spec)
     granted = JobRecord().request(ticket, wall=0.0)[1].at(1)

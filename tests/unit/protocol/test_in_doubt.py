@@ -70,7 +70,7 @@ class Stepper:
         self.op = op
         self.result: Any = None
         self.effect: Effect[Any] = next(op)
-        if isinstance(self.effect, Within):
+        if isinstance(self.effect, Within):  # only sets a deadline, and needs no reply
             self.effect = next(op)
 
     def answer(self, reply: Any) -> Effect[Any] | None:

@@ -223,7 +223,7 @@ def test_adoption_keeps_the_job_state_and_issues_a_new_token(owner_gone):
 
 
 def test_job_can_become_an_orphan_only_after_confirmation_or_adoption():
-    """The owner confirms an orphanable job after the grant, which sets its field ``outlives``."""
+    """The owner confirms an orphanable job after the grant, which sets the job's ``outlives``."""
     async_job, record = running_job(ORPHAN)
     assert record.evict({"s1"}, wall=1.0).idle
     confirmed = confirm(record, async_job.id)

@@ -215,9 +215,7 @@ def test_table_index_out_of_range_is_refused(row):
 
 
 def make_waiters(size, *, sessions):
-    """Return ``size`` tickets (queue entries) of up to 40 controllers, with Redis-style session
-    ids.
-    """
+    """Return ``size`` queue entries of up to 40 controllers, with Redis-style session ids."""
     names = [f"{number:032x}.1" for number in range(sessions)]
     return tuple(
         Ticket(

@@ -1,4 +1,4 @@
-"""The stored form of labels."""
+"""The stored form of a job's labels, in ``more``, the extension field of its request."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The rules that admit a host, and the stored form of a placement."""
+"""The rules that admit a host, and the stored form of a placement.
+
+A placement has a claim for each host that runs the VM. ``on("a", "b")`` has claims of hosts a and
+b. It is stored under a reserved name: a key of 256 bytes, one more than a VM's name may have.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""How the tests choose their servers. tests/fault/test_servers.py tests the servers themselves."""
+"""How the tests choose their servers. tests/fault/test_servers.py tests the servers themselves.
+
+A server's origin is where it comes from: docker, path or debian. A port's bus port, `CLUSTER_BUS`
+higher, is the second port of a Redis Cluster node.
+"""
 
 from __future__ import annotations
 
@@ -105,7 +109,7 @@ def test_last_lines_name_a_missing_store_and_the_remedy(install):
 def test_ports_do_not_repeat_and_their_bus_ports_are_not_ephemeral():
     ports = [free_port() for _ in range(200)]
     assert len(set(ports)) == len(ports)
-    assert max(machine._PORTS) + CLUSTER_BUS < 32768
+    assert max(machine._PORTS) + CLUSTER_BUS < 32768  # Linux's first ephemeral port
 
 
 def test_port_is_skipped_if_its_bus_port_is_taken(monkeypatch):

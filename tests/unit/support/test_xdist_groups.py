@@ -56,6 +56,7 @@ def test_explicit_group_overrides_the_server() -> None:
 
 
 def test_worker_that_used_grpc_aio_gets_no_further_group() -> None:
+    """The group `LAST` uses grpc.aio, after which a forked child may crash."""
     waiting = [LAST, "redis_server", FORKS, "tests/unit/client/test_names.py::test[a::b]"]
     assert next_unit(waiting, used_grpc_aio=False, alone=False) == LAST
     assert next_unit(waiting[1:], used_grpc_aio=False, alone=False) == "redis_server"

@@ -1,4 +1,9 @@
-"""Tests of a campaign's components: journal conversion, registers and fault proxies."""
+"""Tests of a campaign's components: journal conversion, registers and fault proxies.
+
+A campaign runs workers against a store while it injects faults, and checks their journals of calls.
+In a call, ``of`` is the token of the job concerned, and "holds" is a successful lease check. A gap
+is an interval in which the store may have lost writes. A register is a counter behind a guard.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +58,7 @@ def sync_request(token: int) -> dict[str, Any]:
 
 def history(folder: Path) -> list[Op]:
     calls = [call for file in sorted(folder.glob("*.jsonl")) for call in read_calls(file)]
+    # A commit may be in flight for 5 seconds.
     return build_histories(calls, 5.0)["vm"]
 
 
@@ -123,6 +129,7 @@ def test_period_with_two_primaries_is_a_gap(monkeypatch: pytest.MonkeyPatch) -> 
     ):
         monkeypatch.setattr(campaigns, "_replication", lambda node, nodes=nodes: nodes[node])
         seen.append((10.0 * at, campaigns.replication_ids([0, 1], 1)))  # type: ignore[list-item]
+    # From the sample before (10) to the sample after (40), plus one second at each end.
     assert [(gap.began, gap.ended) for gap in gaps_of(seen)] == [(9, 41)]
 
 

@@ -1,4 +1,10 @@
-"""Tests of the linearizability search, including a comparison with a brute-force search."""
+"""Tests of the linearizability search, including a comparison with a brute-force search.
+
+``Op(what, began, returned, slots, token, job, more)`` is one observed call. ``more`` has details
+such as a mask, and ``sure=False`` means that the call may have had no effect. Token 0 is unknown,
+or in a status a free slot; a status lists the sync, agent and async tokens. In a `Gap`, the store
+may have lost writes.
+"""
 
 from __future__ import annotations
 

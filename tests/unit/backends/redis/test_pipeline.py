@@ -66,6 +66,7 @@ def test_request_on_cancelled_connection_gets_no_reply_from_the_next() -> None:
         wires[1].replies.put_nowait(b"to the second")
         with pytest.raises(Fault) as caught:
             await asyncio.wait_for(first, WAIT_TIMEOUT)
+        # `made` says whether the write was applied.
         assert caught.value.made == "unknown"
         assert await asyncio.wait_for(second_requests[0], WAIT_TIMEOUT) == [b"to the second"]
         await server.close()

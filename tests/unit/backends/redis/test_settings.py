@@ -77,6 +77,7 @@ def test_invalid_section_is_rejected(section: dict[str, object]) -> None:
 
 
 def test_redis_py_is_not_needed_to_check_settings() -> None:
+    """Only opening the store (``source``) imports the library."""
     program = (
         "import sys; sys.modules['redis'] = None\n"
         "import msgspec, distjob_redis\n"

@@ -1,4 +1,7 @@
-"""The backoff of a writer while another connection holds the write lock."""
+"""The backoff of a writer while another connection holds the write lock.
+
+In ``sleep_before_retry`` and ``retries``, the number after the path counts the clients of the file.
+"""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ def read_only_dir() -> Iterator[Path]:
         (folder / "secret").mkdir(0o000)
         folder.chmod(0o555)
         if original_uid == 0:
-            os.seteuid(65534)
+            os.seteuid(65534)  # the user "nobody"
         yield folder
         os.seteuid(original_uid)
         folder.chmod(0o700)

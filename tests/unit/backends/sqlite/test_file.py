@@ -1,4 +1,8 @@
-"""The SQLite store when its file is locked, deleted, damaged, full or closed during use."""
+"""The SQLite store when its file is locked, deleted, damaged, full or closed during use.
+
+The arguments of ``commit`` are the VM, the expected version, the value, the committing session and
+the sessions to wake. An error is ``unanswered`` if the write may have been applied.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Tests for an ordinary user run in a child process. If the tests run as root, the child switches to
 uid 65534. It does so after its imports, because that user may be unable to read the Python
-installation.
+installation. Exit code 78 is EX_CONFIG, for invalid settings.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""SQLite sessions from another boot or another clock, and the cleanup of ended sessions."""
+"""SQLite sessions from another boot or another clock, and the cleanup of ended sessions.
+
+``remaining`` returns the seconds until each session expires. `Gone` refuses a commit because of the
+sessions that it names.
+"""
 
 from __future__ import annotations
 
@@ -114,4 +118,5 @@ def test_ended_sessions_and_received_wakeups_leave_no_rows(connect: Connect, pat
     assert store.keep_alive(own_session)
     with closing(sqlite3.connect(path)) as conn:
         assert conn.execute("SELECT id FROM session").fetchall() == [(own_session,)]
+        # The table `mail` has the wake-ups that were not received yet.
         assert conn.execute("SELECT count(*) FROM mail").fetchall() == [(0,)]

@@ -1,4 +1,9 @@
-"""`HeartbeatTracker` computes the remaining time of a session, and never ends one too early."""
+"""`HeartbeatTracker` computes the remaining time of a session, and never ends one too early.
+
+A heartbeat is a node whose version rises at each renewal; a zxid is ZooKeeper's transaction id. The
+calls are ``observe(session, version, zxid, now)`` and ``remaining(session, now)``, which returns
+the seconds left and the version to check when ending the session.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +103,7 @@ class Simulation:
         self.now, self.zxid = 0.0, 0
         self.log: list[tuple[float, int, int]] = [(0.0, 0, 0)]
         """The heartbeat's history, as (time applied, version, zxid)."""
-        self.valid_until = 0.9 * TTL
+        self.valid_until = 0.9 * TTL  # when the owner gives up its session
         self.tracker = HeartbeatTracker()
         self.ended = False
 

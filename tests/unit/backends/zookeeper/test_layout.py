@@ -1,4 +1,8 @@
-"""The encoding of names, records, versions and wake-ups in ZooKeeper nodes."""
+"""The encoding of names, records, versions and wake-ups in ZooKeeper nodes.
+
+A record's version is the namespace's base plus the zxid of the write. An incarnation is the unique
+name that a record has from its creation to its deletion. Log entries are child nodes of the record.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Requests through kazoo: results, timeouts, the in-flight limit, and the kazoo API in use."""
+"""Requests through kazoo: results, timeouts, the in-flight limit, and the kazoo API in use.
+
+``change=True`` marks a write. A fault's ``made`` says whether the write was applied ("unknown"
+means in doubt), and ``unfit`` that the error is permanent.
+"""
 
 from __future__ import annotations
 
@@ -266,6 +270,7 @@ def test_waiter_cancelled_as_it_is_admitted_releases_its_capacity() -> None:
 
 
 def test_limit_holds_across_threads() -> None:
+    """`now` runs a coroutine to completion without an event loop."""
     world = Threads()
     limiter, in_flight, counts = InflightLimiter(world, 3), [], []
 
