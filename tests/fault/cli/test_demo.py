@@ -56,6 +56,7 @@ def test_demo_prints_all_scenarios_and_passes_its_checks(tmp_path: Path) -> None
         assert re.search(pattern, result.stdout), pattern
     assert "FAILED" not in result.stdout
     assert "\x1b" not in result.stdout, "colours are for terminals"
+    # One line for each check that the demo makes.
     assert len(re.findall(r"^ok ", result.stdout, re.MULTILINE)) == 13
     assert_nothing_left(tmp_path, set())
 
@@ -93,5 +94,6 @@ def test_demo_with_invalid_settings_exits_with_78(tmp_path: Path) -> None:
     result = subprocess.run(
         [*DEMO, "--config", str(config)], capture_output=True, text=True, check=False
     )
+    # 78 is EX_CONFIG.
     assert (result.returncode, result.stdout) == (78, "")
     assert result.stderr.count("\n") == 1

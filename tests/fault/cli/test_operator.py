@@ -1,6 +1,9 @@
 """Test the operator commands through the installed executable, on real stores.
 
-A separate process holds the jobs, and reports what happens to them.
+A separate process holds the jobs, and reports what happens to them. An async job (``long`` in a
+status) is a long job, such as a backup. It can be left without an owner, by a detach or as the
+orphan of a dead owner, and can then be adopted or discarded. Exit codes: 70 means that ``run``
+stopped its command, 75 that a wait timed out, and 143 SIGTERM.
 """
 
 from __future__ import annotations
@@ -192,6 +195,7 @@ def test_ls_watch_prints_json_lines_until_sigint(config: Path, holder: Any) -> N
         assert ls.stdout
         assert ls.stderr
         first = json.loads(ls.stdout.readline())
+        # Two holders: the modify job, and the agent job that was begun with it.
         assert [(item["vm"], len(item["holders"])) for item in first["vms"]] == [("vm", 2)]
         modify.call("end")
         modify.expect("end")
@@ -315,6 +319,7 @@ def test_adopt_runs_a_command_as_the_owner(config: Path, holder: Any, jobs: Clie
         )
         assert code == exit_code
         token, fence, *rest = out.split()
+        # The phase and progress that the previous owner had set.
         assert rest == ["copying", "3"]
         assert Fence.parse(fence) == Fence((Slot.ASYNC,), *[int(token)] * 3)
         tokens.append(int(token))

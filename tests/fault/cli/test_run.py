@@ -1,7 +1,9 @@
 """Test that the command of `distjob run` is gone before another controller gets the job.
 
 The tests kill or freeze ``distjob run``, or make its store unavailable. The command's last
-heartbeat must precede the next grant.
+heartbeat (a timestamp that it logs) must precede the next grant; `take_over_job` asserts this. The
+watchdog is the child of ``run`` that starts and stops the command. Exit codes: 70 means that the
+command was stopped or the job lost, 75 that the job did not begin, and 128 + N signal N.
 """
 
 from __future__ import annotations
@@ -226,6 +228,7 @@ def test_sigterm_ends_a_command_that_was_stopped(harness: RunHarness) -> None:
     run = harness.run("sh", "-c", "echo $$; kill -STOP $$")
     assert run.stdout
     command = Path("/proc", run.stdout.readline().strip(), "stat")
+    # T is the state of a stopped process.
     harness.until(lambda: ") T " in command.read_text())
     run.terminate()
     assert wait_for_exit(run, 20)[0] == 143
@@ -371,6 +374,7 @@ def test_orphaning_job_stays_if_its_command_is_killed(
 ) -> None:
     _, _, err = wait_for_exit(harness.run("sh", "-c", script, options=options))
     with harness.client() as client:
+        # `long` is the VM's async job: a long job, such as a migration.
         assert (client.status("vm").long is not None) == stays == ("stays without an owner" in err)
 
 

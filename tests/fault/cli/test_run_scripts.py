@@ -1,4 +1,8 @@
-"""Test `distjob run` as a replacement for flock and timeout in scripts."""
+"""Test `distjob run` as a replacement for flock and timeout in scripts.
+
+Exit code 70 means that ``run`` stopped the command or its background processes, or that the job was
+lost or its end not confirmed. `wait_for_exit` closes stdin, which ends a script's ``cat``.
+"""
 
 from __future__ import annotations
 
@@ -198,6 +202,7 @@ def test_command_survives_an_outage_that_begins_just_before_a_renewal(harness: R
         def expires() -> float:
             return database.execute("SELECT deadline FROM session").fetchone()[0]
 
+        # Wait until 0.29 TTL after a renewal, and then block all writes for 0.45 TTL.
         harness.pause.wait(expires() - 0.71 * ttl - clock.monotonic())
         database.execute("BEGIN IMMEDIATE")
         before = expires()

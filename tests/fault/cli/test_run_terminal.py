@@ -14,6 +14,7 @@ import pytest
 from distjob import clock
 from support.run_command import DISTJOB, TIMEOUT, RunHarness
 
+# Runs its arguments in a new session, with stdin as the controlling terminal.
 ATTACH_TERMINAL = """
 import fcntl, os, sys, termios
 os.setsid()
@@ -76,6 +77,7 @@ def test_ctrl_c_ends_a_plain_command_with_130(harness: RunHarness, terminal: Ter
 def test_command_reads_the_terminal_and_the_shell_gets_it_back(
     harness: RunHarness, terminal: Terminal
 ) -> None:
+    # `DISTJOB` is ``python -c CODE``, and CODE must be quoted for the shell.
     inner = " ".join((*DISTJOB[:2], f"'{DISTJOB[2]}'", "run vm --job modify --config"))
     script = (
         f"{inner} {harness.config} -- sh -c 'echo one?; read line; echo got-$line';"

@@ -1,6 +1,11 @@
 """Test the watchdog's deadline handling, with the test acting as its parent `distjob run`.
 
-The TTL is so long that no timer can expire during a test. Only a message moves the deadline.
+The default TTL is so long that no timer expires during a test: only a message moves the lease's
+deadline. The command gets SIGTERM 0.2 TTL before that deadline, and SIGKILL 0.1 TTL before it.
+
+The watchdog reports "lease N" or "abort N" when it starts to stop N processes for that reason,
+"late 0" if it did not start the command, "overdue 0" if the command ended after the deadline, and
+"exited" with the wait status.
 """
 
 from __future__ import annotations
@@ -49,7 +54,7 @@ class WatchdogProcess:
             watchdog.__file__,
             str(child_end.fileno()),
             str(ttl),
-            "0",
+            "0",  # the parent's process group
             *map(repr, policy),
         ]
         with child_end:
@@ -193,6 +198,8 @@ def test_pause_while_run_computes_the_deadline_does_not_extend_it(monkeypatch):
 
 
 def test_timeline_has_room_for_an_outage_of_half_a_ttl():
+    # All values are fractions of the TTL. The renewal after the outage must reach the watchdog
+    # before it sends SIGTERM.
     retry = 1 / 20
     renewed = supervise.RENEWAL_INTERVAL + 0.5 + retry + supervise._DEADLINE_INTERVAL
     assert renewed < 1 - MARGIN - watchdog.MARGIN - watchdog.NOTICE

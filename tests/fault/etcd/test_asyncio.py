@@ -95,6 +95,7 @@ def test_many_commits_share_one_connection(proxy: Proxy, fresh_namespace: str) -
             assert replies.pop() is True
             versions = {f"vm-{i}": reply.version for i, reply in enumerate(replies)}  # type: ignore[union-attr]
             assert len(set(versions.values())) == 300
+            # `_clients` are the proxy's open connections from clients.
             assert len(proxy._clients) == 1
             results = {vm: value.version async for vm, value in store.scan()}
             assert results == versions

@@ -69,7 +69,7 @@ def test_restore_from_backup_ends_existing_sessions(
 def test_fencing_tokens_keep_increasing_after_a_restore(
     spawn_etcd: Callable[..., EtcdNode], connect: Connect, first: str
 ) -> None:
-    """Otherwise, a fencing guard would mistake the old holder for the new one."""
+    """Otherwise a guard, which refuses tokens below the highest seen, would refuse new holders."""
     node = spawn_etcd()
     stores = [connect(node) for _ in range(2)]
     backup = node.back_up()
@@ -100,7 +100,7 @@ def test_versions_keep_increasing_after_the_namespace_is_deleted(
     assert not store.keep_alive(session)
     other = connect(etcd_server)
     last = committed(other, "vm", b"y", other.open_session(TTL, "you"))
-    # This also asserts that the first attempt fails, because the namespace has a new identity.
+    # This also asserts that the first attempt fails, because the namespace's unique id has changed.
     new_session = open_after_data_loss(store, TTL, "again")
     assert store.read("vm").version == last
     assert committed(store, "vm", b"z", new_session) > last

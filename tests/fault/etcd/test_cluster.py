@@ -69,6 +69,7 @@ def other_nodes(cluster: EtcdCluster, *without: EtcdNode) -> list[EtcdNode]:
 
 def test_cluster_reports_quorum_failover_and_three_members(connect: Connect) -> None:
     store = connect()
+    # "quorum": a fail-over loses no acknowledged commit.
     assert store.guarantees.failover == "quorum"
     assert store.guarantees.shortest_ttl <= 2.0
     result = list(backend.examine(store)) if backend.examine else []
@@ -106,6 +107,7 @@ def test_watch_resumes_on_another_member_without_losing_events(
     first = other_nodes(etcd_cluster, leader)[0]
     store, direct = connect([first, *other_nodes(etcd_cluster, first)]), connect([leader])
     session, other = store.open_session(TTL, "me"), direct.open_session(TTL, "other")
+    # Querying a session also starts to watch for its end, which is reported as `Ended`.
     assert store.remaining([other])[other] > 0
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(received, store, session, Ended(other))
@@ -117,7 +119,7 @@ def test_watch_resumes_on_another_member_without_losing_events(
         direct.close_session(other)
         events = waiting.result(30.0)
     last = Woken("vm-19", reply.version, b"x")
-    if last not in events:  # the two watches deliver their events in any order
+    if last not in events:  # wake-ups and session ends use separate, unordered watches
         events += received(store, session, last)
     assert [event.vm for event in events if isinstance(event, Woken)] == [
         f"vm-{number}" for number in range(20)

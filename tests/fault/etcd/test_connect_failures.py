@@ -1,7 +1,7 @@
 """Every way in which connecting to etcd can fail, with its error class and its advice.
 
-`ConfigError` is only for what the operator must change, and `BackendUnavailable` only for what may
-pass. Each cause and its message is also recorded as a property in pytest's JUnit report.
+`ConfigError` is only for what the operator must change, and `BackendUnavailable` only for a fault
+that may be temporary. Each cause and its message is also recorded in pytest's JUnit report.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ def fails(open_store: Any, record_property: Any) -> Check:
         section = EtcdSettings(endpoints=endpoints, **{"timeout": 20.0, **keys})
         with pytest.raises(kind, match=words) as caught:
             open_store(section, "ns", 60.0).close()
+        # `unanswered` would mean that a write may have been applied.
         assert not getattr(caught.value, "unanswered", False)
         assert SECRET not in str(caught.value)
         record_property(cause, f"{kind.__name__}: {caught.value}")

@@ -1,4 +1,8 @@
-"""The connection to an etcd member: reconnects, replaced credentials and the limits of HTTP/2."""
+"""The connection to an etcd member: reconnects, replaced credentials and the limits of HTTP/2.
+
+`failed` asserts `BackendUnavailable` and returns the error, which is ``unanswered`` if the request
+may have been applied.
+"""
 
 from __future__ import annotations
 
@@ -192,5 +196,6 @@ def test_idle_connection_answers_the_pings_of_the_server(
     node = spawn_etcd("--grpc-keepalive-interval=1s")
     with Proxy((node.host, node.port)) as proxy:
         connect(proxy.address, ttl=LONG, timeout=20.0)
+        # An HTTP/2 frame: length 8, type PING, flag ACK, stream 0, and a payload of zeros.
         ping_reply = b"\x00\x00\x08\x06\x01\x00\x00\x00\x00" + bytes(8)
         until(lambda: sum(ping_reply in data for data in proxy.request_starts) >= 2)

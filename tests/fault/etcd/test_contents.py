@@ -39,6 +39,7 @@ def test_large_value_with_many_wakeups_fits_in_one_request(connect: Connect) -> 
     assert isinstance(reply, Committed)
     reply = store.commit("vm", reply.version, b"y" * 64 * 1024, sessions[0], sessions)
     assert isinstance(reply, Committed)
+    # Any of the sessions gets one wake-up for each of the two commits.
     assert len(received(store, sessions[7], Woken("vm", reply.version, None))) == 2
 
 

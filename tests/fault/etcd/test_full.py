@@ -105,7 +105,7 @@ def test_full_server_rejects_writes_but_lets_jobs_end(small_server: EtcdNode) ->
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def client(request: pytest.FixtureRequest, small_server: EtcdNode) -> Iterator[Any]:
-    """Yield a blocking client, or an asyncio client that threads can call through a proxy."""
+    """Yield a blocking client, or an asyncio client behind a blocking wrapper."""
     settings, options = settings_for(small_server), {"controller": "one", "ttl": TTL}
     if request.param == "asyncio":
         client: Any = ProxyClient(partial(open_async_etcd, settings, "default", TTL), **options)
@@ -186,10 +186,10 @@ def resolve(store: Store, expected: int) -> Reply:
 
 
 def unresolved_outcome(store: Store, expected: int) -> str:
-    """Assert that resolving raises the rejection again, and return the error's ``made``."""
+    """Assert that resolving raises the rejection again, and return whether the write was made."""
     with pytest.raises(EtcdFault, match="NOSPACE") as caught:
         resolve(store, expected)
-    # Whether the commit was applied: "no" or "unknown".
+    # "no" or "unknown". A commit that is known to be applied raises no error.
     return caught.value.made
 
 

@@ -1,4 +1,8 @@
-"""Stores and clients whose only endpoint is ``etcd grpc-proxy``, of an old and a new release."""
+"""Stores and clients whose only endpoint is ``etcd grpc-proxy``, of an old and a new release.
+
+A wake-up (`Woken`) tells a session about a changed record, and `Missed` says that wake-ups may have
+been lost. `received` waits for an event, and fails on a timeout.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +78,7 @@ def clients(
 
 def keep_alive_within(seconds: float, store: Store, session: str) -> object:
     with suspended():
+        # This does not block: it sets the deadline for the store requests in this block.
         wait_until(clock.monotonic() + seconds)
         return store.keep_alive(session)
 

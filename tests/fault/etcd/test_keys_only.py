@@ -53,6 +53,7 @@ def test_session_of_0_1_0_is_recognized_if_the_format_key_is_missing(
 ) -> None:
     """Such a session's id starts with its lease. Overlooking it would allow a double grant."""
     lease = etcd_server.cli("lease", "grant", "600").split()[1]
+    # A session key as distjob 0.1.0 wrote it.
     key = f"distjob/{fresh_namespace}/session/{lease:0>16}.0123456789abcdef.600000"
     etcd_server.cli("put", f"--lease={lease}", key, "")
     try:

@@ -127,6 +127,7 @@ def test_watch_through_an_interceptor_resumes_after_a_disconnect(
     assert interceptor.seen[:2] == [b"/etcdserverpb.Watch/Watch"] * 2
 
 
+# At connect, the store finds the server's minimum TTL by granting and revoking a probe lease.
 class DoubleRevokeInterceptor(grpc.UnaryUnaryClientInterceptor):
     """Sends each lease revocation twice, as if the lease had already expired on a slow host."""
 

@@ -115,7 +115,7 @@ def test_doctor_warns_if_the_user_may_not_read_the_status(
     assert findings["all 1 endpoints answer"] == "ok"
     assert findings["authentication is on"] == "ok"
     assert any("a waiter got the job" in message for message in findings)
-    # That warning is only for older etcd releases.
+    # The warning about this CVE is only for older etcd releases.
     assert not [message for message in findings if "CVE-2026-33413" in message]
 
 

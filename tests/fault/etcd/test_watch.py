@@ -63,7 +63,7 @@ def test_event_buffered_before_a_disconnect_is_delivered(
 def test_disconnect_right_after_another_notification_is_noticed_immediately(
     connect: Connect, proxy: Proxy, notification: str
 ) -> None:
-    """One wake-up of the receiver covers both notifications. It must still see the disconnect."""
+    """The receiver is signalled only once for both notifications, but must see the disconnect."""
     store, direct = connect(proxy.address, ttl=120.0), connect()
     session, other = store.open_session(TTL, "me"), direct.open_session(TTL, "other")
     assert list(store.receive(session, 0.0)) == []
@@ -114,7 +114,7 @@ def test_compacted_history_is_reported_as_missed(
     etcd_server.cli("compact", str(last - source_of(direct)._layout.base))
     proxy.accept()
     events = received(proxied_store, session, Ended(other))
-    if Missed() not in events:  # the two watches deliver their events in any order
+    if Missed() not in events:  # wake-ups and session ends use separate, unordered watches
         events += received(proxied_store, session, Missed())
     assert proxied_store.remaining([other]) == {other: 0.0}
     version = commit_waking(direct, session, value=b"again")
@@ -167,6 +167,7 @@ def test_ended_sessions_are_no_longer_watched(connect: Connect) -> None:
         assert list(store.receive(session, 5.0)) == [Ended(other_session)]
     watches = feed_of(store)._watches
     assert watches._watched == set()
+    # The two permanent watches: one for wake-ups, and one for the end of any session.
     assert len(watches._watches) == 2
 
 

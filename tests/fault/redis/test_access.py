@@ -164,11 +164,12 @@ def test_mutual_tls_works_and_verifies_the_server(
     in_url = "ssl_ca_certs={ca_file}&ssl_certfile={cert_file}&ssl_keyfile={key_file}".format(
         **files
     )
+    # 772 is the value of `ssl.TLSVersion.TLSv1_3`.
     connect(f"{url}?{in_url}&ssl_cert_reqs=CERT_REQUIRED&ssl_min_version=772")
     with pytest.raises(ConfigError, match="'ssl_min_version' has an invalid value"):
         connect(f"{url}?{in_url}&ssl_min_version=1.3")
     with pytest.raises(ConfigError, match=r"redis\.ca_file") as caught:
-        connect(url)  # the system's CAs did not sign it
+        connect(url)  # the system's CAs did not sign the server's certificate
     assert_password_hidden(caught.value)
     by_name = f"rediss://{acl_login}localhost:{redis_server.tls_port}/0"
     with pytest.raises(DistjobError, match=r"(?i)hostname|certificate"):

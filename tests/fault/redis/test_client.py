@@ -269,7 +269,7 @@ except Exception as error:
 
 @pytest.fixture
 def holder(redis_server, fresh_namespace, tmp_path):
-    """A process that holds the VM's job."""
+    """A process that holds the VM's job, and has shown its fence (proof of grant) to a guard."""
     guard = str(tmp_path / "guard.db")
     with started(
         [
@@ -304,6 +304,7 @@ def test_job_of_a_killed_holder_is_granted_within_ttl_plus_a_second(
 def test_suspended_holder_is_stale_when_it_resumes(make_client, redis_server, holder, tmp_path):
     a = make_client(redis_server.port)
     token = int(holder.stdout.readline())
+    # A guard refuses a fence once it has admitted the fence of a later grant.
     os.kill(holder.pid, signal.SIGSTOP)
     with (
         a.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT) as lease,

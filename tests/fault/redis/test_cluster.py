@@ -60,6 +60,7 @@ class CounterThreads:
                 try:
                     reply = store.commit(vm, versions[vm], value, session, ())
                 except BackendUnavailable as error:
+                    # `unanswered`: the commit may have been applied despite the error.
                     found, in_doubt = try_until(lambda: store.read(vm)), error.unanswered  # noqa: B023
                     applied = found.value == value
                     # Fail if a commit that was reported as not applied was applied, or if the
@@ -129,6 +130,7 @@ def migrate_slot(
         source.execute_command("CLUSTER SETSLOT", slot, "MIGRATING", ids[1])
         # Move three keys at a time, so that the slot is split between the nodes for a while.
         while keys := source.execute_command("CLUSTER GETKEYSINSLOT", slot, 3):
+            # The empty key selects the KEYS form; 0 is the database, 5000 the timeout in ms.
             source.execute_command("MIGRATE", new.host, new.port, "", 0, 5000, "KEYS", *keys)
             between()
             between = lambda: None  # noqa: E731

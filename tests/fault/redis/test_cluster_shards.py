@@ -239,7 +239,8 @@ def test_one_surviving_shard_refuses_another_number_of_shards(
 
 
 def test_lost_keys_are_copied_from_the_other_shards(connect, redis_cluster, fresh_namespace):
-    """An earlier release reads only the format in the namespace's own slot."""
+    """The own slot's keys are restored too, because an earlier release reads the format there."""
+    # 3 is an arbitrary shard number.
     connect(3)
     before = keys_of(redis_cluster, fresh_namespace)
     for shard in (None, 3):

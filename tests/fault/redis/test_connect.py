@@ -55,7 +55,7 @@ def connect_error(api: str) -> ConnectError:
 
 ALL_TOPOLOGIES = pytest.mark.parametrize("kind", ["url", "sentinel", "cluster"])
 DISCOVERED_TOPOLOGIES = pytest.mark.parametrize("kind", ["sentinel", "cluster"])
-"""The fault contract covers the standalone server."""
+"""Omits "url", because test_contract.py runs the same cases on a standalone server."""
 
 
 @DISCOVERED_TOPOLOGIES

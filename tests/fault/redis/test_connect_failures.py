@@ -1,6 +1,6 @@
 """The error class and the advice for each way in which connecting to one server can fail.
 
-`ConfigError` is for what an operator must change, and `BackendUnavailable` for what may pass.
+`ConfigError` is for what an operator must change, and `BackendUnavailable` for a temporary fault.
 test_connect.py has the failures of sentinels and clusters, and test_access.py each ACL permission.
 """
 
@@ -107,7 +107,7 @@ def test_socket_without_permission_is_a_configuration_error(
         redis_socket.path.chmod(0)
         if os.geteuid() == 0:
             undo.callback(os.seteuid, 0)
-            os.seteuid(65534)
+            os.seteuid(65534)  # nobody, because root ignores file permissions
         expect(ConfigError, "unixsocketperm", url=redis_socket.url)
 
 
@@ -137,7 +137,7 @@ def test_other_protocol_is_a_configuration_error(expect: Expect, scheme: str, ad
 
 
 def test_protected_mode_is_a_configuration_error(expect: Expect) -> None:
-    """A real server sends this only to other hosts."""
+    """The reply is faked, because a real server sends it only to clients on other hosts."""
     reply = b"-DENIED Redis is running in protected mode because protected mode is enabled.\r\n"
     with listener(reply) as address:
         expect(ConfigError, "set a password on the server", url=f"redis://{address}")

@@ -52,7 +52,7 @@ def test_versions_rise_even_when_the_clock_was_set_back(
 def test_append_works_for_a_version_of_any_length(
     connect: Connect, admin: redis.Redis, fresh_namespace: str, old: int
 ) -> None:
-    """The value is modified in place if the next version has the same number of digits."""
+    """The value is modified in place only if the next version has the same number of digits."""
     store = connect()
     session = store.open_session(TTL, "me")
     admin.set(f"distjob:{{{fresh_namespace}}}:vm:vm", b"%d:value" % old)

@@ -221,6 +221,7 @@ def test_during_the_pause_jobs_continue_and_end_but_none_begins(client, server):
         with pytest.raises(JobTimeout, match="grants are paused"):
             # A nested job (a step of the async job) needs a grant too.
             backup.nested(wait=0.1)
+        # Give up the job without ending it. Adopting it again needs a grant.
         backup.detach()
         with pytest.raises(BackendUnavailable, match="not adopted: grants are paused"):
             holder.adopt("long", AsyncJob.BACKUP)
@@ -293,6 +294,7 @@ def test_a_claim_on_a_vm_needs_the_replicas(stack, server, replica, fresh_namesp
         store = open_blocking_store(RedisSettings(url=url, timeout=4.0), fresh_namespace, LONG_TTL)
         return stack.enter_context(Client(store, ttl=LONG_TTL))
 
+    # `start` claims the VM: it records, without expiry, that the guest runs on this host.
     host = Host(connect(server.url), "a")
     host.start("confirmed", "web-1")
     replica.link.stall()
@@ -355,7 +357,7 @@ def test_a_new_longest_ttl_needs_the_replicas(store, server, replica):
 
 @pytest.mark.long
 def test_a_new_primary_is_used_only_when_most_sentinels_name_it(store, redis_sentinel):
-    """Otherwise a client that asks the other sentinels could still renew on the old one."""
+    """Otherwise a client that asks the other sentinels could still renew on the old primary."""
     hosts = tuple(node.address for node in redis_sentinel.watchers)
     opened = store(RedisSettings(sentinel=SentinelSettings(hosts=hosts)))
     session = opened.open_session(LONG_TTL, "me")

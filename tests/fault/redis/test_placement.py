@@ -1,4 +1,8 @@
-"""Claims on a VM when the network loses or delays their commit."""
+"""Claims on a VM when the network loses or delays their commit.
+
+A claim records that a VM's guest runs on a host, and a VM's placement is the set of its claims.
+``Host.start(vm, name)`` makes a claim, or raises `WrongHost` if another host has one.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +76,7 @@ def test_a_delayed_claim_loses_to_a_claim_that_was_made_meanwhile(a, b, proxy) -
 
 
 def test_a_delayed_claim_does_not_appear_after_the_guest_has_stopped(a, b, proxy) -> None:
-    """The placement is absent again, as the delayed commit expects."""
+    """The placement is absent again, so a version check alone would accept the delayed commit."""
     proxy.hold_next_request(CLAIM)
     with ThreadPoolExecutor() as pool:
         start = pool.submit(a.start, "vm", "web-1")

@@ -157,7 +157,7 @@ def test_recipe_that_returns_a_client_of_the_other_api_is_refused(
 
 
 def test_health_checks_of_the_client_are_not_run(connect: Connect, proxy: Proxy) -> None:
-    """After a failed check, redis-py would reconnect without a check of the server's identity."""
+    """After a failed check, redis-py would reconnect without checking the namespace's id."""
     make = RecordingFactory(health_check_interval=1e-9)
     store = connect(f"redis://{proxy.address}/0", ttl=300.0, kind=RedisRecipe, make=make)
     assert store.read("vm").version == ABSENT
@@ -174,6 +174,7 @@ def test_new_token_is_sent_on_the_open_blocking_connections(
     section = RedisRecipe(url=redis_server.url, timeout=TTL, make=make)
     with closing(open_store("threads", section, fresh_namespace)) as store:
         assert "distjob" not in {client["user"] for client in admin.client_list()}
+        # -1 means that the token never expires. Its claim `oid` is the user name.
         provider.send_token(SimpleToken(SECRET, -1, 0, {"oid": "distjob"}))
         assert store.read("vm").version == ABSENT
         assert "distjob" in {client["user"] for client in admin.client_list()}

@@ -102,12 +102,14 @@ def test_one_timeout_replaces_all_silent_connections(
         store = open_with(**{kind: {"hosts": [node.address for node in hosts]}}, timeout=3)
     session = try_until(lambda: store.open_session(LONG_TTL, "me"))
     nat.lose_state()
-    # Only the first connection times out. A sentinel or another primary has a substitute.
+    # Only the first connection times out. With sentinels or a cluster, the call then asks another
+    # node and succeeds.
     if kind == "server":
         with pytest.raises(BackendUnavailable):
             store.keep_alive(session)
     assert store.keep_alive(session)
     assert store.read("vm").version == ABSENT
+    # `Missed`: wake-ups (messages about changed records) may have been lost.
     assert Missed() in store.receive(session, EVENT_TIMEOUT)
 
     def is_woken() -> bool:  # the first attempt fails if the primary is looked up once more

@@ -22,7 +22,7 @@ from support.servers.redis_one import redis_process
 
 @pytest.fixture
 def servers(tmp_path: Path, fresh_namespace: str) -> Iterator[tuple[RedisServer, RedisServer]]:
-    """Two servers whose namespace has the same identity, as a primary and its copy have."""
+    """Two servers whose namespace has the same identity (unique id), like a primary and a copy."""
     nodes = []
     for name in "ab":
         (tmp_path / name).mkdir()

@@ -28,7 +28,7 @@ def test_commit_succeeds_after_an_idle_connection_was_cut(
 def test_command_is_not_resent_by_a_client_with_retries(
     connect: Connect, proxy: Proxy, api: str
 ) -> None:
-    """A recipe may enable retries, but distjob does not use redis-py's command methods."""
+    """A user's client may enable retries, but distjob bypasses the redis-py methods that retry."""
 
     def make(module: Any, options: dict[str, Any]) -> Any:
         kind = AsyncRetry if api == "asyncio" else Retry

@@ -134,7 +134,7 @@ def test_store_leaves_a_running_primary_as_soon_as_it_is_replaced(
 def test_new_primary_is_used_before_all_replicas_follow_it(
     tmp_path: Path, fresh_namespace: str, api: str
 ) -> None:
-    """That can take minutes. Until then, the leading sentinel reports both addresses."""
+    """They can take minutes to follow. Meanwhile the leading sentinel reports both addresses."""
     with contextlib.ExitStack() as stack:
         old, new, slow = [start_process(stack, tmp_path / name) for name in "abc"]
         for replica in (new, slow):
@@ -225,7 +225,7 @@ def start_process(
 def test_switch_message_during_discovery_triggers_another_discovery(
     connect: Connect, redis_sentinel: RedisSentinel, fresh_namespace: str
 ) -> None:
-    """The sentinels replied before they knew of the new primary."""
+    """The first discovery is outdated: the sentinels replied before the fail-over."""
     store = connect()
     session = store.open_session(30.0, "me")
     committed(store, "vm", b"x", session)

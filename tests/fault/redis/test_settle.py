@@ -131,7 +131,7 @@ def test_settled_session_keeps_its_ttl_and_owner(
 
 
 def test_client_learns_the_settle_number_from_a_rejected_commit(connect: Connect) -> None:
-    """Two stores commit for one session. An ended author is reported before a settle."""
+    """Two stores commit for one session. An ended author gets `Gone`, not `Settled`."""
     store, other = connect(), connect()
     session = store.open_session(TTL, "me")
     store.settle(session)
@@ -182,7 +182,7 @@ def test_concurrent_settles_and_commits_on_asyncio(
 def test_script_rejects_a_late_commit_with_the_current_number(
     redis_server: RedisServer, fresh_namespace: str
 ) -> None:
-    """Only an ended author takes precedence over this reply."""
+    """Of all reasons to reject a commit, only an ended author takes precedence over a settle."""
     store = open_blocking_store(RedisSettings(url=redis_server.url), fresh_namespace)
     source = source_of(store)
     session = store.open_session(TTL, "me")

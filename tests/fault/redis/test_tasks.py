@@ -163,6 +163,7 @@ def test_close_leaves_no_connection(
             assert list(await store.receive(session, 5.0)) == [Woken("vm", version, b"x")]
             assert count_sockets() > before
             await store.close()
+            # Transports close their sockets in later iterations of the event loop.
             for _ in range(5):
                 await asyncio.sleep(0)
             assert count_sockets() == before
@@ -187,7 +188,7 @@ def settings_of(kind: str, request: pytest.FixtureRequest) -> RedisSettings:
 
 def count_sockets() -> int:
     """Return the number of open sockets in this process."""
-    gc.collect()  # those of other tests that nobody closed
+    gc.collect()  # closes the sockets that other tests have leaked
     found = 0
     for file in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):

@@ -1,4 +1,8 @@
-"""The asyncio Redis store when its connection is cut, hangs or cannot be opened."""
+"""The asyncio Redis store when its connection is cut, hangs or cannot be opened.
+
+An error is ``unanswered`` if the request may have been applied. The event `Missed` says that
+wake-ups (messages about changed records) may be lost.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +119,7 @@ def test_credential_provider_error_is_reported_and_recovered_from(
 def test_connection_with_a_cancelled_login_is_not_reused(
     proxy: Proxy, fresh_namespace: str
 ) -> None:
-    """redis-py returns it to the pool as if it had logged in."""
+    """redis-py returns such a connection to the pool as if its login had finished."""
 
     async def test() -> None:
         provider = _FlakyProvider()
@@ -179,7 +183,7 @@ def test_connection_cut_while_the_loop_is_blocked_fails_no_command(
         async with async_store(proxy.port, fresh_namespace) as store:
             session = await store.open_session(TTL, "me")
             for _ in range(3):
-                proxy.cut()  # the event loop has not run since
+                proxy.cut()  # the store cannot notice this until the event loop runs again
                 replies = await commit_concurrently(store, session, TASK_COUNT)
                 assert not any(isinstance(reply, Exception) for reply in replies)
 
@@ -235,7 +239,7 @@ def test_blocked_loop_does_not_time_out_a_reply_that_has_arrived(
 def test_connection_with_old_credentials_is_replaced_after_its_last_reply(
     redis_server: RedisServer, fresh_namespace: str
 ) -> None:
-    """redis-py marks the connection; its pool would re-authenticate it on release."""
+    """redis-py's pool would re-authenticate the connection only when the store releases it."""
     provider = StreamingProvider()
 
     def make(module: Any, options: dict[str, Any]) -> Any:

@@ -50,7 +50,10 @@ def test_clock_step_loses_the_leases_at_the_next_renewal(
 def test_renewal_reports_clock_steps_above_a_tenth_of_the_ttl(
     redis_clock: RedisClock, fresh_namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A tenth of the TTL is the lease's margin. A step that expired the session is reported too."""
+    """A smaller step is safe, because a holder gives up its leases a tenth of the TTL early.
+
+    A step that expired the session is reported too.
+    """
     store = open_blocking_store(RedisSettings(url=redis_clock.url), fresh_namespace)
     session = store.open_session(TTL, "me")
     redis_clock.set_offset(0.8 * TTL / 10)

@@ -90,7 +90,7 @@ def test_forged_wake_up_is_dropped(
 def test_forged_end_message_only_triggers_a_renewal(
     connect: Connect, admin: redis.Redis, fresh_namespace: str
 ) -> None:
-    """The message has no secret, because the secret is deleted with the session."""
+    """The "ended" message has no secret, because the secret is deleted with the session."""
     jobs = Client(connect(), ttl=TTL)
     with jobs.begin("vm", Job.MODIFY) as lease:
         session = jobs._state.session
@@ -100,6 +100,7 @@ def test_forged_end_message_only_triggers_a_renewal(
         until(lambda: jobs._state.waiting.receiver is HOUSEKEEPING)
         number = session.id.rpartition(".")[2].encode()
         admin.publish(channel_of(fresh_namespace, session.id), b"ended:" + number)
+        # The client checks the message with a renewal, which moves the deadline.
         until(lambda: session.deadline > deadline)
         lease.check()
     jobs.close()

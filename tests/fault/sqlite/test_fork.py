@@ -307,6 +307,7 @@ def test_commit_waiting_for_another_process_does_not_block_a_fork(
         target=lambda: replies.append(store.commit("vm", ABSENT, b"x", session, ()))
     )
     thread.start()
+    # Let the commit start to wait for the other process's write lock.
     threading.Event().wait(0.05)
     started = clock.monotonic()
     child = fork(lambda: write(connect(path), "childs"))
@@ -396,7 +397,7 @@ def exit_after_a_fork_in_a_transaction(path: Path) -> None:
 
 
 def test_store_is_unavailable_to_other_fork_hooks(store: Store) -> None:
-    """They may run after distjob's hook, and the child would inherit a connection they open."""
+    """Other hooks may run after distjob's, and the child would inherit a connection they open."""
     FORKS.before()
     try:
         with pytest.raises(BackendUnavailable, match="is forking"):

@@ -1,4 +1,4 @@
-"""Jobs can still be ended when the disk is full. A connect names a full or read-only disk."""
+"""Jobs can still be ended when the disk is full. Connect errors name a full or read-only disk."""
 
 from __future__ import annotations
 

@@ -42,6 +42,7 @@ def count_up(path: str, log: str) -> None:
             store.keep_alive(session)
             seen = store.read("vm")
         else:
+            # Another process committed first. The reply has the current version and value.
             assert isinstance(reply, Stale)
             seen = reply
 

@@ -32,7 +32,7 @@ def test_tokens_increase_after_a_restore_under_running_controllers(
     pool: ThreadPoolExecutor,
     first: str,
 ) -> None:
-    """Otherwise a guard would accept the old holder's token and reject the new holder's."""
+    """Otherwise a guard, which refuses tokens below the highest seen, would refuse new holders."""
     node, ttl = spawn_zookeeper(), 5.0
     stores = [open_zookeeper(node.hosts, ttl) for _ in range(2)]
     session = stores[0].open_session(ttl, "me")
@@ -109,7 +109,8 @@ def test_tokens_increase_after_a_restore_while_all_controllers_were_stopped(
     )  # the servers keep its nodes for 38 s after the restore
     if running:
         store.open_session(0.1, "in the backup")
-    # The session in the backup is overdue once ZooKeeper's own timeout for it has passed.
+    # The session in the backup is overdue (a sign of a restore) once its last renewal is older than
+    # ZooKeeper's own session timeout, which `full_timeout` returns for a TTL.
     overdue_at = clock.monotonic() + (full_timeout(0.1) if running else 0.0)
     node.back_up()
     session = store.open_session(LONG_TTL, "after the backup")
@@ -159,7 +160,7 @@ def test_clock_that_is_behind_does_not_lower_tokens(open_zookeeper, hosts, monke
 
 
 def test_session_that_only_looks_overdue_is_not_ended(open_zookeeper, hosts, monkeypatch, caplog):
-    """The leader's clock may have been set forward."""
+    """Its last renewal looks older than its timeout if the leader's clock was set forward."""
     holder = open_zookeeper(hosts)
     session = holder.open_session(LONG_TTL, "holder")
     # With a negative timeout, every session looks overdue.

@@ -181,7 +181,7 @@ def test_missing_or_invalid_ca_file_is_rejected(open_zookeeper: Open, tmp_path: 
 
 
 def test_unresponsive_server_is_skipped_at_connect(hosts: str, open_zookeeper: Open) -> None:
-    """It accepts the connection but sends nothing. kazoo would wait half its session timeout."""
+    """The server accepts but sends nothing. kazoo alone would wait half its session timeout."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         silent_address = f"127.0.0.1:{listener.getsockname()[1]}"
         started = clock.monotonic()
@@ -220,6 +220,7 @@ def test_long_minimum_session_timeout_does_not_delay_expiry(
     assert 0 < other.remaining([session])[session] <= 1.0
     started = clock.monotonic()
     wait_for(lambda: other.remaining([session])[session] == 0.0, "the session ended", 10.0)
+    # `grace` is the extra time that the store may need to end an expired session.
     assert clock.monotonic() - started < 1.0 + other.guarantees.grace
 
 

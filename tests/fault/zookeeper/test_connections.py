@@ -58,6 +58,7 @@ def test_expiry_of_the_zookeeper_session_ends_the_distjob_session(
     session, other_session = store.open_session(TTL, "me"), other.open_session(TTL, "you")
     version = committed(store, "vm", b"x", session)
     assert other.remaining([session])[session] > 0
+    # `Receiving` calls `receive` in a background thread.
     receiving = Receiving(store, session, EVENT_TIMEOUT)
     assert end_zookeeper_session(hosts, kazoo_of(store).client_id)
     assert other.receive(other_session, EVENT_TIMEOUT) == [Ended(session=session)]
@@ -139,13 +140,14 @@ def test_session_survives_a_disconnect_shorter_than_the_ttl(
 def test_session_of_a_partitioned_client_is_ended_by_another_client(
     proxy: Proxy, proxy_hosts: str, hosts: str, open_zookeeper: Open
 ) -> None:
-    """This happens after one TTL, long before the ZooKeeper session would expire."""
+    """The session ends after one TTL, long before the ZooKeeper session would expire."""
     store, other = open_zookeeper(proxy_hosts, 2.0), open_zookeeper(hosts)
     session, other_session = store.open_session(2.0, "me"), other.open_session(TTL, "you")
     assert other.remaining([session])[session] > 0
     started = clock.monotonic()
     proxy.refuse()
     wait_until_ended(other, session)
+    # `grace` is the extra time that the store may need to end an expired session.
     assert 1.8 < clock.monotonic() - started < 2.0 + other.guarantees.grace
     assert other.receive(other_session, EVENT_TIMEOUT) == [Ended(session=session)]
     proxy.accept()

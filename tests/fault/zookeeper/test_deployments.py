@@ -198,7 +198,7 @@ def test_sasl_on_a_server_without_it_is_a_config_error(connect: Connect, hosts: 
 
 
 def test_port_of_a_web_server_is_a_config_error(connect: Connect) -> None:
-    """ZooKeeper's admin server is one."""
+    """A likely mistake, because ZooKeeper's admin server speaks HTTP."""
 
     class Handler(BaseHTTPRequestHandler):
         def handle(self) -> None:
@@ -388,6 +388,7 @@ def test_nodes_above_an_existing_chroot_are_not_read(
     admin.add_auth("digest", "owner:secret")
     admin.create(top, acl=[owner])
     admin.create(f"{top}/tenant", acl=[owner, tenant])
+    # Match exactly the path ``top``, which is sent with its length as a prefix.
     proxy.drop_next_request(holding=len(top).to_bytes(4) + top.encode())
     store = connect(hosts=f"{proxy.address}{top}/tenant", user="tenant", password="secret")
     committed(store, "vm", b"x", store.open_session(TTL, "me"))
@@ -455,6 +456,7 @@ def test_server_with_the_settings_of_the_compose_files_purges_old_snapshots(
         for service in yaml.safe_load(file.read_text())["services"].values()
     }
     node = spawn_zookeeper(
+        # A snapshot after almost every write.
         {"snapCount": "2", **dict(item.split("=") for item in extra.split() if "=" in item)}
     )
 

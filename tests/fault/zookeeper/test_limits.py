@@ -58,7 +58,7 @@ def test_tokens_keep_increasing_after_the_namespace_is_deleted_and_recreated(
     admin.delete(layout.root, recursive=True)
     other = open_zookeeper(hosts)
     last = committed(other, "vm", b"y", other.open_session(TTL, "you"))
-    # This also asserts that the first attempt fails, because the namespace has a new identity.
+    # This also asserts that the first attempt fails, because the namespace's unique id has changed.
     new_session = open_after_data_loss(store, TTL, "again")
     assert store.read("vm").version == last
     assert committed(store, "vm", b"z", new_session) > last
@@ -114,6 +114,7 @@ def test_exceeded_quota_and_connection_limit_are_named_in_errors(
     node = spawn_zookeeper({"maxClientCnxns": "2"}, jvm="-Dzookeeper.enforceQuota=true")
     store = open_zookeeper(node.hosts)
     session = store.open_session(TTL, "me")
+    # A hard limit of three nodes, which the ten records exceed.
     node.cli("setquota", "-N", "3", source_of(store).layout.vms)
     with pytest.raises(BackendUnavailable, match=r"a quota is exceeded: run listquota") as caught:
         commit_ten_records(store, session)

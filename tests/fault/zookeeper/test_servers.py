@@ -130,6 +130,7 @@ def test_session_moves_to_another_server_when_its_server_fails(
     getattr(next(node for node in zookeeper_cluster.nodes if node.address == before), failure)()
     failed_at = clock.monotonic()
     assert try_until(lambda: store.keep_alive(session))
+    # A holder considers its leases lost 0.9 TTL after its last renewal.
     assert clock.monotonic() - failed_at < 0.9 * TTL
     assert address(store) != before
     assert try_until(lambda: other.remaining([session]))[session] > 0

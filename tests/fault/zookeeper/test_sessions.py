@@ -1,7 +1,8 @@
 """Session expiry on ZooKeeper: other clients end an expired session, but never a renewed one.
 
 The fixture `open_zookeeper` opens a store. `remaining` returns the seconds left for each session,
-and ends those that have expired. `EVENT_TIMEOUT` is a timeout in seconds.
+and ends those that have expired. `EVENT_TIMEOUT` is a timeout in seconds. An observer is a client
+that watches another session's heartbeat: the node that each renewal writes.
 """
 
 from __future__ import annotations

@@ -47,6 +47,7 @@ def test_concurrent_commits_share_one_connection_and_start_no_thread(
             while any(not commit.done() for commit in commits):
                 await asyncio.sleep(0)
                 max_threads = max(max_threads, threading.active_count())
+                # kazoo's `_pending` holds the requests that were sent and have no response yet.
                 pipelined = max(pipelined, len(kazoo_of(store)._pending))
             replies = await asyncio.gather(*commits)
             assert max_threads == before
@@ -63,7 +64,7 @@ def test_concurrent_commits_share_one_connection_and_start_no_thread(
 def test_unresponsive_server_does_not_block_the_event_loop(
     proxy: Proxy, proxy_hosts: str, fresh_namespace: str
 ) -> None:
-    """There are more requests than kazoo's wake-up pipe can hold. The excess is never sent."""
+    """There are more requests than kazoo's signal pipe can hold. The excess is never sent."""
 
     async def steps() -> None:
         async with connected(proxy_hosts, fresh_namespace, timeout=6.0) as store:

@@ -226,6 +226,7 @@ def test_overwritten_wakeup_is_reported_as_missed(hosts: str, open_zookeeper: Op
     last = committed(other, "vm-2", b"y", other_session, session)
     busy.set()
     events = store.receive(session, EVENT_TIMEOUT)
+    # `Missed` tells the client that wake-ups (notices of changed records) may have been lost.
     assert events == [Missed(), Woken(vm="vm-2", version=last, value=b"y")]
 
 
@@ -255,7 +256,7 @@ def test_idle_vm_leaves_no_node(
 def test_version_of_an_earlier_incarnation_never_matches(
     hosts: str, open_zookeeper: Open, admin: KazooClient, layout: Layout
 ) -> None:
-    """The recreated node has the same data version, so only the incarnation differs."""
+    """The recreated znode has the same ZooKeeper data version, so only the incarnation differs."""
     stale_store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     session, other_session = stale_store.open_session(TTL, "me"), other.open_session(TTL, "you")
     old_version = committed(stale_store, "vm", b"x", session)
@@ -335,7 +336,7 @@ def test_deleting_the_namespace_ends_the_session_and_a_new_one_works(
     admin.delete(layout.root, recursive=True)
     assert not store.keep_alive(session)
     assert store.commit("vm", version, b"y", session, ()) == Gone(sessions=frozenset({session}))
-    # This also asserts that the first attempt fails, because the namespace has a new identity.
+    # This also asserts that the first attempt fails, because the namespace's unique id has changed.
     new_session = open_after_data_loss(store, TTL, "again")
     assert store.commit("vm", version, b"y", new_session, ()) == Stale(version=ABSENT, value=None)
     assert isinstance(store.commit("vm", ABSENT, b"y", new_session, ()), Committed)
