@@ -122,7 +122,7 @@ class Marked(bytes):
     exclusive = False
     """The value is only safe if no write was lost. During a pause the reply is `Paused`."""
     replicated = False
-    """The value matters after its session has ended, so a pause cannot protect it.
+    """The value outlives its session, so pausing grants until leases expire cannot cover its loss.
 
     The commit returns once the replicas have it, or fails as if its reply had been lost.
     """

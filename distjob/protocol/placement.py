@@ -1,9 +1,12 @@
 """Read and change placements: the hosts on which each VM has a process (see rules/placement.py).
 
+A host's entry in a placement is its *claim*. It stays until it is released, and never expires.
+
 A change is a read followed by a compare-and-set commit. Placements are never cached.
 
-A commit whose reply is lost is *settled*, after which the store has either applied it or never
-will. The change is then computed again from a new read. Every change is safe to repeat.
+A commit whose reply is lost is *in doubt*. The client *settles* it: it tells the store to reject
+the commit unless it has been applied already. The change is then computed again from a new read.
+Every change is safe to repeat.
 """
 
 from __future__ import annotations
@@ -91,6 +94,7 @@ def update(state: ClientState, vm: str, edit: Edit) -> Op[Change]:
     def attempt() -> Op[Change]:
         nonlocal unanswered
         while True:
+            # If the session has ended, wait up to GRACE seconds for a new one.
             session = yield from live_session(state, state.clock.monotonic() + GRACE)
             if key in session.in_doubt:
                 yield from settle(session)
@@ -98,6 +102,7 @@ def update(state: ClientState, vm: str, edit: Edit) -> Op[Change]:
             old = rules.decode(vm, stored.version, stored.value)
             if (new := edit(old)) is None:
                 return Change(old, written=False, unanswered=unanswered)
+            # The empty set is `wake`: no session needs to be notified of this change.
             commit = Commit(key, stored.version, _encode(state, new), session.id, frozenset())
             try:
                 if (yield from _send(state, session, commit)):
@@ -115,12 +120,16 @@ def update(state: ClientState, vm: str, edit: Edit) -> Op[Change]:
 
 
 def _encode(state: ClientState, placement: Placement) -> bytes | None:
-    """Encode a placement. If the store can lose writes, its replicas must confirm the value."""
+    """Return the value to commit, or None to delete the record of a VM without claims.
+
+    A store that can lose writes in a failover (``state.pauses``) recovers by granting no jobs until
+    the lost leases have expired. A claim never expires, so the replicas must confirm the value.
+    """
     value = rules.encode(placement)
     if value is None or not state.pauses:
         return value
     marked = Marked(value)
-    marked.replicated = True  # a claim outlives all sessions, so a pause cannot protect it
+    marked.replicated = True
     return marked
 
 
@@ -129,7 +138,7 @@ def _send(state: ClientState, session: Session, commit: Commit) -> Op[bool]:
     try:
         reply = yield from perform(commit)
     except BaseException:  # includes a cancellation while the request is in flight
-        session.mark_in_doubt(commit.vm)
+        session.mark_in_doubt(commit.vm)  # this field holds the placement's key
         raise
     if isinstance(reply, Gone):
         yield from lose_session(state, session, ENDED_BY_STORE)
@@ -137,13 +146,20 @@ def _send(state: ClientState, session: Session, commit: Commit) -> Op[bool]:
 
 
 def release(state: ClientState, vm: str, host: str) -> Op[bool]:
-    """Remove the claim of ``host``, and return whether it had one. Raises as `update`."""
+    """Remove the claim of ``host``, and return whether it had one. Raises as `update`.
+
+    The result is also True if a commit got no reply and the retry found the claim gone.
+    """
     change = yield from update(state, vm, lambda old: rules.release(old, host))
     return change.written or change.unanswered
 
 
 def release_all(state: ClientState, host: str) -> Op[list[Placement]]:
-    """Remove all claims of ``host``, and return the former placements. Raises as `update`."""
+    """Remove all claims of ``host``, and return the former placements.
+
+    Unreadable placements are skipped. Raises as `update`, but claims that were removed before the
+    error stay removed.
+    """
     released = []
     for placement in (yield from scan(state)):
         if host in placement.hosts and (yield from release(state, placement.vm, host)):

@@ -1,4 +1,9 @@
-"""How `Watches` decodes watch responses and builds the next requests, tested without a server."""
+"""How `Watches` decodes watch responses and builds the next requests, tested without a server.
+
+Each session has a key in etcd. One watch reports the deletion of any session's key, which means
+that the session has ended. The other reports writes to the keys of this client's sessions. Such a
+write is a *wake-up*: a notice that a VM's record has changed.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from distjob_etcd.layout import Layout
 from distjob_etcd.watches import Watches, WatchRejected
 
 LAYOUT = Layout("ns")
-# The key prefixes of the two watches, and a session of the client "me".
+# The session id prefix that each watch covers ("" is all), and a session of the client "me".
 DELETIONS, WAKEUPS, SESSION = "", "me.", "me.1"
 
 
@@ -33,6 +38,7 @@ class Stream:
             self.starts[create.watch_id] = create.start_revision
 
     def open(self, latest: int) -> bool:
+        """Open a new stream with etcd at revision ``latest``. Return whether events were lost."""
         lost, requests = self.watches.begin(self.watches.positions(), latest)
         self.record_requests(requests)
         return lost
@@ -57,6 +63,7 @@ def for_all(*events: Event) -> list[tuple[str, Event]]:
 
 
 def wakeup(session: str, revision: int, text: bytes = b"2:vm:x") -> rpc.Event:
+    """Build a wake-up. ``text`` is ``<length of VM name>:<VM name>[:<record's value>]``."""
     kv = rpc.KeyValue(key=LAYOUT.session_key(session), value=text, mod_revision=revision)
     return rpc.Event(kv=kv)
 
@@ -95,6 +102,7 @@ def test_buffered_events_survive_a_reconnect() -> None:
 
 
 def test_stream_is_confirmed_once_every_watch_has_a_response() -> None:
+    """The client waits for ``confirmed`` before it treats a new stream as open."""
     stream = opened_stream()
     assert not stream.open(100)
     assert not stream.watches.confirmed
@@ -137,6 +145,7 @@ def test_end_of_an_own_session_is_reported() -> None:
         (SESSION, Ended(SESSION)),
     ]
     assert stream.take() == expected
+    # The client can also queue this event itself, as it does when etcd has lost data.
     stream.watches.add_events([(SESSION, Ended(SESSION))])
     assert stream.take() == for_session(Ended(SESSION))
 
@@ -150,7 +159,7 @@ def test_compacted_history_is_skipped_and_reported_as_missed() -> None:
     assert stream.take() == [*for_session(Woken("vm", 101, b"x")), *for_all(Missed())]
     stream.respond(DELETIONS, canceled=True, compact_revision=150)
     assert stream.start(DELETIONS) == 150
-    # "a" may have ended in the gap; the receiver finds out by querying it again.
+    # "a" may have ended in the gap. `Ended` is only a hint: the client then asks etcd about "a".
     assert stream.take() == for_all(Missed(), Ended("a"))
 
 
@@ -166,6 +175,10 @@ def test_watches_restart_when_the_server_revision_goes_back() -> None:
 
 
 def test_event_received_during_the_revision_query_is_not_a_revision_drop() -> None:
+    """Before it reconnects, the client asks etcd for its current revision.
+
+    Here the answer is 100, and event 105 arrives before `begin` is called. No data was lost.
+    """
     stream = opened_stream()
     seen = stream.watches.positions()
     stream.respond(WAKEUPS, wakeup(SESSION, 105))
@@ -177,6 +190,7 @@ def test_event_received_during_the_revision_query_is_not_a_revision_drop() -> No
 
 def test_unreadable_wakeup_is_reported_as_missed() -> None:
     stream = opened_stream()
+    # Only the first value is malformed. An empty value is not a wake-up and is ignored.
     stream.respond(WAKEUPS, wakeup(SESSION, 101, b"by hand"), wakeup(SESSION, 102, b""))
     assert stream.take() == for_session(Missed())
 
@@ -191,6 +205,7 @@ def test_rejected_watch_raises_watch_rejected(id_kind: str) -> None:
 
 
 def test_each_ping_accounts_for_one_rejection() -> None:
+    """A ping is a deliberately invalid watch request. Its rejection shows that the stream works."""
     watches = opened_stream().watches
     rejection = rpc.WatchResponse(watch_id=-1, canceled=True)
     watches.ping()
