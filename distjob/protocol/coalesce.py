@@ -1,9 +1,10 @@
 """Run one operation on behalf of many concurrent callers of the same client.
 
-A thousand waiters that time out together need two commits: one for the first, one for the rest. All
-waiters for one VM share a read of its record. Unlike single-flight, a caller never uses a run that
-started before its call: that run may have read the state before the caller changed it. The caller
-waits for the next run instead.
+For example, callers that wait for a job on one VM share a read of its record. If a thousand of them
+time out together, two commits remove them from the VM's queue: one for the first, one for the rest.
+
+Unlike single-flight, a caller never uses a run that started before its call: that run may have read
+the state before the caller changed it. The caller waits for the next run instead.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def coalesce(
 
 def _lead(state: ClientState, key: object, operation: Callable[[], Op[T]]) -> Op[T]:
     """Run ``operation`` and publish its outcome to the callers that wait for it."""
-    token = LockToken()  # the run refers to it weakly, so it lives only as long as this frame
+    token = LockToken()  # `run.leader` is a weak reference to it: None once this frame is gone
     run = state.coalesced.create(token)
     try:
         state.coalesced.publish(key, run)

@@ -1,7 +1,13 @@
 """Convert the workers' journals into a history of model operations for each VM.
 
-`distjob.testing.campaign.journal` describes the journal format. The conversion allows for outcomes
-that no worker observed:
+Each history is then checked for linearizability against `distjob.testing.campaign.model`, the
+sequential model of one VM. `distjob.testing.campaign.journal` describes the journal format.
+
+A begin is a call that requests a job, and its ticket is its entry in the VM's queue. A token is the
+number of a grant. A token of 0 means that the caller received none. A VM has three slots, each for
+one job: sync (a short job), agent (a guest agent job) and async (a long-running job).
+
+The conversion allows for outcomes that no worker observed:
 
 - An interrupted begin may have been granted, for as long as a commit can be delayed.
 - A begin whose session was lost while it waited may have been granted before it retried.
@@ -9,9 +15,6 @@ that no worker observed:
 - A job that other workers saw, but whose caller got no reply, was granted before they saw it.
 - A job that was not ended normally may expire at any time, but not before its holder's last
   successful lease check.
-
-A begin is a call that requests a job, and its ticket is its entry in the VM's queue. A token is the
-number of a grant. A token of 0 means that the caller received none.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ background cleanup.
 PAUSE_SLACK = 0.5
 """Seconds by which a client may start to count a pause of grants later than the journal does.
 
-A store pauses grants after it may have lost writes. A refusal then does not mean a busy VM.
+A store pauses grants after it may have lost writes. A begin may then time out on an idle VM.
 """
 NO_JOB_ERRORS = frozenset(
     ("BackendUnavailable", "JobEvicted", "JobTimeout", "NotOwner", "WrongJob")
@@ -145,6 +148,12 @@ def _call_ops(call: Entry, max_delay: float) -> Iterator[Op]:
     """Yield the model operations for one call. A call that certainly had no effect yields none.
 
     ``sure=False`` marks an operation that may never have taken effect. See `Op` for ``more``.
+    ``call["of"]`` is the token of the job that the call acts on.
+
+    Most kinds are named after a method of the client or the lease. "try" is `try_begin`, "several"
+    is `begin_many`, "step" begins a job nested in an async job, and "holds" is a lease check. Four
+    kinds act on the async job: "abort" asks it to stop, "detach" leaves it without an owner,
+    "adopt" takes over such a job, and "discard" ends such a job.
     """
     result, kind, slots = call["result"], call["what"], tuple(call.get("slots", ()))
     error = result.get("error", "")
@@ -184,11 +193,12 @@ def _begin_ops(call: Entry, op: Op, unknown: Op, error: str) -> Iterator[Op]:
     fields: dict[str, Any] = {"what": kind, "job": call.get("job", ""), "more": details}
     if op.token:
         yield op._replace(**fields)
-        # "several" is `begin_many`, which may give up a job after this delay and begin it again.
+        # After `MAX_STEP_DELAY`, a waiting `begin_many` may end a job that it holds, so that nested
+        # jobs can use the slot, and begin it again. The caller never sees the first grant.
         if op.what == "several" and op.returned - op.began >= MAX_STEP_DELAY:
             yield op._replace(**fields, token=0, sure=False)
     elif op.what == "several" and error in NO_JOB_ERRORS:
-        # This job may have been held while the call waited for the other VM.
+        # This job may have been held while the call waited for another of its VMs.
         yield op._replace(**fields, sure=False)
     elif error in ("", "JobTimeout") and not call.get("paused"):
         yield op._replace(**{**fields, "what": "busy"})
@@ -207,7 +217,12 @@ def _begin_ops(call: Entry, op: Op, unknown: Op, error: str) -> Iterator[Op]:
 
 
 def _possible_expiries(calls: list[Entry], ops: list[Op]) -> Iterator[Op]:
-    """Yield a "void" operation for each job that was not ended normally and may have expired."""
+    """Yield a "void" operation for each job that was not ended normally and may have expired.
+
+    When its session ends, a job is removed (``gone``) or remains as an orphan, an async job without
+    an owner (``left``). It remains if it was detached or its begin has ``stays`` set. An adopted
+    job may do either: it keeps its original policy, which the adopt call does not record.
+    """
     ended = {(op.slots, op.token) for op in ops if op.what in ("end", "detach")}
     end_attempted = {
         (tuple(call["slots"]), call["of"]) for call in calls if call["what"] in ("end", "detach")
@@ -241,6 +256,8 @@ def _unreported_grants(calls: list[Entry], ops: list[Op]) -> Iterator[Op]:
                 first_seen[token, job] = min(at, first_seen.get((token, job), math.inf))
     for (token, job), until in first_seen.items():
         since = max((op.began for op in grants if op.token < token), default=0.0)
+        # Example names: "modify", "agent query", "modify + agent query", "async backup" and
+        # "nested step of backup".
         sync_name, _, agent = job.partition("agent ")
         slots: tuple[str, ...] = (
             ("async",) if job.startswith("async") else ("sync",) if sync_name else ()
@@ -264,5 +281,5 @@ def _jobs_in_result(result: Entry) -> Iterator[tuple[str, int, str]]:
         yield slot, token, job
     for slot, token, job in result.get("took", ()):
         yield slot, token, job
-    if "job" in result:
+    if "job" in result:  # "abort" and "discard" return the async job that they acted on
         yield "async", result["token"], result["job"]
