@@ -28,6 +28,7 @@ from distjob.cli.output import (
     exit_on_signals,
     fail,
     mute_controller_warnings,
+    mute_evictions,
     print_message,
     printable,
 )
@@ -111,6 +112,7 @@ def sync(
     if host is None and urlsplit(uri).hostname:
         raise click.UsageError("--connect names a remote host, so --host is needed")
     mute_controller_warnings()
+    mute_evictions()
     settings = _read_hook_settings(hook_settings or HOOK_SETTINGS)
     host = libvirt_hook.host_name(settings) if host is None else host
     source = source or settings.get("DISTJOB_CONFIG") or None
@@ -164,6 +166,29 @@ def _open_libvirt(uri: str) -> Iterator[Any]:
             yield conn
     except api.libvirtError as error:
         fail(f"libvirt failed: {error}", EX_TEMPFAIL)
+
+
+def idle_host_of(vm: str) -> tuple[str, str] | None:
+    """Return the name and id of the daemon in ``LIBVIRT_DEFAULT_URI``, if the guest runs there.
+
+    The result is None, too, if libvirt runs a job on the guest or cannot be asked.
+    """
+    if not (uri := os.environ.get("LIBVIRT_DEFAULT_URI")):
+        return None
+    try:
+        from distjob.libvirt import evidence, hosts
+    except ModuleNotFoundError:
+        return None
+    import libvirt as api
+
+    api.registerErrorHandler(lambda *_: None, None)  # by default, each error is printed too
+    try:
+        with closing(api.openReadOnly(uri)) as conn:
+            domain = conn.lookupByUUIDString(vm)
+            idle = domain.UUIDString() == vm and hosts.state_of(domain) is evidence.State.ACTIVE
+            return hosts.host_of(conn) if idle else None
+    except api.libvirtError:
+        return None
 
 
 def _warn_about_store(guarantees: Guarantees) -> None:

@@ -253,8 +253,8 @@ class _CallRunner:
             "labels": await _run_steps(tracking.labels_for(call)),
             "on_owner_loss": self._on_owner_loss,
         }
-        was_active = (is_checked or call.is_block) and await _run_in_thread(
-            partial(tracking.is_active, self._domain)
+        may_move = (is_checked or call.is_block) and await _run_steps(
+            tracking.may_move(self._settings.jobs, self._vm, self._domain, held)
         )
         async with AsyncExitStack() as stack:
             for request in requests:
@@ -265,7 +265,7 @@ class _CallRunner:
                     held.watch.in_block = call.is_block
             held.check()  # The enclosing block's job may have been lost during the wait.
             current = await self.with_state(held)
-            if was_active and list(current.state) == LEFT_BY_MIGRATION:
+            if may_move and list(current.state) == LEFT_BY_MIGRATION:
                 current = current._replace(moved=True)
             if is_checked:
                 await _run_steps(
@@ -327,8 +327,7 @@ class _CallRunner:
             try:
                 async with self._polling(self._attach_monitor(held)):
                     yield held
-                if await self._await_background(held):
-                    await _run_in_thread(held.watch.raise_if_failed)
+                await self._await_adopted(held)
             finally:
                 # If this fails, the job is detached.
                 with suppress(libvirt.libvirtError, DistjobError):
@@ -354,6 +353,16 @@ class _CallRunner:
             held.watch.wakeup.set()
             await task
 
+    async def _await_adopted(self, held: Held) -> None:
+        """Wait for the libvirt job of an adopted job. A cancellation ends only the wait."""
+        if not held.watch.in_background or held.long.ended:
+            return
+        while not await _run_in_thread(held.watch.has_ended):
+            if await _run_steps(tracking.abort_needs_the_source(held)):
+                return
+            await self._poll_once(held)
+        await _run_in_thread(held.watch.raise_if_failed)
+
     async def _await_background(self, held: Held) -> bool:
         """Wait for libvirt's background job. Return False if there is none to wait for."""
         if not held.watch.in_background or held.long.ended:
@@ -378,6 +387,8 @@ class _CallRunner:
         finally:
             if future.done():
                 await _run_steps(tracking.after_call(held, labels, future.exception()))
+            else:
+                monitor.outcome_unknown = True
 
     async def _poll_once(self, held: Held) -> None:
         """Wait for a wake-up or one poll interval, then forward an abort or report progress."""

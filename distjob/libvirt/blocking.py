@@ -67,7 +67,8 @@ class Domains:
         """Wrap a libvirt domain. This does not begin a job.
 
         Args:
-            dom: A ``libvirt.virDomain``.
+            dom: A ``libvirt.virDomain``. If an unwrapped ``migrate``, ``migrate2`` or ``migrate3``
+                has returned it, look it up on the target first: its ``connect()`` is the source.
 
         Returns:
             A wrapper with the same methods, each of which first acquires its job.
@@ -331,8 +332,11 @@ class Domain(Part):
 
         Use this on the destination of a migration, or to recover after a crash. An abort request is
         forwarded to the job that libvirt runs on this domain, and the block's exit waits for that
-        job. If libvirt may still be working after that, or after an exception, the job is detached
-        again instead of ended.
+        job. If libvirt may still be working after that, or after an exception or an interruption of
+        the wait, the job is detached again instead of ended.
+
+        Only the source can abort a migration. On the destination, an abort request therefore ends
+        the exit's wait, and `Domains.reconcile` on the source forwards it.
 
         Args:
             kind: The expected type of the async job.
@@ -396,7 +400,9 @@ class _CallRunner:
             "labels": steps.run(tracking.labels_for(call)),
             "on_owner_loss": self._on_owner_loss,
         }
-        was_active = (is_checked or call.is_block) and tracking.is_active(self._domain)
+        may_move = (is_checked or call.is_block) and steps.run(
+            tracking.may_move(self._settings.jobs, self._vm, self._domain, held)
+        )
         with ExitStack() as stack:
             for request in requests:
                 opening = request.open(self._settings.jobs, self._vm, held, options)
@@ -406,7 +412,7 @@ class _CallRunner:
                     held.watch.in_block = call.is_block
             held.check()  # The enclosing block's job may have been lost during the wait.
             current = self.with_state(held)
-            if was_active and list(current.state) == LEFT_BY_MIGRATION:
+            if may_move and list(current.state) == LEFT_BY_MIGRATION:
                 current = current._replace(moved=True)
             if is_checked:
                 steps.run(tracking.refuse_leftover(self._settings.jobs, self._vm, call, current))
@@ -464,8 +470,7 @@ class _CallRunner:
             try:
                 with self._polling(self._attach_monitor(held)):
                     yield held
-                if self._await_background(held):
-                    held.watch.raise_if_failed()
+                self._await_adopted(held)
             finally:
                 # If this fails, the job is detached.
                 with suppress(libvirt.libvirtError, DistjobError):
@@ -490,6 +495,16 @@ class _CallRunner:
             exited.set()
             held.watch.wakeup.set()
             thread.join()
+
+    def _await_adopted(self, held: Held) -> None:
+        """Wait for the libvirt job of an adopted job. An interruption ends only the wait."""
+        if not held.watch.in_background or held.long.ended:
+            return
+        while not held.watch.has_ended():
+            if steps.run(tracking.abort_needs_the_source(held)):
+                return
+            self._poll_once(held, lambda: False)
+        held.watch.raise_if_failed()
 
     def _await_background(self, held: Held) -> bool:
         """Wait for libvirt's background job. Return False if there is none to wait for."""
@@ -516,7 +531,9 @@ class _CallRunner:
         try:
             self._monitor_until_done(held, future.done, worker.start, future.cancel)
         finally:
-            if future.done() and not future.cancelled():
+            if not future.done():
+                held.watch.outcome_unknown = True
+            elif not future.cancelled():
                 steps.run(tracking.after_call(held, labels, future.exception()))
         return future.result()
 
@@ -533,15 +550,7 @@ class _CallRunner:
         start. Otherwise abort libvirt's job. The interruption is re-raised only when the job is
         done, so that the distjob job is held for as long as libvirt is working.
         """
-        monitor: JobMonitor[threading.Event] = held.watch
         interrupted: BaseException | None = None
-
-        def poll() -> None:
-            monitor.wakeup.wait(monitor.interval)
-            monitor.wakeup.clear()
-            if not is_done() and (progress := monitor.poll()):
-                steps.run(tracking.report_progress(self._settings.jobs, held, progress))
-
         step = start
         while True:
             try:
@@ -549,12 +558,20 @@ class _CallRunner:
             except BaseException as error:  # noqa: BLE001  raised below
                 interrupted = error
                 if not cancel():
-                    monitor.stop()
+                    held.watch.stop()
             if is_done():
                 break
-            step = poll
+            step = partial(self._poll_once, held, is_done)
         if interrupted is not None:
             raise interrupted
+
+    def _poll_once(self, held: Held, is_done: Callable[[], bool]) -> None:
+        """Wait for a wake-up or one poll interval, then forward an abort or report progress."""
+        monitor: JobMonitor[threading.Event] = held.watch
+        monitor.wakeup.wait(monitor.interval)
+        monitor.wakeup.clear()
+        if not is_done() and (progress := monitor.poll()):
+            steps.run(tracking.report_progress(self._settings.jobs, held, progress))
 
 
 def _run_in_worker(future: Future[Any], invoke: Callable[[], Any]) -> None:

@@ -62,6 +62,8 @@ def _unfinished_migration(
     source = seen.get(labels.get(SOURCE_ID, "")) or labels.get(SOURCE_STATE)
     if PLACED in labels and not placed and not copies:
         return ""  # the guest has no process anywhere
+    if source is None and SOURCE_ID not in labels and not placed:
+        return "its source was not recorded; when the migration is over, run distjob discard"
     if source is None:
         return f"only the source, host {labels.get(SOURCE, 'unknown')}, knows whether it is over"
     # A daemon that migrates peer to peer has finished with the target before it ends its own job.

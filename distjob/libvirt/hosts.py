@@ -92,6 +92,15 @@ def state_of(domain: Any) -> State:
     return _STATES.get((state, reason), idle)
 
 
+def operation_of(domain: Any) -> int | None:
+    """Return the ``VIR_DOMAIN_JOB_OPERATION_...`` of a domain's job, if libvirt reports it."""
+    try:
+        operation: int | None = domain.jobStats().get("operation")
+    except libvirt.libvirtError:
+        return None
+    return operation
+
+
 def _has_job(domain: Any) -> bool:
     try:
         return bool(domain.jobInfo()[0] != libvirt.VIR_DOMAIN_JOB_NONE)

@@ -9,18 +9,30 @@ from functools import partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
+import libvirt
+
 from distjob.errors import BadRequest, JobTimeout, LeaseLost, NotOwner, RecordError, WrongJob
 from distjob.libvirt import proxy
 from distjob.libvirt.evidence import State, is_migration, unfinished
-from distjob.libvirt.hosts import find_domain, host_of, state_of
+from distjob.libvirt.hosts import find_domain, host_of, operation_of, state_of
 from distjob.libvirt.job_monitor import JobMonitor
 from distjob.libvirt.plan import Held
 from distjob.libvirt.steps import Libvirt, Steps
-from distjob.libvirt.tracking import placed_hosts
+from distjob.libvirt.tracking import kind_of, placed_hosts
 from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import CALL, EXCLUSIVE, SOURCE_ID, SOURCE_STATE
+from distjob.rules.labels import CALL, EXCLUSIVE, OWNER, SOURCE_ID, SOURCE_STATE, as_label
 from distjob.rules.ticket import Left
+
+_OPERATIONS = {
+    AsyncJob.MIGRATION_OUT: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
+    AsyncJob.MIGRATION_IN: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
+    AsyncJob.SAVE: (libvirt.VIR_DOMAIN_JOB_OPERATION_SAVE, ("virDomainSave", "virDomainManaged")),
+    AsyncJob.DUMP: (libvirt.VIR_DOMAIN_JOB_OPERATION_DUMP, "virDomainCoreDump"),
+    AsyncJob.SNAPSHOT: (libvirt.VIR_DOMAIN_JOB_OPERATION_SNAPSHOT, "virDomainSnapshotCreate"),
+    AsyncJob.BACKUP: (libvirt.VIR_DOMAIN_JOB_OPERATION_BACKUP, "virDomainBackup"),
+}
+"""For each job type that libvirt can abort: its operation on the source, and its calls' prefix."""
 
 
 class Orphan(NamedTuple):
@@ -53,21 +65,27 @@ def reconcile(settings: proxy.DomainSettings, conns: Sequence[Any]) -> Steps[lis
     return results
 
 
-def _kind(job: JobStatus) -> AsyncJob:
-    return AsyncJob(job.job.removeprefix("async "))
+def _does_the_work(domain: Any, job: JobStatus) -> bool:
+    """Return whether the domain's libvirt job is of the type that ``job`` or its call began."""
+    running, call = operation_of(domain), job.labels.get(CALL, "")
+    return any(
+        running == operation and (kind is kind_of(job) or call.startswith(prefix))
+        for kind, (operation, prefix) in _OPERATIONS.items()
+    )
 
 
 def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
     """Return whether the job stands for libvirt's work, and no controller is meant to adopt it."""
     try:
-        UUID(vm)
+        if str(UUID(vm)) != vm:  # another spelling is another VM, and libvirt refuses some
+            return False
     except ValueError:
         return False
     if job.left is None or (job.left is Left.DETACHED and CALL not in job.labels):
         return False
-    if _kind(job) is AsyncJob.MAINTENANCE:
+    if kind_of(job) is AsyncJob.MAINTENANCE:
         return EXCLUSIVE in job.labels
-    return SOURCE_ID in job.labels or is_migration(_kind(job), job.labels)
+    return SOURCE_ID in job.labels or is_migration(kind_of(job), job.labels)
 
 
 def _reconcile_one(
@@ -79,13 +97,14 @@ def _reconcile_one(
     for identity in sorted(conns, key=lambda identity: identity != source):
         domain = yield Libvirt(find_domain, conns[identity], vm)
         seen[identity] = yield Libvirt(state_of, domain)
-        if seen[identity] is State.BUSY and source in (identity, None) and worker is None:
+        may_work = seen[identity] is State.BUSY and source in (identity, None) and worker is None
+        if may_work and (yield Libvirt(_does_the_work, domain, job)):
             worker = domain
     try:
         placed = yield from placed_hosts(settings.jobs, vm)
     except RecordError as error:
         return Orphan(vm, job, ended=False, reason=str(error))
-    reason = unfinished(_kind(job), job.labels, seen, placed)
+    reason = unfinished(kind_of(job), job.labels, seen, placed)
     if not reason:
         # The ticket makes this fail if the job has had another owner since it was listed.
         yield settings.jobs.discard(vm, ticket=job.ticket)
@@ -106,7 +125,9 @@ def _update(
     """Own the job briefly, to set its labels and progress and to forward an abort request."""
     # An adoption that is detached again must not look like a hand-over.
     labels.setdefault(CALL, job.api)
-    lease = yield settings.jobs.adopt(vm, _kind(job), ticket=job.ticket, api=job.api)
+    if job.left is Left.ORPHANED or OWNER not in labels:
+        labels[OWNER] = as_label(f"{job.controller} ({job.host}, pid {job.pid})")
+    lease = yield settings.jobs.adopt(vm, kind_of(job), ticket=job.ticket, api=job.api)
     try:
         if labels != lease.labels:
             yield lease.set_labels(labels)

@@ -172,6 +172,8 @@ class Proxy:
             arguments = bound.arguments
         # The first parameter of each migration method is its target.
         target = (next(iter(arguments.values()), None) or "") if row.migrates else None
+        if is_connection(target):
+            invoke = partial(_migrate_to, target, invoke)
         needs = row.required_jobs(arguments, constant)
         return self._located(PlannedCall(row.label, needs, invoke, target=target))
 
@@ -269,6 +271,18 @@ def wrap_result(result: Any, wrap: Callable[[Any], Any]) -> Any:
         return [wrap_result(item, wrap) for item in result]
     kinds = (libvirt.virDomain, libvirt.virDomainSnapshot, libvirt.virDomainCheckpoint)
     return wrap(result) if isinstance(result, kinds) else result
+
+
+def _migrate_to(target: Any, invoke: Callable[[], Any]) -> Any:
+    """Call a ``migrate`` method, and make ``connect()`` of the new domain return ``target``.
+
+    libvirt-python gives the new domain the source's connection, although its calls go to the
+    target. The jobs of those calls would name the wrong host.
+    """
+    result = invoke()
+    if isinstance(result, libvirt.virDomain):
+        result._conn = target  # noqa: SLF001  a lookup could fail after the guest has moved
+    return result
 
 
 def _unwrap(value: Any) -> Any:

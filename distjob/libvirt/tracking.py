@@ -21,6 +21,7 @@ from distjob.libvirt.job_monitor import Progress
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import PlannedCall, is_connection
 from distjob.libvirt.steps import Libvirt, Steps
+from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import (
     CALL,
@@ -45,12 +46,24 @@ def placed_hosts(jobs: Any, vm: str) -> Steps[tuple[str, ...]]:
     return hosts
 
 
-def is_active(domain: Any) -> bool:
-    """Return whether a ``virDomain`` runs. An error is left for the call on it to report."""
+def may_move(jobs: Any, vm: str, domain: Any, held: Held) -> Steps[bool]:
+    """Return whether a request that is made now may wait behind the migration of the guest.
+
+    That is so if the guest runs, or if it has left and the job of its migration has not ended yet.
+    """
     try:
-        return bool(domain.isActive())
-    except libvirt.libvirtError:
+        state = yield Libvirt(domain.state)
+    except libvirt.libvirtError:  # the call on the domain reports it
         return False
+    if list(state) != LEFT_BY_MIGRATION or held.long is not None:
+        return bool(state[0] != libvirt.VIR_DOMAIN_SHUTOFF)
+    job = (yield jobs.status(vm)).long
+    return job is not None and is_migration(kind_of(job), job.labels)
+
+
+def kind_of(job: JobStatus) -> AsyncJob:
+    """Return the type of an async job."""
+    return AsyncJob(job.job.removeprefix("async "))
 
 
 def refuse_leftover(jobs: Any, vm: str, call: PlannedCall, held: Held) -> Steps[None]:
@@ -104,11 +117,14 @@ def before_call(jobs: Any, vm: str, call: PlannedCall, held: Held) -> Steps[None
 def after_call(held: Held, before: Mapping[str, str], error: BaseException | None) -> Steps[None]:
     """Note whether libvirt's work ended with its call. ``before`` has the earlier labels."""
     lease, monitor = held.long, held.watch
+    # A failed call says nothing about an earlier one: libvirt may have refused it for that reason.
+    earlier_may_continue, may_continue = monitor.outcome_unknown, False
     if isinstance(error, libvirt.libvirtError):
         monitor.outcome_unknown = True  # stays set if this step is interrupted
-        migration = TARGET in lease.labels
-        monitor.outcome_unknown = yield Libvirt(_may_continue, monitor, migration=migration)
-    if monitor.in_block and not monitor.outcome_unknown:
+        may_continue = yield Libvirt(_may_continue, monitor, migration=TARGET in lease.labels)
+        monitor.outcome_unknown = earlier_may_continue or may_continue
+    # The labels describe the call that may still run. Of two, a migration needs more evidence.
+    if monitor.in_block and (not may_continue or (earlier_may_continue and TARGET in before)):
         labels = dict(before if error else lease.labels)
         if error is None and not monitor.in_background:
             labels.pop(CALL, None)
@@ -140,6 +156,25 @@ def report_progress(jobs: Any, held: Held, progress: Progress) -> Steps[None]:
                 yield lease.set_labels({**lease.labels, TARGET: as_label(others.pop())})
 
 
+def abort_needs_the_source(held: Held) -> Steps[bool]:
+    """Return whether an adopted migration is to be aborted, but another host is its source.
+
+    libvirt refuses to abort an incoming migration, and a reconciliation skips a job with an owner.
+    """
+    lease, monitor = held.long, held.watch
+    source = lease.labels.get(SOURCE_ID)
+    if not (monitor.stopping and source and is_migration(lease.kind, lease.labels)):
+        return False
+    if source == (yield Libvirt(host_of, monitor.conn)).identity:
+        return False
+    log.warning(
+        "VM %r: only the source, host %s, can abort the migration; a sync there does so",
+        lease.vm,
+        lease.labels.get(SOURCE),
+    )
+    return True
+
+
 def check_adopted(jobs: Any, held: Held) -> Steps[None]:
     """Note whether the work of an adopted job may continue, on this host or on another one."""
     lease, monitor = held.long, held.watch
@@ -168,10 +203,12 @@ def detach_if_unfinished(held: Held) -> Steps[None]:
     if lease.ended or lease.lost or not (monitor.in_background or monitor.outcome_unknown):
         return
     log.warning(
-        "VM %r: %s is detached, because libvirt may still be working. 'distjob libvirt sync' or"
-        " Domains.reconcile ends it afterwards",
+        "VM %r: %s is detached, because libvirt may still be working. %s ends it afterwards",
         lease.vm,
         lease.job,
+        "'distjob libvirt sync' or Domains.reconcile"
+        if SOURCE_ID in lease.labels
+        else "Without a placement record, only 'distjob discard'",
     )
     # If the store does not respond, the client detaches the job later, or it becomes an orphan.
     try:

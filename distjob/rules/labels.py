@@ -25,6 +25,8 @@ PLACED = "_placed"
 """The label for the source's name in the placement record, if there was one when the call began."""
 SOURCE_STATE = "_source_state"
 """The label in which the source leaves its final state, for a process that sees only the target."""
+OWNER = "owner"
+"""The label for an orphan's last controller, which a reconciliation replaces as the job's owner."""
 EXCLUSIVE = "_exclusive"
 """The label that distinguishes a ``dom.job("maintenance")`` block from an operator's hold."""
 
