@@ -35,7 +35,7 @@ class Subscriber:
         self._parser = parser
 
     def check(self) -> None:
-        """Raise `Fault` if the subscription is on a server that no longer has the keys."""
+        """Raise `Fault` if the subscription's server is no longer the shard's primary."""
         if not self._router.is_current(self.server):
             raise Fault(f"Redis at {self.server.name} is no longer the primary")
 

@@ -1,5 +1,9 @@
 """The data in a VM's record: tickets (requests for a job) and holders (granted requests).
 
+A VM has one *slot* for each kind of job: sync (short), agent (uses the guest agent) and async
+(long-running; unrelated to asyncio). The *owner* of an async job is the client that holds it. If
+the job stays without an owner, a client can *adopt* it: become its new owner.
+
 These types are written to the store and read by other versions of distjob. Read the rules in
 codec.py before you add a field. The functions that change a record are in record.py.
 """
@@ -15,7 +19,10 @@ from distjob.rules.jobs import DEFAULT_MASK, AgentJob, AsyncJob, Job, Mask, OnOw
 
 
 class Owner(msgspec.Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The controller that made a request: its name, host and process id. For display only."""
+    """The controller that made a request: its name, host and process id.
+
+    For display only: ownership is decided by a ticket's ``id`` and ``session``.
+    """
 
     controller: str
     host: str
@@ -29,7 +36,7 @@ NO_EXTENSION = msgspec.Raw()
 class Request(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """The part of a ticket that describes the job, independent of the caller."""
+    """The part of a ticket that says which job is requested, but not by whom or when."""
 
     api: str
     """The name of the caller's operation, such as a libvirt API call. For display only."""
@@ -43,7 +50,9 @@ class Request(
     mask: Mask | None = None
     """With `Job.ASYNC`, the initial mask. None selects the default mask."""
     on_owner_loss: OnOwnerLoss = OnOwnerLoss.RELEASE
-    """With `Job.ASYNC`, the requested policy. `AsyncHolder.outlives` says whether it is in force.
+    """With `Job.ASYNC`, whether the job ends or stays when its owner's session ends.
+
+    ``ORPHAN`` takes effect only once the owner has set `AsyncHolder.outlives`.
     """
     more: msgspec.Raw = NO_EXTENSION
     """Extension data, as JSON: the labels (see labels.py), and data of newer versions."""
@@ -61,6 +70,7 @@ class Ticket(
 
     id: str
     session: str
+    """The id of the requester's session with the store, which expires unless it is renewed."""
     owner: Owner
     asked: float
     """The requester's wall-clock time of the request, in seconds since 1970. For display only."""
@@ -82,7 +92,7 @@ class Ticket(
 
     @property
     def exempt(self) -> bool:
-        """Whether ``max_queued`` does not apply, which is so for async jobs and destroy jobs."""
+        """Whether the client's ``max_queued`` limit is skipped: true for async and destroy jobs."""
         return self.job is Job.ASYNC or self.job is Job.DESTROY
 
 
@@ -94,13 +104,15 @@ class Verdict(Enum):
     BUSY = auto()
     """The job cannot start now, and the caller does not want to wait."""
     FULL = auto()
-    """The VM already has ``max_queued`` holders and waiters, or `MAX_QUEUE_LENGTH` waiters."""
+    """The VM has reached the client's limit of holders plus waiters (``max_queued``), or the hard
+    limit of waiters (`record.MAX_QUEUE_LENGTH`), which also applies to exempt tickets.
+    """
     NOT_OWNER = auto()
     """The caller does not own the parent of its step, or the job to adopt still has an owner."""
     WRONG_JOB = auto()
     """The parent of the step has another type, or there is no such async job to adopt or abort."""
     EVICTED = auto()
-    """The request was waiting and was evicted."""
+    """An operator removed the waiting request from the queue; see eviction.py."""
 
 
 class Holder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True):
@@ -110,7 +122,10 @@ class Holder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_u
     since: float
     """The wall-clock time of the grant, in seconds since 1970, from the client that wrote it."""
     token: int = 0
-    """The fencing token: the record version of the commit that granted the job; 0 before it."""
+    """The fencing token: the record version of the commit that granted the job.
+
+    It is 0 while the grant has been computed but not yet committed to the store.
+    """
     more: msgspec.Raw = NO_EXTENSION
     """Extension data, as in `Request.more`. It stays with the job when the job is adopted."""
 
@@ -163,6 +178,7 @@ class AsyncHolder(Holder, frozen=True, gc=False, omit_defaults=True, forbid_unkn
     mask: Mask = DEFAULT_MASK
     """The sync jobs that may begin while this job runs."""
     phase: str = ""
+    """The owner's name for the current stage of the job. The rules do not interpret it."""
     progress: Progress | None = None
     abort: AbortRequest | None = None
     owner_gone: Left | None = msgspec.field(default=None, name="left")
@@ -177,6 +193,8 @@ class Eviction(
     """A notice for a waiter that was evicted. It stays until that waiter's client has read it."""
 
     ticket: str
+    """The id of the ticket that was removed from the queue."""
     session: str
+    """The session of that ticket. The notice is also removed when this session ends."""
     by: Owner
     reason: str = ""

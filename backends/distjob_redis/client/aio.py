@@ -39,7 +39,7 @@ _CONNECTION_CLOSED = ConnectionError("the connection was closed")
 
 
 class AsyncChannel(Channel):
-    """A subscription that is read by its own task, which wakes the listener for each reply."""
+    """A subscription that is read by its own task, which wakes the receiver for each reply."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -76,7 +76,7 @@ class AsyncChannel(Channel):
         try:
             if self._task is not None and self._task.done():
                 if replies:
-                    # Return the replies first, and wake the listener again so that its next call
+                    # Return the replies first, and wake the receiver again so that its next call
                     # raises the error. It has already consumed the signal for the task's end.
                     self._world.bell.ring()
                 else:

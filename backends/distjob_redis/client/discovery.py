@@ -15,7 +15,13 @@ from distjob_redis.faults import Address, FaultKind
 
 
 class DiscoveringRouter(Router):
-    """Caches the discovered server until it is invalidated. Safe for threads or tasks."""
+    """Caches the discovered server until it is invalidated. Safe for threads or tasks.
+
+    Args:
+        world: The I/O runtime (threads or asyncio), which provides locks and the wake-up event.
+        create_server: Creates the `Server` for an address.
+        known: The initial servers by address, if any. The router adds to it and closes them all.
+    """
 
     def __init__(
         self, world: World, create_server: Callable[[Address], Server], known: dict[Address, Server]
@@ -27,6 +33,7 @@ class DiscoveringRouter(Router):
         self._current: Server | None = None
         self._stale = True
         self._attempts = 0
+        """The number of finished discoveries, whether they succeeded or failed."""
         self._failure: Fault | None = None
         """The error of the last discovery, if it failed."""
         self._closed = False
@@ -34,7 +41,7 @@ class DiscoveringRouter(Router):
 
     @abstractmethod
     async def _discover(self) -> Server:
-        """Query the sentinels or nodes for the server that has the keys. Raises `Fault`."""
+        """Query the sentinels or nodes for the primary of this router's shard. Raises `Fault`."""
 
     async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
         server = await self.server()
@@ -72,7 +79,8 @@ class DiscoveringRouter(Router):
         Otherwise many concurrent callers would each repeat the discovery in turn.
         """
         attempts = self._attempts
-        if not await self._lock.take(left(FALLBACK_TIMEOUT)):  # wait until the caller's deadline
+        # Wait until the caller's deadline, but at most FALLBACK_TIMEOUT seconds.
+        if not await self._lock.take(left(FALLBACK_TIMEOUT)):
             raise Fault(f"Redis {self.name}: timed out waiting for the discovery of the primary")
         try:
             if share and self._attempts != attempts:
@@ -97,7 +105,8 @@ class DiscoveringRouter(Router):
         """Route commands to ``server`` from now on, and disconnect from the previous one."""
         old, self._current, self._stale = self._current, server, False
         if old is not None and old is not server:
-            self._world.bell.ring()  # wake the listener, so that it subscribes on the new server
+            # Wake the receiver of pub/sub messages, so that it subscribes on the new server.
+            self._world.bell.ring()
             old.drop_connections()
 
     def _server_at(self, address: Address) -> Server:

@@ -69,14 +69,14 @@ class ServerGroup:
         """
         for server in self.servers.copy():
             server.reset_connections()
-        self.world.bell.ring()  # wake the listener, so that it subscribes again
+        self.world.bell.ring()  # wake the receiver of pub/sub messages, so that it subscribes again
 
 
 class Router(ABC):
-    """Sends commands to the server that has the keys of one shard.
+    """Sends commands to the primary that stores the keys of one shard.
 
     A command is executed at most once. It is resent only if a server has rejected it because
-    another server has the keys.
+    another server is now that primary.
     """
 
     kind: Literal["single", "sentinel", "cluster"] = "single"
@@ -113,7 +113,7 @@ class Router(ABC):
 
     @abstractmethod
     async def server(self) -> Server:
-        """Return the server that has the keys, discovering it if needed. Raises `Fault`."""
+        """Return the shard's primary, discovering it if needed. Raises `Fault`."""
 
     async def servers(self) -> Sequence[Server]:
         """Return every server that may have keys. Raises `Fault`."""
@@ -127,7 +127,7 @@ class Router(ABC):
         yield await self.server()
 
     def is_current(self, server: Server) -> bool:  # noqa: ARG002
-        """Return whether ``server`` has the keys according to the last discovery."""
+        """Return whether ``server`` is the shard's primary according to the last discovery."""
         return True
 
     def invalidate(self, server: Server) -> None:  # noqa: B027
