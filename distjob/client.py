@@ -25,7 +25,7 @@ from distjob.errors import DistjobError
 from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease, Leases
 from distjob.protocol import placement as placement_ops
-from distjob.protocol.begin_many import begin_many
+from distjob.protocol.begin_many import Part, begin_many
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
@@ -311,8 +311,18 @@ class Client(BaseClient):
             DistjobError: Any error of `begin`, for the VM that failed. JobTimeout and QueueFull
                 name that VM in ``vm`` and its holders in ``blockers``.
         """
+        leases = self._begin_parts(arguments.many_specs(jobs, api, labels), wait, hold, cancel)
+        return Leases({vm: leases[vm] for vm in jobs})
+
+    def _begin_parts(
+        self,
+        parts: Sequence[Part],
+        wait: Seconds | None,
+        hold: Seconds | None = None,
+        cancel: threading.Event | None = None,
+    ) -> dict[str, Lease]:
+        """Begin all of ``parts``, which are sorted by VM name, or none."""
         started = clock.monotonic()
-        parts = arguments.many_specs(jobs, api, labels)
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
         leases: dict[str, Lease] = {}
@@ -328,7 +338,7 @@ class Client(BaseClient):
         except BaseException:
             drop_unreturned(leases.values())
             raise
-        return Leases({vm: leases[vm] for vm in jobs})
+        return leases
 
     # -- jobs of other controllers -----------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from importlib import import_module
 from math import inf
 from typing import TYPE_CHECKING, Any
@@ -55,6 +56,9 @@ class SingleRouter:
 
     def open_all(self) -> list[Connection]:
         return [self.first]
+
+    def connectors(self) -> list[Callable[[], Connection]]:
+        return [lambda: self.first]
 
     def opened(self) -> list[Connection]:
         return [self.first]
@@ -104,6 +108,10 @@ class ShardRouter:
     def open_all(self) -> list[Connection]:
         """Return the connections of all shards, opening them if necessary."""
         return [self._connection(shard) for shard in range(len(self._openers))]
+
+    def connectors(self) -> list[Callable[[], Connection]]:
+        """Return a function for each shard that returns its connection, opening it if necessary."""
+        return [partial(self._connection, shard) for shard in range(len(self._openers))]
 
     def opened(self) -> list[Connection]:
         """Return the connections that have been opened so far. Takes no lock."""

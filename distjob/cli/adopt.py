@@ -41,11 +41,13 @@ from distjob.cli.run.execute import (
     run_under_lease,
 )
 from distjob.cli.run.watchdog import Policy
-from distjob.client import connect
+from distjob.client import Client, connect
 from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease
+from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AsyncJob
+from distjob.rules.labels import TWIN, as_label
 
 
 @click.command(cls=WrapperCommand)
@@ -149,4 +151,17 @@ def discard(vm: str, ticket: str | None, source: Source) -> None:
     with exit_on_signals(), connect(source) as client:
         vm = resolve(client, vm)
         discarded = client.discard(vm, ticket=ticket)
-    click.echo(printable(f"VM {vm!r}: discarded: {describe_job(discarded)}"))
+        _report_discarded(vm, discarded)
+        if twin := discarded.labels.get(TWIN):
+            _discard_twin(client, twin, vm)
+
+
+def _discard_twin(client: Client, twin: str, vm: str) -> None:
+    """Discard the job on ``twin`` if it has no owner and was begun together with that on ``vm``."""
+    job = client.status(twin).long
+    if job is not None and job.left and job.labels.get(TWIN) == as_label(vm):
+        _report_discarded(twin, client.discard(twin, ticket=job.ticket))
+
+
+def _report_discarded(vm: str, job: JobStatus) -> None:
+    click.echo(printable(f"VM {vm!r}: discarded: {describe_job(job)}"))

@@ -13,7 +13,7 @@ from __future__ import annotations
 import getpass
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from shlex import quote
@@ -21,14 +21,14 @@ from shlex import quote
 import click
 
 from distjob import clock
-from distjob.cli.names import resolve_for_begin
+from distjob.cli.names import begin_async_jobs, resolve_for_begin
 from distjob.cli.options import ParamType, Seconds, Source, store_options, vm_argument
 from distjob.cli.output import exit_on_signals, fail, print_message, printable
 from distjob.cli.run.execute import open_client
 from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease
-from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
+from distjob.rules.jobs import AsyncJob, Job
 from distjob.rules.messages import HOLD_API_PREFIX
 from distjob.validation import check_label
 
@@ -97,40 +97,39 @@ def hold(vm: str, reason: str, until: datetime | None, wait: float | None, sourc
         "a reason", reason if until is None else f"{reason}; until {_format_time(until)}"
     )
     with exit_on_signals(), open_client(load(source)) as client:
-        [(vm, labels)] = resolve_for_begin(client, [vm]).items()
-        # ``long`` is the VM's async job, if it has one.
-        running = client.status(vm).long
-        if running is not None and running.on_hold:
-            user = running.api.removeprefix(HOLD_API_PREFIX)
-            fail(f'VM {vm!r} is already on hold by {user}: "{running.phase}"', 1)
-        lease = client.begin_async(
-            vm,
-            AsyncJob.MAINTENANCE,
-            on_owner_loss=OnOwnerLoss.ORPHAN,
-            api=f"{HOLD_API_PREFIX}{_user_name()}",
-            labels=labels,
-            wait=wait,
+        labels = resolve_for_begin(client, [vm], report_unknown=True)
+        for name in labels:
+            # ``long`` is the VM's async job, if it has one.
+            running = client.status(name).long
+            if running is not None and running.on_hold:
+                user = running.api.removeprefix(HOLD_API_PREFIX)
+                fail(f'VM {name!r} is already on hold by {user}: "{running.phase}"', 1)
+        api = f"{HOLD_API_PREFIX}{_user_name()}"
+        leases = begin_async_jobs(
+            client, labels, AsyncJob.MAINTENANCE, orphaning=labels, api=api, wait=wait
         )
-        with _end_on_error(lease):
-            lease.set_phase(phase)
-            lease.allow(Job.QUERY)
-            lease.detach()
+        with _end_on_error(vm, leases.values()):
+            for lease in leases.values():
+                lease.set_phase(phase)
+                lease.allow(Job.QUERY)
+            for lease in leases.values():
+                lease.detach()
+    guest = "".join(f" (guest {name})" for name in labels if name != vm)
     release = f"distjob discard {quote(vm)}"
-    click.echo(printable(f'VM {vm!r} is on hold: "{phase}". Release it with: {release}'))
+    click.echo(printable(f'VM {vm!r}{guest} is on hold: "{phase}". Release it with: {release}'))
 
 
 @contextmanager
-def _end_on_error(lease: AsyncJobLease) -> Iterator[None]:
-    """End the job if the block fails, so that no hold remains without a reason."""
+def _end_on_error(vm: str, leases: Iterable[AsyncJobLease]) -> Iterator[None]:
+    """End the jobs if the block fails, so that no hold remains without a reason."""
     try:
         yield
     except BaseException:
-        try:
-            lease.end()
-        except DistjobError as error:
-            print_message(
-                f"{error}; if the VM stays on hold, run: distjob discard {quote(lease.vm)}"
-            )
+        for lease in leases:
+            try:
+                lease.end()
+            except DistjobError as error:
+                print_message(f"{error}; if the VM stays on hold, run: distjob discard {quote(vm)}")
         raise
 
 

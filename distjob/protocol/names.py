@@ -6,6 +6,7 @@ A *placement* lists the hosts on which a VM runs. It is stored under a key of it
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 
@@ -18,7 +19,16 @@ from distjob.rules.labels import decode_labels
 from distjob.store import Versioned
 
 
-def find_named(state: ClientState, name: str) -> Op[set[str]]:
+class Named(NamedTuple):
+    """The result of `find_named`."""
+
+    vms: set[str]
+    """The VMs that have the name."""
+    has_placements: bool
+    """Whether the store has the placement of any VM."""
+
+
+def find_named(state: ClientState, name: str) -> Op[Named]:
     """Return the VMs that are named ``name``. Unreadable records are skipped.
 
     Raises:
@@ -30,13 +40,15 @@ def find_named(state: ClientState, name: str) -> Op[set[str]]:
         return (yield from perform(Scan()))
 
     found: set[str] = set()
+    has_placements = False
     as_json = msgspec.json.encode(name)  # only the few values that contain the name are decoded
     for key, stored in (yield from with_retries(state, scan)):
+        has_placements = has_placements or placement.vm_of(key) is not None
         if isinstance(stored, Versioned) and as_json in (stored.value or b""):
             with suppress(RecordError):
                 if name in _names_in(key, stored):
                     found.add(placement.vm_of(key) or key)
-    return found
+    return Named(found, has_placements)
 
 
 def _names_in(key: str, stored: Versioned) -> set[str | None]:

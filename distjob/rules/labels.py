@@ -29,6 +29,8 @@ OWNER = "owner"
 """The label for an orphan's last controller, which a reconciliation replaces as the job's owner."""
 EXCLUSIVE = "_exclusive"
 """The label that distinguishes a ``dom.job("maintenance")`` block from an operator's hold."""
+TWIN = "_twin"
+"""The label for the other VM of a command that holds both a guest's name and the guest's UUID."""
 
 
 class Labels(dict[str, str]):

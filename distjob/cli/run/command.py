@@ -14,7 +14,7 @@ from pathlib import Path
 
 import click
 
-from distjob.cli.names import resolve_for_begin
+from distjob.cli.names import begin_async_jobs, resolve_for_begin
 from distjob.cli.options import (
     EnumChoice,
     Seconds,
@@ -137,31 +137,39 @@ def run(
         check_vm(vm)  # Its warning must not be deferred: another spelling is another lock.
     with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
         labels = resolve_for_begin(client, vms)
-        vms = tuple(labels)
         if kind and len(vms) == 1:
-            [vm] = vms
-            lease = client.begin_async(
-                vm,
+            *_, vm = labels  # the guest's UUID, if the name has one
+            labels[vm] |= _migration_labels(client, vm, command[0]) if migrates else {}
+            jobs = begin_async_jobs(
+                client,
+                labels,
                 AsyncJob(kind),
                 mask=[Job(name) for name in mask] or (MIGRATION_OUT_MASK if migrates else None),
-                on_owner_loss=OnOwnerLoss.ORPHAN if orphans else OnOwnerLoss.RELEASE,
+                orphaning=[vm] if orphans else [],
                 api=api,
-                labels=labels[vm] | (_migration_labels(client, vm, command[0]) if migrates else {}),
                 wait=wait,
             )
-            leases: Leases = Leases({vm: lease})
+            lease, leases = jobs[vm], Leases(dict(jobs))
         else:
-            requests = dict.fromkeys(vms, _job_type(job, agent, kind))
+            requests = dict.fromkeys(labels, _job_type(job, agent, kind))
             leases = client.begin_many(requests, api=api, labels=labels, wait=wait)
+
+        def finish(code: int) -> None:
+            if orphans:
+                _end_or_detach(lease, code)
+            if not leases.ended:
+                leases.end()
+
         policy = Policy(max_hold, kill_after, leave_running)
         code = run_under_lease(
             client,
             leases,
             command,
             settings=settings,
-            finish=lambda code: _end_or_detach(lease, code) if orphans else leases.end(),
+            finish=finish,
             policy=policy,
             descriptors=descriptors,
+            vms=vms,
         )
         sys.exit(code)
 

@@ -63,6 +63,7 @@ def run_under_lease(
     finish: Callable[[int], None],
     policy: Policy,
     descriptors: Sequence[int],
+    vms: Sequence[str] = (),
     **extra_env: str,
 ) -> int:
     """Run ``command`` while ``lease`` is held.
@@ -78,6 +79,7 @@ def run_under_lease(
         finish: Called with the exit code to end or detach the job.
         policy: When and how to stop the command.
         descriptors: Open files that the command inherits.
+        vms: The VMs whose jobs the command's variables describe. The default is all of them.
         **extra_env: Additional environment variables for the command.
 
     Returns:
@@ -86,6 +88,7 @@ def run_under_lease(
     """
     leases = [lease] if isinstance(lease, Lease) else list(lease.values())
     abortable = [item for item in leases if isinstance(item, AsyncJobLease)]
+    environment = _environment([item for item in leases if not vms or item.vm in vms]) | extra_env
     ttl = settings.session.ttl
     for item in leases:
         item._renew_every(RENEWAL_INTERVAL * ttl)  # noqa: SLF001
@@ -94,7 +97,7 @@ def run_under_lease(
             lease,
             ttl,
             command,
-            {name: _encodable(text) for name, text in (_environment(leases) | extra_env).items()},
+            {name: _encodable(text) for name, text in environment.items()},
             print_message,
             name=_describe_leases(leases),
             policy=policy,

@@ -1,15 +1,16 @@
-"""Commands resolve a guest's libvirt name to its UUID, and use any other name as it is."""
+"""Commands resolve a guest's libvirt name to its UUID, and always hold the name as given."""
 
 from __future__ import annotations
 
 import sys
+import uuid
 from pathlib import Path
 
 import click
 import pytest
 
-from distjob import Client
-from distjob.cli.names import resolve
+from distjob import AsyncJob, BackendUnavailable, Client, JobTimeout
+from distjob.cli.names import begin_async_jobs, resolve, resolve_for_begin
 from distjob.host import Host
 from distjob.rules.shards import shard_of
 from support.cli import invoke, process
@@ -40,12 +41,71 @@ def busy(client: Client) -> list[str]:
     return [status.vm for status in client.list()]
 
 
-def test_a_hold_by_name_holds_the_uuid_and_keeps_the_name_after_a_stop(client, host) -> None:
-    assert invoke("hold", "web-1", "--reason", "new disk").exit_code == 0
-    assert busy(client) == [UUID]
+@pytest.mark.parametrize("vm", ["web-1", UUID])
+def test_a_hold_by_name_holds_name_and_uuid_and_one_discard_ends_both(client, host, vm) -> None:
+    result = invoke("hold", "web-1", "--reason", "new disk")
+    assert (result.exit_code, result.stderr, UUID in result.stdout) == (0, "", True)
+    assert busy(client) == [UUID, "web-1"]
+    assert all(status.long.on_hold for status in client.list())
     host.release(UUID)
-    assert invoke("discard", "web-1").exit_code == 0
+    assert invoke("discard", vm).exit_code == 0
     assert busy(client) == []
+
+
+def test_discard_leaves_a_separate_hold_on_the_name(client: Client, host: Host) -> None:
+    invoke("hold", "web-1", "--reason", "new disk")
+    client.discard("web-1")
+    invoke("hold", "web-1", "--literal", "--reason", "other work")
+    assert invoke("discard", UUID).exit_code == 0
+    assert busy(client) == ["web-1"]
+
+
+def test_the_rest_of_a_hold_is_discarded_while_the_guest_is_busy(client, host) -> None:
+    invoke("hold", "web-1", "--reason", "new disk")
+    client.discard(UUID)
+    with client.begin(UUID, "modify"):
+        assert invoke("discard", "web-1").exit_code == 0
+    assert busy(client) == []
+
+
+@pytest.mark.parametrize("taken", ["web-1", UUID])
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("hold", "--reason", "new disk"),
+        ("run", "--job", "modify", "--", "true"),
+        ("run", "--async", "migration-out", "--", "true"),
+    ],
+    ids=["hold", "sync", "async"],
+)
+def test_a_job_on_either_name_or_uuid_blocks_a_command(client, host, taken, command) -> None:
+    with client.begin(taken, "modify"):
+        result = invoke(command[0], "web-1", "--wait", "0", *command[1:])
+        assert result.exit_code == 75, result.output
+    assert busy(client) == []
+
+
+def test_a_name_that_stops_resolving_still_gives_one_lock(client: Client) -> None:
+    with click.Context(click.Command("run")):
+        with client.begin(UUID, "query", labels={"name": "web-1"}):
+            first = resolve_for_begin(client, ["web-1"])
+        second = resolve_for_begin(client, ["web-1"])
+    assert (list(first), list(second)) == (["web-1", UUID], ["web-1"])
+
+
+def test_async_jobs_begin_in_the_order_of_begin_many(client: Client) -> None:
+    labels: dict[str, dict[str, str]] = {"web-1": {}, UUID: {}}
+    with client.begin("web-1", "modify"), client.begin(UUID, "modify"):
+        with pytest.raises(JobTimeout) as caught:
+            begin_async_jobs(client, labels, AsyncJob.BACKUP, orphaning=[], api="", wait=0)
+        assert caught.value.vm == UUID
+
+
+def test_a_hold_of_an_unknown_name_says_so_only_if_there_are_placements(client) -> None:
+    assert invoke("hold", "db-1", "--reason", "new disk").stderr == ""
+    Host(client, "host-a").start(UUID, "web-1")
+    result = invoke("hold", "db-2", "--reason", "new disk")
+    assert (result.exit_code, "no running guest is named 'db-2'" in result.stderr) == (0, True)
 
 
 @pytest.mark.parametrize(
@@ -59,17 +119,36 @@ def test_the_label_of_a_job_resolves_a_name(client: Client, command: tuple[str, 
 
 
 @pytest.mark.long
-def test_run_holds_a_labelled_job_on_each_uuid(client: Client, host: Host) -> None:
-    script = 'echo "$DISTJOB_VM_1 $DISTJOB_VM_2"; "$0" -m distjob status web-1 --json'
+def test_run_holds_name_and_uuid_and_describes_the_names_as_given(client, host) -> None:
+    script = 'echo "$DISTJOB_COUNT $DISTJOB_VM_1 $DISTJOB_VM_2"; "$0" -m distjob ls --json'
     arguments = ("web-1", "plain", "--job", "modify", "--", "sh", "-c", script, sys.executable)
-    first, _, status = process("run", *arguments, capture_output=True).stdout.partition("\n")
-    assert first == f"{UUID} plain"
-    assert '"name": "web-1"' in status
+    result = process("run", *arguments, capture_output=True)
+    first, _, status = result.stdout.partition("\n")
+    assert (first, result.stderr) == ("2 web-1 plain", "")
+    for text in ('"name": "web-1"', '"vm": "web-1"', f'"vm": "{UUID}"'):
+        assert text in status
+    assert busy(client) == []
 
 
-def test_a_guest_cannot_be_given_by_both_name_and_uuid(host: Host) -> None:
-    result = invoke("run", "web-1", UUID, "--job", "modify", "--", "true")
-    assert (result.exit_code, "more than once" in result.stderr) == (2, True)
+@pytest.mark.long
+@pytest.mark.parametrize(("script", "left"), [("true", []), ("kill -KILL $$", [UUID])])
+def test_run_leaves_an_orphan_only_on_the_uuid(client, host, script, left) -> None:
+    arguments = ("web-1", "--async", "migration-out", "--", "sh", "-c", script)
+    assert process("run", *arguments, capture_output=True).returncode == (137 if left else 0)
+    assert busy(client) == left
+
+
+def test_a_name_means_the_guest_while_it_has_only_a_twin(client: Client, host: Host) -> None:
+    invoke("hold", "web-1", "--reason", "new disk")
+    with click.Context(click.Command("status")):
+        assert resolve(client, "web-1") == UUID
+        with client.begin("web-1", "query"):
+            assert resolve(client, "web-1") == "web-1"
+
+
+def test_a_guest_given_by_both_name_and_uuid_is_held_once(client: Client, host: Host) -> None:
+    with click.Context(click.Command("run")):
+        assert list(resolve_for_begin(client, [UUID, "web-1"])) == [UUID, "web-1"]
 
 
 def test_the_name_of_two_guests_is_an_error_that_lists_both(client: Client, host: Host) -> None:
@@ -86,11 +165,11 @@ def test_a_name_that_is_no_guests_is_used_as_it_is(client: Client, host: Host) -
     assert busy(client) == ["db"]
 
 
-def test_a_busy_vm_with_a_guests_name_can_be_released_but_not_held(client, host) -> None:
+def test_a_busy_vm_with_a_guests_name_takes_precedence_in_discard(client, host) -> None:
     assert invoke("hold", "web-1", "--literal", "--reason", "new disk").exit_code == 0
     assert busy(client) == ["web-1"]
     result = invoke("hold", "web-1", "--reason", "new disk")
-    assert (result.exit_code, "--literal" in result.stderr) == (2, True)
+    assert (result.exit_code, "already on hold" in result.stderr) == (1, True)
     assert invoke("discard", "web-1").exit_code == 0
     assert busy(client) == []
 
@@ -103,6 +182,20 @@ def test_a_failed_shard_does_not_stop_commands_on_the_others(capsys) -> None:
     assert "cannot search all shards" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("dead", [0, 1])
+def test_a_failed_shard_refuses_only_unknown_names_and_only_with_placements(dead: int) -> None:
+    shards = Shards(2)
+    shards.dead.add(dead)
+    uuids = (str(uuid.UUID(int=number)) for number in range(100))
+    guest = next(vm for vm in uuids if shard_of(vm, 2) != dead)
+    with sharded_client(shards.opens) as client, click.Context(click.Command("run")):
+        assert list(resolve_for_begin(client, ["plain"])) == ["plain"]
+        Host(client, "host-a").start(guest, "web-1")
+        assert list(resolve_for_begin(client, ["web-1"])) == ["web-1", guest]
+        with pytest.raises(BackendUnavailable, match=r"cannot search all shards.*--literal"):
+            resolve_for_begin(client, ["web-2"])
+
+
 @pytest.mark.second_tier
 def test_libvirt_resolves_a_name_that_the_store_does_not_know(client, monkeypatch) -> None:
     require_libvirt()
@@ -110,11 +203,13 @@ def test_libvirt_resolves_a_name_that_the_store_does_not_know(client, monkeypatc
     for name in ("test", "plain"):
         result = invoke("hold", name, "--reason", "new disk")
         assert (result.exit_code, "cannot ask" in result.stderr) == (0, False)
-    assert busy(client) == [TEST_DOMAIN, "plain"]
+    assert busy(client) == [TEST_DOMAIN, "plain", "test"]
 
 
 @pytest.mark.second_tier
-def test_an_unreachable_libvirt_is_reported(tmp_path: Path, monkeypatch) -> None:
+def test_an_unreachable_libvirt_refuses_a_hold(client, tmp_path, monkeypatch) -> None:
     require_libvirt()
     monkeypatch.setenv("LIBVIRT_DEFAULT_URI", f"test://{tmp_path}/missing.xml")
     assert "cannot ask libvirt for a guest named 'test'" in invoke("status", "test").stderr
+    result = invoke("hold", "test", "--reason", "new disk")
+    assert (result.exit_code, "--literal" in result.stderr, busy(client)) == (75, True, [])
