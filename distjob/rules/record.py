@@ -3,12 +3,18 @@
 A VM has three slots (sync, agent, async), each empty or holding one job, and a queue of waiting
 tickets, oldest first. Each function takes a record and returns the next one. A function that frees
 a slot also grants the oldest waiters that can then start. A stored record therefore has no waiter
-that could run, except while the store pauses grants (pause.py), or if the waiter was appended
-without a commit (tail.py).
+that could run, except while the store pauses grants (pause.py), or if the waiter is only in the
+log of queue changes that the next commit will apply (tail.py).
 
-A *ticket* is one request for a job. An async job is long-running: its *mask* lists the sync jobs
-that it allows, and a *step* is a nested job that its owner begins. The *pending commit* is the one
-that will store the record being computed; the jobs that it grants have token 0 until then.
+A sync job is short, and an agent job uses the VM's guest agent. An async job is long-running: its
+*mask* lists the sync jobs that it allows, and a *step* is a nested job that its owner begins.
+
+A *ticket* is one request: for a sync or async job (``ticket.job``), an agent job
+(``ticket.agent``), or a sync and an agent job together. It belongs to a client's *session* with the
+store, which expires unless it is renewed.
+
+A job's fencing *token* is the record version of the commit that granted it. The *pending commit*
+will store the record being computed; the jobs that it grants have token 0 until then.
 
 An async job can lose its owner: it is detached, or orphaned when the owner's session ends. It then
 keeps its slot and its mask until it is adopted or discarded. The changes that only an owner may
@@ -52,7 +58,7 @@ class JobRecord(
     async_: AsyncHolder | None = None
     queue: tuple[Ticket, ...] = ()
     evicted: tuple[Eviction, ...] = ()
-    """Notices for evicted waiters; see eviction.py."""
+    """Notices that tell waiters that an operator removed them from the queue; see eviction.py."""
     more: msgspec.Raw = NO_EXTENSION
     """Extension data of newer versions, as JSON. It is preserved while the VM has a record."""
 
@@ -64,7 +70,7 @@ class JobRecord(
 
     @property
     def paused(self) -> bool:
-        """Whether grants are suspended; see pause.py."""
+        """Whether grants are suspended. True only in the subclass `pause.PausedRecord`."""
         return False
 
     def holders(self) -> Iterator[tuple[Slot, Holder]]:
@@ -168,8 +174,8 @@ class JobRecord(
     ) -> tuple[Verdict, JobRecord]:
         """Grant, queue or refuse a request, and return the verdict with the new record.
 
-        The record is unchanged after a refusal, and if it already contains the ticket. A
-        ``max_queued`` of 0 means no limit.
+        The record is unchanged after a refusal, and if it already contains the ticket.
+        ``max_queued`` limits holders plus waiters (0: no limit); async and destroy jobs are exempt.
         """
         if self.holder_of(ticket.id):
             return Verdict.GRANTED, self
@@ -229,7 +235,8 @@ class JobRecord(
     def evict(self, ended: Collection[str], *, wall: float) -> JobRecord:
         """Remove the jobs, waiters and eviction notices of ``ended`` sessions; self if none.
 
-        An async job that outlives its owner becomes an orphan instead.
+        An async job whose owner has set ``outlives`` stays, as an orphan. Unlike an operator's
+        eviction (eviction.py), this adds no notices.
         """
         if self.sessions().isdisjoint(ended):
             return self
@@ -279,11 +286,12 @@ class JobRecord(
     def promote(self, wall: float) -> JobRecord:
         """Grant every waiter that can start, oldest first.
 
-        One pass is enough, because a grant frees nothing. All grants take effect at the same
-        moment. So a younger async request also starts if its mask (``lets_in``) allows the sync job
-        that was just granted, as if it had come first (trace 2113 in
-        tests/vectors/libvirt-9.0.0-traces.json). It does not start if its mask would block an older
-        waiter.
+        One pass is enough, because a grant frees nothing.
+
+        An async request normally needs a free sync slot. But if this pass has just given that slot
+        to a job that the request's mask (``lets_in``) allows, both start: the result is the same as
+        if the async job had started first (trace 2113 in tests/vectors/libvirt-9.0.0-traces.json).
+        This applies only to the oldest async request, and not if its mask blocks an older waiter.
         """
         if not self.queue:
             return self
@@ -327,7 +335,7 @@ class JobRecord(
     # -- helpers -------------------------------------------------------------------------------
 
     def _check_step(self, ticket: Ticket) -> Verdict | None:
-        """Return a refusal unless the step's session owns an async job of the named type."""
+        """Return a refusal unless the step's session owns its parent, of type ``ticket.kind``."""
         running = self.owned(ticket.parent)
         if running is None or running.ticket.session != ticket.session:
             return Verdict.NOT_OWNER

@@ -1,11 +1,13 @@
-"""A controller process of the demo.
+"""A controller process of the demo: a distjob client that runs jobs on one VM.
 
 It reads commands from stdin and writes events to stdout, one JSON object per line, and exits at the
 end of its input. `ControllerProcess` in processes.py is the other end. The VM's "disk" is a journal
 file, which is written only through a guard.
 
-The guard refuses a write whose fence (the job's tokens) is outdated. A slot is a place for one job
-on the VM: sync for short jobs, async for long ones. A step is a short job nested in an async job.
+A slot is a place for one job on the VM: sync for short jobs, async for long ones. A step is a short
+job nested in an async job. Each job gets a fencing token, which is higher than the earlier tokens
+of its slot. A write presents it in ``lease.fence``, and the guard refuses the write if a newer
+job's fence has shown that the token is outdated.
 """
 
 from __future__ import annotations
@@ -42,7 +44,8 @@ class Controller:
     def __init__(self, client: Client, vm: str, folder: Path) -> None:
         self._client = client
         self._vm = vm
-        self._guard = Guard(folder / "guard.db", volatile=True)  # the file is temporary
+        # `volatile` accepts a file on tmpfs, where the demo's temporary folder may be.
+        self._guard = Guard(folder / "guard.db", volatile=True)
         self._journal = folder / "journal"
         self._leases: dict[Slot, Lease] = {}
 
@@ -72,7 +75,7 @@ class Controller:
         job = self._leases[Slot.ASYNC]
         if not isinstance(job, AsyncJobLease):
             raise TypeError("no async job")
-        emit("allows", jobs=jobs)
+        emit("allows", jobs=jobs)  # first, so that it precedes the grants that it causes
         job.allow(*map(Job, jobs))
 
     def write(self, text: str, slot: str) -> None:
@@ -91,7 +94,7 @@ class Controller:
 
     def end(self, slot: str) -> None:
         lease = self._leases.pop(Slot(slot))
-        emit("ends", job=lease.job, token=lease.token)
+        emit("ends", job=lease.job, token=lease.token)  # first, so that it precedes the next grant
         lease.end()
 
     def drop(self, slot: str) -> None:
@@ -106,7 +109,8 @@ class Controller:
 def main(config: str, ttl: str, name: str, vm: str, folder: str) -> None:
     """Connect, and execute commands until stdin is closed."""
     signal.signal(signal.SIGTERM, _raise_exit)
-    logging.basicConfig(level=logging.ERROR)  # the parent process has already logged the warnings
+    # The parent process has already logged any warnings about the configuration.
+    logging.basicConfig(level=logging.ERROR)
     settings = msgspec.structs.replace(
         load(config), controller=name, session=SessionSettings(ttl=float(ttl))
     )
@@ -117,6 +121,7 @@ def main(config: str, ttl: str, name: str, vm: str, folder: str) -> None:
             for line in iter(sys.stdin.readline, ""):
                 _execute(controller, json.loads(line))
         except BrokenPipeError:  # the parent process was interrupted
+            # Discard stdout, or Python's flush at exit would fail on the same pipe.
             os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
 
 
