@@ -384,7 +384,7 @@ class Client(BaseClient):
 
         The owner is notified immediately and decides whether to stop. This call needs no slot and
         does not wait, even while a step is running. If the job has no owner, the request is kept
-        for the controller that adopts it. The libvirt equivalent is ``virDomainAbortJob``.
+        for the job's next owner. The libvirt equivalent is ``virDomainAbortJob``.
 
         Args:
             vm: The VM's name.

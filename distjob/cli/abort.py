@@ -1,7 +1,8 @@
 """``distjob abort``: ask the owner of an async job to stop it.
 
 An async job is a long job, such as a migration. Its steps are the short jobs nested in it, and its
-mask lists the job types that it allows meanwhile.
+mask lists the job types that it allows meanwhile. A ticket is the unique id of one job. A
+controller is a process that runs jobs.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
 
     The job's owner is notified immediately and decides whether to stop. This command does not wait,
     not even for a running step of the job. Only the first request is recorded. If the job has no
-    owner, the request is kept for the controller that adopts it.
+    owner, the request is kept for its next owner (see "distjob adopt").
 
-    Exit codes: 0 on success; 1 if no async job is running, or its ticket is not --ticket; 75 if the
+    Exit codes: 0 on success; 1 if no async job is running, or --ticket names another job; 75 if the
     job's mask does not allow an abort, or the store is unreachable.
     """
     mute_controller_warnings()
@@ -57,7 +58,8 @@ def _describe_result(job: JobStatus) -> str:
         reason = f": {job.abort.reason}" if job.abort.reason else ""
         return f"{name} was already asked to abort by {owner_name(job.abort.by)}{reason}"
     owner = f"{job.controller} ({job.host}, pid {job.pid})"
-    # ``left`` says why the job has no owner ("detached" or "orphaned"); it is None if it has one.
+    # ``left`` is None if the job has an owner. Otherwise it is "detached" (the owner gave up the
+    # job without ending it) or "orphaned" (the owner's session ended).
     if job.left:
         return f"{name} is {job.left}, last owned by {owner}; its next owner will be asked to abort"
     return f"{name} of {owner} was asked to abort"

@@ -79,8 +79,8 @@ def adopt(
 
     If COMMAND exits with 0, the job ends. Otherwise the job is detached again, and keeps its phase.
 
-    Exit codes: as for "distjob run"; 1 if there is no such job, its ticket is not --ticket, or it
-    still has an owner.
+    Exit codes: as for "distjob run"; 1 if there is no such job, --ticket names another job, or
+    the job still has an owner.
     """
     require_linux()
     descriptors = inherited_descriptors()
@@ -143,8 +143,8 @@ def discard(vm: str, ticket: str | None, source: Source) -> None:
     To stop a job that still has an owner, use "distjob abort". To remove any job by force, use
     "distjob evict".
 
-    Exit codes: 0 on success; 1 if no async job is running, its ticket is not --ticket, or it still
-    has an owner.
+    Exit codes: 0 on success; 1 if no async job is running, it still has an owner, or --ticket
+    names another job.
     """
     mute_evictions()
     mute_controller_warnings()

@@ -2,7 +2,13 @@
 
 Such a commit is "in doubt". Settling makes the store reject the session's commits that are still in
 transit, so the read shows whether the commit was applied. A ticket is a request's entry in the
-record. ``Versioned(0, None)`` is the reply to a read that finds no record.
+record. ``Versioned(0, None)`` is the reply to a read that finds no record. Some tests give it
+another version, as a shortcut for "the record has changed, and the ticket is not in it". A real
+store always reports version 0 for a missing record.
+
+An update runs an edit function on the record, and runs it again after each read. In its result,
+``committed`` is true if the last run was committed. ``maybe_applied`` has the results of earlier
+runs whose commit got no reply, and after which the version changed.
 """
 
 from __future__ import annotations
@@ -204,13 +210,13 @@ def test_update_after_an_interrupted_commit_settles_first(
     assert drop.answer(None) == Read("vm")
     commit = drop.answer(Versioned(7, encode(granted_record)))
     assert isinstance(commit, Commit)
-    assert commit.value is None
+    assert commit.value is None  # the record is now empty, so the commit deletes it
 
 
 def test_begin_cancelled_while_waiting_for_the_local_lock_leaves_nothing_in_doubt(
     state: ClientState, session: Session
 ) -> None:
-    """The begin has not sent a commit yet."""
+    """A client has one local lock per VM. Another update holds it, so begin has sent nothing."""
     lock_owner, _ = start_request(state, session)
     stepper = Stepper(begin(state, "vm", MODIFY, 5.0))
     assert isinstance(stepper.effect, Wait)
@@ -223,7 +229,7 @@ def test_read_is_repeated_if_a_commit_became_in_doubt_meanwhile(
     state: ClientState, session: Session
 ) -> None:
     """Otherwise a ticket would count as removed although that commit may still add it."""
-    state.schedule_cleanup("vm", "nobody's")
+    state.schedule_cleanup("vm", "nobody's")  # the id of a ticket that is not in the record
     leaving = Stepper(withdraw_tickets(state, session, "vm", clock.monotonic() + 5.0, 5.0))
     assert leaving.effect == Read("vm")
     session.mark_in_doubt("vm")
@@ -294,11 +300,15 @@ def test_end_with_a_lost_reply_succeeds_if_the_job_is_gone(
 def test_end_of_an_orphanable_job_with_a_lost_reply_checks_the_session(
     state: ClientState, session: Session
 ) -> None:
-    """An orphanable job stays in the record, without an owner, when its session ends."""
+    """An orphanable job stays in the record, without an owner, when its session ends.
+
+    So unless the session is still alive, the job may have been orphaned instead of ended.
+    """
     spec = replace(MODIFY, job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
     stepper = Stepper(begin(state, "vm", spec, 5.0))
     stepper.answer(Committed(1))
-    # The second commit confirms that the job outlives its owner.
+    # The first commit grants the job; the second marks it as orphanable. The mark is separate so
+    # that a job granted to a dead waiter never becomes an orphan.
     stepper.answer(Committed(2))
     ending = Stepper(end(state, stepper.result))
     ending.answer(UNANSWERED)
@@ -340,11 +350,14 @@ def test_unanswered_commit_of_a_lost_session_raises_outcome_unknown(
     """No new session opens in time, but the first attempt may have been applied."""
     record = start_request(state, session)[1]
     state.sessions.current = session
+    # Use the VM "other": the unfinished update above still holds the client's lock for "vm".
     evicting = Stepper(evict(state, "other", [record.sync.ticket.id]))  # type: ignore[union-attr]
     assert evicting.answer(Versioned(4, encode(record))) is not None
     evicting.answer(UNANSWERED)
     evicting.answer(None)
     evicting.answer(Versioned(5, encode(record)))  # another client has changed the record
+    # The session has ended. The client interrupts its wait for store events, so that the receiver
+    # notices, and then waits for a new session.
     assert isinstance(evicting.answer(Gone(frozenset({"mine"}))), Interrupt)
     assert isinstance(evicting.answer(None), Wait)
     state.clock = FutureClock()
