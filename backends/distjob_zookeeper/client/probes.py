@@ -43,10 +43,11 @@ class Server(NamedTuple):
 
 
 def list_servers(client: KazooClient) -> list[Server]:
-    """Return the servers of a client that has been connected. A name can stand for several.
+    """Return one `Server` for each address of each configured host.
 
-    A host with both IPv4 and IPv6 addresses is listed once, with the kind that the client uses. A
-    name that cannot be resolved is listed as it is.
+    The client must have been connected. If a host has both IPv4 and IPv6 addresses, only those in
+    the family of the client's connection are listed. A name that cannot be resolved is listed as
+    it is.
     """
     uses_ipv6 = client.handler.transport.family == socket.AF_INET6
     servers = []
@@ -60,7 +61,7 @@ def list_servers(client: KazooClient) -> list[Server]:
 
 
 def query(client: KazooClient, server: Server, timeout: float, command: bytes = b"srvr") -> str:
-    """Return a server's response to ``srvr``; empty if it closes the connection. Raises OSError."""
+    """Return the response to ``command``; empty if the server closes instead. Raises OSError."""
     names = ("use_ssl", "ca", "certfile", "keyfile", "keyfile_password")
     tls = {name: getattr(client, name) for name in (*names, "verify_certs", "check_hostname")}
     with client.handler.connect(server.address, server.name, timeout, **tls) as sock:
@@ -70,8 +71,9 @@ def query(client: KazooClient, server: Server, timeout: float, command: bytes = 
 def diagnose(client: KazooClient, timeout: float) -> Cause | None:
     """Probe all servers, and return why they cannot be used; None if no fault was found.
 
-    The cause is permanent only if it is so for every entry of ``zookeeper.hosts``, because one
-    server that recovers is enough to connect.
+    A cause is permanent if an operator must change something. The result is permanent only if
+    every entry of ``zookeeper.hosts`` has such a cause: one server that recovers is enough to
+    connect.
     """
     causes = {host: _diagnose_host(client, host[0], host[1], timeout) for host in client.hosts}
     found = {host: cause for host, cause in causes.items() if cause}
@@ -108,7 +110,8 @@ def _diagnose_host(client: KazooClient, host: str, port: int, timeout: float) ->
 def _diagnose_server(client: KazooClient, server: Server, timeout: float) -> Cause | None:
     tls = bool(client.handler.tls or client.use_ssl)
     try:
-        # A TLS port waits for five bytes before it rejects plain text.
+        # The newline is a fifth byte: a TLS port rejects plain text only after it has read five
+        # bytes, the length of a TLS record header.
         response = query(client, server, timeout, b"srvr" if tls else b"srvr\n")
     except ssl.SSLError as error:
         if cause := _tls_cause(error):
@@ -130,7 +133,7 @@ def _diagnose_server(client: KazooClient, server: Server, timeout: float) -> Cau
 
 
 def _diagnose_closed(server: Server, timeout: float, *, tls: bool) -> Cause:
-    """Explain a connection that was closed without a response, by trying the other transport."""
+    """Explain a close without a response: try plain text if ``tls`` is true, and TLS otherwise."""
     with suppress(OSError), socket.create_connection(server.address, timeout) as sock:
         if tls and _is_zookeeper(_exchange(sock, timeout)):
             return _NO_TLS
@@ -175,6 +178,7 @@ def _speaks_tls(sock: socket.socket) -> bool:
 
 
 def _is_zookeeper(response: str) -> bool:
+    # ZooKeeper answers "not in the whitelist" if its 4lw.commands.whitelist omits the command.
     return "zookeeper" in response.lower() or "not in the whitelist" in response
 
 

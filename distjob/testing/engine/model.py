@@ -4,9 +4,13 @@ The model shares no code with `distjob.rules` and reads stored values as plain J
 there is not repeated here. It is simple, slow and mutable. It knows nothing about stores, time, or
 which sessions are alive.
 
-A VM has three slots (sync, agent and async) and a queue. A ticket is one request for a job. A
-running async (long) job admits only the sync (short) jobs in its mask, and its owner's nested jobs.
-The job loses its owner if the owner gives it up (detached) or the owner's session ends (orphaned).
+A VM's record has a queue and three slots, each for one job: sync (short), agent (uses the guest
+agent) and async (long). A commit is one compare-and-set of the record. A ticket is one request for
+a sync job, an agent job, both of these, or an async job.
+
+A running async job admits only the sync jobs in its mask, and nested jobs: steps of the async job
+that its owner runs in the sync slot. The async job loses its owner if the owner gives it up
+(detached) or the owner's session ends (orphaned).
 """
 
 from __future__ import annotations
@@ -17,7 +21,11 @@ from typing import Any
 import msgspec
 
 ModelTicket = dict[str, Any]
-"""A ticket in its stored JSON form."""
+"""A ticket in its stored JSON form.
+
+``job`` is a sync job type, ``"async"`` or ``"async nested"``; it is absent for an agent job alone.
+``kind`` is the type of the async job. ``parent`` is the ticket id of a nested job's async job.
+"""
 
 _DEFAULT_MASK = ("query", "destroy", "abort")
 _NEW_ASYNC_STATE = {
@@ -56,6 +64,7 @@ def _unpack_queue(tables: dict[str, Any]) -> Iterator[ModelTicket]:
         controller, host = tables["controllers"][controller_index]
         yield {
             **tables["requests"][request_index],
+            # An id of the form "<session>.<suffix>" is stored as ".<suffix>".
             "id": session + name if name.startswith(".") else name,
             "session": session,
             "owner": {"controller": controller, "host": host, "pid": pid},
@@ -68,13 +77,17 @@ class ModelRecord:
 
     def __init__(self, value: bytes | None = None) -> None:
         # A value is a record, followed by one line for each append (a change to the queue only).
+        # Each line has a header with a checksum before its JSON. The model skips the header.
         head, *log_entries = (value or b"{}").split(b"\n")
         raw = msgspec.json.decode(head[head.index(b"{") :])
         holders = {slot: raw[slot] for slot in ("sync", "agent", "async") if raw.get(slot)}
         self.slots: dict[str, ModelTicket] = {slot: holders[slot]["ticket"] for slot in holders}
         """The ticket in each occupied slot."""
         self.tokens: dict[str, int] = {slot: holders[slot].get("token", 0) for slot in holders}
-        """The token (grant number) of each slot. The granting commit stores 0 for its version."""
+        """The fencing token of each slot: the record version of the commit that granted the job.
+
+        That commit itself stores 0, because its version is not known yet.
+        """
         stored = holders.get("async", {})
         self.async_state: dict[str, Any] = {
             name: stored.get(name, default) for name, default in _NEW_ASYNC_STATE.items()
@@ -138,7 +151,11 @@ class ModelRecord:
 
     @property
     def outlives(self) -> bool:
-        """Whether the owner has confirmed that the async job survives the owner's session."""
+        """Whether the async job survives its owner's session.
+
+        If the ticket asks for this (`may_outlive`), the owner sets the flag once it knows of the
+        grant. A job that is granted to a dead waiter therefore never becomes an orphan.
+        """
         return bool(self.async_state["outlives"])
 
     @property
@@ -174,7 +191,8 @@ class ModelRecord:
     def may_start(self, ticket: ModelTicket) -> bool:
         """Return whether the ticket's slots are free and the async job's mask admits it.
 
-        The mask also applies while the async job has no owner.
+        An async job also needs the sync slot to be free. The mask applies even while the async job
+        has no owner.
         """
         job = ticket.get("job")
         if job is not None:
@@ -193,7 +211,11 @@ class ModelRecord:
         return claimed == (parent["id"], parent["session"], parent["kind"])
 
     def queue_full(self, ticket: ModelTicket, max_queued: int) -> bool:
-        """Return whether ``max_queued`` or the fixed limit on the queue rejects the ticket."""
+        """Return whether ``max_queued`` or the fixed limit on the queue rejects the ticket.
+
+        ``max_queued`` limits holders plus waiters; 0 means no limit. Async and destroy jobs are
+        exempt from it, but not from the fixed limit.
+        """
         exempt = ticket.get("job") in ("async", "destroy")
         too_many = not exempt and 0 < max_queued < len(self.ids()) + 1
         return too_many or (len(self.queue) >= _MAX_QUEUE_LENGTH and not self.may_start(ticket))
@@ -225,7 +247,8 @@ class ModelRecord:
     def evict(self, ids: Collection[str]) -> None:
         """Remove tickets by force, with all their nested jobs, and leave notices for waiters.
 
-        A ticket that the same commit has just granted counts as a waiter.
+        One commit can combine several changes. A ticket that an earlier change in this commit
+        granted also gets a notice, because its client still believes that it waits.
         """
         evicted = {t["id"] for t in self.tickets() if t["id"] in ids or t.get("parent", "") in ids}
         just_granted = [t for t in self.slots.values() if t["id"] in self.newly_granted]
