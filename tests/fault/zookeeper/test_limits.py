@@ -37,6 +37,7 @@ def test_wiped_servers_end_the_session_and_tokens_keep_increasing(
     store = open_zookeeper(zookeeper_server.hosts, ttl)
     session = store.open_session(ttl, "me")
     for number in range(50):
+        assert store.keep_alive(session)
         last = committed(store, f"vm-{number}", b"x", session)
     before = kazoo_of(store)
     zookeeper_server.wipe()
