@@ -1,10 +1,11 @@
-"""Settings that network backends share: timeouts, secrets and TLS files.
+"""Settings that network backends share: timeouts, secrets, TLS files and proxies.
 
 This module imports no client library, so that settings can be validated without one.
 """
 
 from __future__ import annotations
 
+import re
 import ssl
 from ipaddress import ip_address
 from pathlib import Path
@@ -128,3 +129,11 @@ def tls_context(settings: Any, section: str) -> ssl.SSLContext:
         )
         raise ConfigError(msg) from error
     return context
+
+
+def proxy_outage(reply: bytes) -> tuple[str, str] | None:
+    """Return a cause and advice if ``reply`` is an HTTP proxy's report that its server is down."""
+    if found := re.match(rb"HTTP/1\.[01] (50[234])\b", reply):
+        cause = f"a proxy answers HTTP {found[1].decode()}"
+        return cause, "check that the server is running behind the proxy or load balancer"
+    return None

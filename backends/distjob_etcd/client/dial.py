@@ -25,7 +25,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from distjob import clock
-from distjob.backend.transport import tls_context
+from distjob.backend.transport import proxy_outage, tls_context
 from distjob.errors import ConfigError
 from distjob_etcd import faults
 from distjob_etcd.faults import Code, Failure
@@ -154,6 +154,8 @@ class Dialer:
                 raise _tls_error(error) or self._closed_early(attempt) from None
             if reply.startswith(_TLS_ALERT):
                 raise _wrong_scheme(server_uses_tls=True)
+            if outage := proxy_outage(reply):
+                raise DialError(*outage)
             if reply[3:9] != _SETTINGS_FRAME:
                 text = f"the server does not speak gRPC; its reply begins with {reply[:24]!r}"
                 raise DialError(text, faults.NOT_ETCD_ADVICE, permanent=True)

@@ -12,9 +12,10 @@ import contextlib
 import socket
 import ssl
 
-from redis.exceptions import ResponseError
+from redis.exceptions import InvalidResponse, ResponseError
 
 from distjob.backend.source import Fault
+from distjob.backend.transport import proxy_outage
 from distjob_redis.faults import CLOSED_ADVICE, Address, FaultKind, is_timeout, to_fault
 from distjob_redis.url import Url
 
@@ -34,6 +35,9 @@ def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> Fa
     if url.tls and is_timeout(error) and _ping(address, timeout).startswith((b"+", b"-")):
         advice = "begin redis.url with redis://, set redis.tls to false, or use the TLS port"
         return Fault(f"Redis at {name} does not use TLS", advice, why=FaultKind.LOST, unfit=True)
+    if isinstance(error, InvalidResponse):  # its text has only the first byte of the reply
+        outage = proxy_outage(_ping(address, timeout, url if url.tls else None))
+        return outage and Fault(f"Redis at {name}: {outage[0]}", outage[1], why=FaultKind.LOST)
     if to_fault(error, name, tls=url.tls).advice not in ("", CLOSED_ADVICE):
         return None  # the cause is known
     if url.tls:
@@ -50,9 +54,9 @@ def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> Fa
     return None
 
 
-def _ping(address: Address, timeout: float) -> bytes:
-    """Send PING without TLS, and return the start of the reply, which is empty after an error."""
-    with contextlib.suppress(OSError), socket.create_connection(address, timeout) as sock:
+def _ping(address: Address, timeout: float, tls: Url | None = None) -> bytes:
+    """Send PING, and return the start of the reply, which is empty after an error."""
+    with contextlib.suppress(OSError), _connect(address, timeout, tls) as sock:
         with contextlib.suppress(OSError):  # the server may have replied and closed already
             sock.sendall(b"PING\r\n")
         return sock.recv(200)
@@ -60,19 +64,24 @@ def _ping(address: Address, timeout: float) -> bytes:
 
 
 def _handshake(address: Address, url: Url, timeout: float) -> OSError | None:
-    """Make a TLS handshake without verifying the server, and return its error, if any."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    """Make a TLS handshake, and return its error, if any."""
     try:
-        if url.cert_file:
-            password = url.tls_options.get("ssl_password", "")
-            context.load_cert_chain(url.cert_file, url.key_file or None, lambda: password)
-        with (
-            socket.create_connection(address, timeout) as sock,
-            context.wrap_socket(sock, server_hostname=address[0]) as tls,
-        ):
+        with _connect(address, timeout, url) as sock:
             if url.tls:  # TLS 1.3 rejects a client's certificate only after the handshake
-                tls.recv(1)
+                sock.recv(1)
     except OSError as error:
         return error
     return None
+
+
+def _connect(address: Address, timeout: float, tls: Url | None) -> socket.socket:
+    """Open a connection. With ``tls``, use its client certificate and do not verify the server."""
+    if tls is None:
+        return socket.create_connection(address, timeout)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    if tls.cert_file:
+        password = tls.tls_options.get("ssl_password", "")
+        context.load_cert_chain(tls.cert_file, tls.key_file or None, lambda: password)
+    with socket.create_connection(address, timeout) as sock:
+        return context.wrap_socket(sock, server_hostname=address[0])  # takes over the descriptor

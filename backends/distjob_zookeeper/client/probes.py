@@ -12,6 +12,7 @@ import ssl
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from distjob.backend.transport import proxy_outage
 from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE, UNREACHABLE_ADVICE, Cause
 from distjob_zookeeper.settings import format_address
 
@@ -121,6 +122,8 @@ def _diagnose_server(client: KazooClient, server: Server, timeout: float) -> Cau
         response = ""
     except OSError as error:
         return Cause(f"cannot connect ({error.strerror or 'no answer'})", UNREACHABLE_ADVICE)
+    if outage := proxy_outage(response.encode()):
+        return Cause(*outage)
     if "not currently serving" in response:
         advice = "it is starting or has no majority; check that the other servers are up"
         return Cause("the server is not serving requests", advice)

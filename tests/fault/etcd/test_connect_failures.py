@@ -99,6 +99,18 @@ def test_server_of_another_protocol_is_a_wrong_setting(fails: Check, etcd_server
         fails("https:// to HTTP/1", ConfigError, "does not use TLS", f"https://{address}")
 
 
+@pytest.mark.parametrize("status", [502, 503, 504])
+def test_http_error_of_a_proxy_without_a_server_is_an_outage(fails: Check, status: int) -> None:
+    def answer_http(connection: socket.socket) -> None:
+        connection.sendall(b"HTTP/1.0 %d No Server\r\n\r\n" % status)
+        while connection.recv(4096):
+            pass
+
+    with serving(answer_http) as address:
+        words = f"HTTP {status}.*behind the proxy"
+        fails(f"a proxy answers HTTP {status}", BackendUnavailable, words, address)
+
+
 def test_wrong_setting_may_pass_while_another_member_is_down(
     fails: Check, etcd_server: EtcdNode, certificates: Path
 ) -> None:

@@ -11,6 +11,7 @@ import contextlib
 import os
 import socket
 import socketserver
+import ssl
 import threading
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
@@ -55,14 +56,20 @@ def expect(api: str) -> Expect:
 
 
 @contextlib.contextmanager
-def listener(reply: bytes) -> Iterator[str]:
+def listener(reply: bytes, tls: ssl.SSLContext | None = None) -> Iterator[str]:
     """Yield the address of a server that reads once, sends ``reply`` and closes the connection."""
 
     class Handler(socketserver.BaseRequestHandler):
         def handle(self) -> None:
-            with contextlib.suppress(OSError):
-                self.request.recv(65536)
-                self.request.sendall(reply)
+            with (
+                contextlib.suppress(OSError),
+                tls.wrap_socket(self.request, server_side=True) if tls else self.request as sock,
+            ):
+                sock.recv(65536)
+                sock.sendall(reply)
+                sock.shutdown(socket.SHUT_WR)
+                while tls and sock.recv(65536):  # unread data would reset the connection
+                    pass
 
     with socketserver.TCPServer(("127.0.0.1", 0), Handler) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
@@ -134,6 +141,17 @@ def test_frozen_tls_server_is_an_outage(expect: Expect, own: OwnServer) -> None:
 def test_other_protocol_is_a_configuration_error(expect: Expect, scheme: str, advice: str) -> None:
     with listener(b"HTTP/1.1 400 Bad Request\r\n\r\n") as address:
         expect(ConfigError, advice, url=f"{scheme}://{address}")
+
+
+def test_http_503_from_a_proxy_is_an_outage(expect: Expect, tmp_path: Path) -> None:
+    reply, advice = b"HTTP/1.1 503 Service Unavailable\r\n\r\n", "HTTP 503.*behind the proxy"
+    with listener(reply) as address:
+        expect(BackendUnavailable, advice, url=f"redis://{address}")
+    ca, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.issue_cert("127.0.0.1").configure_cert(context)
+    ca.cert_pem.write_to_path(ca_file := str(tmp_path / "ca.crt"))
+    with listener(reply, context) as address:
+        expect(BackendUnavailable, advice, url=f"rediss://{address}", ca_file=ca_file)
 
 
 def test_protected_mode_is_a_configuration_error(expect: Expect) -> None:
