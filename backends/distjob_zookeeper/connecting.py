@@ -10,6 +10,7 @@ of the write, and a fencing token is such a version.
 
 from __future__ import annotations
 
+import logging
 import posixpath
 from contextlib import suppress
 from functools import partial
@@ -45,6 +46,8 @@ from distjob_zookeeper.layout import (
 
 _ENSEMBLE_CONFIG = "/zookeeper/config"
 """The node in which each server of an ensemble lists all members."""
+log = logging.getLogger("distjob.zookeeper")
+
 _SHARED_PERMISSIONS = Permissions.READ | Permissions.CREATE | Permissions.DELETE
 """The permissions that a new ancestor of the namespace's root inherits from the node above it.
 
@@ -245,9 +248,8 @@ async def _create_root(connection: Connection, root: str) -> None:
         if (acl := await _read_acl(connection, parent)) is None:
             missing.insert(0, parent)
     shared_acl = None  # the client's default
-    if own_acl := connection.client.default_acl:
-        inherited = (ACL(entry.perms & _SHARED_PERMISSIONS, entry.id) for entry in acl)
-        shared_acl = [*own_acl, *(entry for entry in inherited if entry.perms)]
+    if len(missing) > 1 and (own_acl := connection.client.default_acl):
+        shared_acl = [*own_acl, *_inherit(connection, acl, missing[-2])]
 
     def build(path: str, txn: Any) -> None:
         txn.create(path, acl=None if path == root else shared_acl)
@@ -266,6 +268,28 @@ async def _create_root(connection: Connection, root: str) -> None:
                     "use another chroot in zookeeper.hosts"
                 )
                 raise Fault(msg, advice, unfit=True) from fault
+
+
+def _inherit(connection: Connection, acl: list[ACL], path: str) -> list[ACL]:
+    """Return the entries of ``acl`` that the new node ``path`` inherits, and warn of lost users.
+
+    For a user without ADMIN, the server replaces the password hash of each digest entry with "x".
+    Such an entry matches no user, so it cannot be copied.
+    """
+    entries = [
+        ACL(e.perms & _SHARED_PERMISSIONS, e.id) for e in acl if e.perms & _SHARED_PERMISSIONS
+    ]
+    masked = [e for e in entries if e.id.scheme == "digest" and e.id.id.endswith(":x")]
+    users = {entry.id.id.partition(":")[0] for entry in masked if entry.perms & Permissions.CREATE}
+    if others := users - {login.partition(":")[0] for _, login in connection.client.auth_data}:
+        log.warning(
+            "%s: %s does not inherit the permissions of %s, because this user lacks ADMIN on the "
+            "node above it; if they need namespaces of their own, grant them CREATE with setAcl",
+            connection.where,
+            path,
+            ", ".join(sorted(others)),
+        )
+    return [entry for entry in entries if entry not in masked]
 
 
 async def _read_acl(connection: Connection, path: str) -> list[ACL] | None:

@@ -93,18 +93,20 @@ def _tls_loader(settings: ZookeeperSettings) -> Callable[[], ssl.SSLContext]:
 class _Login:
     """The credentials of one store's kazoo clients, which follow changes of their files.
 
-    With ``digest``, the password is part of the identity in each node's ACL. So a new password is
-    presented in addition to the earlier ones, without which the client would lose its own nodes.
+    With ``digest``, the password is part of the identity in each node's ACL. So the first password
+    is presented in addition to the latest, because the client would otherwise lose its own nodes.
+    Those in between are dropped: each presented password gets all permissions on new nodes.
     """
 
     def __init__(self, settings: ZookeeperSettings) -> None:
         self._settings = settings
         self._sasl = {"mechanism": "DIGEST-MD5"}
         """The SASL options. kazoo keeps a reference, and reads them at each login."""
-        self._digests: set[tuple[str, str]] = set()
+        self._seen: set[tuple[str, str]] = set()
+        """Every digest login that was read, to tell them from those that a recipe has added."""
         if settings.auth == "sasl" and importlib.util.find_spec("puresasl") is None:
             raise ConfigError(missing_extra('zookeeper.auth "sasl"', "zookeeper-sasl"))
-        self._read()
+        self._first = self._latest = self._read()
 
     def options(self) -> dict[str, Any]:
         """Return the `KazooClient` arguments for authentication and the default ACL."""
@@ -112,15 +114,17 @@ class _Login:
             return {}
         if self._settings.auth == "sasl":
             return {"default_acl": CREATOR_ALL_ACL, "sasl_options": self._sasl}
-        return {"default_acl": CREATOR_ALL_ACL, "auth_data": sorted(self._digests)}
+        return {"default_acl": CREATOR_ALL_ACL, "auth_data": sorted({self._first, self._latest})}
 
     def refresh(self, client: KazooClient) -> None:
         """Read the credentials again, for the next login of ``client``."""
-        self._read()
-        if self._digests.intersection(client.auth_data):  # unless a recipe has replaced them
-            client.auth_data.update(self._digests)
+        self._latest = latest = self._read()
+        if self._first in client.auth_data:  # unless a recipe has replaced the credentials
+            client.auth_data = (client.auth_data - self._seen) | {self._first, latest}
 
-    def _read(self) -> None:
+    def _read(self) -> tuple[str, str]:
+        """Update the SASL options, and return the digest login."""
         user, password = current(self._settings.user), current(self._settings.password)
         self._sasl.update(username=user, password=password)
-        self._digests.add(("digest", f"{user}:{password}"))
+        self._seen.add(digest := ("digest", f"{user}:{password}"))
+        return digest

@@ -10,7 +10,7 @@ import shutil
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -197,21 +197,37 @@ def test_sasl_on_a_server_without_it_is_a_config_error(connect: Connect, hosts: 
         connect(hosts=hosts, **SASL)
 
 
-def test_port_of_a_web_server_is_a_config_error(connect: Connect) -> None:
-    """A likely mistake, because ZooKeeper's admin server speaks HTTP."""
+@contextmanager
+def http_server(status: str) -> Iterator[str]:
+    """Yield the address of a server that answers everything with the HTTP ``status``."""
 
     class Handler(BaseHTTPRequestHandler):
         def handle(self) -> None:
             self.request.recv(4096)
-            self.wfile.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+            self.wfile.write(f"HTTP/1.1 {status}\r\n\r\n".encode())
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.05,)).start()
         try:
-            with pytest.raises(ConfigError, match=r"not ZooKeeper: it answers 'HTTP.*clientPort"):
-                connect(hosts=f"127.0.0.1:{server.server_port}")
+            yield f"127.0.0.1:{server.server_port}"
         finally:
             server.shutdown()
+
+
+def test_port_of_a_web_server_is_a_config_error(connect: Connect) -> None:
+    """A likely mistake, because ZooKeeper's admin server speaks HTTP."""
+    message = r"not ZooKeeper: it answers 'HTTP.*clientPort"
+    with http_server("400 Bad Request") as address, pytest.raises(ConfigError, match=message):
+        connect(hosts=address)
+
+
+@pytest.mark.second_tier
+def test_http_503_from_a_proxy_is_an_outage(connect: Connect) -> None:
+    with (
+        http_server("503 Service Unavailable") as address,
+        pytest.raises(BackendUnavailable, match=r"HTTP 503.*behind the proxy"),
+    ):
+        connect(hosts=address, timeout=SHORT)
 
 
 # -- outages --------------------------------------------------------------------------------------
@@ -344,6 +360,24 @@ def test_new_digest_password_is_presented_together_with_the_old_one(
     committed(store, "vm", b"x", session)
 
 
+def test_replaced_digest_password_gets_no_rights_on_new_nodes_unless_it_was_the_first(
+    connect: Connect, proxy: Proxy, admin: KazooClient, fresh_namespace: str, tmp_path: Path
+) -> None:
+    file = tmp_path / "password"
+    file.write_text("first")
+    layout = Layout(fresh_namespace, chroot := f"/{fresh_namespace}")
+    store = connect(hosts=proxy.address + chroot, user="distjob", password_file=str(file))
+    session = store.open_session(TTL, "me")
+    admin.add_auth("digest", ":".join(SUPERUSER))
+    for password in ("sec", "second"):
+        file.write_text(password)
+        proxy.cut()
+        assert_survives(store, session)
+        committed(store, password, b"x", session)
+        expected = {make_digest_acl("distjob", word).id for word in ("first", password)}
+        assert {acl.id for acl in admin.get_acls(layout.vm(password))[0]} == expected
+
+
 # -- servers that several users share -------------------------------------------------------------
 
 
@@ -368,6 +402,27 @@ def test_shared_nodes_admit_only_the_users_of_their_parent(
         connect(name, hosts=hosts + top, user=name, password="secret")
     admin.add_auth("digest", ":".join(SUPERUSER))
     assert {acl.id.scheme for acl in admin.get_acls(f"{top}/distjob")[0]} == {"digest"}
+
+
+def test_masked_users_of_the_parent_are_reported_and_not_copied(
+    connect: Connect,
+    hosts: str,
+    admin: KazooClient,
+    fresh_namespace: str,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The server hides the password hashes in an ACL from a user without ADMIN."""
+    top, shared = f"/{fresh_namespace}", f"/{fresh_namespace}/distjob"
+    acl = [make_digest_acl(name, "secret", read=True, create=True) for name in ("a", "b")]
+    admin.create(top, acl=acl)
+    connect("a", hosts=hosts + top, user="a", password="secret")
+    admin.add_auth("digest", ":".join(SUPERUSER))
+    assert [entry.id for entry in admin.get_acls(shared)[0]] == [acl[0].id]
+    assert f"{shared} does not inherit the permissions of b," in caplog.text
+    with pytest.raises(ConfigError, match=f"grant this user CREATE on {shared} "):
+        connect("b", hosts=hosts + top, user="b", password="secret")
+    admin.set_acls(shared, acl)
+    connect("b", hosts=hosts + top, user="b", password="secret")
 
 
 def test_missing_permission_to_create_the_namespace_names_the_node(
