@@ -46,7 +46,7 @@ from distjob.validation import check_vm
 
 if TYPE_CHECKING:
     from starlette.requests import Request
-    from starlette.types import ASGIApp
+    from starlette.types import ASGIApp, Receive, Scope, Send
 
 MAX_STREAMS = 1_000
 _MEDIA_TYPES = {
@@ -68,7 +68,10 @@ _ERROR_STATUS_CODES: tuple[tuple[type[DistjobError], int], ...] = (
 
 
 def create_app(
-    poller: Poller, tokens: TokenFile | None, allowed_hosts: Collection[str] | None
+    poller: Poller,
+    tokens: TokenFile | None,
+    allowed_hosts: Collection[str] | None,
+    connection_limit: int = 2 * MAX_STREAMS,
 ) -> ASGIApp:
     """Build the ASGI application.
 
@@ -76,15 +79,15 @@ def create_app(
         poller: The source of the job data.
         tokens: The users who may abort, discard and evict. None makes the server read-only.
         allowed_hosts: The accepted values of the ``Host`` header. None accepts any.
+        connection_limit: The server's limit. Event streams leave a quarter for other requests.
     """
-    reads, actions = (
-        _ReadHandlers(poller, writable=tokens is not None),
-        ActionHandlers(poller, tokens),
-    )
+    max_streams = min(MAX_STREAMS, connection_limit * 3 // 4)
+    events = _EventStreams(poller, max_streams, writable=tokens is not None)
+    reads, actions = _ReadHandlers(poller), ActionHandlers(poller, tokens)
     routes = [
         Route("/v1/vms", reads.vms),
         Route("/v1/vms/{vm:path}", reads.vm),
-        Route("/v1/events", reads.events),
+        Route("/v1/events", events, methods=["GET"]),
         Route("/metrics", reads.metrics),
         Route("/healthz", reads.healthz),
         Route("/readyz", reads.readyz),
@@ -141,12 +144,37 @@ async def _paced(chunks: Iterable[bytes]) -> AsyncIterator[bytes]:
         await asyncio.sleep(0)
 
 
-class _ReadHandlers:
-    """The handlers of the endpoints that need no token."""
+class _EventStreams:
+    """An ASGI endpoint that streams server-sent events: the full snapshot, then each change."""
 
-    def __init__(self, poller: Poller, *, writable: bool) -> None:
+    def __init__(self, poller: Poller, limit: int, *, writable: bool) -> None:
         self._poller = poller
+        self._limit = limit
         self._writable = writable
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if self._poller.stream_count >= self._limit:
+            raise HTTPException(503, f"too many open event streams; the limit is {self._limit}")
+        # Count the stream before the first await, or simultaneous requests all pass the check.
+        with self._poller.count_stream():
+            response = StreamingResponse(
+                self._event_frames(), media_type="text/event-stream", headers=_UNBUFFERED
+            )
+            await response(scope, receive, send)
+
+    async def _event_frames(self) -> AsyncIterator[bytes]:
+        hello = {"writable": self._writable, "namespace": self._poller.namespace}
+        yield b"event: hello\ndata: " + msgspec.json.encode(hello) + b"\n\n"
+        async for update in self._poller.stream():
+            async for chunk in _paced(chain([b"data: "], update, [b"\n\n"])):
+                yield chunk
+
+
+class _ReadHandlers:
+    """The handlers of the other endpoints that need no token."""
+
+    def __init__(self, poller: Poller) -> None:
+        self._poller = poller
 
     async def vms(self, _: Request) -> Response:
         """Return all busy VMs, or status 503 if the store cannot be read."""
@@ -168,21 +196,6 @@ class _ReadHandlers:
         idle = VMStatus(vm=vm, version=ABSENT, holders=(), waiters=(), mask=None)
         # "strip" is the VM's recent history, which the page draws as a coloured strip.
         return JSONResponse(status_to_dict(idle, clock.wall()) | {"strip": []})
-
-    async def events(self, _: Request) -> Response:
-        """Stream server-sent events: first the full snapshot, then each change."""
-        if self._poller.stream_count >= MAX_STREAMS:
-            raise HTTPException(503, f"too many open event streams; the limit is {MAX_STREAMS}")
-        return StreamingResponse(
-            self._event_frames(), media_type="text/event-stream", headers=_UNBUFFERED
-        )
-
-    async def _event_frames(self) -> AsyncIterator[bytes]:
-        hello = {"writable": self._writable, "namespace": self._poller.namespace}
-        yield b"event: hello\ndata: " + msgspec.json.encode(hello) + b"\n\n"
-        async for update in self._poller.stream():
-            async for chunk in _paced(chain([b"data: "], update, [b"\n\n"])):
-                yield chunk
 
     async def metrics(self, _: Request) -> Response:
         """Return the Prometheus metrics."""

@@ -96,26 +96,26 @@ class Poller:
 
         An empty update is sent after `HEARTBEAT_INTERVAL` seconds without a change.
         """
-        with self._count_stream():
-            await self.fresh_snapshot()
-            # Revision 0 requests the full snapshot.
-            revision, sent_at = 0, float("-inf")
-            while not self._closing:
-                poll_finished, now = self._poll_finished, clock.monotonic()
-                if (
-                    self.snapshot.revision != revision
-                    or now - sent_at >= HEARTBEAT_INTERVAL
-                    or not revision
-                ):
-                    chunks = self.snapshot.changes_since(revision, clock.wall())
-                    revision, sent_at = self.snapshot.revision, now
-                    yield chunks
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(HEARTBEAT_INTERVAL):
-                        await poll_finished.wait()
+        await self.fresh_snapshot()
+        # Revision 0 requests the full snapshot.
+        revision, sent_at = 0, float("-inf")
+        while not self._closing:
+            poll_finished, now = self._poll_finished, clock.monotonic()
+            if (
+                self.snapshot.revision != revision
+                or now - sent_at >= HEARTBEAT_INTERVAL
+                or not revision
+            ):
+                chunks = self.snapshot.changes_since(revision, clock.wall())
+                revision, sent_at = self.snapshot.revision, now
+                yield chunks
+            with suppress(TimeoutError):
+                async with asyncio.timeout(HEARTBEAT_INTERVAL):
+                    await poll_finished.wait()
 
     @contextmanager
-    def _count_stream(self) -> Iterator[None]:
+    def count_stream(self) -> Iterator[None]:
+        """Count one open event stream during the block. Use `stream` inside it."""
         self.stream_count += 1
         try:
             yield

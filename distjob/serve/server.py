@@ -90,9 +90,10 @@ async def _serve(
 ) -> None:
     # Accepted sockets inherit this option.
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+    connection_limit = raise_descriptor_limit()
     config = uvicorn.Config(
-        create_app(poller, tokens, allowed_hosts),
-        http=limited_protocol(raise_descriptor_limit()),
+        create_app(poller, tokens, allowed_hosts, connection_limit),
+        http=limited_protocol(connection_limit),
         backlog=ACCEPT_BATCH,
         ws="none",
         lifespan="off",

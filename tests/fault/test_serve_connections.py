@@ -5,6 +5,7 @@ from __future__ import annotations
 import resource
 import select
 import socket
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -74,6 +75,27 @@ def test_silent_connections_beyond_the_file_limit_do_not_block_healthz(
             with connect(settings) as jobs, jobs.begin("vm", "modify"):
                 assert any(update["vms"] for update in stream)
         assert logged(server) == []
+
+
+def test_event_streams_that_begin_together_leave_connections_for_healthz(
+    settings: Any, tmp_path: Path, sockets: ExitStack
+) -> None:
+    """256 open files allow 128 connections, of which 96 may be streams."""
+    limit = "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))"
+    with run_serve(settings, tmp_path, setup=f"{limit}; {TIMEOUT.format(600)}") as server:
+        clients = [send(server, sockets, "GET /v1/events HTTP/1.1\r\n") for _ in range(120)]
+        for client in clients:
+            client.sendall(b"Host: localhost\r\n\r\n")
+        statuses = Counter(client.recv(12) for client in clients)
+        assert statuses == {b"HTTP/1.1 200": 96, b"HTTP/1.1 503": 24}
+        for _ in range(20):
+            client = send(server, sockets, "GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert client.recv(12) == b"HTTP/1.1 503"
+        assert server.request("/healthz").status == 200
+        sockets.close()
+        until(lambda: b"\ndistjob_serve_streams 0.0" in server.request("/metrics").body)
+        with server.events() as stream:
+            next(stream)
 
 
 def test_incomplete_requests_are_disconnected_and_an_event_stream_is_not(
