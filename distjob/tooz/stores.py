@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
-from urllib.parse import SplitResult, unquote, urlencode
+from urllib.parse import SplitResult, quote, unquote, urlencode
 
 from distjob.config.backends import url_to_mapping
 from distjob.errors import ConfigError
@@ -76,8 +76,8 @@ def _redis(scheme: str, url: SplitResult, options: Options) -> dict[str, Any]:
             raise ConfigError(f"{name} requires the option 'sentinel', the name of the primary")
     if not url.netloc.rpartition("@")[2] and url.path.strip("/"):
         scheme = "unix"
-    # The backend checks the remaining options.
-    query = urlencode([(name, last(options, name)) for name in list(options)])
+    # The backend checks the remaining options. It does not read "+" as a space.
+    query = urlencode([(name, last(options, name)) for name in list(options)], quote_via=quote)
     return {"url": f"{scheme}://{url.netloc}{url.path}" + (f"?{query}" if query else "")}
 
 

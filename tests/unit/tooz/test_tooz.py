@@ -301,6 +301,7 @@ def test_invalid_url_fails_at_start(url: str, message: str) -> None:
     ("url", "section"),
     [
         ("redis://:pw@h:1?db=2&socket_timeout=60", {"redis": {"url": "redis://:pw@h:1?db=2"}}),
+        ("redis://h?client_name=a%20b%2Bc", {"redis": {"url": "redis://h?client_name=a%20b%2Bc"}}),
         ("redis://:pw@/run/redis.sock", {"redis": {"url": "unix://:pw@/run/redis.sock"}}),
         (
             (
