@@ -14,6 +14,7 @@ from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob_sqlite.clocks import clock_name
 from distjob_sqlite.database import Database
+from distjob_sqlite.faults import descriptor_fault
 from distjob_sqlite.feed import SqliteFeed
 from distjob_sqlite.identity import check_identity
 from distjob_sqlite.paths import create_default_directory, resolve_path
@@ -39,7 +40,7 @@ async def open_source(
         local_clock = clock_name()
     except OSError as error:
         msg = "the SQLite backend needs Linux: the boot id of this host cannot be read"
-        raise ConfigError(msg) from error
+        raise descriptor_fault(settings.path, error) or ConfigError(msg) from error
     identity = identity or Identity(namespace, ttl)
     path, timeout = resolve_path(settings.path), min(settings.busy_timeout, ttl)
     databases: list[Database] = []

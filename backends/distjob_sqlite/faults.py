@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import pwd
 import stat
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from distjob.backend.source import Fault
 from distjob.errors import RecordError
 from distjob.sqlitefile.faults import FileFault
 
+_DESCRIPTORS_TO_CONNECT = 8
+"""More file descriptors than a connect needs. A failed attempt has closed its own again."""
 _ADVICE = {
     FileFault.BUSY: "look for a backup tool or a shell with an open transaction",
     FileFault.DISK: "check the disk, its free space and the file's owner",
@@ -37,6 +40,8 @@ def translate_fault(
         connecting: Whether the file is being opened for the first time.
         unanswered: Whether the problem hit a commit that may have been applied.
     """
+    if connecting and fault is FileFault.UNUSABLE and (shortage := _lack_of_descriptors(path)):
+        return shortage
     if connecting and fault is FileFault.UNUSABLE and _is_out_of_inodes(path.parent):
         return Fault(f"{path}: {detail}", "the disk has no free inodes; delete some files")
     # `unfit` marks a permanent error, which a retry cannot fix.
@@ -48,6 +53,14 @@ def translate_fault(
         # `made` says whether the write was applied: "no", or "unknown" if it may have been.
         return Fault(f"{path}: {detail}", _ADVICE[fault], made="unknown" if unanswered else "no")
     return corruption_error(path, detail)
+
+
+def descriptor_fault(path: Path | str, error: OSError) -> Fault | None:
+    """Return a temporary fault if ``error`` says that no file descriptor is left."""
+    if error.errno not in (errno.EMFILE, errno.ENFILE):
+        return None
+    advice = "close some, or raise the limit (ulimit -n; with systemd: LimitNOFILE)"
+    return Fault(f"{path}: too many open files", advice)
 
 
 def corruption_error(path: Path, detail: str) -> RecordError:
@@ -85,6 +98,17 @@ def _advice_for_path(path: Path) -> str:
             if owner != os.geteuid():
                 return f"this user cannot write to {target}: run as the owner, {_user_name(owner)}"
     return "it must be a writable SQLite file in a writable directory, or not exist yet"
+
+
+def _lack_of_descriptors(path: Path) -> Fault | None:
+    """Return a fault if too few files can be opened. SQLite's error does not include the errno."""
+    try:
+        with ExitStack() as opened:
+            for _ in range(_DESCRIPTORS_TO_CONNECT):
+                opened.callback(os.close, os.open("/", os.O_PATH))
+    except OSError as error:
+        return descriptor_fault(path, error)
+    return None
 
 
 def _is_out_of_inodes(folder: Path) -> bool:
