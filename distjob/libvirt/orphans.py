@@ -24,7 +24,7 @@ from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import CALL, EXCLUSIVE, OWNER, SOURCE_ID, SOURCE_STATE, as_label
 from distjob.rules.ticket import Left
 
-_OPERATIONS = {
+_OPERATIONS: dict[AsyncJob, tuple[int, str | tuple[str, ...]]] = {
     AsyncJob.MIGRATION_OUT: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
     AsyncJob.MIGRATION_IN: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
     AsyncJob.SAVE: (libvirt.VIR_DOMAIN_JOB_OPERATION_SAVE, ("virDomainSave", "virDomainManaged")),
