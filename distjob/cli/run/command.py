@@ -9,11 +9,13 @@ slot; a guard uses it to refuse earlier holders. An *evicted* job was removed by
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from math import inf
 from pathlib import Path
 
 import click
 
+from distjob.cli.libvirt import idle_host_of
 from distjob.cli.names import begin_async_jobs, resolve_for_begin
 from distjob.cli.options import (
     EnumChoice,
@@ -34,6 +36,7 @@ from distjob.cli.run.execute import (
 from distjob.cli.run.watchdog import Policy
 from distjob.client import Client
 from distjob.config import load
+from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease, Leases
 from distjob.rules.jobs import (
     MIGRATION_OUT_MASK,
@@ -44,7 +47,7 @@ from distjob.rules.jobs import (
     Job,
     OnOwnerLoss,
 )
-from distjob.rules.labels import CALL, PLACED, SOURCE, as_label
+from distjob.rules.labels import CALL, PLACED, SOURCE, SOURCE_ID, as_label
 from distjob.validation import check_vm
 
 
@@ -109,18 +112,16 @@ def run(
     give --leave-running. "distjob abort" sends SIGTERM to all processes of COMMAND.
 
     With --on-owner-loss orphan, the job stays without an owner if this process or COMMAND is killed
-    or stopped, because its work may continue. "distjob libvirt sync" ends the job of a finished
-    migration, and "distjob discard" any other.
+    or stopped, or COMMAND fails, because its work may continue. "distjob discard" ends it. For a
+    migration out of one VM this is the default, but after a failure only if the guest's placement
+    or LIBVIRT_DEFAULT_URI shows the source. "distjob libvirt sync" then ends the job, too.
 
     Exit codes: that of COMMAND, or 128+N after signal N; 70 if the job was lost or aborted, --hold
     expired, or the store did not confirm the job's end; 75 if the job did not begin in time; 77 if
     the request was evicted; 78 if the settings are invalid; 126 if COMMAND cannot be executed; 127
     if it was not found.
     """
-    if kind and (job or agent):
-        raise click.UsageError("--async cannot be combined with --job or --agent")
-    if not (kind or job or agent):
-        raise click.UsageError("no job type given: use --job, --agent or --async")
+    job_type = _job_type(job, agent, kind)
     for option, value in (("--mask", mask), ("--on-owner-loss", on_owner_loss)):
         if value and not kind:
             raise click.UsageError(f"{option} needs --async")
@@ -139,7 +140,6 @@ def run(
         labels = resolve_for_begin(client, vms)
         if kind and len(vms) == 1:
             *_, vm = labels  # the guest's UUID, if the name has one
-            labels[vm] |= _migration_labels(client, vm, command[0]) if migrates else {}
             jobs = begin_async_jobs(
                 client,
                 labels,
@@ -150,13 +150,15 @@ def run(
                 wait=wait,
             )
             lease, leases = jobs[vm], Leases(dict(jobs))
+            if migrates:
+                _record_source(client, lease, command[0])
         else:
-            requests = dict.fromkeys(labels, _job_type(job, agent, kind))
+            requests = dict.fromkeys(labels, job_type)
             leases = client.begin_many(requests, api=api, labels=labels, wait=wait)
 
         def finish(code: int) -> None:
             if orphans:
-                _end_or_detach(lease, code)
+                _end_or_detach(lease, code, explicit=on_owner_loss is not None)
             if not leases.ended:
                 leases.end()
 
@@ -174,28 +176,55 @@ def run(
         sys.exit(code)
 
 
-def _migration_labels(client: Client, vm: str, program: str) -> dict[str, str]:
-    """Return the labels by which ``distjob libvirt sync`` recognizes an orphaned migration."""
-    labels, placement = {CALL: as_label(Path(program).name)}, client.placement(vm)
-    if len(placement.hosts) == 1:
-        labels[SOURCE] = labels[PLACED] = as_label(placement.hosts[0])
-    return labels
+def _record_source(client: Client, lease: AsyncJobLease, program: str) -> None:
+    """Set the labels by which ``distjob libvirt sync`` ends the orphan of a migration.
+
+    They are read after the grant, because the request may have waited behind another migration.
+    """
+    try:
+        labels = {**lease.labels, CALL: as_label(Path(program).name)}
+        if host := idle_host_of(lease.vm):
+            labels[SOURCE], labels[SOURCE_ID] = host
+        if len(placed := client.placement(lease.vm).hosts) == 1:
+            labels[SOURCE] = labels[PLACED] = as_label(placed[0])
+        lease.set_labels(labels)
+    except BaseException:
+        with suppress(DistjobError):
+            lease.end()  # the command has not run, so no orphan must stay
+        raise
 
 
-def _end_or_detach(lease: AsyncJobLease, code: int) -> None:
-    """End an orphaning job if its command has exited by itself. Otherwise its work may continue."""
-    if code != EX_LOST and code <= 128:
+def _end_or_detach(lease: AsyncJobLease, code: int, *, explicit: bool) -> None:
+    """End an orphaning job, or detach it if its work may continue.
+
+    ``explicit`` is whether the user gave ``--on-owner-loss orphan``.
+    """
+    source_known = SOURCE in lease.labels
+    if code == EX_LOST or code > 128:
+        stays = True
+    elif code in (0, 126, 127):  # the command has succeeded, or has not run
+        stays = False
+    elif SOURCE_ID in lease.labels:
+        stays = (host := idle_host_of(lease.vm)) is None or host[1] != lease.labels[SOURCE_ID]
+    else:
+        # No sync could end a job without a source, so by default a failure must not leave one.
+        stays = source_known or explicit
+    if not stays:
         lease.end()
         return
     lease.detach()
     print_message(
         f"VM {lease.vm!r}: {lease.job} stays without an owner, because its work may continue."
-        " When it is over, run distjob libvirt sync or distjob discard"
+        f" When it is over, run {'distjob libvirt sync or ' if source_known else ''}distjob discard"
     )
 
 
 def _job_type(job: str | None, agent: str | None, kind: str | None) -> AnyJobLike:
     """Return the job type that ``--job``, ``--agent`` and ``--async`` select."""
+    if kind and (job or agent):
+        raise click.UsageError("--async cannot be combined with --job or --agent")
+    if not (kind or job or agent):
+        raise click.UsageError("no job type given: use --job, --agent or --async")
     if kind:
         return AsyncJob(kind)
     if job and agent:

@@ -364,18 +364,22 @@ def test_command_stopped_after_the_deadline_is_reported_as_too_late(harness: Run
     [
         (("--async", "migration-out"), "kill -KILL $$", True),
         (("--async", "migration-out"), "exit 1", False),
+        (("--async", "migration-out", "--on-owner-loss", "orphan"), "exit 1", True),
+        (("--async", "migration-out", "--on-owner-loss", "orphan"), "no-such-command", False),
+        (("--async", "migration-out", "--on-owner-loss", "orphan"), "exit 0", False),
         (("--async", "migration-out", "--on-owner-loss", "release"), "kill -KILL $$", False),
         (("--async", "backup", "--on-owner-loss", "orphan"), "kill -KILL $$", True),
         (("--async", "backup"), "kill -KILL $$", False),
     ],
 )
-def test_orphaning_job_stays_if_its_command_is_killed(
+def test_orphaning_job_stays_if_its_work_may_continue(
     harness: RunHarness, options: tuple[str, ...], script: str, *, stays: bool
 ) -> None:
     _, _, err = wait_for_exit(harness.run("sh", "-c", script, options=options))
     with harness.client() as client:
         # `long` is the VM's async job: a long job, such as a migration.
         assert (client.status("vm").long is not None) == stays == ("stays without an owner" in err)
+    assert "libvirt sync" not in err  # it cannot end a job whose host is unknown
 
 
 def test_on_owner_loss_without_an_async_job_is_refused(harness: RunHarness) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -30,7 +32,7 @@ dom.migrateToURI3(target, {"migrate_uri": socket, "bandwidth": 1}, flags)
 
 @pytest.fixture
 def config(hooked_hosts, request, tmp_path, fresh_namespace):
-    store = settings_of("redis", request, tmp_path, fresh_namespace) | {"session": {"ttl": 10}}
+    store = settings_of("redis", request, tmp_path, fresh_namespace)
     for host in hooked_hosts:
         host.configure(store)
     (file := tmp_path / "distjob.json").write_text(json.dumps(store))
@@ -60,20 +62,26 @@ def migrating(guest, *command):
 
 def test_sync_on_the_target_ends_the_orphan_of_a_killed_controller(hooked_hosts, config, guest):
     (a, b), vm = hooked_hosts, guest.UUIDString()
+    short_ttl = config.with_name("short-ttl.json")
+    short_ttl.write_text(json.dumps(json.loads(config.read_text()) | {"session": {"ttl": 10}}))
     with (
         distjob.connect(config) as jobs,
         closing(Controller("asyncio", config)) as waiter,
         ThreadPoolExecutor() as pool,
     ):
-        with migrating(guest, "-c", CONTROLLER, config, a.uri, b.uri, b.migration_uri()):
+        with migrating(guest, "-c", CONTROLLER, short_ttl, a.uri, b.uri, b.migration_uri()):
             until(lambda: jobs.status(vm).long.labels["target"] == "host-b", TIMEOUT)
         until(jobs.orphans, TIMEOUT)
         assert jobs.status(vm).long.labels["source"] == "host-a"
-        waiting = pool.submit(lambda: waiter.do(waiter.domains.domain(guest).setMemory(40_000)))
         assert f"kept async migration out of 'web-1' ({vm})" in b.sync().stdout
+        waiting = pool.submit(lambda: waiter.do(waiter.domains.domain(guest).setMemory(40_000)))
+        until(lambda: jobs.status(vm).waiters, TIMEOUT)
         guest.migrateSetMaxSpeed(10_000)
         until(lambda: not guest.isActive(), TIMEOUT)
-        assert f"ended async migration out of 'web-1' ({vm})" in b.sync().stdout
+        until(lambda: jobs.placement(vm).hosts == ("host-b",), TIMEOUT)
+        sync = b.sync()
+        assert f"ended async migration out of 'web-1' ({vm})" in sync.stdout
+        assert "evicted" not in sync.stderr
         with pytest.raises(distjob.WrongHost, match="migrated to host host-b") as caught:
             waiting.result(TIMEOUT)
         assert caught.value.hosts == ("host-b",)
@@ -91,6 +99,33 @@ def test_sync_forwards_the_abort_of_run_to_a_peer_to_peer_migration(hooked_hosts
         assert guest.jobInfo()[0]  # libvirt continues without virsh
         assert jobs.status(vm).long.left == "detached"
         assert a.sync().returncode == 0
+        until(lambda: not guest.jobInfo()[0], TIMEOUT)
+        until(lambda: jobs.placement(vm).hosts == ("host-a",), TIMEOUT)
+        assert a.sync().returncode == 0
+        assert jobs.status(vm).idle
+
+
+def test_run_keeps_the_job_of_a_failed_virsh_until_sync_ends_it_without_placement(
+    hooked_hosts, config, monkeypatch
+):
+    a, b = hooked_hosts
+    for host in hooked_hosts:
+        host.configure(json.loads(config.read_text()), DISTJOB_HOOK_PLACEMENT="no")
+    guest = a.conn.createXML(guest_xml("web-1", ballast=a.ballast(120)))
+    vm, pid_file = guest.UUIDString(), config.with_name("virsh.pid")
+    monkeypatch.setenv("LIBVIRT_DEFAULT_URI", a.uri)
+    run = ("-m", "distjob", "run", vm, "--async", "migration-out", "--config", config, "--")
+    # The shell exits with 1 when virsh is killed, as virsh does when its connection breaks.
+    script = 'virsh migrate --live --p2p --bandwidth 1 web-1 "$@" & echo $! >"$0"; wait $!; exit 1'
+    with distjob.connect(config) as jobs:
+        assert subprocess.run([sys.executable, *run, "false"], check=False).returncode == 1
+        assert jobs.status(vm).idle  # libvirt has confirmed that nothing continues
+        with migrating(guest, *run, "sh", "-c", script, pid_file, b.uri, b.migration_uri()) as cli:
+            until(lambda: pid_file.exists() and pid_file.read_text(), TIMEOUT)
+            os.kill(int(pid_file.read_text()), signal.SIGKILL)
+            assert cli.wait(TIMEOUT) == 1
+        assert (jobs.status(vm).long.left, jobs.placement(vm).hosts) == ("detached", ())
+        guest.abortJob()
         until(lambda: not guest.jobInfo()[0], TIMEOUT)
         assert a.sync().returncode == 0
         assert jobs.status(vm).idle
