@@ -155,17 +155,19 @@ class Http2Channel:
             return connection
 
     def _timed_out(self, connection: Connection, timeout: float, *, sent: bool) -> Failure:
-        """Return the failure of a call that timed out, and retire the connections if it was sent.
+        """Return the failure of a call that timed out, and retire connections that may be dead.
 
-        An attempt to connect has its own timeout, so that short requests do not keep aborting it.
+        An unsent call retires them only if no other timeout would: an attempt to connect and each
+        request in flight have their own.
         """
+        stalled = sent or (connection.established and connection.wire.idle)
+        if stalled and not connection.retired:  # otherwise the newer connections are not suspect
+            for suspect in self._connections:
+                suspect.retire()
         if not sent:
             step = "waiting behind other requests" if connection.established else self._dialer.step
             text = f"timed out after {timeout:.2g} s while {step}"
             return Failure(Code.DEADLINE_EXCEEDED, text, before_send=True, advice=SILENT_ADVICE)
-        if not connection.retired:  # otherwise the newer connections are not suspect
-            for suspect in self._connections:
-                suspect.retire()
         return Failure(Code.DEADLINE_EXCEEDED, f"no reply within {timeout:.2g} s")
 
 

@@ -262,7 +262,7 @@ class LoopConnection(Connection):
             self.close()
 
     def close(self) -> None:
-        if self.ended:
+        if self.ended or os.getpid() != self._pid:
             return
         self._closing = True
         self._wake()

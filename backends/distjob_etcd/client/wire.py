@@ -176,6 +176,11 @@ class Wire:
         """Whether the connection has no calls and accepts none, so that it can be closed."""
         return self.refusal is not None and not self._active
 
+    @property
+    def idle(self) -> bool:
+        """Whether the connection accepts calls, but has no unary call in flight. Thread-safe."""
+        return self.refusal is None and not any(c.unary for c in self._active.copy().values())
+
     def start(self, call: Call) -> None:
         """Queue ``call``. `data_to_send` opens its stream."""
         if self.refusal is not None:
