@@ -240,6 +240,7 @@ def test_idle_vm_leaves_no_node(
     session = store.open_session(TTL, "me")
     before = nodes(admin, layout.root)
     for number in range(50):
+        assert store.keep_alive(session)
         first = store.commit(f"vm-{number}", ABSENT, b"x", session, ())
         assert isinstance(first, Committed)
         second = store.commit(f"vm-{number}", first.version, b"y", session, ())
