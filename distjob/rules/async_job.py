@@ -22,6 +22,7 @@ import msgspec
 
 from distjob.rules.eviction import acknowledge_eviction, eviction_of
 from distjob.rules.jobs import Job, Mask
+from distjob.rules.labels import copy_labels
 from distjob.rules.progress_time import with_progress_time
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Left, Progress, Ticket, Verdict
@@ -130,7 +131,8 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     if record.paused:  # the store refuses grants for now, and an adoption is a grant
         return Verdict.BUSY, record
     policy = running.ticket.on_owner_loss
-    new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy, more=running.ticket.more)
+    more = copy_labels(running.ticket.more, ticket.more)
+    new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy, more=more)
     # Token 0 marks a new grant: the version of the commit becomes its fencing token.
     adopted = _replace_async(record, running, ticket=new_owner, token=0, owner_gone=None)
     return Verdict.GRANTED, confirm(adopted, new_owner.id)

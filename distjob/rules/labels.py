@@ -72,6 +72,14 @@ def encode_labels(labels: Mapping[str, str]) -> msgspec.Raw:
     return msgspec.Raw(msgspec.json.encode(_Extension(dict(labels)), order="sorted"))
 
 
+def copy_labels(source: msgspec.Raw, target: msgspec.Raw) -> msgspec.Raw:
+    """Return the extension data ``target`` with the labels of ``source``, and no other field."""
+    if not (labels := decode_labels(source)):
+        return target
+    fields = msgspec.json.decode(target, type=dict[str, msgspec.Raw]) if target else {}
+    return msgspec.Raw(msgspec.json.encode({**fields, "labels": dict(labels)}, order="sorted"))
+
+
 def decode_labels(more: msgspec.Raw) -> Labels:
     """Return the labels in a ticket's extension data. Data of any other shape has no labels."""
     if not more:

@@ -487,3 +487,20 @@ def test_async_job_invariants_hold_after_any_sequence_of_actions(steps):
                 old_holder.abort,
             )
             assert new_holder.token == version
+
+
+@pytest.mark.parametrize(
+    ("old", "own", "expected"),
+    [
+        (b'{"trace":1}', b"", b""),
+        (b"", b'{"trace":2}', b'{"trace":2}'),
+        (b'{"labels":{"a":"b"},"trace":1}', b'{"trace":2}', b'{"labels":{"a":"b"},"trace":2}'),
+    ],
+)
+def test_adopter_keeps_its_own_extension_data_and_gets_only_the_labels(old, own, expected):
+    """A newer release may store data for each ticket, such as a trace id."""
+    owner = ticket(more=msgspec.Raw(old))
+    record = JobRecord().request(owner, wall=0.0)[1].at(1)
+    _, new = adopt(detach(record, owner.id, wall=1.0), ticket(session="s2", more=msgspec.Raw(own)))
+    assert new.async_.ticket.session == "s2"
+    assert bytes(new.async_.ticket.more) == expected
