@@ -104,7 +104,7 @@ def test_a_thousand_tasks_on_one_vm_are_served_in_order(
 
 @pytest.mark.second_tier
 def test_a_thousand_vms_share_round_trips(admin: redis.Redis, settings: dict[str, Any]) -> None:
-    """One connection carries the commits, another the wake-ups. Commits are sent in batches."""
+    """Commits, wake-ups and renewals have one connection each. Commits are sent in batches."""
 
     async def run() -> tuple[int, int, int]:
         before: Any = admin.info()
@@ -129,7 +129,7 @@ def test_a_thousand_vms_share_round_trips(admin: redis.Redis, settings: dict[str
     # One commit for each begin and each end. `reads` counts the server's socket reads.
     assert commits == 2 * 3 * TASKS
     assert reads < commits / 4
-    assert connections <= 2
+    assert connections <= 3
     assert remaining_keys(admin, settings) == []
 
 
