@@ -131,7 +131,10 @@ def _start_thread(call: Callable[[], T]) -> Future[T]:
         except BaseException as error:  # noqa: BLE001  the future raises it
             future.set_exception(error)
 
-    threading.Thread(target=run, name="distjob-aside").start()
+    # On eventlet's asyncio hub, an executor has real threads, whereas `Thread.start` fails.
+    executor = ThreadPoolExecutor(1, "distjob-aside")
+    executor.submit(run)
+    executor.shutdown(wait=False)
     return future
 
 
