@@ -19,7 +19,7 @@ import pytest
 
 import distjob
 from distjob import Client, Job, aio, connect
-from distjob.errors import BackendUnavailable, BadRequest, ConfigError, JobTimeout
+from distjob.errors import BadRequest, ConfigError, JobTimeout
 from distjob.hooks.logs import LogHook
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.leases import keep
@@ -92,8 +92,8 @@ def test_backend_name_used_as_a_path_suggests_a_url(name: str) -> None:
     ("url", "advice"),
     [
         ("redis://", "begin redis.url with rediss://"),
-        ("etcd://", "endpoints begin with https://"),
-        ("zookeeper://", "without zookeeper.tls"),
+        ("etcd://", "use https:// in etcd.endpoints"),
+        ("zookeeper://", "set zookeeper.tls to true"),
     ],
 )
 def test_plaintext_connection_to_a_tls_port_suggests_tls(
@@ -104,7 +104,7 @@ def test_plaintext_connection_to_a_tls_port_suggests_tls(
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        with pytest.raises(BackendUnavailable, match=advice):
+        with pytest.raises(ConfigError, match=advice):
             connect(f"{url}127.0.0.1:{server.server_port}")
         server.shutdown()
 
