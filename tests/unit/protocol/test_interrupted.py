@@ -126,6 +126,8 @@ class Tracer:
         return self._step
 
     def __enter__(self) -> Tracer:
+        # Python 3.12 reports opcodes only if a frame has asked for them before `settrace`.
+        sys._getframe().f_trace_opcodes = True
         sys.settrace(self)
         return self
 
