@@ -20,7 +20,7 @@ class FileText(str):
     """The text that a file had when the settings were loaded.
 
     Attributes:
-        path: The absolute path of the file. Symbolic links are followed anew on each read.
+        path: The absolute path of the file. Each read resolves symbolic links again.
         latest: The text from the last successful read.
     """
 

@@ -135,7 +135,7 @@ def _is_literal(name: str) -> bool:
 
 @dataclass
 class _Search:
-    """What the sources know about one name."""
+    """The results of looking up one guest name."""
 
     name: str
     found: set[str] = field(default_factory=set)

@@ -32,7 +32,7 @@ _RECIPES = {
     " **your_arguments))). distjob opens its own connections",
     **dict.fromkeys(("etcd3", "pyetcd", "grpc"), _ETCD_RECIPE),
 }
-"""What to pass to `connect` instead of a client, by the package that defines the client's class."""
+"""The recipe that `connect` suggests when it is given a client, by the client's package."""
 
 
 def client_hint(source: object) -> str:

@@ -35,7 +35,7 @@ _PAUSED_FOR_MIGRATION = (
 
 @dataclass
 class SyncReport:
-    """What `sync` has changed and found."""
+    """The changes and findings of one `sync` call."""
 
     claimed: list[Placement] = field(default_factory=list)
     """The guests of this host whose claim was missing."""

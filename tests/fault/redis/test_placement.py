@@ -21,7 +21,7 @@ from support.wait import until
 
 TTL = 600.0
 CLAIM = b'"claims"'
-"""Of all requests, only the commit of a claim contains these bytes."""
+"""These bytes identify the request that commits a claim."""
 
 
 @pytest.fixture(autouse=True)

@@ -182,7 +182,7 @@ def test_concurrent_settles_and_commits_on_asyncio(
 def test_script_rejects_a_late_commit_with_the_current_number(
     redis_server: RedisServer, fresh_namespace: str
 ) -> None:
-    """Of all reasons to reject a commit, only an ended author takes precedence over a settle."""
+    """`Settled` takes precedence over every other refusal, unless the author's session ended."""
     store = open_blocking_store(RedisSettings(url=redis_server.url), fresh_namespace)
     source = source_of(store)
     session = store.open_session(TTL, "me")
