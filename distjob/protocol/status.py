@@ -15,8 +15,8 @@ from distjob.rules.codec import decode
 from distjob.rules.jobs import AsyncJob, Mask, OnOwnerLoss, Slot
 from distjob.rules.labels import EXCLUSIVE, NO_LABELS, decode_labels
 from distjob.rules.messages import job_name
-from distjob.rules.placement import vm_of
 from distjob.rules.progress_time import progress_time
+from distjob.rules.reserved import is_reserved
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Left, Progress, Ticket
 from distjob.store import ABSENT, Entry, Unreadable, Versioned
 
@@ -158,7 +158,7 @@ def scan_statuses(state: ClientState) -> Op[list[VMStatus]]:
     def read() -> Op[list[VMStatus]]:
         state.check_open()
         entries = yield from perform(Scan())
-        jobs = [entry for entry in entries if vm_of(entry[0]) is None]  # not the placements
+        jobs = [entry for entry in entries if entry[0] == SWEEPER or not is_reserved(entry[0])]
         return (yield from _build_statuses(state, jobs))
 
     results = yield from with_retries(state, read)

@@ -17,12 +17,10 @@ import msgspec
 from distjob.errors import BadRequest, RecordError
 from distjob.rules import codec
 from distjob.rules.record import JobRecord
+from distjob.rules.reserved import PLACEMENTS
 from distjob.store import ABSENT
 
-_PREFIX = "placement:"
-_KEY_BYTES = 256
-"""The exact length of a reserved name. Users' VM names have at most 255 bytes."""
-MAX_VM_BYTES = _KEY_BYTES - len(_PREFIX) - len(":")
+MAX_VM_BYTES = PLACEMENTS.max_prefixed_bytes
 """The longest name of a VM that can be claimed."""
 
 
@@ -134,8 +132,6 @@ class _Extension(msgspec.Struct, frozen=True):
 def key_of(vm: str) -> str:
     """Return the reserved name under which the placement of ``vm`` is stored.
 
-    It is padded with dots to the reserved length, so that it cannot equal a user's VM name.
-
     Raises:
         BadRequest: The VM's name is too long to be part of a reserved name.
     """
@@ -145,14 +141,12 @@ def key_of(vm: str) -> str:
             f"VM name {vm[:40]!r}... is {size} bytes in UTF-8, but the limit for a placement is"
             f" {MAX_VM_BYTES}; use the VM's UUID"
         )
-    return f"{_PREFIX}{vm}:{'.' * (MAX_VM_BYTES - size)}"
+    return PLACEMENTS.key_of(vm)
 
 
 def vm_of(key: str) -> str | None:
     """Return the VM whose placement is stored under ``key``, or None for any other name."""
-    if not key.startswith(_PREFIX) or len(key.encode()) != _KEY_BYTES:
-        return None
-    return key.removeprefix(_PREFIX).rpartition(":")[0]
+    return PLACEMENTS.name_of(key)
 
 
 def encode(placement: Placement) -> bytes | None:
@@ -184,5 +178,6 @@ def unreadable(vm: str) -> RecordError:
     """Return the error for a placement that cannot be decoded."""
     return RecordError(
         f"VM {vm!r}: its placement record is corrupt or from a newer distjob. Upgrade, or delete"
-        f" the record whose name begins with {_PREFIX + vm!r} and run distjob libvirt sync"
+        f" the record whose name begins with {PLACEMENTS.prefix + vm!r} and run"
+        " distjob libvirt sync"
     )
