@@ -1,0 +1,271 @@
+"""The history of a VM: one entry for each request, and the rules that merge and select entries.
+
+Several controllers can report the same request: its own controller, the one that removes it after a
+crash, and the one that evicts, adopts or discards it. `merge` combines their reports by ticket id.
+Its result depends neither on their order nor on repetitions, so a write can always be repeated.
+
+All times are seconds since the epoch, by the clock of the controller that reported them. The stored
+form is in history_codec.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from enum import StrEnum
+from math import inf
+from typing import Any
+
+import msgspec
+
+from distjob.rules.jobs import Job, Slot
+from distjob.rules.messages import job_name, owner_name, shown
+from distjob.rules.ticket import AsyncHolder, Holder, Left, Owner, Ticket
+
+WRITE_INTERVAL = 1.0
+"""Seconds for which a controller collects entries before it writes them."""
+
+
+class Outcome(StrEnum):
+    """How a request ended. Of two reports about one request, the one further down applies."""
+
+    WAITING = "waiting"
+    """The request is still in the queue."""
+    RUNNING = "running"
+    """The job is still held."""
+    ORPHANED = "orphaned"
+    """The owner's session ended, and the async job stayed without an owner."""
+    DETACHED = "detached"
+    """The owner gave up the async job without ending it."""
+    GAVE_UP = "gave up"
+    """The request left the queue because it was cancelled or failed."""
+    LOST = "lost"
+    """The session ended, the client was closed, or the job reached its hold limit."""
+    TIMED_OUT = "timed out"
+    """The request was not granted in time; see `HistoryEntry.behind`."""
+    ENDED = "ended"
+    """The holder ended the job."""
+    FAILED = "failed"
+    """An exception left the job's ``with`` block; see `HistoryEntry.error`."""
+    EVICTED = "evicted"
+    """The job or request was removed by force."""
+    DISCARDED = "discarded"
+    """The async job had no owner, and was discarded."""
+    ADOPTED = "adopted"
+    """The async job had no owner, and got a new one. It continues in the new owner's entry."""
+
+
+_RANK = {outcome: rank for rank, outcome in enumerate(Outcome)}
+
+
+class HistoryBlocker(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A job that blocked a request when it timed out."""
+
+    ticket: str
+    """The ticket of the job's own entry."""
+    job: str
+    """The job's type."""
+    api: str
+    """The description that was passed as ``api`` to the job's begin."""
+    controller: str
+    """The name of the controller that held the job."""
+
+
+class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """One request for a job, from its start to its outcome. Times are seconds since the epoch."""
+
+    ticket: str
+    """The unique id of the request."""
+    job: str
+    """The job's type, such as ``modify``, ``agent query`` or ``async migration out``."""
+    slots: tuple[Slot, ...]
+    """The slots that the job held or waited for: two for a sync job with an agent job."""
+    api: str
+    """The description that was passed as ``api`` to the begin."""
+    controller: str
+    """The name of the controller that made the request."""
+    host: str
+    """The controller's host name."""
+    pid: int
+    """The controller's process id."""
+    token: int | None = None
+    """The fencing token; None if the job was not granted."""
+    requested: float
+    """When the job was requested."""
+    granted: float | None = None
+    """When the job was granted or adopted; None if it was not."""
+    ended: float | None = None
+    """When the request reached its outcome; None while it still occupies a slot or the queue."""
+    outcome: Outcome
+    """How the request ended, or its present state."""
+    error: str | None = None
+    """For a failed job, the type of the exception."""
+    reason: str | None = None
+    """Why the job was lost, orphaned or evicted."""
+    by: Owner | None = None
+    """The controller that evicted, adopted or discarded the job, if it keeps a history."""
+    behind: tuple[HistoryBlocker, ...] = ()
+    """For a request that timed out, the jobs that blocked it at that moment."""
+    left: Left | None = None
+    """How an async job lost its owner. This stays set after it is adopted or discarded."""
+    left_at: float | None = None
+    """When the async job lost its owner, or when another controller noticed that."""
+    self_reported: bool = False
+    """Whether the request's own controller has reported it, which a killed one cannot do."""
+
+    @property
+    def summary(self) -> str:
+        """The outcome with its details, in one printable line: ``failed: ValueError``."""
+        text = str(self.outcome)
+        if self.left and self.left != text:
+            text = f"{self.left}, then {text}"
+        if self.by:
+            text += f" by {owner_name(self.by)}"
+        if self.behind:
+            jobs = (f"{job.job} ({job.api}) of {job.controller}" for job in self.behind)
+            text += f" behind {' and '.join(jobs)}"
+        cause = self.error or self.reason
+        return shown(f"{text}: {cause}" if cause else text)
+
+    @property
+    def updated(self) -> float:
+        """The latest time in the entry, from which its age is counted."""
+        return self.ended or self.left_at or self.granted or self.requested
+
+
+class HistoryGap(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A period in which entries of one controller may be missing."""
+
+    start: float
+    """The start of the period, in seconds since the epoch."""
+    end: float
+    """The end of the period."""
+    controller: str
+    """The name of the controller."""
+    reason: str
+    """The cause, for display."""
+
+
+class History(msgspec.Struct, frozen=True, kw_only=True):
+    """The past and present jobs of one VM. Times are seconds since the epoch."""
+
+    vm: str
+    """The VM's name."""
+    entries: tuple[HistoryEntry, ...] = ()
+    """The requests in the selected period, oldest request first."""
+    gaps: tuple[HistoryGap, ...] = ()
+    """The known gaps in the selected period, oldest first."""
+    since: float | None = None
+    """The start of the selected period; None if it has none."""
+    until: float | None = None
+    """The end of the selected period; None if it has none."""
+    removed_until: float | None = None
+    """Entries that ended up to this time were removed as too old or too many.
+
+    None if no such entry is known, or if all of them are outside the selected period.
+    """
+    enabled: bool = False
+    """Whether this client has the ``history`` setting, or the store has a history of the VM."""
+
+
+def entry_of(ticket: Ticket, outcome: Outcome, **fields: Any) -> HistoryEntry:
+    """Return the entry of a request. ``fields`` are those that the ticket does not have."""
+    slots = [] if ticket.job is None else [Slot.ASYNC if ticket.job is Job.ASYNC else Slot.SYNC]
+    return HistoryEntry(
+        ticket=ticket.id,
+        job=job_name(ticket),
+        slots=(*slots, Slot.AGENT) if ticket.agent else tuple(slots),
+        api=ticket.api,
+        controller=ticket.owner.controller,
+        host=ticket.owner.host,
+        pid=ticket.owner.pid,
+        requested=ticket.asked,
+        outcome=outcome,
+        **fields,
+    )
+
+
+def entry_in_record(job: Holder | Ticket, outcome: Outcome, **fields: Any) -> HistoryEntry:
+    """Return the entry of a holder or a waiter, as its VM's record describes it."""
+    if isinstance(job, Ticket):
+        return entry_of(job, outcome, **fields)
+    if isinstance(job, AsyncHolder) and job.owner_gone:
+        fields["left"] = job.owner_gone
+    if job.token:
+        # An adopted job keeps the `since` of its first owner.
+        fields |= {"token": job.token, "granted": max(round(job.since, 3), job.ticket.asked)}
+    return entry_of(job.ticket, outcome, **fields)
+
+
+def blocker_of(holder: Holder) -> HistoryBlocker:
+    """Describe a holder that blocks a request."""
+    ticket = holder.ticket
+    return HistoryBlocker(
+        ticket=ticket.id, job=job_name(ticket), api=ticket.api, controller=ticket.owner.controller
+    )
+
+
+def merge(entries: Iterable[HistoryEntry]) -> list[HistoryEntry]:
+    """Return one entry for each ticket, the least recently updated first."""
+    by_ticket: dict[str, HistoryEntry] = {}
+    for entry in entries:
+        other = by_ticket.get(entry.ticket)
+        by_ticket[entry.ticket] = entry if other is None else _combine(entry, other)
+    return sorted(by_ticket.values(), key=lambda entry: (entry.updated, entry.token or 0))
+
+
+def _combine(*reports: HistoryEntry) -> HistoryEntry:
+    """Combine reports about one request: the best one, with the times that only others know."""
+
+    def precedence(entry: HistoryEntry) -> tuple[int, bool, bool]:
+        return _RANK[entry.outcome], entry.by is not None, entry.reason is not None
+
+    best = max(reports, key=lambda entry: (precedence(entry), -(entry.ended or inf)))
+    # A holder notices a loss before the store lets another controller remove the job.
+    ends = [entry.ended for entry in reports if entry.ended and entry.outcome is best.outcome]
+    return msgspec.structs.replace(
+        best,
+        ended=min(ends, default=None),
+        left=best.left or next((entry.left for entry in reports if entry.left), None),
+        left_at=min((entry.left_at for entry in reports if entry.left_at), default=None),
+        self_reported=any(entry.self_reported for entry in reports),
+    )
+
+
+def crash_gaps(entries: Sequence[HistoryEntry], now: float) -> list[HistoryGap]:
+    """Return a gap for each controller whose session ended without a report of its requests."""
+    last_report: dict[tuple[str, str, int], float] = {}
+    unreported: dict[tuple[str, str, int], list[HistoryEntry]] = {}
+    for entry in entries:
+        owner = entry.controller, entry.host, entry.pid
+        if not entry.self_reported and (
+            entry.outcome is Outcome.LOST or entry.left is Left.ORPHANED
+        ):
+            unreported.setdefault(owner, []).append(entry)
+        elif entry.self_reported and not entry.left:
+            last_report[owner] = max(entry.updated, last_report.get(owner, 0.0))
+    gaps = []
+    for owner, lost in unreported.items():
+        end = max(entry.left_at or entry.ended or now for entry in lost)
+        # A controller writes the entries of a VM in order, so only later ones can be missing.
+        start = last_report.get(owner, inf)
+        if start > end:
+            start = min(entry.requested for entry in lost) - WRITE_INTERVAL
+        reason = "its session ended before it wrote its last entries"
+        gaps.append(HistoryGap(start=start, end=end, controller=owner[0], reason=reason))
+    return gaps
+
+
+def select(history: History, since: float | None, until: float | None) -> History:
+    """Return the part of ``history`` that overlaps a period, in the order for display."""
+    start, end = -inf if since is None else since, inf if until is None else until
+    entries = [e for e in history.entries if e.requested <= end and (e.ended or inf) >= start]
+    gaps = [gap for gap in history.gaps if gap.start <= end and gap.end >= start]
+    removed = history.removed_until
+    return msgspec.structs.replace(
+        history,
+        entries=tuple(sorted(entries, key=lambda entry: (entry.requested, entry.token or inf))),
+        gaps=tuple(sorted(gaps, key=lambda gap: gap.start)),
+        since=since,
+        until=until,
+        removed_until=removed if removed is not None and removed >= start else None,
+    )

@@ -1,0 +1,144 @@
+"""Convert times, as people type them, to seconds since the epoch.
+
+A time without a zone is local time. A typed time covers its last digit: ``03:12`` is a whole
+minute, and ``2026-12-25`` is a whole day.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta, tzinfo
+from typing import NamedTuple, TypeAlias
+
+from distjob import clock
+from distjob.errors import BadRequest
+from distjob.validation import parse_duration
+
+TimeLike: TypeAlias = str | float | datetime | date | timedelta
+"""A time as text, as seconds since the epoch, as a datetime or date, or as the time before now."""
+
+_EXAMPLES = "03:12, yesterday 03:12, 2026-12-25 03:12, 2026-12-25T03:12:00Z, 2h ago or 1798168320"
+_MAX_EPOCH = 1e11
+"""A larger number is probably in milliseconds."""
+_EPOCH = re.compile(r"@?(\d{9,}(\.\d+)?|0)", re.ASCII)
+_AGO = re.compile(r"-?\s*(?P<duration>[\d.].*?[a-z])(\s+ago)?")
+_CALENDAR = re.compile(
+    r"""
+    (?: (?P<word>today|yesterday) | (?P<year>\d{4}) [-/] (?P<month>\d\d?) [-/] (?P<day>\d\d?) )?
+    (?: (?: ^ | t | ,?\s+(?:at\s+)? )
+        (?P<hour>\d\d?) (?: :(?P<minute>\d\d) (?: :(?P<second>\d\d) (?P<fraction>[.,]\d+)? )? )?
+        \s* (?P<half>[ap]m)?
+    )?
+    \s* (?: (?P<utc>z|utc|gmt)? (?P<offset>[+-]\d\d(?::?\d\d)?)? )
+    """,
+    re.VERBOSE | re.ASCII,
+)
+
+
+class Period(NamedTuple):
+    """The first and the last moment that a time stands for, in seconds since the epoch."""
+
+    start: float
+    end: float
+
+
+def parse_time(value: TimeLike, name: str = "the time", *, now: float | None = None) -> Period:
+    """Return the period that ``value`` stands for. Only a typed time is longer than an instant.
+
+    Args:
+        value: One of the following.
+
+            - A time of day, with an optional date and zone: ``03:12``, ``3:12pm``,
+              ``yesterday 03:12``, ``2026-12-25 03:12``, ``2026-12-25T03:12:00+01:00``. Without a
+              date, it is the last time that the clock showed it.
+            - A day: ``today``, ``yesterday``, ``2026-12-25``, or a `datetime.date`.
+            - The time before now: ``2h``, ``1h30m ago``, ``now``, or a `datetime.timedelta`.
+            - Seconds since the epoch, as a number or as text.
+            - A `datetime.datetime`.
+        name: The name of the argument, for the error message.
+        now: The current time in seconds since the epoch. The default is the system's time.
+
+    Returns:
+        The period.
+
+    Raises:
+        BadRequest: ``value`` is not a time.
+    """
+    now = clock.wall() if now is None else now
+    try:
+        return _parse(value, now)
+    except (ValueError, OverflowError, OSError) as error:
+        cause = f" ({error})" if str(error) else ""
+        shown = "a number" if isinstance(value, int) and abs(value) > 1e18 else f"{value!r:.60}"
+        raise BadRequest(
+            f"{name} must be a time, got {shown}{cause}; write for example {_EXAMPLES}"
+        ) from None
+
+
+def _parse(value: object, now: float) -> Period:
+    match value:
+        case str():
+            return _parse_text(value.strip().lower(), now)
+        case datetime():
+            moment = value.timestamp()
+        case date():
+            return _parse_text(value.isoformat(), now)
+        case timedelta():
+            moment = now - abs(value.total_seconds())
+        case int() | float() if not isinstance(value, bool):
+            if not 0 <= value < _MAX_EPOCH:  # also rejects NaN
+                raise ValueError("not in the range of seconds since 1970")
+            moment = float(value)
+        case _:
+            raise ValueError
+    return Period(moment, moment)
+
+
+def _parse_text(text: str, now: float) -> Period:
+    if text == "now":
+        return Period(now, now)
+    if epoch := _EPOCH.fullmatch(text):
+        return _parse(float(epoch[1]), now)
+    if ago := _AGO.fullmatch(text):
+        with suppress(ValueError):  # "3pm" also ends with letters
+            return _parse(timedelta(seconds=parse_duration(ago["duration"])), now)
+    parts = _CALENDAR.fullmatch(text)
+    if parts is None or not (parts["word"] or parts["year"] or parts["hour"]):
+        raise ValueError
+    zone = _zone(parts)
+    day = datetime.fromtimestamp(now, zone).date()
+    if parts["year"]:
+        day = date(int(parts["year"]), int(parts["month"]), int(parts["day"]))
+    elif parts["word"] == "yesterday":
+        day -= timedelta(days=1)
+    time_of_day, length = _time_of_day(parts)
+    start = datetime.combine(day, time_of_day, zone)
+    if not (parts["word"] or parts["year"]) and start.timestamp() > now:
+        start -= timedelta(days=1)
+    # A day is not always 24 hours long, so only days are added on the calendar.
+    end = (start + length).timestamp() if length.days else start.timestamp() + length.seconds
+    return Period(start.timestamp(), max(start.timestamp(), end - 0.001))
+
+
+def _zone(parts: re.Match[str]) -> tzinfo | None:
+    """Return the zone that was typed, or None for local time."""
+    if not (parts["utc"] or parts["offset"]):
+        return None
+    return time.fromisoformat(f"00:00{parts['offset'] or 'Z'}").tzinfo
+
+
+def _time_of_day(parts: re.Match[str]) -> tuple[time, timedelta]:
+    """Return the time of day that was typed, and the time that its last digit covers."""
+    if not parts["hour"]:
+        return time(), timedelta(days=1)
+    hour = int(parts["hour"])
+    if parts["half"]:
+        if not 1 <= hour <= 12:
+            raise ValueError("with am or pm, the hour must be in 1..12")
+        hour = hour % 12 + (12 if parts["half"] == "pm" else 0)
+    elif not parts["minute"]:
+        raise ValueError("a number needs a unit, or minutes")
+    microsecond = int((parts["fraction"] or ".")[1:7].ljust(6, "0"))
+    typed = time(hour, int(parts["minute"] or 0), int(parts["second"] or 0), microsecond)
+    return typed, timedelta(seconds=0 if parts["fraction"] else 1 if parts["second"] else 60)
