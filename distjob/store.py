@@ -113,10 +113,32 @@ class Paused(msgspec.Struct, frozen=True):
 Reply = Committed | Stale | Gone | Settled | Paused
 
 
-class Marked(bytes):
-    """A value with flags that tell a store that can lose acknowledged writes how to commit it.
+class Keep(msgspec.Struct, frozen=True):
+    """Lets a commit succeed although entries were appended after the version that it expects.
 
-    Only a store with `Guarantees.pauses` receives such values. The flags are not stored.
+    The store then acts as if these *unseen* entries had been appended just after the commit:
+    `Committed` has the commit's version, the value with the entries gets the next version, and
+    `Woken` carries that value and version. The reply is still `Stale` if there has been another
+    commit, or if the value with the entries is too large. `distjob.backend.appending.entries_kept`
+    decides the other conditions.
+    """
+
+    seen: bytes
+    """The entries at the expected version: that value from its first line feed on, if it has one.
+
+    The reply is `Stale` unless the stored entries begin with these.
+    """
+    unless: tuple[bytes, ...]
+    """The reply is `Stale` if an unseen entry contains one of these byte strings."""
+    at_most: int
+    """The reply is `Stale` if there are more unseen entries than this."""
+
+
+class Marked(bytes):
+    """A value with flags that tell a store how to commit it. The flags are not stored.
+
+    `exclusive` and `replicated` are set only for a store with `Guarantees.pauses`, and `keep` only
+    for a store with `Guarantees.keeps_entries`.
     """
 
     exclusive = False
@@ -126,6 +148,8 @@ class Marked(bytes):
 
     The commit returns once the replicas have it, or fails as if its reply had been lost.
     """
+    keep: Keep | None = None
+    """Which appended entries do not make the commit `Stale`."""
 
 
 class Woken(msgspec.Struct, frozen=True):
@@ -210,6 +234,8 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     """
     pauses: bool = False
     """Whether the store detects possible loss of writes: see `Marked`, `Paused`, `Recovered`."""
+    keeps_entries: bool = False
+    """Whether the store implements `Keep`. This is optional: it only saves round trips."""
     shortest_ttl: float = 0.0
     """The minimum TTL in seconds. A session with a shorter TTL may live this long."""
     grace: float = 0.0
@@ -279,7 +305,7 @@ class Store(Protocol):
         """Compare and set the value of ``vm``, and wake other sessions, in one round trip.
 
         The commit is atomic. It succeeds only if the version is ``expected``, and ``author`` and
-        all sessions in ``wake`` are alive.
+        all sessions in ``wake`` are alive. `Keep` is the one exception to the version check.
 
         Args:
             vm: The name of the VM.
@@ -303,8 +329,8 @@ class Store(Protocol):
 
         The value grows by a line feed, the version that the last commit gave the value, a space,
         and ``line``. The next commit replaces the value with all its entries, and gets `Stale` if
-        it has not seen them all. A store may drop the newest entries only if they are so large that
-        no commit could succeed.
+        it has not seen them all (but see `Keep`). A store may drop the newest entries only if they
+        are so large that no commit could succeed.
 
         Args:
             vm: The name of the VM.

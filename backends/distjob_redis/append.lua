@@ -26,11 +26,11 @@ local current = string.match(stored, '^%d+')
 local first_newline = string.find(stored, '\n', 1, true)
 local committed = first_newline and string.match(stored, '^%d+', first_newline + 1) or current
 
-local version = next_version(KEYS[1])
-if type(version) == 'table' then
+local version, digits = next_version(KEYS[1])
+if not digits then
   return version
 end
-local digits, entry = string.format('%.0f', version), '\n' .. committed .. ' ' .. ARGV[1]
+local entry = '\n' .. committed .. ' ' .. ARGV[1]
 -- Modify the value in place: with a thousand waiters it is large, and copying it blocks the server.
 -- The ACL of 0.1.0 allows neither APPEND nor SETRANGE: then the whole value is written instead.
 local in_place = #digits == #current

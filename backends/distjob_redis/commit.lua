@@ -6,6 +6,7 @@
 --         3: the session's settle number as known to the author
 --         4: flags ("x": exclusive, "r": replicated)
 --         5: the wake-up command (optional: SPUBLISH in a cluster; default PUBLISH)
+--         6, 7, 8 ...: `seen`, `at_most` and `unless` of distjob.store.Keep (optional)
 --
 -- Returns one of:
 --   an integer              committed; the new version
@@ -22,72 +23,97 @@ local author = redis.call('GET', KEYS[3])
 if not author then
   return {0}
 end
-local number, rest = string.match(author, '^(%d+)(:.*)$')
-if tonumber(number) > tonumber(ARGV[3]) then
+local number = string.match(author, '^(%d+):')
+if number ~= ARGV[3] and tonumber(number) > tonumber(ARGV[3]) then
   return {-1, tonumber(number)}
 end
 
-local expected = ARGV[1]
+local expected, flags, kept = ARGV[1], ARGV[4], nil
 local stored = redis.call('GET', KEYS[2])
-if stored then
-  if string.sub(stored, 1, #expected + 1) ~= expected .. ':' then
+if not stored then
+  if expected ~= '0' then
     return stored
   end
-elseif expected ~= '0' then
-  return stored
+elseif string.sub(stored, 1, #expected + 1) ~= expected .. ':' then
+  -- The same decision as distjob.backend.appending.entries_kept.
+  local seen = ARGV[6]
+  local first = seen and string.find(stored, '^%d+:') and string.find(stored, '\n', 1, true)
+  local start = first and (seen == '' and '\n' .. expected .. ' ' or seen .. '\n')
+  if not first or string.sub(stored, first, first + #start - 1) ~= start then
+    return stored
+  end
+  local count
+  kept, count = string.gsub(string.sub(stored, first + #seen), '\n%d+ ', '\n')
+  if count > tonumber(ARGV[7]) then
+    return stored
+  end
+  for i = 8, #ARGV do
+    if string.find(kept, ARGV[i], 1, true) then
+      return stored
+    end
+  end
 end
 
-local epoch = ARGV[4] ~= '' and load_epoch(KEYS[4], 1000 * string.match(rest, '^:%w*:(%d+):'), false)
-if string.find(ARGV[4], 'x') then
-  local left = pause_left(epoch)
+local epoch
+if flags ~= '' and not (flags == 'x' and unpaused(KEYS[4])) then
+  epoch = load_epoch(KEYS[4], 1000 * string.match(author, '^%d+:%w*:(%d+):'), false)
+  local left = string.find(flags, 'x') and pause_left(epoch) or 0
   if left > 0 then
     redis.call('SET', KEYS[4], epoch_text(epoch))
     return {-2, left}
   end
 end
 
-local ended, secrets = {}, {}
-for i = 5, #KEYS do
-  local woken = redis.call('GET', KEYS[i])
-  if woken then
-    secrets[i] = string.match(woken, '^%d+:(%x+):') or ''
-  else
-    ended[#ended + 1] = i - 4
-  end
-end
-if #ended > 0 then
-  -- Their clients may be alive and still rely on them: notify them before their jobs are taken over.
-  for _, index in ipairs(ended) do
-    local channel, suffix = string.match(KEYS[index + 4], '^(.*)%.(%d+)$')
-    if channel then
-      redis.pcall(ARGV[5] or 'PUBLISH', channel, 'ended:' .. suffix)
+local secrets
+if #KEYS > 4 then
+  local ended = {}
+  secrets = {}
+  for i = 5, #KEYS do
+    local woken = redis.call('GET', KEYS[i])
+    if woken then
+      secrets[i] = string.match(woken, '^%d+:(%x+):') or ''
+    else
+      ended[#ended + 1] = i - 4
     end
   end
-  return ended
+  if #ended > 0 then
+    -- Their clients may be alive and still rely on them: notify them before their jobs are taken over.
+    for _, index in ipairs(ended) do
+      local channel, suffix = string.match(KEYS[index + 4], '^(.*)%.(%d+)$')
+      if channel then
+        redis.pcall(ARGV[5] or 'PUBLISH', channel, 'ended:' .. suffix)
+      end
+    end
+    return ended
+  end
 end
 
-local version = next_version(KEYS[1])
-if type(version) == 'table' then
+local version, digits = next_version(KEYS[1])
+if not digits then
   return version
 end
-local digits = string.format('%.0f', version)
+local new = ARGV[2]
+if kept then
+  new = new .. string.gsub(kept, '\n', '\n' .. digits .. ' ')
+  digits = string.format('%.0f', version + 1)
+end
 
 -- Write the VM first. A server that is out of memory checks only a script's first write, so a SET
 -- fails before anything has changed, and a DEL, which frees memory, still succeeds.
-local new = digits
-if ARGV[2] == '' then
+if new == '' then
+  new = digits
   redis.call('DEL', KEYS[2])
 else
-  new = digits .. ARGV[2]
+  new = digits .. new
   redis.call('SET', KEYS[2], new)
 end
 redis.call('SET', KEYS[1], digits)
-if tonumber(number) < tonumber(ARGV[3]) then
+if number ~= ARGV[3] then
   -- A fail-over has lost a settle. Restore the number, so that older commits stay rejected.
-  redis.call('SET', KEYS[3], ARGV[3] .. rest, 'KEEPTTL')
+  redis.call('SET', KEYS[3], ARGV[3] .. string.sub(author, #number + 1), 'KEEPTTL')
 end
 
-if #KEYS > 4 then
+if secrets then
   -- Omit a large value, which would pile up at a slow subscriber. The subscriber reads it instead.
   if #new > 65536 then
     new = digits
@@ -99,7 +125,7 @@ if #KEYS > 4 then
     redis.pcall(ARGV[5] or 'PUBLISH', channel, suffix .. ':' .. secrets[i] .. ':' .. message)
   end
 end
-if string.find(ARGV[4], 'r') then
+if epoch and string.find(flags, 'r') then
   redis.pcall('SET', KEYS[4], epoch_text(epoch))
   return {'made', version, epoch.id, epoch.replicas}
 end

@@ -15,6 +15,13 @@ local function replication()
   return string.match(info, 'master_replid:(%x+)'), select(2, string.gsub(info, 'port=[1-9]%d*,state=online', ''))
 end
 
+-- Returns whether the stored epoch is this server's and has no pause. This is the usual case, in
+-- which a grant needs nothing else from `load_epoch`.
+local function unpaused(key)
+  local id = string.match(redis.call('GET', key) or '', '^(%x+) %d+ 0 %d+ %d')
+  return id and string.find(redis.call('INFO', 'replication'), 'master_replid:' .. id .. '\r', 1, true)
+end
+
 local function epoch_text(epoch)
   local numbers = string.format(' %.0f %.0f %d %.0f', epoch.since, epoch.pause, epoch.replicas, epoch.dropped)
   return epoch.id .. numbers .. epoch.ttls

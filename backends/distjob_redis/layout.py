@@ -96,7 +96,7 @@ class Layout:
         self.epoch = self.prefix + b"epoch"
         self.vms = self.prefix + b"vm:"
         self._sessions = self.prefix + b"session:"
-        self.publish: tuple[str, ...] = ()
+        self.publish: tuple[Any, ...] = ()
         """The wake-up command as a script argument; empty means PUBLISH."""
 
     def vm(self, vm: str) -> bytes:
@@ -139,21 +139,23 @@ class Layout:
         ``number`` is the author's settle number. A `Marked` value sets flags: "x" rejects the
         commit while grants are paused after a data loss, and "r" makes it wait for the replicas.
         """
-        flags = b""
+        flags, optional = b"", self.publish
         if isinstance(value, Marked):
             flags = b"x" * value.exclusive + b"r" * value.replicated
+            if keep := value.keep:
+                optional = (*(optional or ("PUBLISH",)), keep.seen, keep.at_most, *keep.unless)
         return (
             len(sessions) + 3,
             self.version,
             self.vms + vm.encode(),
-            self.session(sessions[0]),
+            self._sessions + sessions[0].encode(),
             self.epoch,
             *map(self.session, sessions[1:]),
             expected,
             b"" if value is None else b":" + value,
             number,
             flags,
-            *self.publish,
+            *optional,
         )
 
     def append_args(

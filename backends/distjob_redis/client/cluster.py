@@ -29,7 +29,7 @@ class ClusterRouter(DiscoveringRouter):
     kind = "cluster"
 
     def __init__(self, factory: ServerFactory, settings: ClusterSettings, prefix: bytes) -> None:
-        super().__init__(factory.world, factory.data, {})
+        super().__init__(factory.world, factory.data)
         self._ranges: list[tuple[range, Server]] = []
         """The slot ranges and their primaries."""
         self._seeds = [parse_address(host, 6379) for host in settings.hosts]

@@ -20,15 +20,12 @@ class DiscoveringRouter(Router):
     Args:
         world: The I/O runtime (threads or asyncio), which provides locks and the wake-up event.
         create_server: Creates the `Server` for an address.
-        known: The initial servers by address, if any. The router adds to it and closes them all.
     """
 
-    def __init__(
-        self, world: World, create_server: Callable[[Address], Server], known: dict[Address, Server]
-    ) -> None:
+    def __init__(self, world: World, create_server: Callable[[Address], Server]) -> None:
         self._world = world
         self._create_server = create_server
-        self._known = known
+        self._known: dict[Address, Server] = {}
         """All servers seen so far, by address."""
         self._current: Server | None = None
         self._stale = True

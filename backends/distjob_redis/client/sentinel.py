@@ -35,9 +35,7 @@ class SentinelRouter(DiscoveringRouter):
     kind = "sentinel"
 
     def __init__(self, factory: ServerFactory, settings: SentinelSettings) -> None:
-        super().__init__(
-            factory.world, lambda address: factory.data(address, self._check_primary), {}
-        )
+        super().__init__(factory.world, lambda address: factory.data(address, self._check_primary))
         hosts = (parse_address(host, 26379) for host in settings.hosts)
         self.sentinels = tuple(factory.sentinel(host, settings) for host in hosts)
         self._primary_name = settings.name
