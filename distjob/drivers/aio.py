@@ -102,10 +102,6 @@ class AsyncIO:
     def wait(self, signal: AsyncEvent | None, seconds: float) -> Any:
         return asyncio.sleep(max(0.0, seconds)) if signal is None else signal.wait(seconds)
 
-    def within(self, until: float) -> None:
-        """Set the deadline for the operation's later store requests. This does not block."""
-        deadline.wait_until(until)
-
     def spawn(self, op: Op[None]) -> None:
         task = asyncio.create_task(self._run_spawned(op), name="distjob-worker")
         self.spawned.add(task)

@@ -20,7 +20,7 @@ from inspect import iscoroutinefunction
 
 import msgspec
 
-from distjob import clock
+from distjob import clock, deadline
 from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.hooks import Hook
@@ -82,6 +82,7 @@ def client_state(
         has_hooks=has_hooks,
         reports_ends=guarantees.ends == "told",  # the store notifies clients of ended sessions
         max_record_size=guarantees.largest_value or math.inf,
+        set_deadline=deadline.wait_until,
     )
 
 
@@ -170,14 +171,19 @@ def sync_spec(vm: str, job: object, agent: object, api: str, *, labels: object =
     sync_job = parse_enum(Job, job, vm)
     agent_job = None if agent is None else parse_enum(AgentJob, agent, vm)
     return JobSpec(
-        _check_api(api or sync_job), job=sync_job, agent=agent_job, more=parse_labels(vm, labels)
+        check_label("api", api or sync_job),
+        job=sync_job,
+        agent=agent_job,
+        more=parse_labels(vm, labels),
     )
 
 
 def agent_spec(vm: str, job: object, api: str, *, labels: object = None) -> JobSpec:
     """Describe a guest agent job."""
     agent_job = parse_enum(AgentJob, job, vm)
-    return JobSpec(_check_api(api or agent_job), agent=agent_job, more=parse_labels(vm, labels))
+    return JobSpec(
+        check_label("api", api or agent_job), agent=agent_job, more=parse_labels(vm, labels)
+    )
 
 
 def async_spec(
@@ -194,7 +200,7 @@ def async_spec(
     policy = parse_enum(OnOwnerLoss, on_owner_loss, vm)
     allowed = None if mask is None else parse_mask(vm, mask)
     return JobSpec(
-        _check_api(api or kind),
+        check_label("api", api or kind),
         job=Job.ASYNC,
         kind=kind,
         mask=allowed,
@@ -210,14 +216,14 @@ def adopt_spec(vm: str, kind: object, ticket: str | None, api: str) -> JobSpec:
     """
     kind, ticket = parse_enum(AsyncJob, kind, vm), _optional_ticket(vm, ticket)
     return JobSpec(
-        _check_api(api or kind), job=Job.ASYNC, kind=kind, adopts=True, last_ticket=ticket
+        check_label("api", api or kind), job=Job.ASYNC, kind=kind, adopts=True, last_ticket=ticket
     )
 
 
 def nested_spec(parent: HeldJob, api: str) -> JobSpec:
     """Describe a nested job of the async job ``parent``."""
     kind = parent.ticket.kind
-    api = _check_api(api or f"{kind} step")
+    api = check_label("api", api or f"{kind} step")
     return JobSpec(
         api, job=Job.ASYNC_NESTED, kind=kind, parent=parent.ticket.id, hold_until=parent.hold_until
     )
@@ -303,10 +309,6 @@ def _check_ticket(vm: str, ticket: object) -> str:
     if isinstance(ticket, str) and ticket:
         return ticket
     raise BadRequest(f"VM {vm!r}: a ticket must be a non-empty str from status(), got {ticket!r}")
-
-
-def _check_api(api: str) -> str:
-    return check_label("api", api)
 
 
 def check_host(host: object) -> str:

@@ -149,10 +149,6 @@ class BlockingIO:
         else:
             signal.wait(seconds)
 
-    def within(self, until: float) -> None:
-        """Set the deadline for the operation's later store requests. This does not block."""
-        deadline.wait_until(until)
-
     def spawn(self, op: Op[None]) -> None:
         thread = threading.Thread(
             target=self._run_spawned, args=(op,), name="distjob-worker", daemon=True

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import msgspec
 
 from distjob.errors import LeaseLost, NotOwner, RecordError
-from distjob.protocol.effects import KeepAlive, Op, Wait, Within, perform
+from distjob.protocol.effects import KeepAlive, Op, Wait, perform
 from distjob.protocol.lease import check, not_held_error, release, require_held
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.protocol.update import ENDED_BY_STORE, GRACE, SessionEnded, lose_session, update_record
@@ -46,9 +46,9 @@ def update_job(
         OutcomeUnknown: The change may have been applied.
     """
     if timeout:  # housekeeping passes 0, and its long-running loop must not get a deadline
-        # `Within` limits all further store requests of the calling operation, even after this
+        # The deadline limits all further store requests of the calling operation, even after this
         # function has returned.
-        yield from perform(Within(state.clock.monotonic() + timeout + GRACE))
+        state.set_deadline(state.clock.monotonic() + timeout + GRACE)
     require_held(state, held)
     # `used`: if its lease is garbage-collected, a job that outlives its owner is detached, not
     # ended.
@@ -120,10 +120,10 @@ def detach_job(state: ClientState, held: HeldJob) -> Op[None]:
     """Write any pending progress and give up the job without ending it. Raises as `lease.end`."""
     progress = held.pending_progress
 
-    def edit(record: JobRecord) -> tuple[JobRecord, None]:
-        wall = state.clock.wall()
+    def edit(record: JobRecord) -> tuple[JobRecord, bool]:
+        wall, found = state.clock.wall(), record.holder_of(held.ticket.id) is not None
         updated = amend(record, held.ticket.id, wall=wall, progress=progress) or record
-        return detach(updated, held.ticket.id, wall=wall) or record, None
+        return detach(updated, held.ticket.id, wall=wall) or record, found
 
     yield from release(state, held, edit, detaches=True)
 

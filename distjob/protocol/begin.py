@@ -41,7 +41,7 @@ from distjob.errors import (
 )
 from distjob.hooks import Begun, Blocker, GaveUp, Refused, TimedOut, Waiting
 from distjob.protocol.coalesce import CoalesceTimeout
-from distjob.protocol.effects import Op, Within, perform
+from distjob.protocol.effects import Op
 from distjob.protocol.state import IDLE, ClientState, HeldJob, Session, Snapshot
 from distjob.protocol.state.locks import LockTimeout
 from distjob.protocol.update import (
@@ -57,7 +57,6 @@ from distjob.protocol.wait import probe, wait_in_queue
 from distjob.protocol.withdraw import abandon_later, abandon_now, withdraw_tickets
 from distjob.rules import async_job
 from distjob.rules.eviction import eviction_of
-from distjob.rules.fence import fence_of
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss
 from distjob.rules.messages import (
     evicted_text,
@@ -151,7 +150,7 @@ def _begin(state: ClientState, vm: str, spec: JobSpec, wait: float | None) -> Op
     started_at = state.clock.monotonic()
     deadline = started_at + (GRACE if wait is None else wait)
     # The deadline for all store requests. `GRACE` is the time allowed for retries during an outage.
-    yield from perform(Within(started_at + (wait or 0.0) + 2 * GRACE))
+    state.set_deadline(started_at + (wait or 0.0) + 2 * GRACE)
     previous_id = ""
     while True:
         session = yield from live_session(state, deadline)
@@ -396,7 +395,7 @@ class _Attempt:
         waiter = state.waiting.register(self.vm, self.ticket.id)
         waiter.timed_out = True
         deadline = state.clock.monotonic() + GRACE
-        yield from perform(Within(deadline + GRACE))
+        state.set_deadline(deadline + GRACE)
         record = last_record or state.cache.snapshots.get(self.vm, IDLE).record
         try:
             update = yield from withdraw_tickets(state, self.session, self.vm, deadline, GRACE)
@@ -422,12 +421,11 @@ class _Attempt:
         if self.verdict is not Verdict.GRANTED or holder is None:
             return None
         state, spec = self.state, self.spec
-        fence = fence_of(snapshot.record, self.ticket.id)
-        held = HeldJob(self.vm, holder, fence, self.session, state.clock.monotonic(), spec.adopts)
+        now = state.clock.monotonic()
+        held = HeldJob(self.vm, holder, snapshot.record, self.session, now, spec.adopts)
         state.holdings.add(held)
-        # On a tie `min` returns its first argument, so all jobs without a limit share one infinity
-        # object, which saves 32 bytes each.
-        state.holdings.set_hold_limit(held, min(spec.hold_until, held.granted_at + spec.hold))
+        if (hold_until := min(spec.hold_until, now + spec.hold)) < math.inf:
+            state.holdings.set_hold_limit(held, hold_until)
         spec.on_granted(held)
         missed_wakeup = state.cache.pop_early_wakeup(self.vm) > snapshot.version
         if missed_wakeup or state.cache.snapshots.get(self.vm) is not snapshot:

@@ -51,8 +51,6 @@ class IO(Protocol[S_co]):
 
     def wait(self, signal: Any, seconds: float) -> Awaitable[None] | None: ...
 
-    def within(self, until: float) -> None: ...
-
     def spawn(self, op: Op[None]) -> None: ...
 
     def call(self, callbacks: Sequence[Callable[[], None]]) -> None: ...
@@ -187,18 +185,6 @@ class Wait(Effect[None], frozen=True):
 
     def perform(self, io: DriverIO) -> Awaitable[None] | None:
         return io.wait(self.signal, self.seconds)
-
-
-class Within(Effect[None], frozen=True):
-    """Set a deadline, on the local clock, for all further store requests of this operation.
-
-    Without it, a store that hangs would block a call for one timeout per request.
-    """
-
-    until: float
-
-    def perform(self, io: DriverIO) -> None:
-        io.within(self.until)
 
 
 class Spawn(Effect[None], frozen=True):

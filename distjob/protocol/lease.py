@@ -12,9 +12,10 @@ job that has outlived its owner's session. *Housekeeping* is the client's backgr
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from distjob.errors import BackendUnavailable, ClientClosed, LeaseLost, NotOwner, OutcomeUnknown
-from distjob.protocol.effects import KeepAlive, Op, Within, perform
+from distjob.protocol.effects import KeepAlive, Op, perform
 from distjob.protocol.state import MARGIN, ClientState, HeldJob
 from distjob.protocol.update import (
     ENDED_BY_STORE,
@@ -57,7 +58,7 @@ def check_in_store(state: ClientState, held: HeldJob) -> Op[None]:
 
     Also raises `BackendUnavailable` or `RecordError` if the store cannot answer the question.
     """
-    yield from perform(Within(state.clock.monotonic() + 2 * GRACE))
+    state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     if not (yield from perform(KeepAlive(held.session.id))):
         yield from lose_session(state, held.session, ENDED_BY_STORE)
     snapshot = yield from read_record(state, held.vm)
@@ -129,33 +130,32 @@ def end(state: ClientState, held: HeldJob) -> Op[None]:
         OutcomeUnknown: The store did not answer for half a TTL. The job is ended in the background,
             or with the session.
     """
-
-    def edit(record: JobRecord) -> tuple[JobRecord, None]:
-        return record.end(held.ticket.id, wall=state.clock.wall()), None
-
-    yield from release(state, held, edit, detaches=False)
+    return release(state, held, partial(_end_edit, state, held.ticket.id), detaches=False)
 
 
-def release(state: ClientState, held: HeldJob, edit: Edit[None], *, detaches: bool) -> Op[None]:
-    """Commit ``edit``, which ends or detaches the job, and stop tracking it. Raises as `end`."""
+def _end_edit(state: ClientState, ticket_id: str, record: JobRecord) -> tuple[JobRecord, bool]:
+    new = record.end(ticket_id, wall=state.clock.wall())
+    return new, new is not record
+
+
+def release(state: ClientState, held: HeldJob, edit: Edit[bool], *, detaches: bool) -> Op[None]:
+    """Commit ``edit``, which ends or detaches the job, and stop tracking it. Raises as `end`.
+
+    The result of ``edit`` is whether it found the job. A commit alone does not prove that the job
+    was held: it may only grant a waiter's job.
+    """
     session, ticket = held.session, held.ticket
-
-    def edit_and_check(record: JobRecord) -> tuple[JobRecord, bool]:
-        # A commit alone does not prove that the job was held: it may only grant a waiter's job.
-        return edit(record)[0], record.holder_of(ticket.id) is not None
-
     deadline = min(state.clock.monotonic() + state.ttl / 2, session.deadline)
-    yield from perform(Within(deadline))
+    state.set_deadline(deadline)
     require_held(state, held)  # in the same step as setting `ended`, so that a second end fails
     try:
         held.ended, held.detaches = True, detaches
         if detaches:
             session.detached_tickets.append(ticket.id)
         held.loss_callbacks = ()  # from here on, this call reports a loss by raising
-        update = yield from update_record(
-            state, session, held.vm, edit_and_check, deadline=deadline
-        )
-        yield from _confirm_release(state, held, update)
+        update = yield from update_record(state, session, held.vm, edit, deadline=deadline)
+        if not (update.committed and update.result):
+            yield from _confirm_release(state, held, update)
     except SessionEnded:
         held.ended = False
         yield from lose_session(state, session, ENDED_BY_STORE)
@@ -177,16 +177,16 @@ def release(state: ClientState, held: HeldJob, edit: Edit[None], *, detaches: bo
 
 
 def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[bool]) -> Op[None]:
-    """Raise unless the job was still held when its end reached the store.
+    """Raise unless the job, which the last edit did not find, was held until its end.
 
-    If the edit did not find the job, either an earlier attempt has ended it and its reply was lost,
-    or the job was lost before. If such an attempt found the job, the job counts as ended even if
-    the session has ended since. The exception is a job that may outlive its session: it may have
-    been orphaned instead of ended, so the session must still be alive.
+    Either an earlier attempt has ended the job and its reply was lost, or the job was lost before.
+    If such an attempt found the job, the job counts as ended even if the session has ended since.
+    The exception is a job that may outlive its session: it may have been orphaned instead of ended,
+    so the session must still be alive.
     """
     maybe_ended = any(update.maybe_applied)
     may_remain = held.may_orphan or held.detaches
-    if (update.committed and update.result) or (maybe_ended and not may_remain):
+    if maybe_ended and not may_remain:
         return
     # The record cannot show why the job is gone, so check that the session is still alive.
     if not (yield from perform(KeepAlive(held.session.id))):

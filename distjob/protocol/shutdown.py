@@ -18,7 +18,7 @@ from math import inf
 from distjob.errors import BackendUnavailable, RecordError
 from distjob.hooks import How
 from distjob.protocol.coalesce import SHARED_ERRORS
-from distjob.protocol.effects import CloseSession, Op, Within, perform
+from distjob.protocol.effects import CloseSession, Op, perform
 from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.keepalive import create_session
 from distjob.protocol.lease import expire_hold_limits
@@ -43,7 +43,7 @@ def close(
     """
     session = state.session
     if session is None:
-        yield from perform(Within(state.clock.monotonic() + GRACE))  # deadline for the requests
+        state.set_deadline(state.clock.monotonic() + GRACE)  # deadline for the requests
         yield from close_lost_sessions(state, inf)  # all of them, without waiting
         return
     # A job may have exceeded its maximum duration since the background loops last checked.

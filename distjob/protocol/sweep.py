@@ -20,7 +20,7 @@ import msgspec
 
 from distjob.errors import DistjobError, RecordError
 from distjob.protocol.begin import JobSpec, begin_now
-from distjob.protocol.effects import Op, Within, perform
+from distjob.protocol.effects import Op
 from distjob.protocol.state import SWEEPER, ClientState
 from distjob.protocol.status import JobStatus, VMStatus, scan_statuses
 from distjob.protocol.update import GRACE, no_edit, read_record, update_with_any_session
@@ -52,7 +52,7 @@ def periodic_sweep(state: ClientState) -> Op[None]:
     scan_duration = 0.0
     try:
         if SWEEPER in state.holdings.by_vm or (yield from begin_now(state, SWEEPER, _SWEEPER_SPEC)):
-            yield from perform(Within(inf))  # lift the deadline that `begin_now` set for requests
+            state.set_deadline(inf)  # lift the deadline that `begin_now` set for requests
             started_at = state.clock.monotonic()
             try:
                 candidates = yield from _find_candidates(state)
@@ -88,7 +88,7 @@ def _remove_expired(state: ClientState, candidates: list[VMStatus]) -> Op[None]:
         ended = frozenset(job.session for job in (*status.holders, *status.waiters))
         with suppress(RecordError):  # the record was damaged after the scan
             if status.idle:  # the record has only eviction notices, whose sessions may have ended
-                yield from perform(Within(state.clock.monotonic() + 2 * GRACE))
+                state.set_deadline(state.clock.monotonic() + 2 * GRACE)
                 snapshot = yield from read_record(state, status.vm)
                 ended, _ = yield from probe(state, snapshot.record.sessions())
             if ended:

@@ -41,7 +41,6 @@ from distjob.protocol.effects import (
     Read,
     Settle,
     Wait,
-    Within,
     perform,
 )
 from distjob.protocol.state import HOUSEKEEPING, IDLE, ClientState, Session, Snapshot
@@ -154,7 +153,7 @@ def update_record(
             raise
 
 
-def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
+def _update_loop(  # noqa: C901, PLR0912, PLR0915  one branch for each reply of the store
     state: ClientState,
     session: Session,
     vm: str,
@@ -174,10 +173,11 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
             if must_read or retry.unanswered:
                 snapshot, from_store, must_read = (yield from read_record(state, vm)), True, False
                 retry.note_read(snapshot.version)
-            wall = state.clock.wall()
-            old = pause(snapshot.record) if state.paused() else snapshot.record
+            wall, paused = state.clock.wall(), state.paused()
+            old = pause(snapshot.record) if paused else snapshot.record
             record = old.evict(ended, wall=wall) if ended else old
-            new, result = edit(record.promote(wall))  # first grant the waiters that can start
+            # First grant the waiters that can start.
+            new, result = edit(record.promote(wall) if record.queue else record)
             # The edit changes nothing. Trust that only for a record from the store.
             if new is old and not retry.must_rewrite(old) and not retry.must_notify(snapshot):
                 # Another operation's commit may have become in doubt since the read.
@@ -187,9 +187,14 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
                     )
                 must_read = True
                 continue
-            new = retry.fit(snapshot.record, resume(new))
+            new = resume(new) if paused else new
+            new = retry.fit(snapshot.record, new) if retry.excess else new
             request = retry.build_request(snapshot, new, ended)
-            reply = yield from retry.send(request, snapshot.version, result)
+            try:
+                reply: Reply | Versioned = yield request
+            except BaseException as error:
+                retry.note_no_reply(error, snapshot.version, result)
+                raise
         except (BackendUnavailable, ClientClosed) as error:
             yield from retry.back_off(error)
             continue
@@ -204,6 +209,7 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
             snapshot = IDLE if new.idle else Snapshot(reply.version, new.at(reply.version))
             state.observe(vm, snapshot, reply.version)
             return UpdateResult(snapshot, result, committed=True, maybe_applied=retry.maybe_applied)
+        retry.note_reply(reply)
         if isinstance(reply, Stale | Versioned):  # a conflict, or the record after our append
             snapshot, from_store = _decode_reply(vm, reply), True
             state.observe(vm, snapshot)
@@ -224,7 +230,6 @@ class RetryState(Generic[R]):
 
     __slots__ = (
         "_dropped",
-        "_excess",
         "_sent_size",
         "_sent_waiters",
         "_unanswered_result",
@@ -232,6 +237,7 @@ class RetryState(Generic[R]):
         "appended",
         "conflicts",
         "deadline",
+        "excess",
         "failures",
         "maybe_applied",
         "session",
@@ -260,7 +266,7 @@ class RetryState(Generic[R]):
         """The weighted number of conflicts; see `note_conflict`."""
         self.appended = False
         """This update has sent an append, and no commit has found a later write."""
-        self._excess = 0
+        self.excess = 0
         """How many waiters the next commit drops so that the record fits."""
         self._dropped: Sequence[Ticket] = ()
         self._sent_size = self._sent_waiters = 0
@@ -327,7 +333,7 @@ class RetryState(Generic[R]):
         if from_store:
             if not self._sent_waiters:
                 raise error
-            self._excess += 1 + self._excess // 4
+            self.excess += 1 + self.excess // 4
 
     def fit(self, old: JobRecord, new: JobRecord) -> JobRecord:
         """Return ``new`` without the waiters for which the store has no room.
@@ -335,7 +341,7 @@ class RetryState(Generic[R]):
         Raises:
             RecordError: There is no room for the waiter that this update adds.
         """
-        self._dropped = new.overflow(self._excess) if self._excess else ()
+        self._dropped = new.overflow(self.excess)
         if not self._dropped:
             return new
         ids = {ticket.id for ticket in self._dropped}
@@ -350,15 +356,18 @@ class RetryState(Generic[R]):
         """Return the request that turns ``snapshot`` into ``new``. It wakes none of ``ended``."""
         author = self.session.id
         # Wake the waiters that only a pause blocks: they must grant themselves their jobs after it.
-        delayed = due(new) if self.state.pauses else ()
+        delayed = due(new) if self.state.pauses and new.queue else ()
         if (
-            not delayed
+            self.conflicts
+            and not delayed
             and self._may_append(snapshot, new)
             and (log_entry := log_entry_for(snapshot.record, new, author))
         ):
             self.appended = True
             return Append(self.vm, log_entry, author)
-        wake = woken(snapshot.record, new, author) | sessions_to_notify(self.vm, snapshot.value)
+        wake = woken(snapshot.record, new, author)
+        if snapshot.value:
+            wake |= sessions_to_notify(self.vm, snapshot.value)
         if delayed:
             wake |= {ticket.session for ticket in delayed}
         if self._dropped:
@@ -366,7 +375,7 @@ class RetryState(Generic[R]):
             wake -= frozenset(sorted(dropped_sessions)[MAX_DROPPED_WAKEUPS:])
         value = self._encode(snapshot.record, new)
         self._sent_size, self._sent_waiters = len(value or b""), len(new.queue)
-        return Commit(self.vm, snapshot.version, value, author, wake - ended)
+        return Commit(self.vm, snapshot.version, value, author, wake - ended if ended else wake)
 
     def _may_append(self, snapshot: Snapshot, new: JobRecord) -> bool:
         """Return whether to append. The store does not check the size of an append.
@@ -386,34 +395,30 @@ class RetryState(Generic[R]):
             return value
         marked = Marked(value)
         marked.exclusive = grants(new)
-        if needs_replicas(old, new):
+        if old.async_ and needs_replicas(old, new):
             self.unreplicated = new.async_
         marked.replicated = self.unreplicated is not None
         return marked
 
-    def send(self, request: Append | Commit, version: int, result: R) -> Op[Reply | Versioned]:
-        """Send ``request``, and mark it as in doubt if no reply arrives.
+    def note_reply(self, reply: Reply | Versioned) -> None:
+        """Process the reply to a request that was not a successful commit."""
+        self._sent_size = 0
+        if isinstance(reply, Stale):
+            self.appended, self.excess, self._dropped = False, 0, ()
+
+    def note_no_reply(self, error: BaseException, version: int, result: R) -> None:
+        """Mark a request that ended with ``error`` as in doubt, unless it was certainly refused.
 
         The edit ran on the record at ``version`` and returned ``result``.
         """
-        try:
-            reply: Reply | Versioned = yield request
-            self._sent_size = 0
-            if isinstance(reply, Stale):
-                self.appended, self._excess = False, 0
-            return reply
-        except (ClientClosed, RecordError):
-            raise
-        except BackendUnavailable as error:
+        if isinstance(error, BackendUnavailable):
             self._sent_size = 0
             if error.unanswered:
+                self.session.mark_in_doubt(self.vm)
                 self.unanswered = True
                 self._unanswered_version, self._unanswered_result = version, result
-                self.session.mark_in_doubt(self.vm)
-            raise
-        except BaseException:  # cancelled while the request was in flight
+        elif not isinstance(error, ClientClosed | RecordError):  # cancelled while in flight
             self.session.mark_in_doubt(self.vm)
-            raise
 
     def note_read(self, version: int) -> None:
         """Process a read: if the version has changed, the unanswered commit may be the cause."""
@@ -457,7 +462,7 @@ def update_with_any_session(
 ) -> Op[UpdateResult[R]]:
     """Run `update_record` with the current session; if that ends, repeat with the next one."""
     deadline = state.clock.monotonic() + GRACE
-    yield from perform(Within(deadline + GRACE))
+    state.set_deadline(deadline + GRACE)
     maybe_applied: tuple[R, ...] = ()
     while True:
         try:

@@ -45,6 +45,9 @@ class ClientState:
         reports_ends: The store reports the end of every session that this client has asked about.
         pauses: The store pauses grants after it may have lost writes; see rules/pause.py.
         max_record_size: The store's limit for a value, in bytes.
+        set_deadline: Sets a deadline, on the local clock, for all further store requests of the
+            calling operation. Without one, a store that hangs blocks a call for one timeout per
+            request.
     """
 
     def __init__(
@@ -62,6 +65,7 @@ class ClientState:
         reports_ends: bool = False,
         pauses: bool = False,
         max_record_size: float = inf,
+        set_deadline: Callable[[float], object] = lambda _: None,
     ) -> None:
         self.owner = owner
         self.ttl = ttl
@@ -72,6 +76,7 @@ class ClientState:
         self.pauses = pauses
         self.clock = clock
         self.new_signal = signal
+        self.set_deadline = set_deadline
 
         self.closing = False
         """`close` has been called."""
@@ -89,7 +94,9 @@ class ClientState:
         self.cache = RecordCache(clock)
         self.liveness = LivenessCache(clock, reports_ends=reports_ends)
         self.waiting = Waiters(clock, signal, self.cleanup.housekeeping_wakeup)
-        self.holdings = Holdings(clock, self.cleanup.housekeeping_wakeup, self.outbox)
+        self.holdings = Holdings(
+            clock, self.cleanup.housekeeping_wakeup, self.outbox, pushed=pushed
+        )
         self.locks = VMLocks(signal)
         self.coalesced = SharedRuns(signal)
 

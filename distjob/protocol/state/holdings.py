@@ -16,7 +16,7 @@ from distjob.hooks import Ended, How, Lost
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state.outbox import Outbox
 from distjob.protocol.state.session import Session
-from distjob.rules.fence import Fence
+from distjob.rules.fence import Fence, fence_of
 from distjob.rules.jobs import Job
 from distjob.rules.messages import job_name
 from distjob.rules.record import JobRecord
@@ -27,12 +27,12 @@ class HeldJob:
     """A granted job: the state behind a lease. All times are on the local monotonic clock."""
 
     __slots__ = (
+        "_fence",
         "abort",
         "abort_callbacks",
         "detaches",
         "ended",
         "evicted",
-        "fence",
         "granted_at",
         "hold_until",
         "loss_callbacks",
@@ -53,7 +53,7 @@ class HeldJob:
         self,
         vm: str,
         holder: Holder,
-        fence: Fence,
+        record: JobRecord,
         session: Session,
         granted_at: float,
         adopted: bool = False,
@@ -61,7 +61,8 @@ class HeldJob:
         self.vm = vm
         self.ticket = holder.ticket
         self.token = holder.token
-        self.fence = fence
+        self._fence: Fence | JobRecord = record
+        """The record of the grant, until `fence` replaces it with the result."""
         self.session = session
         self.granted_at = granted_at
         self.ended = False
@@ -92,6 +93,14 @@ class HeldJob:
         """The earliest time for the next write of progress."""
         if isinstance(holder, AsyncHolder):
             self.phase, self.progress, self.abort = holder.phase, holder.progress, holder.abort
+
+    @property
+    def fence(self) -> Fence:
+        """The job's fence. It is computed on first use, because many jobs never need it."""
+        fence = self._fence
+        if not isinstance(fence, Fence):
+            fence = self._fence = fence_of(fence, self.ticket.id)
+        return fence
 
     @property
     def is_async(self) -> bool:
@@ -126,7 +135,10 @@ class HeldJob:
 class Holdings:
     """The jobs that the current session holds."""
 
-    def __init__(self, clock: Clock, housekeeping_wakeup: Signal, outbox: Outbox) -> None:
+    def __init__(
+        self, clock: Clock, housekeeping_wakeup: Signal, outbox: Outbox, *, pushed: bool = False
+    ) -> None:
+        self._pushed = pushed
         self._clock = clock
         self._housekeeping_wakeup = housekeeping_wakeup
         self._outbox = outbox
@@ -159,13 +171,15 @@ class Holdings:
     def add(self, held: HeldJob) -> None:
         """Start to track a granted job."""
         self.by_vm[held.vm] = (*self.by_vm.get(held.vm, ()), held)
-        self._housekeeping_wakeup.set()  # the client must now receive evictions and aborts
+        if not self._pushed:  # the client must now poll for evictions and abort requests
+            self._housekeeping_wakeup.set()
 
     def remove(self, held: HeldJob) -> None:
         """Stop tracking a job, without reporting a loss."""
         if self._untrack(held):
             held.loss_callbacks = ()
-            held.wake_watchers()
+            if held.watchers:
+                held.wake_watchers()
 
     def abandon(self, vm: str, ticket_id: str) -> HeldJob | None:
         """Mark a ticket's job as ended and stop tracking it. Return the job if it was held."""

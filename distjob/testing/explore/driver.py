@@ -23,7 +23,6 @@ from distjob.protocol.effects import (
     Report,
     Spawn,
     Wait,
-    Within,
     perform,
 )
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop, run_callbacks
@@ -178,8 +177,6 @@ class Driver(Scheduler):
             case Spawn(op):
                 self.spawn(controller, "spawned", op)
                 self.resume(task)
-            case Within():
-                self.resume(task)  # Ignore this deadline: the network has its own timeouts.
             case Call(callbacks):
                 for callback in callbacks:
                     callback()

@@ -20,7 +20,6 @@ from distjob.protocol.effects import (
     Report,
     Spawn,
     Wait,
-    Within,
 )
 from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.engine.model import ModelRecord
@@ -99,8 +98,6 @@ class Simulation(Cluster, ABC):
             case Spawn(op):
                 machine.spawn("spawned", op)
                 task.resume(task.generation)
-            case Within():
-                task.resume(task.generation)  # Ignore this deadline: the network times out.
             case Call(callbacks):
                 for callback in callbacks:
                     callback()

@@ -11,7 +11,6 @@ from distjob.protocol import lease as lease_ops
 from distjob.protocol.state import ClientState
 from distjob.rules import async_job, wakeups
 from distjob.rules.async_job import adopt, amend
-from distjob.rules.fence import fence_of
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AsyncHolder, Ticket, Verdict
@@ -83,8 +82,7 @@ def adopted_by_two(patch: Patch) -> None:
     def accept_grant(self, snapshot):
         running = snapshot.record.async_
         if self.spec.adopts and self.verdict is Verdict.NOT_OWNER and running and running.token:
-            fence = fence_of(snapshot.record, running.ticket.id)
-            return begin.HeldJob(self.vm, running, fence, self.session, self.started_at)
+            return begin.HeldJob(self.vm, running, snapshot.record, self.session, self.started_at)
         return original(self, snapshot)
 
     patch.setattr(begin._Attempt, "accept_grant", accept_grant)

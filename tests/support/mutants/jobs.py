@@ -10,7 +10,7 @@ import pytest
 from distjob.errors import RecordError
 from distjob.protocol import begin, sweep, update, wait
 from distjob.protocol.effects import perform
-from distjob.protocol.state import IDLE, ClientState, Session
+from distjob.protocol.state import IDLE, ClientState, Session, holdings
 from distjob.protocol.state.holdings import Holdings
 from distjob.rules.codec import decode, encode
 from distjob.rules.fence import Fence, fence_of
@@ -103,7 +103,7 @@ def guard_merges_slots(patch: Patch) -> None:
         original = fence_of(record, ticket_id)
         return Fence(original.own, *(original.token for _ in Slot))
 
-    patch.setattr(begin, "fence_of", faulty)
+    patch.setattr(holdings, "fence_of", faulty)
 
 
 def fence_accepts_former_owner(patch: Patch) -> None:
@@ -116,7 +116,7 @@ def fence_accepts_former_owner(patch: Patch) -> None:
         held = msgspec.structs.replace(running, owner_gone=None)
         return fence_of(msgspec.structs.replace(record, async_=held), ticket_id)
 
-    patch.setattr(begin, "fence_of", faulty)
+    patch.setattr(holdings, "fence_of", faulty)
 
 
 def slots_ignored(patch: Patch) -> None:

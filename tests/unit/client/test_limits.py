@@ -23,11 +23,12 @@ from distjob import (
     JobCancelled,
     LeaseLost,
     NotOwner,
+    deadline,
 )
 from distjob.aio import AsyncClient
 from distjob.hooks import Lost
 from distjob.protocol.begin import JobSpec
-from distjob.protocol.effects import Call, CloseSession, Commit, Interrupt, Op, Within
+from distjob.protocol.effects import Call, CloseSession, Commit, Interrupt, Op
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.lease import check_in_store, end_later, expire_hold_limits
 from distjob.protocol.state import HOUSEKEEPING, MARGIN, HeldJob
@@ -163,7 +164,6 @@ class HolderScenario:
         from distjob.protocol.begin import begin
 
         op = begin(self.state, "vm", JobSpec("api", job=Job.MODIFY, hold=3.0), 1.0)
-        next(op)  # The first effect sets the timeout of the call.
         next(op)
         self.held: HeldJob = self.finish(op, Committed(5))
 
@@ -330,8 +330,9 @@ def test_check_with_ask_detects_a_loss_in_the_store(server: MemoryServer) -> Non
         with pytest.raises(LeaseLost):
             lease.check()
         lease = jobs.begin("vm", "modify")
-        limit = next(check_in_store(jobs._state, lease._held))
-        assert isinstance(limit, Within), "the check needs a timeout shorter than the store's"
+        with deadline.suspended():
+            next(check_in_store(jobs._state, lease._held))
+            assert deadline.left(60.0) <= 2.0, "the check needs a timeout shorter than the store's"
         server._sessions.clear()
         with pytest.raises(LeaseLost, match="its session has ended"):
             lease.check(ask=True)

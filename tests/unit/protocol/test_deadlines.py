@@ -13,7 +13,7 @@ from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, LeaseLost
 from distjob.protocol import lease as holding
 from distjob.protocol.begin import JobSpec, begin, new_ticket
-from distjob.protocol.effects import CloseSession, Commit, Interrupt, KeepAlive, Wait, Within
+from distjob.protocol.effects import CloseSession, Commit, Interrupt, KeepAlive, Wait
 from distjob.protocol.keepalive import keepalive_loop, open_session
 from distjob.protocol.shutdown import close_lost_sessions
 from distjob.protocol.state import Session
@@ -74,7 +74,6 @@ def result(op, reply):
 
 def up_to_commit(op):
     """Advance an operation to its first commit and return the operation."""
-    assert isinstance(next(op), Within)  # sets the deadline of the store requests
     assert isinstance(next(op), Commit)
     return op
 

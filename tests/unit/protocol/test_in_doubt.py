@@ -34,7 +34,6 @@ from distjob.protocol.effects import (
     Read,
     Settle,
     Wait,
-    Within,
 )
 from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.lease import end
@@ -76,8 +75,6 @@ class Stepper:
         self.op = op
         self.result: Any = None
         self.effect: Effect[Any] = next(op)
-        if isinstance(self.effect, Within):  # only sets a deadline, and needs no reply
-            self.effect = next(op)
 
     def answer(self, reply: Any) -> Effect[Any] | None:
         """Send a reply or throw an exception. Return the next effect, or None at the end."""

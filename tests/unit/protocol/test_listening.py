@@ -17,7 +17,7 @@ from distjob import Client, Job, clock
 from distjob.errors import BackendUnavailable, JobTimeout, RecordError
 from distjob.protocol.begin import JobSpec, begin, new_ticket
 from distjob.protocol.coalesce import CoalesceTimeout, coalesce
-from distjob.protocol.effects import Commit, Op, Read, Receive, Remaining, Wait, Within, perform
+from distjob.protocol.effects import Commit, Op, Read, Receive, Remaining, Wait, perform
 from distjob.protocol.state import ClientState, Snapshot
 from distjob.protocol.update import GRACE
 from distjob.protocol.wait import wait_in_queue
@@ -203,14 +203,12 @@ def test_begin_raises_job_timeout_even_if_its_withdrawal_gets_no_reply() -> None
     other = coalesce(state, ("withdraw", "vm", "mine"), lambda: read_version([]), manual_clock.now)
     assert next(other) == Read("vm")
     op = begin(state, "vm", JobSpec("x", job=Job.MODIFY), 5.0)
-    assert isinstance(next(op), Within)
-    assert isinstance(op.send(None), Commit)
+    assert isinstance(next(op), Commit)
     assert isinstance(op.send(Stale(1, held)), Commit)
     assert op.send(Committed(2)) == Remaining(frozenset({"theirs"}))
     assert isinstance(op.send({"theirs": 9.0}), Receive)
     manual_clock.now += 5.0
-    assert isinstance(op.send([]), Within)
-    assert isinstance(op.send(None), Wait)
+    assert isinstance(op.send([]), Wait)
     # GRACE is the time that the withdrawal may take after the wait has timed out.
     manual_clock.now += GRACE
     with pytest.raises(JobTimeout) as caught:

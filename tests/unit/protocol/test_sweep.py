@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from distjob import BackendUnavailable, Client, deadline
-from distjob.protocol.effects import Clock, Scan, Within
+from distjob.protocol.effects import Clock, Scan
 from distjob.protocol.state import cache
 from distjob.protocol.sweep import PERIOD, next_sweep, periodic_sweep
 from distjob.rules.codec import encode
@@ -112,7 +112,6 @@ def test_slow_scan_that_fails_still_delays_the_next_sweep() -> None:
         jobs._router.first.runner.run(periodic_sweep(jobs._state))
         state = jobs._state
         steps = periodic_sweep(state)
-        assert isinstance(next(steps), Within)
         assert isinstance(next(steps), Scan)
         state.clock = OffsetClock(state.clock, 10.0)
         with pytest.raises(StopIteration):

@@ -262,7 +262,6 @@ def test_failed_begin_schedules_the_removal_of_its_appended_ticket(
     state.start_session("mine", clock.now)
     op = begin(state, "vm", JobSpec("x", job=Job.MODIFY), 5.0)
     next(op)
-    op.send(None)
     op.send(Stale(1, busy))
     effect: Any = op.send(Stale(2, busy))
     effect = op.send(Versioned(4, appended(free, 3, effect.line)))

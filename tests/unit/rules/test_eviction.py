@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import pickle
 import threading
-from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -17,7 +16,7 @@ from hypothesis import strategies as st
 
 from distjob import Client, JobEvicted, JobTimeout, clock
 from distjob.protocol.begin import JobSpec, begin
-from distjob.protocol.effects import Commit, Effect, Op, Within
+from distjob.protocol.effects import Commit
 from distjob.protocol.state import ClientState
 from distjob.rules.async_job import clear
 from distjob.rules.codec import decode, encode
@@ -137,20 +136,12 @@ def state_with_session() -> ClientState:
     return state
 
 
-def first_request(op: Op[Any]) -> Effect[Any]:
-    """Return the first effect that an operation sends to the store."""
-    effect = next(op)
-    while isinstance(effect, Within):
-        effect = op.send(None)
-    return effect
-
-
 def test_next_commit_removes_the_notices_of_ended_sessions() -> None:
     with_notice = evict_tickets(record_with("a", "b"), ["b"], OPERATOR, "", wall=2.0).end(
         "a", wall=3.0
     )
     op = begin(state_with_session(), "vm", JobSpec("api", job=Job.MODIFY), 1.0)
-    assert isinstance(first_request(op), Commit)
+    assert isinstance(next(op), Commit)
     sent = op.send(Stale(7, encode(with_notice)))
     assert isinstance(sent, Commit)
     assert sent.wake == {"of b"}
@@ -165,7 +156,7 @@ def test_evicted_waiter_does_not_requeue_after_losing_its_session() -> None:
     state = state_with_session()
     op = begin(state, "vm", JobSpec("api", job=Job.MODIFY), 5.0)
     held = record_with("a")
-    assert isinstance(first_request(op), Commit)
+    assert isinstance(next(op), Commit)
     commit = op.send(Stale(5, encode(held)))
     queued = decode("vm", 6, commit.value)
     [waiter] = queued.queue
