@@ -24,6 +24,8 @@ class Grant(NamedTuple):
     """When the holder started to release the lock. Infinite if it was never granted."""
     contender: int
     """The number of the process or session that made the request."""
+    conflicts: int | None = None
+    """How often the store refused the release as stale, if that was counted."""
 
 
 def contention_metrics(grants: Sequence[Grant], contenders: int) -> dict[str, float]:

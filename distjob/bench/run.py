@@ -47,6 +47,7 @@ class Measure(NamedTuple):
 MEASURES: Mapping[str, Measure] = {
     "pair": Measure("begin and end a job without contention", pair.comparisons),
     "play": Measure("processes compete for one VM", play.comparisons),
+    "pauses": Measure("processes compete, and pause between jobs", play.comparisons_with_pauses),
     "rate": Measure("jobs per second of one client", rate.comparisons),
     "herd": Measure("many sessions request one VM at the same time", herd.comparisons),
     "waiters": Measure("queued sessions get the job one after another", waiters.comparisons),

@@ -1,6 +1,7 @@
 """Measure contention: processes repeatedly acquire one lock, hold it briefly and release it.
 
-The metrics are the hand-over latency, the throughput and the longest wait.
+The metrics are the hand-over latency, the throughput and the longest wait. If the processes pause
+between two jobs, their requests arrive at random moments, and can conflict with the holder's end.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from distjob.bench.baselines import time_writes
 from distjob.bench.comparison import Comparison, MeasurementFailed, Sampler
 from distjob.bench.context import BenchContext
 from distjob.bench.fairness import Grant, contention_metrics
+from distjob.bench.locks.jobs import Conflicts, conflict_counting_locks
 from distjob.bench.locks.lock import Lock
 from distjob.bench.locks.programs import build_once, start_program
-from distjob.bench.locks.registry import find_lock
+from distjob.bench.locks.registry import DISTJOB, find_lock
 from distjob.bench.workers import WorkerPool
 from distjob.config import Settings
 
@@ -44,6 +46,8 @@ class Workload(NamedTuple):
     """The duration after which no new request starts."""
     max_grants: int = 1_000_000
     """The number of grants after which a contender stops."""
+    pause: float = 0.0
+    """Seconds between a release and the contender's next request."""
 
 
 def hold_time(contenders: int) -> float:
@@ -67,11 +71,28 @@ def comparisons(bench: BenchContext) -> list[Comparison]:
     return cases
 
 
+def comparisons_with_pauses(bench: BenchContext) -> list[Comparison]:
+    """Return the case in which each process pauses 10 ms between jobs, for the Python locks."""
+    contenders = bench.full_or_quick(40, 4)
+    workload = Workload(hold_time(contenders), bench.full_or_quick(2.0, 0.3), pause=0.01)
+    subjects: dict[str, Sampler] = {
+        BASELINE: partial(time_writes, bench.baseline, bench.full_or_quick(200, 10))
+    }
+    for name, spec in bench.locks.items():
+        if spec.factory:
+            subjects[name] = partial(_sample, bench, name, contenders, workload)
+    rounds = bench.full_or_quick(3, 1)
+    return [Comparison(f"{contenders} processes", contenders, subjects, rounds, BASELINE)]
+
+
 def _sample(
     bench: BenchContext, subject: str, contenders: int, workload: Workload
 ) -> dict[str, float]:
     grants = run_contention(subject, bench.settings, bench.new_vm_names(1)[0], contenders, workload)
-    return contention_metrics(grants, contenders)
+    metrics = contention_metrics(grants, contenders)
+    if counted := [grant.conflicts for grant in grants if grant.conflicts is not None]:
+        metrics["ends refused, %"] = 100 * sum(map(bool, counted)) / len(counted)
+    return metrics
 
 
 def run_contention(
@@ -107,6 +128,8 @@ def _python_worker(
     """Run one contender that uses a Python lock, and send its grants to the parent."""
     factory = find_lock(subject, settings).factory
     assert factory is not None
+    if subject == DISTJOB and workload.pause:
+        factory = conflict_counting_locks
     settings = msgspec.structs.replace(settings, controller=f"contender-{number}")
     # The client closes before the thread is joined. After Ctrl-C, that ends a blocked acquire.
     with (
@@ -160,7 +183,11 @@ class _Contender:
             self.grants.append(
                 Grant(granted_at, self._requested_at, clock.monotonic(), self._number)
             )
-            self._lock.release()
+            conflicts = self._lock.release()
+            if isinstance(conflicts, Conflicts):
+                self.grants[-1] = self.grants[-1]._replace(conflicts=conflicts.total)
+            if workload.pause:
+                pause.wait(workload.pause)
 
     def pending_request(self) -> Grant:
         """Return the log entry for the current request, which was never granted."""
