@@ -10,8 +10,8 @@ on the job rules.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from enum import Enum, StrEnum
+from functools import cache
 from typing import TypeVar
 
 from distjob.errors import BadRequest
@@ -37,13 +37,17 @@ def parse_enum(enum: type[E], value: object, vm: str) -> E:
     Raises:
         BadRequest: ``value`` is anything else. ``vm`` is only used in the message.
     """
-    member = value
-    if isinstance(value, str) and not isinstance(value, Enum):
-        with suppress(ValueError):
-            member = enum(value)
-    if isinstance(member, enum) and not _is_internal(member):
-        return member
+    if isinstance(value, str) and (isinstance(value, enum) or not isinstance(value, Enum)):
+        member = _public_members(enum).get(value)
+        if isinstance(member, enum):
+            return member
     raise BadRequest(f"VM {vm!r}: {_explain_invalid(enum, value)}")
+
+
+@cache
+def _public_members(enum: type[StrEnum]) -> dict[str, StrEnum]:
+    """Return the members that callers can request, by value."""
+    return {member.value: member for member in enum if not _is_internal(member)}
 
 
 def _is_internal(member: object) -> bool:
@@ -53,7 +57,7 @@ def _is_internal(member: object) -> bool:
 
 def _explain_invalid(enum: type[StrEnum], value: object) -> str:
     """Explain why ``value`` is not valid for ``enum``, and list the valid values."""
-    valid = [member.value for member in enum if not _is_internal(member)]
+    valid = list(_public_members(enum))
     member = value if isinstance(value, Enum) else _find_in_other_enums(enum, value)
     if member is None:
         noun, _ = _USAGE[enum]

@@ -42,7 +42,7 @@ class Life:
             BackendUnavailable: The store is closed, it belongs to another process or event loop,
                 or the deadline of the current call has passed.
         """
-        if self.forked:
+        if os.getpid() != self._pid:
             raise BackendUnavailable(FORKED)
         self._world.check()
         if self._closed:
