@@ -76,6 +76,7 @@ def client_state(
         max_queued=max_queued,
         pushed=guarantees.wakes == "push",  # the store sends notifications without being polled
         pauses=guarantees.pauses,  # the store suspends grants after it may have lost writes
+        keeps_entries=guarantees.keeps_entries,
         clock=clock,
         signal=new_event,
         callback_signal=new_reentrant_event,

@@ -15,7 +15,8 @@ its commits.
 other changes continue; see rules/pause.py.
 
 **Contention.** After repeated conflicts, a change that only joins or leaves the queue is appended
-to the record as a log entry, which needs no version check; see rules/tail.py.
+to the record as a log entry, which needs no version check. If the store can keep such
+entries, a newcomer appends at once, and an end does not conflict with it; see rules/tail.py.
 
 **Size limit.** A record that is too large for the store must not block its VM. So the commit is
 repeated without the newest waiters, which then request their jobs again. Only a change that adds a
@@ -50,7 +51,7 @@ from distjob.rules.async_job import clear, detach, same_job
 from distjob.rules.codec import decode, encode, sessions_to_notify
 from distjob.rules.pause import due, grants, needs_replicas, pause, resume
 from distjob.rules.record import JobRecord
-from distjob.rules.tail import log_entry_for
+from distjob.rules.tail import joins_by_append, joins_to_keep, log_entry_for
 from distjob.rules.ticket import AsyncHolder, Ticket
 from distjob.rules.wakeups import woken
 from distjob.store import Committed, Marked, Paused, Reply, Settled, Stale, Versioned
@@ -112,6 +113,7 @@ def update_record(
     deadline: float,
     ended: frozenset[str] = NO_SESSIONS,
     require_lock: bool = False,
+    keeps_joins: bool = False,
 ) -> Op[UpdateResult[R]]:
     """Apply ``edit`` to the record of ``vm`` atomically, and wake the affected sessions.
 
@@ -125,6 +127,8 @@ def update_record(
         ended: Sessions that are known to have ended. The same commit removes their tickets.
         require_lock: Fail if the VM's local lock is not free by the deadline. By default the update
             then goes on without the lock.
+        keeps_joins: The edit only gives up a held job. It adds no ticket, and its result does not
+            depend on the queue, so the commit need not see the newest waiters.
 
     Raises:
         SessionEnded: ``session`` has ended.
@@ -144,7 +148,11 @@ def update_record(
                 raise LockTimeout
         else:
             state.cache.pop_early_wakeup(vm)  # left over from an earlier update
-        return (yield from _update_loop(state, session, vm, edit, deadline=deadline, ended=ended))
+        return (
+            yield from _update_loop(
+                state, session, vm, edit, deadline=deadline, ended=ended, keeps_joins=keeps_joins
+            )
+        )
     finally:
         try:
             state.locks.release(vm, token)
@@ -161,6 +169,7 @@ def _update_loop(  # noqa: C901, PLR0912, PLR0915  one branch for each reply of 
     *,
     deadline: float,
     ended: frozenset[str],
+    keeps_joins: bool,
 ) -> Op[UpdateResult[R]]:
     """Run the loop of `update_record`: edit, commit, and retry according to the store's reply."""
     snapshot = state.cache.snapshots.get(vm) or state.cache.pop_recent(vm)
@@ -189,7 +198,7 @@ def _update_loop(  # noqa: C901, PLR0912, PLR0915  one branch for each reply of 
                 continue
             new = resume(new) if paused else new
             new = retry.fit(snapshot.record, new) if retry.excess else new
-            request = retry.build_request(snapshot, new, ended)
+            request = retry.build_request(snapshot, new, ended, keeps_joins=keeps_joins)
             try:
                 reply: Reply | Versioned = yield request
             except BaseException as error:
@@ -295,14 +304,13 @@ class RetryState(Generic[R]):
         """Return whether contention is so high that an append is better than compare-and-set.
 
         A commit is otherwise preferable. It notifies the holder of the new waiter, so that the
-        holder's end does not conflict, and it compacts the queue. Only a commit can enforce
-        ``max_queued``.
+        holder's end does not conflict, and it compacts the queue.
 
         A client that leaves a long queue appends after one conflict, because it also has to send
         the commit that notifies the next waiter.
         """
         leaves_long_queue = LONG_QUEUE <= len(new.queue) < len(old.queue)
-        return self.conflicts > (0 if leaves_long_queue else 1) and not self.state.max_queued
+        return self.conflicts > (0 if leaves_long_queue else 1)
 
     def must_notify(self, snapshot: Snapshot) -> bool:
         """Return whether this update must commit the appended log entries to wake waiters."""
@@ -351,14 +359,14 @@ class RetryState(Generic[R]):
         return new.dequeue(ids)
 
     def build_request(
-        self, snapshot: Snapshot, new: JobRecord, ended: frozenset[str]
+        self, snapshot: Snapshot, new: JobRecord, ended: frozenset[str], *, keeps_joins: bool
     ) -> Append | Commit:
         """Return the request that turns ``snapshot`` into ``new``. It wakes none of ``ended``."""
         author = self.session.id
         # Wake the waiters that only a pause blocks: they must grant themselves their jobs after it.
         delayed = due(new) if self.state.pauses and new.queue else ()
         if (
-            self.conflicts
+            (self.conflicts or new.queue)
             and not delayed
             and self._may_append(snapshot, new)
             and (log_entry := log_entry_for(snapshot.record, new, author))
@@ -374,6 +382,9 @@ class RetryState(Generic[R]):
             dropped_sessions = {ticket.session for ticket in self._dropped} - new.sessions()
             wake -= frozenset(sorted(dropped_sessions)[MAX_DROPPED_WAKEUPS:])
         value = self._encode(snapshot.record, new)
+        if keeps_joins and value and self.state.keeps_entries:
+            value = value if isinstance(value, Marked) else Marked(value)
+            value.keep = joins_to_keep(snapshot.record, new, snapshot.value)
         self._sent_size, self._sent_waiters = len(value or b""), len(new.queue)
         return Commit(self.vm, snapshot.version, value, author, wake - ended if ended else wake)
 
@@ -383,10 +394,14 @@ class RetryState(Generic[R]):
         So waiters join by append only up to half the size limit. The other half is for the appends
         that other clients send at the same time.
         """
-        if self._dropped or not self.is_contended(snapshot.record, new):
+        state, old = self.state, snapshot.record
+        if self._dropped or state.max_queued:  # only a commit can enforce ``max_queued``
             return False
-        joins = len(new.queue) > len(snapshot.record.queue)
-        return not joins or len(snapshot.value or b"") < self.state.max_record_size / 2
+        will_be_kept = state.keeps_entries and joins_by_append(old, new, snapshot.value)
+        if not (will_be_kept or self.is_contended(old, new)):
+            return False
+        joins = len(new.queue) > len(old.queue)
+        return not joins or len(snapshot.value or b"") < state.max_record_size / 2
 
     def _encode(self, old: JobRecord, new: JobRecord) -> bytes | None:
         """Encode ``new``. If the store can lose writes, flag grants and changes to replicate."""

@@ -44,6 +44,7 @@ class ClientState:
         has_hooks: The user has installed hooks, so all events must be queued.
         reports_ends: The store reports the end of every session that this client has asked about.
         pauses: The store pauses grants after it may have lost writes; see rules/pause.py.
+        keeps_entries: A commit can keep log entries that it has not seen; see rules/tail.py.
         max_record_size: The store's limit for a value, in bytes.
         set_deadline: Sets a deadline, on the local clock, for all further store requests of the
             calling operation. Without one, a store that hangs blocks a call for one timeout per
@@ -64,6 +65,7 @@ class ClientState:
         has_hooks: bool = False,
         reports_ends: bool = False,
         pauses: bool = False,
+        keeps_entries: bool = False,
         max_record_size: float = inf,
         set_deadline: Callable[[float], object] = lambda _: None,
     ) -> None:
@@ -74,6 +76,7 @@ class ClientState:
         self.max_record_size = max_record_size
         self.pushed = pushed
         self.pauses = pauses
+        self.keeps_entries = keeps_entries
         self.clock = clock
         self.new_signal = signal
         self.set_deadline = set_deadline

@@ -102,8 +102,10 @@ class ModelRecord:
         """Evicted waiters that have not yet seen their eviction: session id by ticket id."""
         self.newly_granted: set[str] = set()
         """The ids of the tickets granted since this object was created or copied."""
-        for entry in log_entries:
-            self._apply_log_entry(msgspec.json.decode(entry[entry.index(b"{") :]))
+        self.log = [msgspec.json.decode(entry[entry.index(b"{") :]) for entry in log_entries]
+        """The log entries. Those of a value that was just committed were kept by the store."""
+        for entry in self.log:
+            self._apply_log_entry(entry)
 
     def _apply_log_entry(self, entry: dict[str, Any]) -> None:
         """Add a ticket to the end of the queue, or remove tickets from it. Grant nothing."""
@@ -137,6 +139,7 @@ class ModelRecord:
         other.queue = list(self.queue)
         other.eviction_notices = dict(self.eviction_notices)
         other.newly_granted = set()
+        other.log = []
         return other
 
     @property
@@ -201,6 +204,12 @@ class ModelRecord:
             if "async" in self.slots and job not in ("async nested", *self.async_state["mask"]):
                 return False
         return not (ticket.get("agent") and "agent" in self.slots)
+
+    def watched_by(self, ticket: ModelTicket) -> set[str]:
+        """Return the sessions whose expiry a waiter watches: its predecessor, or else holders."""
+        if index := self.queue.index(ticket):
+            return {self.queue[index - 1]["session"]}
+        return {other["session"] for other in self.owned_tickets() if other not in self.queue}
 
     def is_valid_nested(self, ticket: ModelTicket) -> bool:
         """Return whether a nested job belongs to the running async job and to its owner."""

@@ -214,6 +214,7 @@ class FailoverSimulation(Simulation):
         for name in "abcde"[: rng.randint(2, 5)]:
             machine = self.add_machine(name)
             machine.state.pauses = True
+            machine.state.keeps_entries = self.seed % 2 == 1
             machine.state.ttl = self.ttl * rng.choice((0.5, 1.0, 1.0))
             for loop in (keepalive_loop, housekeeping_loop, callback_loop):
                 machine.spawn(loop.__name__, loop(machine.state))

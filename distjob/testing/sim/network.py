@@ -144,7 +144,8 @@ class Network:
         if isinstance(reply, Settled):
             self.cluster.stats["rejected after settle"] += 1
         elif isinstance(reply, Committed):
-            self.checker.commits.committed(effect.vm, effect.author, reply.version, effect.value)
+            stored = self.server.read(effect.vm).value  # it includes the entries that were kept
+            self.checker.commits.committed(effect.vm, effect.author, reply.version, stored)
             for session in sorted(effect.wake):
                 self._send_events(session)
         return reply

@@ -59,6 +59,12 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     cancels: float = 0.0
     """A call is cancelled. The same probability applies to cancelling it again."""
 
+    crowded: bool = False
+    """Whether all controllers use one VM, on a store that keeps unseen log entries.
+
+    Every fourth controller ignores that ability, as older releases do.
+    """
+
     @property
     def lossy(self) -> bool:
         """Whether individual requests can fail."""
@@ -100,6 +106,16 @@ _PROFILES = (
         suspensions=2,
         partitions=1,
         closes=1,
+    ),
+    Profile(
+        name="crowded",
+        crowded=True,
+        lost_replies=0.03,
+        late_writes=0.03,
+        resent_commits=0.03,
+        crashes=2,
+        suspensions=1,
+        cancels=0.05,
     ),
     Profile(
         name="storm",

@@ -35,6 +35,8 @@ class Simulation(Cluster, ABC):
 
     def __init__(self, seed: int, profile: Profile, *, full_trace: bool = False) -> None:
         super().__init__(seed, profile, full_trace=full_trace)
+        if profile.crowded:
+            self.vms, self.max_queued = self.vms[:1], 0
         self.checker = Checker(self)
         self.network = Network(self, self.checker)
 
@@ -78,6 +80,7 @@ class Simulation(Cluster, ABC):
             drift=self.profile.drift,
             reports_expiry=self.network.reports_expiry,
         )
+        machine.state.keeps_entries = self.profile.crowded and len(self.machines) % 4 != 3
         self.machines.append(machine)
         return machine
 

@@ -10,6 +10,8 @@ the granting commit gave the record. An orphan is an async job that outlived its
 
 from __future__ import annotations
 
+from copy import copy
+
 from distjob.protocol.state import SWEEPER
 from distjob.testing.engine.model import ModelRecord, ModelTicket
 from distjob.testing.sim.checkers.async_jobs import AsyncJobChecker
@@ -50,6 +52,8 @@ class CommitChecker(BaseChecker):
         calls = self.history.calls_on(vm)
         self.observe(vm, calls)
         old, new = self._store_record(vm, author, value)
+        if new.log:
+            old, new = self._check_kept(vm, old, new)
         self._check_tokens(vm, version, old, new)
         diff = self._diff(vm, author, old, new)
         self._async_jobs.check_commit(vm, old, new, diff)
@@ -77,6 +81,27 @@ class CommitChecker(BaseChecker):
             self._record_arrival(ticket)
             self.history.evicted_at.pop(ticket["id"], None)
         self.observe(vm, calls)
+
+    def _check_kept(
+        self, vm: str, old: ModelRecord, new: ModelRecord
+    ) -> tuple[ModelRecord, ModelRecord]:
+        """Check the log entries that a commit has kept. Their waiters get no wake-up.
+
+        The commit must be the same as if it had seen these entries. The exception is a waiter that
+        could start before: its client commits that grant. Return the records without such waiters.
+        """
+        if not all("joins" in entry for entry in new.log):
+            self.fail("grant order", f"{vm}: {old} became {new} without seeing that a waiter left")
+        kept = [entry["joins"] for entry in new.log if entry["joins"] in new.queue]
+        self.stats["join kept"] += len(kept)
+        for ticket in kept:
+            if ticket in old.queue and old.watched_by(ticket) != new.watched_by(ticket):
+                self.fail("liveness", f"{vm}: {ticket['id']} watches the wrong session in {new}")
+        could_start = [ticket for ticket in kept if old.may_start(ticket)]
+        old, new = copy(old), copy(new)
+        for record in (old, new):
+            record.queue = [ticket for ticket in record.queue if ticket not in could_start]
+        return old, new
 
     def _store_record(
         self, vm: str, author: str, value: bytes | None
