@@ -382,9 +382,10 @@ class RetryState(Generic[R]):
             dropped_sessions = {ticket.session for ticket in self._dropped} - new.sessions()
             wake -= frozenset(sorted(dropped_sessions)[MAX_DROPPED_WAKEUPS:])
         value = self._encode(snapshot.record, new)
-        if keeps_joins and value and self.state.keeps_entries:
+        may_keep = keeps_joins and self.state.keeps_entries
+        if value and may_keep and (keep := joins_to_keep(snapshot.record, new, snapshot.value)):
             value = value if isinstance(value, Marked) else Marked(value)
-            value.keep = joins_to_keep(snapshot.record, new, snapshot.value)
+            value.keep = keep
         self._sent_size, self._sent_waiters = len(value or b""), len(new.queue)
         return Commit(self.vm, snapshot.version, value, author, wake - ended if ended else wake)
 

@@ -60,7 +60,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """A call is cancelled. The same probability applies to cancelling it again."""
 
     crowded: bool = False
-    """Whether all controllers use one VM, on a store that keeps unseen log entries.
+    """Whether many short jobs use one VM, on a store that keeps unseen log entries.
 
     Every fourth controller ignores that ability, as older releases do.
     """

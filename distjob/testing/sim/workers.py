@@ -65,6 +65,8 @@ class Worker:
         The first field is the operation's name. It stays empty here, because the checker sets it.
         """
         rng, roll = self.rng, self.rng.random()
+        if roll < 0.25 and self.sim.profile.crowded:  # async jobs keep the queue from moving
+            roll = rng.random()
         if roll < 0.25:
             policy = rng.choice(list(OnOwnerLoss))
             mask = rng.choice((None, None, mask_of(rng.sample(PLAIN_JOBS, rng.randrange(4)))))
@@ -190,4 +192,5 @@ class Worker:
 
     def pause(self, max_seconds: float) -> Op[None]:
         """Sleep for a random time of up to ``max_seconds``. Short times are more likely."""
-        yield from perform(Wait(self.rng.random() ** 2 * max_seconds))
+        scale = 0.1 if self.sim.profile.crowded else 1.0
+        yield from perform(Wait(self.rng.random() ** 2 * max_seconds * scale))

@@ -34,7 +34,7 @@ _EXCLUSIVE_JOB = JobSpec("", job=Job.ASYNC, kind=AsyncJob.START, agent=AgentJob.
 
 def start_workload(sim: Simulation) -> Iterator[int]:
     """Start a random number of controllers. Return the rounds of work that their workers share."""
-    rounds = iter(range(sim.rng.randint(10, 30)))
+    rounds = iter(range(sim.rng.randint(10, 30) * (3 if sim.profile.crowded else 1)))
     for _ in range(sim.rng.randint(2, 5)):
         start_controller(sim, rounds, sim.rng.randint(1, 4))
     return rounds
