@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from distjob.lease import AsyncJobLease, Lease, Leases
     from distjob.protocol.status import JobStatus, VMStatus
     from distjob.rules.fence import Fence
+    from distjob.rules.history import History, HistoryBlocker, HistoryEntry, HistoryGap, Outcome
     from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
     from distjob.rules.placement import Claim, Placement
     from distjob.rules.ticket import AbortRequest, Holder, Left, Owner, Progress, Ticket
@@ -63,6 +64,11 @@ _LAZY_NAMES = {
     "JobStatus": "distjob.protocol.status",
     "VMStatus": "distjob.protocol.status",
     "Fence": "distjob.rules.fence",
+    "History": "distjob.rules.history",
+    "HistoryBlocker": "distjob.rules.history",
+    "HistoryEntry": "distjob.rules.history",
+    "HistoryGap": "distjob.rules.history",
+    "Outcome": "distjob.rules.history",
     "AgentJob": "distjob.rules.jobs",
     "AsyncJob": "distjob.rules.jobs",
     "Job": "distjob.rules.jobs",
@@ -93,6 +99,10 @@ __all__ = [
     "ConfigError",
     "DistjobError",
     "Fence",
+    "History",
+    "HistoryBlocker",
+    "HistoryEntry",
+    "HistoryGap",
     "Holder",
     "Job",
     "JobCancelled",
@@ -105,6 +115,7 @@ __all__ = [
     "Left",
     "NotOwner",
     "OnOwnerLoss",
+    "Outcome",
     "OutcomeUnknown",
     "Owner",
     "Placement",

@@ -26,6 +26,7 @@ from distjob.config.hints import client_hint, missing_file_hint, sqlite_file_hin
 from distjob.config.tree import Node, Source, read_python
 from distjob.errors import ConfigError
 from distjob.redact import redacted_repr
+from distjob.rules.history import HistorySettings
 from distjob.store import AsyncStore, Store
 from distjob.validation import (
     MAX_LABEL,
@@ -38,6 +39,7 @@ from distjob.validation import (
 )
 
 __all__ = [
+    "HistorySettings",
     "JobSettings",
     "SessionSettings",
     "Settings",
@@ -128,6 +130,13 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ] = msgspec.field(default_factory=lambda: socket.gethostname() or "unknown")
     job: JobSettings = JobSettings()
     session: SessionSettings = SessionSettings()
+    history: Annotated[
+        HistorySettings | bool,
+        msgspec.Meta(
+            description="Keep the last jobs of each VM in the store. true selects the default "
+            "limits."
+        ),
+    ] = False
     backend: Annotated[
         str,
         msgspec.Meta(
@@ -140,6 +149,7 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 _COMMON_SECTIONS: Mapping[str, type[msgspec.Struct]] = {
     "job": JobSettings,
     "session": SessionSettings,
+    "history": HistorySettings,
 }
 
 

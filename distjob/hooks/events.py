@@ -58,6 +58,10 @@ class JobEvent(Event, frozen=True, kw_only=True):
     """
     ticket: str = ""
     """The unique id of the request. All events about one request have the same ticket."""
+    api: str = ""
+    """The description that was passed as ``api`` to the begin."""
+    controller: str = ""
+    """The name of the controller that made the request. In `Evicted`, that is another client."""
 
 
 class Waiting(JobEvent, frozen=True, kw_only=True):
@@ -115,6 +119,8 @@ class Ended(JobEvent, frozen=True, kw_only=True):
     token: int
     held: float
     """Seconds since this client began or adopted the job."""
+    error: str = ""
+    """The type of the exception that left the job's ``with`` block; empty if there was none."""
 
 
 class Lost(JobEvent, frozen=True, kw_only=True):
@@ -219,6 +225,17 @@ class StoreFailed(Event, frozen=True, kw_only=True):
     error: str
     unanswered: bool
     """True if the outcome is unknown: the store may have applied the operation."""
+
+
+class HistoryDropped(Event, frozen=True, kw_only=True):
+    """This client has dropped history entries that it could not write. Its jobs are unaffected."""
+
+    why: str
+    """A description of the cause, for display only."""
+
+    @property
+    def grave(self) -> bool:
+        return True
 
 
 class Hook(Protocol):

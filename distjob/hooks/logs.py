@@ -1,9 +1,9 @@
 """Log events to the standard logger ``distjob``.
 
 Every client logs severe events as warnings, with or without hooks: a lost lease, the eviction of
-another client's job, a late keep-alive, and the first of a series of failed keep-alives. `LogHook`
-logs all other events. Each log record also has the event's fields as attributes, for structured
-logging.
+another client's job, a late keep-alive, the first of a series of failed keep-alives, and dropped
+history entries. `LogHook` logs all other events. Each log record also has the event's fields as
+attributes, for structured logging.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from distjob.hooks import (
     Event,
     Evicted,
     GaveUp,
+    HistoryDropped,
     JobEvent,
     Lost,
     Refused,
@@ -83,7 +84,12 @@ def _log(level: int, event: Event) -> None:
 
 def _message(event: Event) -> tuple[Any, ...]:
     """Return the format string for ``event`` followed by its arguments, as `logging` takes them."""
-    return _job_message(event) if isinstance(event, JobEvent) else _session_message(event)
+    if not isinstance(event, JobEvent):
+        return _session_message(event)
+    text, *arguments = _job_message(event)
+    if not event.controller:  # an event that a program has created itself
+        return text, *arguments
+    return f"{text} (api %r, controller %r)", *arguments, event.api, event.controller
 
 
 def _job_message(event: JobEvent) -> tuple[Any, ...]:
@@ -105,8 +111,9 @@ def _job_message(event: JobEvent) -> tuple[Any, ...]:
             text = "VM %r: %s was refused: the queue is full, with %d held or waiting jobs"
             return text, event.vm, event.job, event.depth
         case Ended():
-            text = "VM %r: %s ended after %.3f s, token %d"
-            return text, event.vm, event.job, event.held, event.token
+            text = "VM %r: %s ended after %.3f s, token %d%s"
+            failure = f", with {shown(event.error)}" if event.error else ""
+            return text, event.vm, event.job, event.held, event.token, failure
         case Lost():
             text = "VM %r: the lease of %s is lost after %.1f s, token %d: %s"
             return text, event.vm, event.job, event.held, event.token, event.why
@@ -138,6 +145,8 @@ def _session_message(event: Event) -> tuple[Any, ...]:
         case StoreFailed():
             outcome = "outcome unknown" if event.unanswered else "not applied"
             return "store operation %s failed (%s): %s", event.verb, outcome, shown(event.error)
+        case HistoryDropped():
+            return "history entries were dropped: %s", shown(event.why)
         case _:
             return "%r", event
 

@@ -12,7 +12,7 @@ WORKERS = 16
 
 
 def run_concurrently(
-    state: ClientState, operations: Iterable[Op[None]], deadline: float
+    state: ClientState, operations: Iterable[Op[None]], deadline: float, workers: int = WORKERS
 ) -> Op[None]:
     """Run ``operations``, which must not raise. Return when all are done, or at ``deadline``.
 
@@ -20,7 +20,7 @@ def run_concurrently(
     """
     queue = iter(operations)
     done = state.new_signal()
-    running = WORKERS
+    running = workers
 
     def worker() -> Op[None]:
         nonlocal running
@@ -34,6 +34,6 @@ def run_concurrently(
             if not running:
                 done.set()
 
-    for _ in range(WORKERS):
+    for _ in range(workers):
         yield from perform(Spawn(worker()))
     yield from perform(Wait(max(0.0, deadline - state.clock.monotonic()), done))

@@ -12,24 +12,26 @@ Every change is safe to repeat.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TypeAlias
 
 import msgspec
 
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
 from distjob.protocol.effects import Commit, Op, Read, Scan, perform
+from distjob.protocol.rewrite import rewrite
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.update import (
     ENDED_BY_STORE,
     GRACE,
+    SessionEnded,
     live_session,
     lose_session,
-    settle,
     with_retries,
 )
 from distjob.rules import placement as rules
 from distjob.rules.placement import Placement
-from distjob.store import Committed, Gone, Marked, Unreadable, Versioned
+from distjob.store import Marked, Reply, Unreadable, Versioned
 
 Edit: TypeAlias = Callable[[Placement], Placement | None]
 """Maps a placement to the next one, or to None if nothing is to be written."""
@@ -89,27 +91,32 @@ def update(state: ClientState, vm: str, edit: Edit) -> Op[Change]:
         OutcomeUnknown: The change may have been applied.
         RecordError: The record is unreadable.
     """
-    key, unanswered = rules.key_of(vm), False
+    key, unanswered, before = rules.key_of(vm), False, Placement(vm=vm)
+
+    def edit_value(stored: Versioned) -> bytes | None:
+        nonlocal before
+        before = rules.decode(vm, stored.version, stored.value)
+        new = edit(before)
+        return stored.value if new is None else _encode(state, new)
+
+    def send(session: Session, commit: Commit) -> Op[Reply]:
+        nonlocal unanswered
+        try:
+            return (yield from perform(commit))
+        except BaseException as error:  # includes a cancellation while the request is in flight
+            session.mark_in_doubt(key)
+            unanswered |= isinstance(error, BackendUnavailable) and error.unanswered
+            raise
 
     def attempt() -> Op[Change]:
-        nonlocal unanswered
         while True:
             # If the session has ended, wait up to GRACE seconds for a new one.
             session = yield from live_session(state, state.clock.monotonic() + GRACE)
-            if key in session.in_doubt:
-                yield from settle(session)
-            stored = yield from perform(Read(key))
-            old = rules.decode(vm, stored.version, stored.value)
-            if (new := edit(old)) is None:
-                return Change(old, written=False, unanswered=unanswered)
-            # The empty set is `wake`: no session needs to be notified of this change.
-            commit = Commit(key, stored.version, _encode(state, new), session.id, frozenset())
             try:
-                if (yield from _send(state, session, commit)):
-                    return Change(old, written=True, unanswered=unanswered)
-            except BackendUnavailable as error:
-                unanswered |= error.unanswered
-                raise
+                written = yield from rewrite(session, key, edit_value, partial(send, session))
+                return Change(before, written=written, unanswered=unanswered)
+            except SessionEnded:
+                yield from lose_session(state, session, ENDED_BY_STORE)
 
     try:
         return (yield from with_retries(state, attempt))
@@ -131,18 +138,6 @@ def _encode(state: ClientState, placement: Placement) -> bytes | None:
     marked = Marked(value)
     marked.replicated = True
     return marked
-
-
-def _send(state: ClientState, session: Session, commit: Commit) -> Op[bool]:
-    """Send ``commit`` and return whether it was applied. Without a reply, mark it as in doubt."""
-    try:
-        reply = yield from perform(commit)
-    except BaseException:  # includes a cancellation while the request is in flight
-        session.mark_in_doubt(commit.vm)  # this field holds the placement's key
-        raise
-    if isinstance(reply, Gone):
-        yield from lose_session(state, session, ENDED_BY_STORE)
-    return isinstance(reply, Committed)
 
 
 def release(state: ClientState, vm: str, host: str) -> Op[bool]:

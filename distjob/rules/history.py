@@ -13,16 +13,36 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from math import inf
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
+from distjob.errors import BadRequest
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.messages import job_name, owner_name, shown
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Owner, Ticket
 
 WRITE_INTERVAL = 1.0
 """Seconds for which a controller collects entries before it writes them."""
+MAX_KEEP = 5000
+
+
+class HistorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What the store keeps of each VM's past jobs."""
+
+    keep: Annotated[
+        int, msgspec.Meta(ge=1, le=MAX_KEEP, description="Number of entries to keep per VM.")
+    ] = 200
+    max_age: Annotated[
+        float, msgspec.Meta(ge=1, le=1e9, description="Seconds after which an entry is removed.")
+    ] = 30 * 86_400.0
+    queries: Annotated[bool, msgspec.Meta(description="Whether to record query jobs.")] = True
+
+    def __post_init__(self) -> None:
+        if not (isinstance(self.keep, int) and 1 <= self.keep <= MAX_KEEP):
+            raise BadRequest(f"keep must be a whole number from 1 to {MAX_KEEP}, got {self.keep!r}")
+        if not (isinstance(self.max_age, int | float) and 1 <= self.max_age <= 1e9):
+            raise BadRequest(f"max_age must be from 1 to 1e9 seconds, got {self.max_age!r}")
 
 
 class Outcome(StrEnum):

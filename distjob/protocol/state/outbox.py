@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from distjob.hooks import Event, Evicted, Fate
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state.cleanup import SWEEPER
+from distjob.protocol.state.history import HistoryBuffer
 from distjob.rules.messages import job_name
 from distjob.rules.ticket import Ticket
 
@@ -27,6 +28,8 @@ class Outbox:
         self.callbacks: list[Callable[[], None]] = []
         self.callback_wakeup = callback_wakeup
         """Set when the callback loop has work."""
+        self.history: HistoryBuffer | None = None
+        """The entries for the history loop; None without the ``history`` setting."""
 
     def emit(self, event: Event) -> None:
         """Queue an event. Without hooks, queue only those that are logged as warnings (``grave``).
@@ -51,6 +54,8 @@ class Outbox:
                 job=job_name(ticket),
                 token=token,
                 ticket=ticket.id,
+                api=ticket.api,
+                controller=ticket.owner.controller,
                 owner=ticket.owner,
                 seconds=seconds,
                 how=how,

@@ -1,0 +1,174 @@
+"""The history entries that this client has not written to the store yet.
+
+Operations only append to this buffer. The history loop (protocol/history.py) writes the entries in
+the background, and removes them once the store has confirmed the write.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from distjob.hooks import Event, HistoryDropped, How
+from distjob.protocol.effects import Clock, Signal
+from distjob.rules.history import (
+    HistoryEntry,
+    HistoryGap,
+    HistorySettings,
+    Outcome,
+    entry_in_record,
+    entry_of,
+)
+from distjob.rules.jobs import AgentJob, Job
+from distjob.rules.record import JobRecord
+from distjob.rules.reserved import is_reserved
+from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
+
+if TYPE_CHECKING:
+    from distjob.protocol.state.holdings import HeldJob
+
+MAX_PENDING = 20_000
+"""The most entries in the buffer. Further ones are dropped, and leave a gap."""
+
+_Ended: TypeAlias = tuple[Ticket, int, float, float, bool, str]
+"""The ticket, token, grant time and end time of a job, whether it was detached, and its error."""
+Pending: TypeAlias = HistoryEntry | _Ended
+"""An entry, or an ended job whose entry is built only if it is written or read."""
+
+
+class HistoryBuffer:
+    """The unwritten entries of each VM, oldest first."""
+
+    def __init__(
+        self,
+        settings: HistorySettings,
+        controller: str,
+        clock: Clock,
+        wakeup: Signal,
+        emit: Callable[[Event], None],
+    ) -> None:
+        self.settings = settings
+        self.wakeup = wakeup
+        """Set when the buffer gets its first entry, and when the client closes."""
+        self.by_vm: dict[str, deque[Pending]] = {}
+        self.size = 0
+        """The number of entries in `by_vm`."""
+        self.gap: HistoryGap | None = None
+        """The period of the entries that found the buffer full, until that has been written."""
+        self._controller = controller
+        self._clock = clock
+        self._emit = emit
+
+    # -- this client's requests ----------------------------------------------------------------
+
+    def add_ended(self, held: HeldJob, now: float) -> None:
+        """Record a job that was ended or detached at ``now``, on the local clock."""
+        offset, ticket = self._clock.wall() - self._clock.monotonic(), held.ticket
+        item = ticket, held.token, held.granted_at + offset, now + offset, held.detaches, held.error
+        self._add(held.vm, ticket, item)
+
+    def add_lost(self, held: HeldJob, reason: str, cause: How) -> None:
+        """Record a job that was lost. After a freeze, the loss is dated at the job's deadline."""
+        now = self._clock.monotonic()
+        offset = self._clock.wall() - now
+        outcome = Outcome.LOST
+        if cause == "force":
+            outcome, reason = Outcome.EVICTED, ""
+        elif held.may_orphan:
+            outcome = Outcome.DETACHED if cause == "hold" else Outcome.ORPHANED
+        period = held.granted_at + offset, min(now, held.deadline) + offset
+        entry = _held_entry(held.ticket, held.token, period, outcome, reason=reason or None)
+        self._add(held.vm, held.ticket, entry)
+
+    # -- any client's requests -----------------------------------------------------------------
+
+    def add(self, vm: str, job: Holder | Ticket, outcome: Outcome, **fields: Any) -> None:
+        """Record that a holder or a waiter has reached ``outcome`` now."""
+        fields["left_at" if outcome is Outcome.ORPHANED else "ended"] = round(self._clock.wall(), 3)
+        ticket = job if isinstance(job, Ticket) else job.ticket
+        self._add(vm, ticket, entry_in_record(job, outcome, **fields))
+
+    def add_expired(self, vm: str, record: JobRecord, sessions: Collection[str]) -> None:
+        """Record the requests in ``record`` of ``sessions``, which have ended."""
+        reason = "its session ended"
+        for holder in {holder.ticket.id: holder for holder in record.owners()}.values():
+            if holder.ticket.session not in sessions:
+                continue
+            if isinstance(holder, AsyncHolder) and holder.outlives:
+                self.add(vm, holder, Outcome.ORPHANED, left=Left.ORPHANED, reason=reason)
+            else:
+                self.add(vm, holder, Outcome.LOST, reason=reason)
+        for ticket in record.queue:
+            if ticket.session in sessions:
+                self.add(vm, ticket, Outcome.LOST, reason=reason)
+
+    def _add(self, vm: str, ticket: Ticket, item: Pending) -> None:
+        if not self.settings.queries and _is_query(ticket):
+            return
+        pending = self.by_vm.get(vm)
+        if pending is None and is_reserved(vm):
+            return
+        # One more than `keep` stays, so that the write notices that older entries were removed.
+        if pending is not None and len(pending) > self.settings.keep:
+            pending.append(item)
+            pending.popleft()
+        elif self.size >= MAX_PENDING:
+            self._extend_gap(ticket)
+        else:
+            if pending is None:
+                pending = self.by_vm[vm] = deque()
+            pending.append(item)
+            if not self.size:
+                self.wakeup.set()
+            self.size += 1
+
+    def _extend_gap(self, dropped: Ticket) -> None:
+        why = f"more than {MAX_PENDING} entries were waiting to be written"
+        if self.gap is None:
+            self._emit(HistoryDropped(why=why))
+        self.gap = HistoryGap(
+            start=min(dropped.asked, self.gap.start) if self.gap else dropped.asked,
+            end=round(self._clock.wall(), 3),
+            controller=self._controller,
+            reason=why,
+        )
+
+    # -- writing and reading -------------------------------------------------------------------
+
+    def entries(self, vm: str) -> list[HistoryEntry]:
+        """Return the unwritten entries of ``vm``."""
+        return [_entry(item) for item in self.by_vm.get(vm, ())]
+
+    def remove(self, vm: str, written: Collection[Pending]) -> None:
+        """Remove these entries of ``vm``. If others remain, the VM is the last to be written."""
+        identities = set(map(id, written))
+        pending = self.by_vm.pop(vm, ())
+        if rest := deque(item for item in pending if id(item) not in identities):
+            self.by_vm[vm] = rest
+        self.size = max(0, self.size - len(pending) + len(rest))
+
+
+def _is_query(ticket: Ticket) -> bool:
+    return ticket.job in (None, Job.QUERY) and ticket.agent in (None, AgentJob.QUERY)
+
+
+def _entry(item: Pending) -> HistoryEntry:
+    if isinstance(item, HistoryEntry):
+        return item
+    ticket, token, granted, ended, detached, error = item
+    outcome = Outcome.DETACHED if detached else Outcome.FAILED if error else Outcome.ENDED
+    return _held_entry(ticket, token, (granted, ended), outcome, error=error or None)
+
+
+def _held_entry(
+    ticket: Ticket, token: int, period: tuple[float, float], outcome: Outcome, **fields: Any
+) -> HistoryEntry:
+    """Return the entry of a job that this client held during ``period``."""
+    granted = max(ticket.asked, round(period[0], 3))
+    end = max(granted, round(period[1], 3))
+    if outcome in (Outcome.ORPHANED, Outcome.DETACHED):  # the job keeps its slot
+        fields |= {"left": Left(outcome), "left_at": end}
+    else:
+        fields["ended"] = end
+    return entry_of(ticket, outcome, token=token, granted=granted, self_reported=True, **fields)
