@@ -29,6 +29,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from distjob import _install_check
+from distjob.rules.reserved import RESOURCES
 
 if TYPE_CHECKING:
     from distjob.rules.ticket import Holder, Owner
@@ -41,7 +42,20 @@ class DistjobError(Exception):
     """Base class of all distjob exceptions."""
 
 
-class _NotGranted(DistjobError):
+class _AboutJob(DistjobError):
+    """Base class of the errors that concern either a VM or a resource."""
+
+    vm: str
+    resource: bool
+    """Whether the error concerns a resource (see `Client.acquire`). ``vm`` is then its name."""
+
+    def __init__(self, message: str, key: str = "") -> None:
+        super().__init__(message)
+        name = RESOURCES.name_of(key)
+        self.vm, self.resource = name or key, name is not None
+
+
+class _NotGranted(_AboutJob):
     """Base class of the errors that end a request without a grant."""
 
     vm: str
@@ -62,8 +76,7 @@ class _NotGranted(DistjobError):
         blockers: tuple[Holder, ...] = (),
         libvirt_text: str = "",
     ) -> None:
-        super().__init__(message)
-        self.vm = vm
+        super().__init__(message, vm)
         self.job = job
         self.blockers = blockers
         self.libvirt_text = libvirt_text
@@ -136,7 +149,7 @@ class WrongHost(DistjobError):
         self.hosts = hosts
 
 
-class LeaseLost(DistjobError):
+class LeaseLost(_AboutJob):
     """The lease is no longer valid. Stop working on the VM immediately.
 
     The session has ended, the job was evicted, or its ``hold`` limit has passed. Another controller
@@ -151,13 +164,12 @@ class LeaseLost(DistjobError):
     """The fencing token of the lost job."""
 
     def __init__(self, message: str, *, vm: str = "", job: str = "", token: int = 0) -> None:
-        super().__init__(message)
-        self.vm = vm
+        super().__init__(message, vm)
         self.job = job
         self.token = token
 
 
-class OutcomeUnknown(DistjobError):
+class OutcomeUnknown(_AboutJob):
     """The store did not reply, so the change may or may not have been applied.
 
     After a begin or an end, treat the job as not held. The store may still list it, and it may
@@ -170,8 +182,7 @@ class OutcomeUnknown(DistjobError):
     """The job's name, as in `Lease.job`."""
 
     def __init__(self, message: str, *, vm: str = "", job: str = "") -> None:
-        super().__init__(message)
-        self.vm = vm
+        super().__init__(message, vm)
         self.job = job
 
 

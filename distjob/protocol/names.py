@@ -16,6 +16,7 @@ from distjob.protocol.state import ClientState
 from distjob.protocol.update import with_retries
 from distjob.rules import codec, placement
 from distjob.rules.labels import decode_labels
+from distjob.rules.reserved import is_reserved
 from distjob.store import Versioned
 
 
@@ -54,6 +55,8 @@ def find_named(state: ClientState, name: str) -> Op[Named]:
 def _names_in(key: str, stored: Versioned) -> set[str | None]:
     if vm := placement.vm_of(key):  # the key is that of a placement, not of a job record
         return {placement.decode(vm, stored.version, stored.value).name}
+    if is_reserved(key):
+        return set()
     record = codec.decode(key, stored.version, stored.value)
     tickets = (*(holder.ticket for _, holder in record.holders()), *record.queue)
     return {decode_labels(ticket.more).get("name") for ticket in tickets}

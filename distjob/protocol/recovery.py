@@ -13,6 +13,7 @@ from distjob.protocol.effects import Op
 from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.update import read_record
+from distjob.rules.reserved import subject
 
 
 def verify(state: ClientState, session: Session) -> Op[None]:
@@ -46,5 +47,5 @@ def verify(state: ClientState, session: Session) -> Op[None]:
         yield from run_concurrently(state, map(verify_vm, list(errors)), session.deadline)
     if errors:
         vm, cause = next(iter(errors.items()))
-        msg = f"the store may have lost writes; reading VM {vm!r} failed: {cause}"
+        msg = f"the store may have lost writes; reading {subject(vm)} failed: {cause}"
         raise BackendUnavailable(msg)

@@ -1,9 +1,10 @@
-"""Read-only queries: the jobs on a VM, and whether their sessions are alive."""
+"""Read-only queries: the holders and waiters of VMs and resources, and which of them are alive."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
+from typing import cast
 
 import msgspec
 
@@ -16,7 +17,8 @@ from distjob.rules.jobs import AsyncJob, Mask, OnOwnerLoss, Slot
 from distjob.rules.labels import EXCLUSIVE, NO_LABELS, decode_labels
 from distjob.rules.messages import job_name
 from distjob.rules.progress_time import progress_time
-from distjob.rules.reserved import is_reserved
+from distjob.rules.reserved import RESOURCES, is_reserved, public_name, without_key
+from distjob.rules.resource import Place, is_place, terms_of
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Left, Progress, Ticket
 from distjob.store import ABSENT, Entry, Unreadable, Versioned
 
@@ -119,6 +121,48 @@ class VMStatus(msgspec.Struct, frozen=True, kw_only=True):
         return next((job for job in self.holders if job.slot is Slot.ASYNC), None)
 
 
+class PlaceStatus(JobStatus, frozen=True, kw_only=True):
+    """A holder of a resource, or a request that waits for it.
+
+    ``job`` is ``shared`` or ``exclusive``, and the ``slot`` of a holder is always the sync slot.
+    ``left`` is set if the place has no owner, because its job is orphaned or detached.
+    """
+
+    shared: bool
+    """Whether this is one place (True) or the whole resource (False)."""
+    limit: int | None
+    """The limit of this request; None if it has none, or is exclusive."""
+    vms: tuple[str, ...] = ()
+    """The VMs of the async jobs that keep the place taken even if its owner dies."""
+
+
+class ResourceStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """All holders and waiters of one resource at one version of its record."""
+
+    name: str
+    """The resource's name."""
+    version: int
+    """The record's version, which rises with each change; 0 if the record is unreadable."""
+    holders: tuple[PlaceStatus, ...]
+    """The holders, oldest first."""
+    waiters: tuple[PlaceStatus, ...]
+    """The queue, oldest first."""
+    limit: int | None
+    """The limit in effect: the smallest of the holders and the first waiter, if any has one."""
+    unreadable: str = ""
+    """If the record is unreadable, the reason and what to do. Its holders are then unknown."""
+
+    @property
+    def idle(self) -> bool:
+        """Whether there are no holders and no waiters. False if the record is unreadable."""
+        return not (self.holders or self.waiters or self.unreadable)
+
+    @property
+    def exclusive(self) -> bool:
+        """Whether one holder has the whole resource."""
+        return any(not holder.shared for holder in self.holders)
+
+
 def status(state: ClientState, vm: str) -> Op[VMStatus]:
     """Return the status of one VM. Raises `BackendUnavailable`, `RecordError` or `ClientClosed`."""
 
@@ -131,6 +175,44 @@ def status(state: ClientState, vm: str) -> Op[VMStatus]:
     if result.unreadable:
         raise RecordError(result.unreadable)
     return result
+
+
+def resource(state: ClientState, name: str) -> Op[ResourceStatus]:
+    """Return the status of one resource. Raises as `status`."""
+    return _resource_status((yield from status(state, RESOURCES.key_of(name))))
+
+
+def resources(state: ClientState) -> Op[list[ResourceStatus]]:
+    """Return the status of every resource that is not idle. Raises as `scan_statuses`."""
+    results = yield from _scan(state, lambda key: RESOURCES.name_of(key) is not None)
+    return _split(results)[1]
+
+
+def overview(state: ClientState) -> Op[tuple[list[VMStatus], list[ResourceStatus]]]:
+    """Return the results of `statuses` and `resources` from one scan."""
+    return _split((yield from scan_records(state)))
+
+
+def _split(results: list[VMStatus]) -> tuple[list[VMStatus], list[ResourceStatus]]:
+    """Separate the VMs from the resources, and omit the idle ones."""
+    busy = [result for result in results if not result.idle]
+    found = [_resource_status(result) for result in busy if is_reserved(result.vm)]
+    vms = [result for result in busy if not is_reserved(result.vm)]
+    return vms, sorted(found, key=attrgetter("name"))
+
+
+def _resource_status(status: VMStatus) -> ResourceStatus:
+    """Convert the status of the reserved name under which a resource is stored."""
+    holders = cast("tuple[PlaceStatus, ...]", status.holders)
+    waiters = cast("tuple[PlaceStatus, ...]", status.waiters)
+    return ResourceStatus(
+        name=public_name(status.vm),
+        version=status.version,
+        holders=holders,
+        waiters=waiters,
+        limit=min((each.limit for each in (*holders, *waiters[:1]) if each.limit), default=None),
+        unreadable=without_key(status.unreadable, status.vm),
+    )
 
 
 def statuses(state: ClientState) -> Op[list[VMStatus]]:
@@ -154,11 +236,19 @@ def scan_statuses(state: ClientState) -> Op[list[VMStatus]]:
         ClientClosed: The client was closed.
         RecordError: The store as a whole is damaged, not just the record of one VM.
     """
+    return _scan(state, lambda key: not is_reserved(key))
 
+
+def scan_records(state: ClientState) -> Op[list[VMStatus]]:
+    """Like `scan_statuses`, but include each resource, as a VM with its reserved name."""
+    return _scan(state, lambda key: not is_reserved(key) or RESOURCES.name_of(key) is not None)
+
+
+def _scan(state: ClientState, wanted: Callable[[str], bool]) -> Op[list[VMStatus]]:
     def read() -> Op[list[VMStatus]]:
         state.check_open()
         entries = yield from perform(Scan())
-        jobs = [entry for entry in entries if entry[0] == SWEEPER or not is_reserved(entry[0])]
+        jobs = [entry for entry in entries if entry[0] == SWEEPER or wanted(entry[0])]
         return (yield from _build_statuses(state, jobs))
 
     results = yield from with_retries(state, read)
@@ -213,6 +303,9 @@ def job_status(holder: Holder, slot: Slot, wall: float, *, alive: bool) -> JobSt
         return status
     # Why the job has no owner. The record may not show yet that the owner's session has ended.
     left = holder.owner_gone or (Left.ORPHANED if holder.outlives and not alive else None)
+    if isinstance(holder, Place):
+        vms = tuple(vm for vm, _ in holder.bound)
+        return msgspec.structs.replace(status, alive=alive and not left, left=left, vms=vms)
     changed = progress_time(holder)
     return msgspec.structs.replace(
         status,
@@ -235,7 +328,7 @@ def waiter_status(
 
 
 def _ticket_status(ticket: Ticket, since: float, wall: float, *, alive: bool) -> JobStatus:
-    return JobStatus(
+    status = JobStatus(
         job=job_name(ticket),
         slot=None,
         token=0,
@@ -249,10 +342,18 @@ def _ticket_status(ticket: Ticket, since: float, wall: float, *, alive: bool) ->
         ticket=ticket.id,
         labels=decode_labels(ticket.more),
     )
+    if not is_place(ticket):
+        return status
+    terms = terms_of(ticket)
+    return PlaceStatus(
+        **msgspec.structs.asdict(status), shared=terms.shared, limit=terms.limit or None
+    )
 
 
 def _status(vm: str, snapshot: Snapshot, alive: set[str], wall: float) -> VMStatus:
     record = snapshot.record
+    # All waiters of a resource wait for all of its holders. They share one tuple.
+    places = tuple(holder.ticket.id for _, holder in record.holders()) if record.is_resource else ()
     return VMStatus(
         vm=vm,
         version=int(snapshot.version),  # a backend may use a subclass of int
@@ -265,7 +366,8 @@ def _status(vm: str, snapshot: Snapshot, alive: set[str], wall: float) -> VMStat
                 ticket,
                 wall,
                 alive=ticket.session in alive,
-                waits_for=tuple(holder.ticket.id for _, holder in record.blockers(ticket)),
+                waits_for=places
+                or tuple(holder.ticket.id for _, holder in record.blockers(ticket)),
             )
             for ticket in record.queue
         ),

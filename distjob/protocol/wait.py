@@ -33,6 +33,7 @@ from distjob.protocol.update import (
 from distjob.rules.codec import decode
 from distjob.rules.pause import due
 from distjob.rules.record import JobRecord
+from distjob.rules.reserved import subject
 from distjob.rules.wakeups import watched
 from distjob.store import ABSENT, Ended, Event, Missed, Woken
 
@@ -71,7 +72,7 @@ def wait_in_queue(
     while snapshot.record.waits(ticket_id):
         now = state.clock.monotonic()
         if state.closing:
-            raise ClientClosed(f"VM {vm!r}: this client was closed while it waited for the job")
+            raise ClientClosed(f"{subject(vm)}: this client was closed while it waited for the job")
         if not session.is_valid(now):
             raise SessionEnded
         if now >= deadline:
@@ -109,8 +110,13 @@ def wait_in_queue(
 
 
 def _claim_at(state: ClientState, record: JobRecord, ticket_id: str) -> float:
-    """Return the end of the pause if nothing else blocks this waiter, otherwise infinity."""
-    if state.pauses and any(ticket.id == ticket_id for ticket in due(record)):
+    """Return when this waiter must grant itself its job, or infinity if it is blocked.
+
+    That is at the end of a pause. It is at once for a resource, whose commits grant one place each.
+    """
+    if (state.pauses or record.is_resource) and any(
+        ticket.id == ticket_id for ticket in due(record)
+    ):
         return state.paused_until
     return inf
 
@@ -170,7 +176,7 @@ def _reread(
             return snapshot
         ended = yield from find_expired(state, snapshot.record)
         # After a pause, the waiter that should grant itself the job may be stuck, too.
-        if ended or (state.pauses and due(snapshot.record)):
+        if ended or ((state.pauses or snapshot.record.is_resource) and due(snapshot.record)):
             snapshot = yield from _advance_queue(state, session, vm, ended, deadline)
         for local_waiter in state.waiting.by_vm.get(vm, {}).values():
             local_waiter.poll_at = state.clock.monotonic() + state.ttl / 2

@@ -102,8 +102,8 @@ def detach(record: JobRecord, ticket_id: str, *, wall: float) -> JobRecord | Non
     Steps that wait, or whose grant has not been committed yet, are removed. A step that is already
     running keeps the sync slot until it ends.
     """
-    running = record.async_
-    if running is None or running.ticket.id != ticket_id or running.owner_gone is Left.ORPHANED:
+    running = record.lasting(ticket_id)
+    if running is None or running.owner_gone is Left.ORPHANED:
         return None
     if running.owner_gone:
         return record
@@ -142,8 +142,8 @@ def clear(record: JobRecord, ticket_id: str, *, wall: float) -> JobRecord:
     """Remove whatever remains of this ticket: its job, queue entry, eviction notice or orphan."""
     if eviction_of(record, ticket_id):
         return acknowledge_eviction(record, ticket_id)
-    new, async_job = record.drop(ticket_id, wall=wall), record.async_
-    if new is record and async_job and async_job.owner_gone and async_job.ticket.id == ticket_id:
+    new, async_job = record.drop(ticket_id, wall=wall), record.lasting(ticket_id)
+    if new is record and async_job and async_job.owner_gone:
         return record.remove((ticket_id,), wall=wall)
     return new
 
@@ -176,4 +176,4 @@ def release_atomically(
 
 
 def _replace_async(record: JobRecord, running: AsyncHolder, **changes: Any) -> JobRecord:
-    return msgspec.structs.replace(record, async_=msgspec.structs.replace(running, **changes))
+    return record.with_lasting(running, msgspec.structs.replace(running, **changes))

@@ -10,6 +10,9 @@ release refuse the record. A new field outside ``more`` therefore needs a defaul
 so that it is written only for VMs that use the new feature. The format number rises if an older
 release would misread a field that it knows.
 
+A resource's record (resource.py) is stored in the ``more`` field of an idle VM's record. Releases
+that know no resources therefore neither list nor change it.
+
 A job's fencing *token* is the record version of the commit that granted it. That commit stores 0,
 because its version is not known yet; decoding fills the token in (``minted``).
 """
@@ -25,6 +28,8 @@ from distjob.rules import format1
 from distjob.rules.jobs import PLAIN_JOBS, Job
 from distjob.rules.packed import PackedQueue, pack, unpack
 from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
+from distjob.rules.reserved import KEY_BYTES, RESOURCES, noun, subject
+from distjob.rules.resource import MAX_PLACES, Place, ResourceRecord, terms_of
 from distjob.rules.tail import committed_at, fold, has_leaves, unnotified
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Eviction, Holder
 
@@ -32,6 +37,8 @@ FORMAT = 2
 _MAGIC = b"distjob/"
 _HEAD = b"distjob/%d" % FORMAT
 _PLAIN = frozenset(PLAIN_JOBS)
+_MIN_RESERVED_CHARS = KEY_BYTES // 4
+"""Shorter names are not reserved. This test saves a call for the usual VM names."""
 
 
 class _StoredRecord(
@@ -63,6 +70,23 @@ class _StoredRecord(
         )
 
 
+class _StoredResource(
+    msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
+):
+    """The stored form of a `ResourceRecord`."""
+
+    places: tuple[Place, ...] = ()
+    queue: PackedQueue | None = None
+    evicted: tuple[Eviction, ...] = ()
+    more: msgspec.Raw = NO_EXTENSION
+
+
+class _ResourceExtension(msgspec.Struct, frozen=True, gc=False):
+    """The JSON object in the ``more`` field of the record that contains a resource."""
+
+    resource: _StoredResource
+
+
 _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(_StoredRecord)
 
@@ -72,7 +96,9 @@ def encode(record: JobRecord) -> bytes | None:
     if record.idle:
         return None
     stored: JobRecord | _StoredRecord = record
-    if record.queue:
+    if isinstance(record, ResourceRecord):
+        stored = _wrap_resource(record)
+    elif record.queue:
         queue = pack(record.queue)
         stored = _StoredRecord(
             record.sync, record.agent, record.async_, queue, record.evicted, record.more
@@ -110,11 +136,13 @@ def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
             record, tail = format1.decode_body(body, committed), format1.strip_version_line(tail)
         if tail:
             record = fold(record, tail)
+        if len(vm) >= _MIN_RESERVED_CHARS and RESOURCES.name_of(vm):
+            record = _unwrap_resource(record, committed)
     except msgspec.ValidationError as error:  # the checksum and the JSON syntax are correct
         raise RecordError(
-            f"VM {vm!r}: its record (format {FORMAT}) has data from a newer version of distjob"
+            f"{subject(vm)}: its record (format {FORMAT}) has data from a newer version of distjob"
             f" ({error}). Upgrade this controller; until then it cannot begin or end jobs of"
-            " this VM"
+            f" this {noun(vm)}"
         ) from error
     except (msgspec.DecodeError, ValueError, IndexError, RecursionError) as error:
         # Python raises the last three for invalid UTF-8, a huge integer, a bad index or deep
@@ -123,6 +151,30 @@ def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
     if problem := _find_inconsistency(record, committed):
         raise _broken(vm, problem)
     return record
+
+
+def _wrap_resource(record: ResourceRecord) -> JobRecord:
+    """Return the record of an idle VM that has ``record`` as its extension data."""
+    queue = pack(record.queue) if record.queue else None
+    stored = _StoredResource(record.places, queue, record.evicted, record.more)
+    return JobRecord(more=msgspec.Raw(_encoder.encode(_ResourceExtension(stored))))
+
+
+def _unwrap_resource(wrapper: JobRecord, version: int) -> ResourceRecord:
+    """Undo `_wrap_resource`, and fill in the tokens. Raises the errors that `decode` handles."""
+    if not wrapper.idle:
+        raise ValueError("it has the jobs of a VM")
+    stored = msgspec.json.decode(wrapper.more, type=_ResourceExtension).resource
+    queue = unpack(stored.queue) if stored.queue else ()
+    tickets = (*(place.ticket for place in stored.places), *queue)
+    if not all(0 <= terms_of(ticket).limit <= MAX_PLACES for ticket in tickets):
+        raise ValueError("a limit is out of range")
+    if len({ticket.id for ticket in tickets}) < len(tickets):
+        raise ValueError("a ticket occurs twice")
+    record = ResourceRecord(
+        places=stored.places, queue=queue, evicted=stored.evicted, more=stored.more
+    )
+    return record.at(version)
 
 
 def sessions_to_notify(vm: str, value: bytes | None) -> frozenset[str]:
@@ -169,13 +221,14 @@ def _unknown_format(vm: str, head: bytes) -> RecordError:
     if not head.startswith(_MAGIC) or not number.isdigit():
         return _broken(vm, "it does not begin with 'distjob/'")
     return RecordError(
-        f"VM {vm!r}: its record has format {int(number[:9])}, but this distjob reads formats up to"
-        f" {FORMAT}. Upgrade this controller"
+        f"{subject(vm)}: its record has format {int(number[:9])}, but this distjob reads formats"
+        f" up to {FORMAT}. Upgrade this controller"
     )
 
 
 def _broken(vm: str, reason: str) -> RecordError:
     return RecordError(
-        f"VM {vm!r}: the store holds a broken record ({reason}), so no job is granted. Check what"
-        " else writes to this namespace, and delete the record once no job of the VM is running"
+        f"{subject(vm)}: the store holds a broken record ({reason}), so no job is granted."
+        " Check what else writes to this namespace, and delete the record once no job of the"
+        f" {noun(vm)} is running"
     )

@@ -9,9 +9,10 @@ A holder with token 0 has a new grant that has not been committed yet.
 
 from __future__ import annotations
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from distjob.rules.record import JobRecord
+from distjob.rules.resource import ResourceRecord
 from distjob.rules.ticket import Left, Ticket
 
 
@@ -28,16 +29,22 @@ class PausedRecord(JobRecord, frozen=True, gc=False):
 
 def pause(record: JobRecord) -> JobRecord:
     """Return ``record`` with grants suspended."""
+    if isinstance(record, ResourceRecord):
+        return replace(record, suspended=True)
     return PausedRecord(*astuple(record))
 
 
 def resume(record: JobRecord) -> JobRecord:
     """Return ``record`` under the usual rules. No waiter is granted its job yet."""
+    if isinstance(record, ResourceRecord):
+        return replace(record, suspended=False)
     return JobRecord(*astuple(record)) if record.paused else record
 
 
 def due(record: JobRecord) -> list[Ticket]:
     """Return the waiters that the next commit outside a pause would grant their jobs."""
+    if isinstance(record, ResourceRecord):
+        return record.due()
     # The result is not stored, so the time of the grants does not matter.
     promoted = record.promote(0.0)
     return [] if promoted is record else [h.ticket for h in promoted.owners() if not h.token]

@@ -28,6 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from itertools import filterfalse
+from typing import ClassVar
 
 import msgspec
 
@@ -53,6 +54,9 @@ class JobRecord(
     The methods that take ``wall`` (the wall-clock time) use it as ``since`` of the jobs they grant.
     """
 
+    is_resource: ClassVar[bool] = False
+    """True only in the subclass `resource.ResourceRecord`."""
+
     sync: Holder | None = None
     agent: Holder | None = None
     async_: AsyncHolder | None = None
@@ -70,7 +74,7 @@ class JobRecord(
 
     @property
     def paused(self) -> bool:
-        """Whether grants are suspended. True only in the subclass `pause.PausedRecord`."""
+        """Whether grants are suspended. True only in subclasses; see pause.py."""
         return False
 
     def holders(self) -> Iterator[tuple[Slot, Holder]]:
@@ -104,6 +108,10 @@ class JobRecord(
         if running is None or running.owner_gone or running.ticket.id != ticket_id:
             return None
         return running
+
+    def lasting(self, ticket_id: str) -> AsyncHolder | None:
+        """Return the async job if its current or last owner has this ticket, else None."""
+        return self.async_ if self.async_ and self.async_.ticket.id == ticket_id else None
 
     def waits(self, ticket_id: str) -> bool:
         """Return whether this ticket is in the queue."""
@@ -331,6 +339,10 @@ class JobRecord(
             self.evicted,
             self.more,
         )
+
+    def with_lasting(self, old: AsyncHolder, new: AsyncHolder) -> JobRecord:  # noqa: ARG002
+        """Return this record with ``new`` in place of its async job ``old``."""
+        return msgspec.structs.replace(self, async_=new)
 
     # -- helpers -------------------------------------------------------------------------------
 

@@ -63,7 +63,16 @@ def public_name(key: str) -> str:
     return RESOURCES.name_of(key) or key
 
 
+def noun(key: str) -> str:
+    """Return ``VM`` or ``resource``, whichever is stored under ``key``."""
+    return "VM" if RESOURCES.name_of(key) is None else "resource"
+
+
 def subject(key: str) -> str:
     """Return ``VM 'name'`` or ``resource 'name'``, for the start of a message."""
-    name = RESOURCES.name_of(key)
-    return f"VM {key!r}" if name is None else f"resource {name!r}"
+    return f"{noun(key)} {public_name(key)!r}"
+
+
+def without_key(message: str, key: str) -> str:
+    """Replace a resource's ``key`` in the message of a backend, which takes it for a VM's name."""
+    return message.replace(f"VM {key!r}", subject(key)).replace(key, public_name(key))

@@ -53,11 +53,12 @@ def log_entry_for(old: JobRecord, new: JobRecord, author: str) -> bytes | None:
 
     ``author`` is the session that writes. A commit is needed to change a slot or an eviction
     notice, to remove a ticket of another session (which must be woken), and to queue a nested job
-    (whose async job must still be running).
+    (whose async job must still be running). A resource's record never has log entries, because
+    releases that know no resources would take them for the waiters of a VM.
     """
     if not (old.sync is new.sync and old.agent is new.agent and old.async_ is new.async_):
         return None
-    if old.evicted != new.evicted:
+    if old.evicted != new.evicted or new.is_resource:
         return None
     if len(new.queue) == len(old.queue) + 1:
         last = new.queue[-1]

@@ -4,7 +4,7 @@ To *wake* a session is to notify it of a changed record. A *ticket* is one reque
 
 As in ZooKeeper's lock recipe, the first waiter watches the holders and every other waiter watches
 its predecessor. So each expiry is noticed by one client, and none watches more than three sessions
-(a VM has at most three holders).
+(a VM has at most three holders; the first waiter of a resource watches all of its holders).
 
 A commit wakes:
 
@@ -13,7 +13,7 @@ A commit wakes:
 - the owner of an async job that is asked to abort;
 - every session with an unread eviction notice. If that session has expired, the store refuses the
   commit, and the retry removes the notice. No waiter watches such a session;
-- the holders, if a waiter joins a short queue. They then know the current record, and the
+- the holders of a VM, if a waiter joins a short queue. They then know the current record, and the
   compare-and-set that ends their job succeeds at the first attempt.
 """
 
@@ -71,7 +71,7 @@ def woken(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
 
     This includes ``author`` if the change affects another thread or task of the same client.
     """
-    uncontended = not (old.queue or new.queue or old.async_ or new.evicted)
+    uncontended = not (old.queue or new.queue or old.async_ or new.evicted or old.is_resource)
     if uncontended and _free_or_held_by(old.sync, author) and _free_or_held_by(old.agent, author):
         return frozenset()  # the common case: an uncontended begin or end
     sessions = displaced_sessions(old, new, author)
@@ -84,7 +84,7 @@ def woken(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
     sessions.update(ticket.session for ticket in affected_waiters(old, new))
     if any(ticket.session == author and ticket.nested for ticket in _dropped(old, new)):
         sessions.add(author)  # a waiting nested job was removed together with its async job
-    if len(old.queue) < len(new.queue) <= SHORT_QUEUE:
+    if len(old.queue) < len(new.queue) <= SHORT_QUEUE and not new.is_resource:
         sessions.update(h.ticket.session for h in new.owners() if h.ticket.session != author)
     return frozenset(sessions)
 
