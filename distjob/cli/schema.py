@@ -8,13 +8,13 @@ import click
 
 
 @click.command()
-@click.argument("what", type=click.Choice(["settings", "status", "doctor"]))
+@click.argument("what", type=click.Choice(["settings", "status", "history", "doctor"]))
 def schema(what: str) -> None:
     """Print the JSON Schema of the settings file, or of a command's output.
 
-    "status" is the output of "distjob status --json" and "distjob ls --json". "doctor" is the
-    output of "distjob doctor --json". Both have a format_version: a new minor version only adds
-    keys, and a new major version may remove keys.
+    "status" is the output of "distjob status --json" and "distjob ls --json". "history" and
+    "doctor" are the JSON output of these commands. Each has a format_version: a new minor version
+    only adds keys, and a new major version may remove keys.
     """
     if what == "settings":
         from distjob.config import json_schema

@@ -1,0 +1,135 @@
+"""The JSON form of the status of a VM or a resource, for ``--json`` and ``distjob serve``.
+
+Scripts depend on this format. Keys may be added, but removing a key or changing its meaning
+requires a new major version. A value that does not apply is null.
+
+A holder is a controller that holds a job; the holder of an async job is called its owner.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+
+from distjob.protocol.status import JobStatus, ResourceStatus, VMStatus
+from distjob.rules.jobs import Job, OnOwnerLoss, Slot
+from distjob.rules.ticket import AbortRequest, Left, Progress
+
+_Seconds = Annotated[
+    float, msgspec.Meta(description="Time since the grant or, for a waiter, since the request.")
+]
+
+
+class JobData(msgspec.Struct, frozen=True, kw_only=True):
+    """A job that is held or waited for."""
+
+    job: Annotated[str, msgspec.Meta(description="modify, agent query, async backup, ...")]
+    slot: Annotated[Slot | None, msgspec.Meta(description="null for a waiter")]
+    token: Annotated[int | None, msgspec.Meta(description="null for a waiter")]
+    api: str
+    controller: str
+    host: str
+    pid: int
+    session: str
+    seconds: _Seconds
+    alive: Annotated[bool, msgspec.Meta(description="Whether the job's session is alive.")]
+    ticket: Annotated[str, msgspec.Meta(description="The id for `distjob evict --ticket`.")]
+    place: Annotated[
+        int | None, msgspec.Meta(description="Position in the queue, from 1; null for a holder.")
+    ]
+    waits_for: Annotated[
+        list[str] | None,
+        msgspec.Meta(description="Tickets of the blocking jobs; null for a holder."),
+    ]
+    phase: str | None
+    progress: Progress | None
+    progress_seconds: Annotated[
+        float | None, msgspec.Meta(description="Time since the progress last changed.")
+    ] = None
+    on_hold: Annotated[bool, msgspec.Meta(description="Whether this is a manual hold.")] = False
+    abort: AbortRequest | None
+    on_owner_loss: OnOwnerLoss | None
+    # "detached": the owner gave the job up. "orphaned": the owner's session ended.
+    left: Annotated[Left | None, msgspec.Meta(description="Why an async job has no owner.")]
+    labels: dict[str, str] = {}
+
+
+class VMData(msgspec.Struct, frozen=True, kw_only=True):
+    """The jobs of one VM."""
+
+    vm: str
+    # The version of the VM's record in the store, not of the output format.
+    version: int
+    holders: list[JobData]
+    waiters: Annotated[list[JobData], msgspec.Meta(description="Oldest first.")]
+    mask: Annotated[
+        list[Job] | None, msgspec.Meta(description="Job types that the running async job allows.")
+    ]
+    unreadable: Annotated[
+        str | None, msgspec.Meta(description="The error, if the VM's record cannot be read.")
+    ]
+
+
+class PlaceData(JobData, frozen=True, kw_only=True):
+    """A holder of a resource, or a request that waits for it. Its job is shared or exclusive."""
+
+    shared: Annotated[bool, msgspec.Meta(description="One place, or else the whole resource.")]
+    limit: Annotated[int | None, msgspec.Meta(description="The limit of this request.")]
+    vms: Annotated[
+        tuple[str, ...], msgspec.Meta(description="The VMs whose async jobs keep the place taken.")
+    ]
+
+
+class ResourceData(msgspec.Struct, frozen=True, kw_only=True):
+    """The holders and waiters of one resource."""
+
+    resource: str
+    version: int
+    limit: Annotated[int | None, msgspec.Meta(description="The limit in effect.")]
+    exclusive: Annotated[bool, msgspec.Meta(description="Whether one holder has all of it.")]
+    holders: Annotated[list[PlaceData], msgspec.Meta(description="Oldest first.")]
+    waiters: Annotated[list[PlaceData], msgspec.Meta(description="Oldest first.")]
+    unreadable: Annotated[
+        str | None, msgspec.Meta(description="The error, if the record cannot be read.")
+    ]
+
+
+def vm_data(status: VMStatus) -> VMData:
+    """Return the status of a VM in the form to pass to `msgspec.json.encode`."""
+    return VMData(
+        vm=status.vm,
+        version=status.version,
+        holders=[JobData(**_fields(job, None)) for job in status.holders],
+        waiters=[JobData(**_fields(job, place)) for place, job in enumerate(status.waiters, 1)],
+        mask=None if status.mask is None else list(status.mask),
+        unreadable=status.unreadable or None,
+    )
+
+
+def resource_data(status: ResourceStatus) -> ResourceData:
+    """Return the status of a resource in the form to pass to `msgspec.json.encode`."""
+    return ResourceData(
+        resource=status.name,
+        version=status.version,
+        limit=status.limit,
+        exclusive=status.exclusive,
+        holders=[PlaceData(**_fields(job, None)) for job in status.holders],
+        waiters=[PlaceData(**_fields(job, place)) for place, job in enumerate(status.waiters, 1)],
+        unreadable=status.unreadable or None,
+    )
+
+
+def _fields(job: JobStatus, place: int | None) -> dict[str, Any]:
+    fields = msgspec.structs.asdict(job)
+    fields.update(
+        token=job.token or None,
+        seconds=round(job.seconds, 3),
+        progress_seconds=job.progress_seconds and round(job.progress_seconds, 3),
+        on_hold=job.on_hold,
+        phase=job.phase or None,
+        place=place,
+        labels=dict(job.labels),
+        waits_for=None if place is None else list(job.waits_for),
+    )
+    return fields
