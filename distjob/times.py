@@ -76,6 +76,21 @@ def parse_time(value: TimeLike, name: str = "the time", *, now: float | None = N
         ) from None
 
 
+def parse_period(since: TimeLike | None, at: TimeLike | None) -> tuple[float | None, float | None]:
+    """Return the start and the end of the period that ``since`` and ``at`` select together.
+
+    Raises:
+        BadRequest: An argument is not a time, or ``at`` is before ``since``.
+    """
+    start = None if since is None else parse_time(since, "since").start
+    if at is None:
+        return start, None
+    period = parse_time(at, "at")
+    if start is not None and start > period.end:
+        raise BadRequest(f"at ({at!r}) is before since ({since!r}); pass only one of them")
+    return max(period.start, start or period.start), period.end
+
+
 def _parse(value: object, now: float) -> Period:
     match value:
         case str():
