@@ -80,6 +80,10 @@ class BaseLease:
             self._held.detaches = detach
             self._drop()
 
+    def _note_failure(self, error: BaseException) -> None:
+        """Make the hooks and the history report that the job's work has failed with ``error``."""
+        self._held.error = type(error).__name__
+
     def _renew_every(self, seconds: float) -> None:
         """Renew the session more often, for a holder that must stop well before its deadline."""
         self._runner.run_immediate(lease_ops.renew_every(self._runner.state, self._held, seconds))
@@ -353,6 +357,10 @@ class BaseLeases(Mapping[str, L], Generic[L]):
         """Schedule the end of all jobs that are still held, after `end` failed part-way."""
         for lease in self._leases.values():
             lease._drop()  # noqa: SLF001
+
+    def _note_failure(self, error: BaseException) -> None:
+        for lease in self._not_ended():
+            lease._note_failure(error)  # noqa: SLF001
 
     def _not_ended(self) -> list[L]:
         return [lease for lease in self._leases.values() if not lease.ended]

@@ -24,12 +24,14 @@ from distjob.drivers.blocking import Cancellation, Connection, run_plan
 from distjob.errors import DistjobError
 from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease, Leases
+from distjob.protocol import history as history_ops
 from distjob.protocol import placement as placement_ops
 from distjob.protocol.begin_many import Part, begin_many
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
 from distjob.protocol.sweep import sweep
+from distjob.rules.history import History, HistorySettings
 from distjob.rules.jobs import (
     AgentJobLike,
     AnyJobLike,
@@ -41,6 +43,7 @@ from distjob.rules.jobs import (
 from distjob.rules.placement import Placement
 from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import Store
+from distjob.times import TimeLike, parse_period
 from distjob.validation import Seconds, check_hold, check_vm, check_wait
 
 
@@ -64,6 +67,7 @@ class Client(BaseClient):
         wait: float = 30.0,
         max_queued: int = 0,
         hooks: Iterable[Hook] = (),
+        history: HistorySettings | bool = False,
     ) -> None:
         """Open a session in ``store``.
 
@@ -76,6 +80,7 @@ class Client(BaseClient):
             max_queued: A begin raises QueueFull if the VM already has this many holders and
                 waiters. 0 means no limit.
             hooks: Functions that receive the client's events; see `distjob.hooks`.
+            history: Whether to record jobs for `history`, or the limits with which to do so.
 
         Raises:
             BackendUnavailable: The store is unreachable.
@@ -87,6 +92,7 @@ class Client(BaseClient):
             "wait": wait,
             "max_queued": max_queued,
             "hooks": hooks,
+            "history": history,
         }
         if openers := getattr(store, "shard_openers", None):  # see distjob._compat.handover
             self._router = ShardRouter(openers, **options | {"hooks": arguments.check_hooks(hooks)})
@@ -477,6 +483,35 @@ class Client(BaseClient):
         connection = self._router.route(vm)
         return connection.runner.run(status(connection.state, check_vm(vm)))
 
+    def history(
+        self, vm: str, *, since: TimeLike | None = None, at: TimeLike | None = None
+    ) -> History:
+        """Read the past and present jobs of one VM. This needs no job and no setting.
+
+        Only controllers with the ``history`` setting record their jobs. The job of another
+        controller appears about a second after its end.
+
+        Args:
+            vm: The VM's name.
+            since: Omit the jobs that ended before this time. It is text such as ``"03:12"``,
+                ``"yesterday 03:12"`` or ``"2h ago"``, a datetime, or seconds since the epoch; see
+                `distjob.times.parse_time`.
+            at: Return only the jobs that were held or waited for at this time. ``"03:12"`` covers
+                that whole minute.
+
+        Returns:
+            The entries, oldest first, and the known gaps.
+
+        Raises:
+            BadRequest: An argument is invalid.
+            BackendUnavailable: The store is unreachable.
+            RecordError: The VM's record or its history cannot be read.
+            ClientClosed: The client is closed.
+        """
+        connection = self._router.route(vm)
+        operation = history_ops.read(connection.state, check_vm(vm), *parse_period(since, at))
+        return connection.runner.run(operation)
+
     def list(self) -> Sequence[VMStatus]:
         """Read the status of every VM that has a holder or a waiter.
 
@@ -697,4 +732,5 @@ def client_options(settings: Settings, hooks: Iterable[Hook]) -> dict[str, Any]:
         "wait": settings.job.wait,
         "max_queued": settings.job.max_queued,
         "hooks": arguments.check_hooks(hooks),
+        "history": settings.history,
     }

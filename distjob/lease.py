@@ -119,6 +119,7 @@ class Lease(BaseLease):
         if error is None:
             self.end()
             return
+        self._note_failure(error)
         try:
             self.end()
         except DistjobError as end_error:
@@ -308,6 +309,8 @@ class Leases(BaseLeases[Lease]):
         """End the remaining jobs. An exception from the block is never replaced."""
         if self.ended:
             return
+        if error is not None:
+            self._note_failure(error)
         try:
             self.end()
         except DistjobError as end_error:

@@ -25,12 +25,14 @@ from distjob.drivers import arguments
 from distjob.drivers.aio import AsyncConnection, run_plan
 from distjob.errors import DistjobError
 from distjob.hooks import Hook
+from distjob.protocol import history as history_ops
 from distjob.protocol import placement as placement_ops
 from distjob.protocol.begin_many import begin_many
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
 from distjob.protocol.sweep import sweep
+from distjob.rules.history import History, HistorySettings
 from distjob.rules.jobs import (
     AgentJobLike,
     AnyJobLike,
@@ -41,6 +43,7 @@ from distjob.rules.jobs import (
 )
 from distjob.rules.placement import Placement
 from distjob.store import AsyncStore
+from distjob.times import TimeLike, parse_period
 from distjob.validation import Seconds, check_hold, check_vm, check_wait
 
 
@@ -65,6 +68,7 @@ class AsyncClient(BaseClient):
         wait: float = 30.0,
         max_queued: int = 0,
         hooks: Iterable[Hook] = (),
+        history: HistorySettings | bool = False,
     ) -> None:
         """Create a client for ``store``. The session is opened when you await or enter the client.
 
@@ -77,6 +81,7 @@ class AsyncClient(BaseClient):
             max_queued: A begin raises QueueFull if the VM already has this many holders and
                 waiters. 0 means no limit.
             hooks: Functions that receive the client's events; see `distjob.hooks`.
+            history: Whether to record jobs for `history`, or the limits with which to do so.
 
         Raises:
             BadRequest: An argument is invalid. The store is not closed in this case.
@@ -87,6 +92,7 @@ class AsyncClient(BaseClient):
             "wait": wait,
             "max_queued": max_queued,
             "hooks": hooks,
+            "history": history,
         }
         if openers := getattr(store, "shard_openers", None):  # see distjob._compat.handover
             self._router = AsyncShardRouter(
@@ -265,6 +271,15 @@ class AsyncClient(BaseClient):
         """Read the holders and waiters of one VM. This needs no job and takes two round trips."""
         connection = await self._router.route(vm)
         return await connection.runner.run(status(connection.state, check_vm(vm)))
+
+    @copy_doc(blocking.Client.history)
+    async def history(
+        self, vm: str, *, since: TimeLike | None = None, at: TimeLike | None = None
+    ) -> History:
+        """Read the past and present jobs of one VM. This needs no job and no setting."""
+        connection = await self._router.route(vm)
+        operation = history_ops.read(connection.state, check_vm(vm), *parse_period(since, at))
+        return await connection.runner.run(operation)
 
     @copy_doc(blocking.Client.list)
     async def list(self) -> Sequence[VMStatus]:

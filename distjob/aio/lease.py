@@ -118,6 +118,7 @@ class Lease(BaseLease):
         if error is None:
             await self.end()
             return
+        self._note_failure(error)
         try:
             await self.end()
         except DistjobError as end_error:
@@ -237,6 +238,8 @@ class Leases(BaseLeases[Lease]):
         """End the remaining jobs. An exception from the block is never replaced."""
         if self.ended:
             return
+        if error is not None:
+            self._note_failure(error)
         try:
             await self.end()
         except DistjobError as end_error:

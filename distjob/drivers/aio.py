@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from distjob import deadline
 from distjob.drivers import arguments
 from distjob.drivers.common import (
-    BACKGROUND_LOOPS,
+    background_loops,
     call_safely,
     check_fork,
     deliver_events,
@@ -37,6 +37,7 @@ from distjob.protocol.effects import Op
 from distjob.protocol.housekeeping import run_callbacks
 from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.state import ClientState, HeldJob
+from distjob.rules.history import HistorySettings
 from distjob.store import AsyncStore, Entry
 
 T = TypeVar("T")
@@ -271,6 +272,7 @@ class AsyncConnection:
         wait: float,
         max_queued: int,
         hooks: Iterable[Hook],
+        history: HistorySettings | bool = False,
     ) -> None:
         """Validate the arguments, which are those of `AsyncClient`. Sends nothing to the store."""
         if hasattr(store, "commit") and not hasattr(store, "settle"):  # a store for distjob 0.1
@@ -288,6 +290,7 @@ class AsyncConnection:
             wait=wait,
             max_queued=max_queued,
             has_hooks=bool(hooks),
+            history=history,
         )
         self.runner = AsyncRunner(self.state, store, hooks)
         self._tasks: list[asyncio.Task[None]] = []
@@ -310,7 +313,8 @@ class AsyncConnection:
             await self.store.close()
             raise
         self._tasks = [
-            asyncio.create_task(self._run_loop(name), name=name) for name in BACKGROUND_LOOPS
+            asyncio.create_task(self._run_loop(name), name=name)
+            for name in background_loops(self.state)
         ]
         register_for_exit(self.state, None)
 
@@ -348,7 +352,7 @@ class AsyncConnection:
         """Run one background loop. Leases depend on it, so if it crashes they are all lost."""
         state = self.state
         try:
-            await self.runner.run(BACKGROUND_LOOPS[name](state))
+            await self.runner.run(background_loops(state)[name](state))
         except asyncio.CancelledError:  # usually because the event loop is shutting down
             if not state.closing:
                 state.close()

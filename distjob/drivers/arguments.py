@@ -31,6 +31,7 @@ from distjob.protocol.begin_many import Part
 from distjob.protocol.effects import Op, Signal
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.protocol.status import JobStatus
+from distjob.rules.history import HistorySettings
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss, mask_of
 from distjob.rules.labels import encode_labels
 from distjob.rules.ticket import NO_EXTENSION, Owner, Progress
@@ -59,6 +60,7 @@ def client_state(
     wait: float,
     max_queued: int,
     has_hooks: bool,
+    history: HistorySettings | bool = False,
 ) -> ClientState:
     """Validate a client's options and create its protocol state.
 
@@ -68,6 +70,9 @@ def client_state(
     """
     if max_queued < 0:
         raise BadRequest(f"max_queued must be 0 (no limit) or more, got {max_queued}")
+    if not isinstance(history, HistorySettings | bool):
+        kind = type(history).__name__
+        raise BadRequest(f"history must be a bool or distjob.config.HistorySettings, got {kind}")
     host = socket.gethostname()
     return ClientState(
         Owner(check_label("controller", controller or host), host, os.getpid()),
@@ -81,6 +86,7 @@ def client_state(
         signal=new_event,
         callback_signal=new_reentrant_event,
         has_hooks=has_hooks,
+        history=HistorySettings() if history is True else history or None,
         reports_ends=guarantees.ends == "told",  # the store notifies clients of ended sessions
         max_record_size=guarantees.largest_value or math.inf,
         set_deadline=deadline.wait_until,

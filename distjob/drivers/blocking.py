@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 from distjob import clock, deadline
 from distjob.drivers import arguments
 from distjob.drivers.common import (
-    BACKGROUND_LOOPS,
+    background_loops,
     call_safely,
     check_fork,
     deliver_events,
@@ -45,6 +45,7 @@ from distjob.protocol.effects import DriverIO, Effect, Op, Receive, Wait
 from distjob.protocol.housekeeping import run_callbacks
 from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.state import ClientState, HeldJob
+from distjob.rules.history import HistorySettings
 from distjob.rules.messages import job_name
 from distjob.store import Entry, Store
 
@@ -342,6 +343,7 @@ class Connection:
         wait: float,
         max_queued: int,
         hooks: Iterable[Hook],
+        history: HistorySettings | bool = False,
     ) -> None:
         """Open a session, or close ``store`` and raise. The arguments are those of `Client`."""
         if hasattr(store, "commit") and not hasattr(store, "settle"):  # a store for distjob 0.1
@@ -362,6 +364,7 @@ class Connection:
                 wait=wait,
                 max_queued=max_queued,
                 has_hooks=bool(hooks),
+                history=history,
             )
             self.runner = Runner(self.state, store, hooks)
             self.runner.run(open_first_session(self.state))
@@ -370,7 +373,7 @@ class Connection:
             raise
         self.threads = [
             threading.Thread(target=self._run_loop, args=(name,), name=name, daemon=True)
-            for name in BACKGROUND_LOOPS
+            for name in background_loops(self.state)
         ]
         for thread in self.threads:
             thread.start()
@@ -438,7 +441,7 @@ class Connection:
         """Run one background loop. Leases depend on it, so if it crashes they are all lost."""
         state = self.state
         try:
-            self.runner.run(BACKGROUND_LOOPS[name](state))
+            self.runner.run(background_loops(state)[name](state))
         except BaseException:
             log.exception("distjob: %s has died; all leases of this client are lost", name)
             with self.runner.lock:

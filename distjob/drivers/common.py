@@ -15,6 +15,7 @@ from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.hooks import Event, Hook, StoreFailed
 from distjob.hooks.logs import warn
 from distjob.protocol.effects import Effect, Op
+from distjob.protocol.history import history_loop
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.keepalive import keepalive_loop
 from distjob.protocol.state import CLOSED, ClientState
@@ -27,6 +28,13 @@ BACKGROUND_LOOPS: dict[str, Callable[[ClientState], Op[None]]] = {
     "distjob-callbacks": callback_loop,
 }
 """The loops that each connection runs in the background, by the name of their thread or task."""
+
+
+def background_loops(state: ClientState) -> dict[str, Callable[[ClientState], Op[None]]]:
+    """Return `BACKGROUND_LOOPS`, and the loop that writes the history if the client has one."""
+    if state.outbox.history is None:
+        return BACKGROUND_LOOPS
+    return BACKGROUND_LOOPS | {"distjob-history": history_loop}
 
 
 def translate_error(state: ClientState, effect: Effect[Any], error: BaseException) -> BaseException:

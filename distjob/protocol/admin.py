@@ -22,6 +22,7 @@ from distjob.protocol.update import NO_SESSIONS, UpdateResult, update_with_any_s
 from distjob.protocol.wait import probe
 from distjob.rules.async_job import find_async_job, request_abort, same_job
 from distjob.rules.eviction import evict_tickets
+from distjob.rules.history import Outcome
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.messages import absent_text, describe_holder, masked_text, shown
 from distjob.rules.record import JobRecord
@@ -100,6 +101,7 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
         running, wall = update.result, state.clock.wall()
         if removed := _discarded_job(update):
             state.outbox.emit_evicted(vm, removed.ticket, removed.since, removed.token, "force")
+            _add_to_history(state, vm, removed, Outcome.DISCARDED)
         if removed := removed or expired_job:
             return job_status(removed, Slot.ASYNC, wall, alive=False)
         if running is None or find_async_job(update.snapshot.record, ticket) is None:
@@ -114,6 +116,13 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
             )
         if not running.outlives:  # the job does not survive its owner's session
             expired_job = running  # the next update removes it together with its session
+
+
+def _add_to_history(
+    state: ClientState, vm: str, holder: Holder, outcome: Outcome, reason: str = ""
+) -> None:
+    if state.outbox.history is not None:
+        state.outbox.history.add(vm, holder, outcome, by=state.owner, reason=reason or None)
 
 
 def _discarded_job(update: UpdateResult[AsyncHolder | None]) -> AsyncHolder | None:
@@ -168,4 +177,5 @@ def evict(
         evicted |= result
     for holder, _ in evicted.values():
         state.outbox.emit_evicted(vm, holder.ticket, holder.since, holder.token, "force")
+        _add_to_history(state, vm, holder, Outcome.EVICTED, reason)
     return [status for _, status in evicted.values()]

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -57,6 +57,7 @@ from distjob.protocol.wait import probe, wait_in_queue
 from distjob.protocol.withdraw import abandon_later, abandon_now, withdraw_tickets
 from distjob.rules import async_job
 from distjob.rules.eviction import eviction_of
+from distjob.rules.history import HistoryBlocker, Outcome, blocker_of
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss
 from distjob.rules.messages import (
     evicted_text,
@@ -67,7 +68,7 @@ from distjob.rules.messages import (
     unadoptable_text,
 )
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import NO_EXTENSION, Owner, Ticket, Verdict
+from distjob.rules.ticket import NO_EXTENSION, Holder, Owner, Ticket, Verdict
 
 
 class JobSpec(msgspec.Struct, frozen=True):
@@ -173,6 +174,7 @@ class _Attempt:
     """The life of one ticket, from its request to a grant, a refusal or its withdrawal."""
 
     __slots__ = (
+        "adopted",
         "confirming",
         "deadline",
         "has_verdict",
@@ -217,6 +219,8 @@ class _Attempt:
         """The attempt has reached a grant or a refusal, and was not cut short by an exception."""
         self.queued = False
         """The ticket has waited in the queue."""
+        self.adopted: Holder | None = None
+        """For an adoption, the job with the ticket of its last owner."""
         self.confirming = False
         """The job was granted, and the attempt has started to confirm or verify the grant."""
         # The count changes if the store may have lost writes; see `verify`.
@@ -337,6 +341,8 @@ class _Attempt:
             return record, Verdict.EVICTED
         if self.spec.adopts:
             verdict, new = async_job.adopt(record, self.ticket, self.spec.last_ticket)
+            if new is not record:
+                self.adopted = record.async_
             return new, verdict
         verdict, new = record.request(
             self.ticket,
@@ -431,6 +437,10 @@ class _Attempt:
         if missed_wakeup or state.cache.snapshots.get(self.vm) is not snapshot:
             # A newer record arrived before the job was tracked, and may have evicted it.
             state.holdings.request_read(self.vm)
+        if self.adopted is not None and state.outbox.history is not None:
+            state.outbox.history.add(
+                self.vm, self.adopted, Outcome.ADOPTED, self.ticket.asked, by=state.owner
+            )
         self.emit_begun(held)
         return held
 
@@ -483,7 +493,7 @@ class _Attempt:
             text = unadoptable_text(vm, record, ticket, self.spec.last_ticket, wall)
             raise (NotOwner if verdict is Verdict.NOT_OWNER else WrongJob)(text)
         if verdict is Verdict.FULL:
-            state.outbox.emit(Refused(vm=vm, job=name, ticket=ticket.id, depth=record.count()))
+            state.outbox.emit(Refused(**self.event_fields(), depth=record.count()))
             raise QueueFull(
                 full_text(vm, record, ticket, state.max_queued, wall),
                 vm=vm,
@@ -502,6 +512,8 @@ class _Attempt:
         self.outcome_event_due = False
         waited, blockers = self.waited(), self.event_blockers(record)
         state.outbox.emit(TimedOut(**self.event_fields(), waited=waited, blockers=blockers))
+        behind = tuple(blocker_of(holder) for _, holder in record.blockers(ticket))
+        self.add_to_history(Outcome.TIMED_OUT, behind)
         was_paused = state.paused_until > state.clock.monotonic() - waited
         pause = _pause_text(state) if was_paused else ""
         raise JobTimeout(
@@ -544,10 +556,22 @@ class _Attempt:
     def emit_gave_up(self) -> None:
         if self.outcome_event_due:
             self.state.outbox.emit(GaveUp(**self.event_fields(), waited=self.waited()))
+            self.add_to_history(Outcome.GAVE_UP)
 
-    def event_fields(self) -> dict[str, str]:
+    def add_to_history(self, outcome: Outcome, behind: tuple[HistoryBlocker, ...] = ()) -> None:
+        if (history := self.state.outbox.history) is not None:
+            history.add(self.vm, self.ticket, outcome, behind=behind, self_reported=True)
+
+    def event_fields(self) -> dict[str, Any]:
         """Return the fields that all events of this attempt share."""
-        return {"vm": self.vm, "job": job_name(self.ticket), "ticket": self.ticket.id}
+        ticket = self.ticket
+        return {
+            "vm": self.vm,
+            "job": job_name(ticket),
+            "ticket": ticket.id,
+            "api": str(ticket.api),
+            "controller": ticket.owner.controller,
+        }
 
     def event_blockers(self, record: JobRecord) -> tuple[Blocker, ...]:
         """Describe the holders that block the ticket. Without hooks, skip the work."""

@@ -145,7 +145,8 @@ def release(state: ClientState, held: HeldJob, edit: Edit[bool], *, detaches: bo
     was held: it may only grant a waiter's job.
     """
     session, ticket = held.session, held.ticket
-    deadline = min(state.clock.monotonic() + state.ttl / 2, session.deadline)
+    now = state.clock.monotonic()
+    deadline = min(now + state.ttl / 2, session.deadline)
     state.set_deadline(deadline)
     require_held(state, held)  # in the same step as setting `ended`, so that a second end fails
     try:
@@ -175,7 +176,7 @@ def release(state: ClientState, held: HeldJob, edit: Edit[bool], *, detaches: bo
         if not held.ended:  # `Holdings.lose_all` skips a job that is being ended: report it here
             state.holdings.mark_lost(held, session.loss_reason, session.loss_cause)
         else:
-            state.holdings.emit_ended(held)
+            state.holdings.emit_ended(held, now)
 
 
 def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[bool]) -> Op[None]:
@@ -225,7 +226,7 @@ def end_later(state: ClientState, held: HeldJob) -> None:
         state.schedule_cleanup(
             held.vm, held.ticket.id, detaches=held.detaches, may_orphan=held.may_orphan
         )
-        state.holdings.emit_ended(held)
+        state.holdings.emit_ended(held, state.clock.monotonic())
 
 
 def expire_hold_limits(state: ClientState) -> float:

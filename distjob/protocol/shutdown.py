@@ -20,6 +20,7 @@ from distjob.hooks import How
 from distjob.protocol.coalesce import SHARED_ERRORS
 from distjob.protocol.effects import CloseSession, Op, perform
 from distjob.protocol.fanout import run_concurrently
+from distjob.protocol.history import report_unwritten, write_at_close
 from distjob.protocol.keepalive import create_session
 from distjob.protocol.lease import expire_hold_limits
 from distjob.protocol.state import ClientState, Session
@@ -41,6 +42,17 @@ def close(
     Raises `BackendUnavailable` or `OutcomeUnknown` if the store fails. The session then expires
     after its TTL.
     """
+    history = state.outbox.history
+    try:
+        yield from _end_session(state, reason, cause)
+        if history is not None:  # last, so that no waiter waits for it
+            yield from write_at_close(state, history)
+    finally:
+        if history is not None:
+            report_unwritten(state, history)
+
+
+def _end_session(state: ClientState, reason: str, cause: How) -> Op[None]:
     session = state.session
     if session is None:
         state.set_deadline(state.clock.monotonic() + GRACE)  # deadline for the requests

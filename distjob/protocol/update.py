@@ -203,6 +203,8 @@ def _update_loop(  # noqa: C901, PLR0912, PLR0915  one branch for each reply of 
                 reply: Reply | Versioned = yield request
             except BaseException as error:
                 retry.note_no_reply(error, snapshot.version, result)
+                if retry.unanswered and state.outbox.history:  # the commit may have been applied
+                    state.outbox.history.add_expired(vm, snapshot.record, ended, wall)
                 raise
         except (BackendUnavailable, ClientClosed) as error:
             yield from retry.back_off(error)
@@ -214,7 +216,7 @@ def _update_loop(  # noqa: C901, PLR0912, PLR0915  one branch for each reply of 
         if isinstance(reply, Committed):
             if ended:  # the jobs of this client's own sessions were already reported as lost
                 own = {lost.id for lost in state.sessions.lost}
-                _emit_evictions(state, vm, snapshot.record, ended - own)
+                _emit_evictions(state, vm, snapshot.record, ended - own, wall)
             snapshot = IDLE if new.idle else Snapshot(reply.version, new.at(reply.version))
             state.observe(vm, snapshot, reply.version)
             return UpdateResult(snapshot, result, committed=True, maybe_applied=retry.maybe_applied)
@@ -459,8 +461,12 @@ class RetryState(Generic[R]):
         raise error
 
 
-def _emit_evictions(state: ClientState, vm: str, record: JobRecord, ended: frozenset[str]) -> None:
+def _emit_evictions(
+    state: ClientState, vm: str, record: JobRecord, ended: frozenset[str], wall: float
+) -> None:
     """Queue one hook event for each ticket of the ``ended`` sessions, even if it has two slots."""
+    if state.outbox.history:
+        state.outbox.history.add_expired(vm, record, ended, wall)
     holders = {holder.ticket.id: holder for holder in record.owners()}
     for holder in holders.values():
         if holder.ticket.session in ended:

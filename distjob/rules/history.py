@@ -194,7 +194,7 @@ def entry_of(ticket: Ticket, outcome: Outcome, **fields: Any) -> HistoryEntry:
         ticket=ticket.id,
         job=job_name(ticket),
         slots=(*slots, Slot.AGENT) if ticket.agent else tuple(slots),
-        api=ticket.api,
+        api=str(ticket.api),
         controller=ticket.owner.controller,
         host=ticket.owner.host,
         pid=ticket.owner.pid,
@@ -220,7 +220,10 @@ def blocker_of(holder: Holder) -> HistoryBlocker:
     """Describe a holder that blocks a request."""
     ticket = holder.ticket
     return HistoryBlocker(
-        ticket=ticket.id, job=job_name(ticket), api=ticket.api, controller=ticket.owner.controller
+        ticket=ticket.id,
+        job=job_name(ticket),
+        api=str(ticket.api),
+        controller=ticket.owner.controller,
     )
 
 

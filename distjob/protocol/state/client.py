@@ -15,11 +15,13 @@ from distjob.hooks import How, SessionLost, SessionOpened
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state.cache import IDLE, LivenessCache, RecordCache, Snapshot
 from distjob.protocol.state.cleanup import Cleanup
+from distjob.protocol.state.history import HistoryBuffer
 from distjob.protocol.state.holdings import HeldJob, Holdings
 from distjob.protocol.state.locks import SharedRuns, VMLocks
 from distjob.protocol.state.outbox import Outbox
 from distjob.protocol.state.session import Session, Sessions
 from distjob.protocol.state.waiters import Waiter, Waiters
+from distjob.rules.history import HistorySettings
 from distjob.rules.pause import due
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner
@@ -42,6 +44,7 @@ class ClientState:
         signal: Creates an event of the driver's kind.
         callback_signal: Creates the event that wakes the callback loop; defaults to ``signal``.
         has_hooks: The user has installed hooks, so all events must be queued.
+        history: The limits of the history; None to record none.
         reports_ends: The store reports the end of every session that this client has asked about.
         pauses: The store pauses grants after it may have lost writes; see rules/pause.py.
         keeps_entries: A commit can keep log entries that it has not seen; see rules/tail.py.
@@ -63,6 +66,7 @@ class ClientState:
         signal: Callable[[], Signal],
         callback_signal: Callable[[], Signal] | None = None,
         has_hooks: bool = False,
+        history: HistorySettings | None = None,
         reports_ends: bool = False,
         pauses: bool = False,
         keeps_entries: bool = False,
@@ -94,6 +98,10 @@ class ClientState:
         self.sessions = Sessions(ready=signal(), keepalive_wakeup=signal())
         self.cleanup = Cleanup(housekeeping_wakeup=signal())
         self.outbox = Outbox(clock, (callback_signal or signal)(), has_hooks=has_hooks)
+        if history is not None:
+            self.outbox.history = HistoryBuffer(
+                history, owner.controller, clock, signal(), self.outbox.emit
+            )
         self.cache = RecordCache(clock)
         self.liveness = LivenessCache(clock, reports_ends=reports_ends)
         self.waiting = Waiters(clock, signal, self.cleanup.housekeeping_wakeup)
@@ -163,6 +171,8 @@ class ClientState:
         self.sessions.keepalive_wakeup.set()
         self.cleanup.housekeeping_wakeup.set()
         self.outbox.callback_wakeup.set()
+        if self.outbox.history is not None:
+            self.outbox.history.wakeup.set()
         self.waiting.wake_all()
 
     # -- tickets -------------------------------------------------------------------------------

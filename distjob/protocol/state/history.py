@@ -83,25 +83,28 @@ class HistoryBuffer:
 
     # -- any client's requests -----------------------------------------------------------------
 
-    def add(self, vm: str, job: Holder | Ticket, outcome: Outcome, **fields: Any) -> None:
-        """Record that a holder or a waiter has reached ``outcome`` now."""
-        fields["left_at" if outcome is Outcome.ORPHANED else "ended"] = round(self._clock.wall(), 3)
+    def add(
+        self, vm: str, job: Holder | Ticket, outcome: Outcome, wall: float = 0.0, **fields: Any
+    ) -> None:
+        """Record that a holder or a waiter has reached ``outcome`` at ``wall``, by default now."""
+        wall = round(wall or self._clock.wall(), 3)
+        fields["left_at" if outcome is Outcome.ORPHANED else "ended"] = wall
         ticket = job if isinstance(job, Ticket) else job.ticket
         self._add(vm, ticket, entry_in_record(job, outcome, **fields))
 
-    def add_expired(self, vm: str, record: JobRecord, sessions: Collection[str]) -> None:
-        """Record the requests in ``record`` of ``sessions``, which have ended."""
+    def add_expired(
+        self, vm: str, record: JobRecord, sessions: Collection[str], wall: float
+    ) -> None:
+        """Record the requests of the ended ``sessions``, removed from ``record`` at ``wall``."""
         reason = "its session ended"
-        for holder in {holder.ticket.id: holder for holder in record.owners()}.values():
-            if holder.ticket.session not in sessions:
-                continue
-            if isinstance(holder, AsyncHolder) and holder.outlives:
-                self.add(vm, holder, Outcome.ORPHANED, left=Left.ORPHANED, reason=reason)
+        holders = {holder.ticket.id: holder for holder in record.owners()}.values()
+        expired: list[Holder | Ticket] = [h for h in holders if h.ticket.session in sessions]
+        expired += (ticket for ticket in record.queue if ticket.session in sessions)
+        for job in expired:
+            if isinstance(job, AsyncHolder) and job.outlives:
+                self.add(vm, job, Outcome.ORPHANED, wall, left=Left.ORPHANED, reason=reason)
             else:
-                self.add(vm, holder, Outcome.LOST, reason=reason)
-        for ticket in record.queue:
-            if ticket.session in sessions:
-                self.add(vm, ticket, Outcome.LOST, reason=reason)
+                self.add(vm, job, Outcome.LOST, wall, reason=reason)
 
     def _add(self, vm: str, ticket: Ticket, item: Pending) -> None:
         if not self.settings.queries and _is_query(ticket):

@@ -32,6 +32,7 @@ class HeldJob:
         "abort_callbacks",
         "detaches",
         "ended",
+        "error",
         "evicted",
         "granted_at",
         "hold_until",
@@ -67,6 +68,8 @@ class HeldJob:
         self.granted_at = granted_at
         self.ended = False
         """The holder has started to end or detach the job."""
+        self.error = ""
+        """How the holder's work has failed, such as the type of an exception, or empty."""
         self.detaches = adopted
         """Background cleanup detaches the job instead of ending it."""
         self.hold_until = math.inf
@@ -190,13 +193,27 @@ class Holdings:
         self.remove(held)
         return held
 
-    def emit_ended(self, held: HeldJob) -> None:
-        """Queue the hook event for a job that was ended or abandoned."""
+    def emit_ended(self, held: HeldJob, ended_at: float) -> None:
+        """Report a job that was ended or abandoned to the history and the hooks.
+
+        ``ended_at`` precedes the commit of the end, so that the entry never overlaps the next one.
+        """
+        if self._outbox.history is not None:
+            self._outbox.history.add_ended(held, ended_at)
         if not self._outbox.has_hooks:
             return
         job, seconds = job_name(held.ticket), self._clock.monotonic() - held.granted_at
         self._outbox.emit(
-            Ended(vm=held.vm, job=job, ticket=held.ticket.id, token=held.token, held=seconds)
+            Ended(
+                vm=held.vm,
+                job=job,
+                ticket=held.ticket.id,
+                api=str(held.ticket.api),
+                controller=held.ticket.owner.controller,
+                token=held.token,
+                held=seconds,
+                error=held.error,
+            )
         )
 
     def mark_lost(self, held: HeldJob, reason: str, cause: How) -> None:
@@ -208,11 +225,15 @@ class Holdings:
         held.loss_callbacks = ()
         held.wake_watchers()
         self._outbox.callback_wakeup.set()
+        if self._outbox.history is not None:
+            self._outbox.history.add_lost(held, reason, cause)
         self._outbox.emit(
             Lost(
                 vm=held.vm,
                 job=job_name(held.ticket),
                 ticket=held.ticket.id,
+                api=str(held.ticket.api),
+                controller=held.ticket.owner.controller,
                 token=held.token,
                 held=self._clock.monotonic() - held.granted_at,
                 how=cause,

@@ -54,7 +54,7 @@ class Outbox:
                 job=job_name(ticket),
                 token=token,
                 ticket=ticket.id,
-                api=ticket.api,
+                api=str(ticket.api),
                 controller=ticket.owner.controller,
                 owner=ticket.owner,
                 seconds=seconds,

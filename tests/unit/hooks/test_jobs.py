@@ -30,13 +30,23 @@ def test_uncontended_job_emits_begun_and_ended(clients: Clients) -> None:
             vm="vm",
             job=job,
             ticket=begun.ticket,
+            api="modify",
+            controller="a",
             token=lease.token,
             waited=begun.waited,
             queued=False,
         )
         assert 0 <= begun.waited < TIMEOUT
     ended = listener.events[1]
-    assert ended == Ended(vm="vm", job=job, ticket=begun.ticket, token=lease.token, held=ended.held)
+    assert ended == Ended(
+        vm="vm",
+        job=job,
+        ticket=begun.ticket,
+        api="modify",
+        controller="a",
+        token=lease.token,
+        held=ended.held,
+    )
     assert listener.kinds == [Begun, Ended]
 
 
@@ -49,7 +59,13 @@ def test_queued_request_emits_waiting_then_begun(
     call = pool.submit(b.begin, "vm", "query")
     waiting = listener.wait_for_event(Waiting)
     assert waiting == Waiting(
-        vm="vm", job="query", ticket=waiting.ticket, depth=1, blockers=waiting.blockers
+        vm="vm",
+        job="query",
+        ticket=waiting.ticket,
+        api="query",
+        controller="b",
+        depth=1,
+        blockers=waiting.blockers,
     )
     [blocker] = waiting.blockers
     assert (blocker.slot, blocker.job, blocker.owner.controller) == ("sync", "modify", "a")
@@ -79,7 +95,10 @@ def test_full_queue_emits_refused_and_failed_try_begin_emits_nothing(clients: Cl
         with pytest.raises(QueueFull):
             b.begin("vm", "query")
         [refused] = listener.events
-        assert refused == Refused(vm="vm", job="query", ticket=refused.ticket, depth=1)  # type: ignore[attr-defined]
+        assert isinstance(refused, Refused)
+        assert refused == Refused(
+            vm="vm", job="query", ticket=refused.ticket, api="query", controller="b", depth=1
+        )
         c, listener_c = clients.client("c")
         assert c.try_begin("vm", "query") is None
         assert listener_c.events == []
