@@ -45,8 +45,8 @@ from distjob.errors import (
 if TYPE_CHECKING:
     from distjob import aio
     from distjob.client import Client, connect
-    from distjob.lease import AsyncJobLease, Lease, Leases
-    from distjob.protocol.status import JobStatus, VMStatus
+    from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
+    from distjob.protocol.status import JobStatus, PlaceStatus, ResourceStatus, VMStatus
     from distjob.rules.fence import Fence
     from distjob.rules.history import History, HistoryBlocker, HistoryEntry, HistoryGap, Outcome
     from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
@@ -61,7 +61,10 @@ _LAZY_NAMES = {
     "AsyncJobLease": "distjob.lease",
     "Lease": "distjob.lease",
     "Leases": "distjob.lease",
+    "ResourceLease": "distjob.lease",
     "JobStatus": "distjob.protocol.status",
+    "PlaceStatus": "distjob.protocol.status",
+    "ResourceStatus": "distjob.protocol.status",
     "VMStatus": "distjob.protocol.status",
     "Fence": "distjob.rules.fence",
     "History": "distjob.rules.history",
@@ -118,10 +121,13 @@ __all__ = [
     "Outcome",
     "OutcomeUnknown",
     "Owner",
+    "PlaceStatus",
     "Placement",
     "Progress",
     "QueueFull",
     "RecordError",
+    "ResourceLease",
+    "ResourceStatus",
     "Slot",
     "StaleToken",
     "Ticket",

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 from distjob.drivers.arguments import check_callback
+from distjob.errors import BadRequest
 from distjob.protocol import async_job as async_job_ops
 from distjob.protocol import lease as lease_ops
 from distjob.protocol.effects import Op
@@ -24,6 +25,8 @@ from distjob.rules.jobs import AsyncJob, Job, Slot
 from distjob.rules.labels import decode_labels
 from distjob.rules.messages import job_name
 from distjob.rules.placement import Placement
+from distjob.rules.reserved import public_name, subject
+from distjob.rules.resource import terms_of
 from distjob.rules.ticket import AbortRequest, Progress
 from distjob.store import Guarantees
 
@@ -102,7 +105,7 @@ class BaseLease:
         if held.may_orphan and held.used and held not in self._runner.state.holdings.dropped:
             held.detaches = True
         if self._drop():
-            lease = f"{type(self).__name__} {self.job} of VM {self.vm!r}, token {self.token},"
+            lease = f"{type(self).__name__} {self.job} of {subject(held.vm)}, token {self.token},"
             outcome = "detached" if held.detaches else "ended"
             message = (
                 f"{lease} was garbage-collected and was never ended: its job is {outcome} in the"
@@ -218,7 +221,53 @@ class BaseLease:
 
     def __repr__(self) -> str:
         status = "ended" if self.ended else "lost" if self.lost else f"{self.remaining:.1f} s left"
-        return f"<{type(self).__name__} {self.job} of VM {self.vm!r}, token {self.token}, {status}>"
+        name = f"{type(self).__name__} {self.job} of {subject(self._held.vm)}"
+        return f"<{name}, token {self.token}, {status}>"
+
+
+class BaseResourceLease(BaseLease):
+    """The attributes of a resource's lease."""
+
+    __slots__ = ()
+
+    @property
+    def name(self) -> str:
+        """The name of the resource."""
+        return public_name(self._held.vm)
+
+    @property
+    def vm(self) -> str:
+        """The same as `name`."""
+        return self.name
+
+    @property
+    def shared(self) -> bool:
+        """Whether this is one place in the resource (True) or all of it (False)."""
+        return terms_of(self._held.ticket).shared
+
+    @property
+    def limit(self) -> int | None:
+        """The limit of this request, from the call and the settings; None if it has none."""
+        return terms_of(self._held.ticket).limit or None
+
+    @property
+    def slot(self) -> Slot:
+        """Always the sync slot."""
+        return Slot.SYNC
+
+    @property
+    def fence(self) -> Fence:
+        """The value to pass to a guard with each change. Only an exclusive lease has one.
+
+        Raises:
+            BadRequest: The lease is shared.
+        """
+        if self.shared:
+            raise BadRequest(
+                f"resource {self.name!r}: a shared lease has no fence, because a guard would then"
+                " reject the other holders; acquire the resource exclusively"
+            )
+        return self._held.fence
 
 
 class BaseAsyncJobLease(BaseLease):
@@ -404,6 +453,8 @@ class BaseClient:
 
     _router: RouterLike
     """Picks the connection for each VM. This attribute does not exist if ``__init__`` failed."""
+    _limits: Mapping[str, int]
+    """The limits of resources, by name pattern."""
 
     @property
     def _state(self) -> ClientState:

@@ -20,16 +20,27 @@ from distjob._base import BaseClient, drop_unreturned, merge_placements, merge_s
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
+from distjob.drivers import resources as resource_args
 from distjob.drivers.blocking import Cancellation, Connection, run_plan
 from distjob.errors import DistjobError
 from distjob.hooks import Hook
-from distjob.lease import AsyncJobLease, Lease, Leases
+from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.protocol import history as history_ops
 from distjob.protocol import placement as placement_ops
 from distjob.protocol.begin_many import Part, begin_many
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
-from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
+from distjob.protocol.status import (
+    JobStatus,
+    PlaceStatus,
+    ResourceStatus,
+    VMStatus,
+    orphans,
+    resource,
+    resources,
+    status,
+    statuses,
+)
 from distjob.protocol.sweep import sweep
 from distjob.rules.history import History, HistorySettings
 from distjob.rules.jobs import (
@@ -41,6 +52,7 @@ from distjob.rules.jobs import (
     OnOwnerLossLike,
 )
 from distjob.rules.placement import Placement
+from distjob.rules.reserved import RESOURCES
 from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import Store
 from distjob.times import TimeLike, parse_period
@@ -66,6 +78,7 @@ class Client(BaseClient):
         ttl: float = 10.0,
         wait: float = 30.0,
         max_queued: int = 0,
+        limits: Mapping[str, int] | None = None,
         hooks: Iterable[Hook] = (),
         history: HistorySettings | bool = False,
     ) -> None:
@@ -79,6 +92,8 @@ class Client(BaseClient):
             wait: The default timeout of `begin` and related methods, in seconds.
             max_queued: A begin raises QueueFull if the VM already has this many holders and
                 waiters. 0 means no limit.
+            limits: The limits of resources by shell pattern, such as ``{"*/out": 2}``; see
+                `acquire`.
             hooks: Functions that receive the client's events; see `distjob.hooks`.
             history: Whether to record jobs for `history`, or the limits with which to do so.
 
@@ -86,6 +101,7 @@ class Client(BaseClient):
             BackendUnavailable: The store is unreachable.
             BadRequest: An argument is invalid.
         """
+        self._limits = resource_args.check_limits(limits)
         options: dict[str, Any] = {
             "controller": controller,
             "ttl": ttl,
@@ -103,6 +119,7 @@ class Client(BaseClient):
     def _from_shards(cls, openers: Sequence[Callable[[], Store]], **options: Any) -> Self:
         """Create a client for several shards. The arguments are those of `ShardRouter`."""
         client = cls.__new__(cls)
+        client._limits = resource_args.check_limits(options.pop("limits", None))
         client._router = ShardRouter(openers, **options)
         return client
 
@@ -541,14 +558,15 @@ class Client(BaseClient):
         return self._run_on_all_shards(orphans)
 
     def sweep(self) -> Sequence[VMStatus]:
-        """Remove the jobs and requests of expired sessions from all VMs.
+        """Remove the jobs and requests of expired sessions from all VMs and resources.
 
         You rarely need to call this. Each request does the same for its own VM, and one client per
         namespace sweeps about once a minute. Async jobs with ``on_owner_loss="orphan"`` are kept as
         orphans. Records that cannot be read are left unchanged.
 
         Returns:
-            For each affected VM, a status that lists the removed jobs and requests.
+            For each affected VM, a status that lists the removed jobs and requests. Removals from
+            resources are reported only to the hooks and the log.
 
         Raises:
             BackendUnavailable: The store, or one of its shards, is unreachable.
@@ -565,6 +583,112 @@ class Client(BaseClient):
             for connection in self._router.open_all()
         ]
         return merge_statuses(results)
+
+    # -- resources ---------------------------------------------------------------------------------
+
+    def acquire(
+        self,
+        name: str,
+        *,
+        limit: int | None = None,
+        shared: bool = False,
+        api: str = "",
+        labels: Mapping[str, str] | None = None,
+        wait: Seconds | None = None,
+        hold: Seconds | None = None,
+        cancel: threading.Event | None = None,
+    ) -> ResourceLease:
+        """Take one place in a resource, or all of it, waiting until the request is granted.
+
+        Without ``limit`` and ``shared``, the request is exclusive: there is no other holder.
+        Requests are granted in the order of their arrival. Resources need not be created, and their
+        names are separate from those of VMs.
+
+        A shared request is granted if fewer places are taken than the smallest of these limits:
+        ``limit``, the client's ``limits`` that match the name, and the limits of the holders.
+
+        If this raises, you hold no place. After OutcomeUnknown or Ctrl-C, the client withdraws the
+        request in the background.
+
+        Args:
+            name: The resource's name, 1 to 255 bytes of UTF-8.
+            limit: Take one of this many places, from 1 to 1,000. It implies ``shared``.
+            shared: Take one place. Without any limit, a resource has 1,000 places.
+            api: A description of your operation, as for `begin`.
+            labels: Texts that describe the request, as for `begin`.
+            wait: The timeout, as for `begin`.
+            hold: The time limit of the lease, as for `begin`.
+            cancel: An event that cancels the wait, as for `begin`.
+
+        Returns:
+            The lease. End it with `Lease.end`, or use it as a context manager.
+
+        Raises:
+            JobTimeout: The request was not granted in time. The error names the holders.
+            DistjobError: Any other error of `begin`. ``max_queued`` does not apply.
+        """
+        spec = resource_args.resource_spec(
+            name, self._limits, limit=limit, shared=shared, api=api, labels=labels, hold=hold
+        )
+        connection = self._router.route(name)
+        lease = ResourceLease(connection.runner, self)
+        spec = spec.with_on_granted(lease._attach)
+        return lease._acquire(
+            resource_args.acquire(connection.state, name, spec, wait),
+            None if cancel is None else Cancellation.for_job(cancel, RESOURCES.key_of(name), spec),
+        )
+
+    def resource(self, name: str) -> ResourceStatus:
+        """Read the holders and waiters of one resource. This needs no place.
+
+        Args:
+            name: The resource's name.
+
+        Returns:
+            A snapshot of the resource. It is idle if the name is not in use.
+
+        Raises:
+            DistjobError: Any error of `status`.
+        """
+        connection = self._router.route(resource_args.check_resource(name))
+        return connection.runner.run(resource(connection.state, name))
+
+    def resources(self) -> Sequence[ResourceStatus]:
+        """Read the status of every resource that has a holder or a waiter.
+
+        Returns:
+            The statuses, sorted by name. A resource whose record cannot be read is included, with
+            the reason in `ResourceStatus.unreadable`.
+
+        Raises:
+            DistjobError: Any error of `list`.
+        """
+        return resource_args.merge(
+            connection.runner.run(resources(connection.state))
+            for connection in self._router.open_all()
+        )
+
+    def evict_resource(
+        self, name: str, tickets: Iterable[str], *, reason: str = ""
+    ) -> Sequence[PlaceStatus]:
+        """Remove holders or waiters of a resource by force. This is meant for operators.
+
+        Holders lose their leases and are notified immediately, but may still be working. Waiters
+        get JobEvicted.
+
+        Args:
+            name: The resource's name.
+            tickets: The ``ticket`` of each `PlaceStatus` to remove.
+            reason: An explanation that waiters receive, at most 255 printable characters.
+
+        Returns:
+            The status of each holder or waiter that was found and removed.
+
+        Raises:
+            DistjobError: Any error of `evict`.
+        """
+        connection = self._router.route(resource_args.check_resource(name))
+        return connection.runner.run(resource_args.evict(connection.state, name, tickets, reason))
 
     # -- placement ---------------------------------------------------------------------------------
 
@@ -731,6 +855,7 @@ def client_options(settings: Settings, hooks: Iterable[Hook]) -> dict[str, Any]:
         "ttl": settings.session.ttl,
         "wait": settings.job.wait,
         "max_queued": settings.job.max_queued,
+        "limits": settings.limits,
         "hooks": arguments.check_hooks(hooks),
         "history": settings.history,
     }

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Any, Self
 
-from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases
+from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease
 from distjob.drivers import arguments
 from distjob.drivers.blocking import Cancellation, Runner, run_plan
 from distjob.errors import DistjobError
@@ -124,6 +124,16 @@ class Lease(BaseLease):
             self.end()
         except DistjobError as end_error:
             error.add_note(f"ending the job also failed: {end_error}")
+
+
+class ResourceLease(Lease, BaseResourceLease):
+    """A place in a resource, or the whole resource. `Client.acquire` returns it.
+
+    It is checked, lost and ended like the lease of a job. Its ``job`` is ``shared`` or
+    ``exclusive``, and its ``token`` is larger than that of every earlier holder of the resource.
+    """
+
+    __slots__ = ()
 
 
 class AsyncJobLease(Lease, BaseAsyncJobLease):

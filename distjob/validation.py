@@ -56,10 +56,11 @@ DURATION_PATTERN = rf"^\s*({_NUMBER}\s*|({_NUMBER_WITH_UNIT}\s*)+)$"
 _warned: dict[str, object] = {}
 
 
-def check_vm(vm: object) -> str:
+def check_vm(vm: object, noun: str = "VM") -> str:
     """Return ``vm`` if it is a valid VM name: any str of 1 to 255 bytes in UTF-8.
 
-    Logs a warning, once, if other controllers are likely to spell the name differently.
+    Logs a warning, once, if other controllers are likely to spell the name differently. The
+    messages call the named thing ``noun``.
 
     Raises:
         BadRequest: The name is not valid.
@@ -69,28 +70,29 @@ def check_vm(vm: object) -> str:
         return vm
     if not isinstance(vm, str):
         raise BadRequest(
-            f"VM name must be a str of 1 to {MAX_VM_BYTES} bytes, got {type(vm).__name__};"
+            f"{noun} name must be a str of 1 to {MAX_VM_BYTES} bytes, got {type(vm).__name__};"
             " decode bytes, or convert a UUID with str()"
         )
     if not vm:
-        raise BadRequest(f"VM name is empty; it must be 1 to {MAX_VM_BYTES} bytes of UTF-8")
+        raise BadRequest(f"{noun} name is empty; it must be 1 to {MAX_VM_BYTES} bytes of UTF-8")
     try:
         size = len(vm.encode())
     except UnicodeEncodeError as error:
         raise BadRequest(
-            f"VM name {_truncate(vm)} has a lone surrogate at index {error.start}, which UTF-8"
+            f"{noun} name {_truncate(vm)} has a lone surrogate at index {error.start}, which UTF-8"
             " cannot encode; decode names as UTF-8, without surrogateescape"
         ) from None
     if size > MAX_VM_BYTES:
+        shorter = "the VM's UUID" if noun == "VM" else "a shorter name"
         raise BadRequest(
-            f"VM name {_truncate(vm)} is {size} bytes in UTF-8, but the limit is {MAX_VM_BYTES};"
-            " use the VM's UUID"
+            f"{noun} name {_truncate(vm)} is {size} bytes in UTF-8, but the limit is"
+            f" {MAX_VM_BYTES}; use {shorter}"
         )
-    _warn_about_spelling(vm)
+    _warn_about_spelling(vm, noun)
     return vm
 
 
-def _warn_about_spelling(vm: str) -> None:
+def _warn_about_spelling(vm: str, noun: str) -> None:
     """Warn if ``vm`` has an unusual spelling. The name is a stored key, so it is not changed."""
     stripped = vm.strip()
     composed = unicodedata.normalize("NFC", stripped)
@@ -108,9 +110,11 @@ def _warn_about_spelling(vm: str) -> None:
     # Escapes show the difference between two normal forms, which otherwise look the same.
     show = ascii if composed != stripped else repr
     log.warning(
-        "VM name %s has %s, and each spelling is a separate VM: use %s on all controllers",
+        "%s name %s has %s, and each spelling is a separate %s: use %s on all controllers",
+        noun,
         show(vm),
         " and ".join(cause for cause, applies in causes.items() if applies),
+        noun,
         show(usual) if usual else "a name with visible characters",
     )
 

@@ -11,7 +11,7 @@ withdraws its request, and a cancelled end still ends the job, in the background
 """
 
 from distjob.aio.client import AsyncClient, connect
-from distjob.aio.lease import AsyncJobLease, Lease, Leases
+from distjob.aio.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.aio.opening import Opening
 
-__all__ = ["AsyncClient", "AsyncJobLease", "Lease", "Leases", "Opening", "connect"]
+__all__ = ["AsyncClient", "AsyncJobLease", "Lease", "Leases", "Opening", "ResourceLease", "connect"]

@@ -16,12 +16,13 @@ from typing import Any, Never, Self
 from distjob import client as blocking
 from distjob import clock
 from distjob._base import BaseClient, drop_unreturned, merge_placements, merge_statuses
-from distjob.aio.lease import AsyncJobLease, Lease, Leases
+from distjob.aio.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
 from distjob.config import Settings, identities_of, load, open_backend_async
 from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
+from distjob.drivers import resources as resource_args
 from distjob.drivers.aio import AsyncConnection, run_plan
 from distjob.errors import DistjobError
 from distjob.hooks import Hook
@@ -30,7 +31,17 @@ from distjob.protocol import placement as placement_ops
 from distjob.protocol.begin_many import begin_many
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
-from distjob.protocol.status import JobStatus, VMStatus, orphans, status, statuses
+from distjob.protocol.status import (
+    JobStatus,
+    PlaceStatus,
+    ResourceStatus,
+    VMStatus,
+    orphans,
+    resource,
+    resources,
+    status,
+    statuses,
+)
 from distjob.protocol.sweep import sweep
 from distjob.rules.history import History, HistorySettings
 from distjob.rules.jobs import (
@@ -67,6 +78,7 @@ class AsyncClient(BaseClient):
         ttl: float = 10.0,
         wait: float = 30.0,
         max_queued: int = 0,
+        limits: Mapping[str, int] | None = None,
         hooks: Iterable[Hook] = (),
         history: HistorySettings | bool = False,
     ) -> None:
@@ -80,12 +92,15 @@ class AsyncClient(BaseClient):
             wait: The default timeout of `begin` and related methods, in seconds.
             max_queued: A begin raises QueueFull if the VM already has this many holders and
                 waiters. 0 means no limit.
+            limits: The limits of resources by shell pattern, such as ``{"*/out": 2}``; see
+                `acquire`.
             hooks: Functions that receive the client's events; see `distjob.hooks`.
             history: Whether to record jobs for `history`, or the limits with which to do so.
 
         Raises:
             BadRequest: An argument is invalid. The store is not closed in this case.
         """
+        self._limits = resource_args.check_limits(limits)
         options: dict[str, Any] = {
             "controller": controller,
             "ttl": ttl,
@@ -107,6 +122,7 @@ class AsyncClient(BaseClient):
     ) -> Self:
         """Create a client for several shards. The arguments are those of `AsyncShardRouter`."""
         client = cls.__new__(cls)
+        client._limits = resource_args.check_limits(options.pop("limits", None))
         client._router = AsyncShardRouter(openers, **options)
         return client
 
@@ -293,7 +309,7 @@ class AsyncClient(BaseClient):
 
     @copy_doc(blocking.Client.sweep)
     async def sweep(self) -> Sequence[VMStatus]:
-        """Remove the jobs and requests of expired sessions from all VMs."""
+        """Remove the jobs and requests of expired sessions from all VMs and resources."""
         return await self._run_on_all_shards(sweep)
 
     async def _run_on_all_shards(
@@ -304,6 +320,54 @@ class AsyncClient(BaseClient):
             for connection in await self._router.open_all()
         ]
         return merge_statuses(results)
+
+    # -- resources ---------------------------------------------------------------------------------
+
+    @returns_opening
+    @copy_doc(blocking.Client.acquire)
+    async def acquire(
+        self,
+        name: str,
+        *,
+        limit: int | None = None,
+        shared: bool = False,
+        api: str = "",
+        labels: Mapping[str, str] | None = None,
+        wait: Seconds | None = None,
+        hold: Seconds | None = None,
+    ) -> ResourceLease:
+        """Take one place in a resource, or all of it, waiting until the request is granted."""
+        spec = resource_args.resource_spec(
+            name, self._limits, limit=limit, shared=shared, api=api, labels=labels, hold=hold
+        )
+        connection = await self._router.route(name)
+        lease = ResourceLease(connection.runner, self)
+        spec = spec.with_on_granted(lease._attach)
+        return await lease._acquire(resource_args.acquire(connection.state, name, spec, wait))
+
+    @copy_doc(blocking.Client.resource)
+    async def resource(self, name: str) -> ResourceStatus:
+        """Read the holders and waiters of one resource. This needs no place."""
+        connection = await self._router.route(resource_args.check_resource(name))
+        return await connection.runner.run(resource(connection.state, name))
+
+    @copy_doc(blocking.Client.resources)
+    async def resources(self) -> Sequence[ResourceStatus]:
+        """Read the status of every resource that has a holder or a waiter."""
+        results = [
+            await connection.runner.run(resources(connection.state))
+            for connection in await self._router.open_all()
+        ]
+        return resource_args.merge(results)
+
+    @copy_doc(blocking.Client.evict_resource)
+    async def evict_resource(
+        self, name: str, tickets: Iterable[str], *, reason: str = ""
+    ) -> Sequence[PlaceStatus]:
+        """Remove holders or waiters of a resource by force. This is meant for operators."""
+        connection = await self._router.route(resource_args.check_resource(name))
+        operation = resource_args.evict(connection.state, name, tickets, reason)
+        return await connection.runner.run(operation)
 
     # -- placement ---------------------------------------------------------------------------------
 

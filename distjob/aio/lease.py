@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, overload
 
 from distjob import lease as blocking
-from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases
+from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.drivers import arguments
 from distjob.drivers.aio import AsyncRunner, run_plan
@@ -123,6 +123,16 @@ class Lease(BaseLease):
             await self.end()
         except DistjobError as end_error:
             error.add_note(f"ending the job also failed: {end_error}")
+
+
+class ResourceLease(Lease, BaseResourceLease):
+    """A place in a resource, or the whole resource. `AsyncClient.acquire` returns it.
+
+    It is checked, lost and ended like the lease of a job. Its ``job`` is ``shared`` or
+    ``exclusive``, and its ``token`` is larger than that of every earlier holder of the resource.
+    """
+
+    __slots__ = ()
 
 
 class AsyncJobLease(Lease, BaseAsyncJobLease):

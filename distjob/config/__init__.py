@@ -27,6 +27,7 @@ from distjob.config.tree import Node, Source, read_python
 from distjob.errors import ConfigError
 from distjob.redact import redacted_repr
 from distjob.rules.history import HistorySettings
+from distjob.rules.resource import MAX_PLACES
 from distjob.store import AsyncStore, Store
 from distjob.validation import (
     MAX_LABEL,
@@ -130,6 +131,13 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ] = msgspec.field(default_factory=lambda: socket.gethostname() or "unknown")
     job: JobSettings = JobSettings()
     session: SessionSettings = SessionSettings()
+    limits: Annotated[
+        dict[str, Annotated[int, msgspec.Meta(ge=1, le=MAX_PLACES)]],
+        msgspec.Meta(
+            description="The number of places of each resource, by name or by shell pattern such "
+            "as '*/out'. The smallest limit that matches applies."
+        ),
+    ] = {}
     history: Annotated[
         HistorySettings | bool,
         msgspec.Meta(

@@ -28,7 +28,7 @@ def as_yaml(settings: Settings) -> str:
     # `load` rejects an empty store_id, so that an empty variable cannot disable the check.
     if not settings.store_id:
         del common["store_id"]
-    nested = [name for name, value in common.items() if isinstance(value, msgspec.Struct)]
+    nested = [name for name, value in common.items() if isinstance(value, msgspec.Struct | dict)]
     lines: list[str] = []
     for name in sorted(common, key=lambda name: name in nested):  # scalars first
         lines += _lines(name, common[name], name, settings.templates, "")
@@ -59,6 +59,11 @@ def _lines(
                 field_path = child_path(path, name)
                 hide = is_secret(field)
                 yield from _lines(name, item, field_path, templates, f"{indent}  ", secret=hide)
+    elif isinstance(value, dict):
+        yield f"{indent}{key}:{'' if value else ' {}'}"
+        for name, item in value.items():
+            item_path = child_path(path, name)
+            yield from _lines(_format_scalar(name), item, item_path, templates, f"{indent}  ")
     elif isinstance(value, list | tuple):
         items = (
             _redact_template(templates.get(f"{path}[{i}]", item)) if isinstance(item, str) else item

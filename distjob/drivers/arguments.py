@@ -34,6 +34,7 @@ from distjob.protocol.status import JobStatus
 from distjob.rules.history import HistorySettings
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss, mask_of
 from distjob.rules.labels import encode_labels
+from distjob.rules.reserved import subject
 from distjob.rules.ticket import NO_EXTENSION, Owner, Progress
 from distjob.store import Guarantees
 from distjob.validation import (
@@ -158,7 +159,7 @@ def discard(state: ClientState, vm: str, ticket: str | None) -> Op[JobStatus]:
 
 def evict(state: ClientState, vm: str, tickets: Iterable[str], reason: str) -> Op[list[JobStatus]]:
     """Build the operation that removes jobs and requests by force."""
-    tickets, reason = _check_tickets(vm, tickets), check_label("reason", reason)
+    tickets, reason = check_tickets(vm, tickets), check_label("reason", reason)
     return admin.evict(state, check_vm(vm), tickets, reason)
 
 
@@ -278,16 +279,18 @@ def parse_labels(vm: str, labels: object) -> msgspec.Raw:
     if labels is None:
         return NO_EXTENSION
     if not isinstance(labels, Mapping):
-        raise BadRequest(f"VM {vm!r}: labels must be a dict of str, got {type(labels).__name__}")
+        raise BadRequest(
+            f"{subject(vm)}: labels must be a dict of str, got {type(labels).__name__}"
+        )
     if len(labels) > MAX_LABELS:
-        raise BadRequest(f"VM {vm!r}: a job has at most {MAX_LABELS} labels, got {len(labels)}")
+        raise BadRequest(f"{subject(vm)}: a job has at most {MAX_LABELS} labels, got {len(labels)}")
     for key, value in labels.items():
         if not (isinstance(key, str) and 0 < len(key) <= MAX_LABEL_KEY and is_label(key)):
             raise BadRequest(
-                f"VM {vm!r}: a label's key must be a str of 1 to {MAX_LABEL_KEY} printable"
+                f"{subject(vm)}: a label's key must be a str of 1 to {MAX_LABEL_KEY} printable"
                 f" characters, got {key!r:.80}"
             )
-        check_label(f"VM {vm!r}: the label {key!r}", value)
+        check_label(f"{subject(vm)}: the label {key!r}", value)
     return encode_labels({str(key): str(value) for key, value in labels.items()})
 
 
@@ -301,9 +304,12 @@ def parse_progress(vm: str, done: float, total: float | None, unit: str) -> Prog
     return Progress(float(done), None if total is None else float(total), check_label("unit", unit))
 
 
-def _check_tickets(vm: str, tickets: Iterable[str]) -> tuple[str, ...]:
+def check_tickets(vm: str, tickets: Iterable[str]) -> tuple[str, ...]:
+    """Return the ticket ids to evict. ``vm`` may also be the store key of a resource."""
     if isinstance(tickets, str) or not (tickets := tuple(tickets)):
-        raise BadRequest(f"VM {vm!r}: tickets must be a non-empty list of tickets from status()")
+        raise BadRequest(
+            f"{subject(vm)}: tickets must be a non-empty list of tickets from status()"
+        )
     return tuple(_check_ticket(vm, ticket) for ticket in tickets)
 
 
@@ -315,7 +321,9 @@ def _optional_ticket(vm: str, ticket: str | None) -> str:
 def _check_ticket(vm: str, ticket: object) -> str:
     if isinstance(ticket, str) and ticket:
         return ticket
-    raise BadRequest(f"VM {vm!r}: a ticket must be a non-empty str from status(), got {ticket!r}")
+    raise BadRequest(
+        f"{subject(vm)}: a ticket must be a non-empty str from status(), got {ticket!r}"
+    )
 
 
 def check_host(host: object) -> str:

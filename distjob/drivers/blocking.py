@@ -47,6 +47,7 @@ from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.rules.history import HistorySettings
 from distjob.rules.messages import job_name
+from distjob.rules.reserved import subject
 from distjob.store import Entry, Store
 
 T = TypeVar("T")
@@ -101,7 +102,7 @@ class Cancellation:
     def for_job(cls, event: threading.Event, vm: str, spec: JobSpec) -> Cancellation:
         """Create the cancellation for the begin of one job."""
         job = job_name(spec)
-        return cls(event, f"VM {vm!r}: {job} {_CANCELLED}", vm=vm, job=job)
+        return cls(event, f"{subject(vm)}: {job} {_CANCELLED}", vm=vm, job=job)
 
     @classmethod
     def for_many(cls, event: threading.Event, parts: Sequence[Part]) -> Cancellation:

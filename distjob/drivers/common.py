@@ -19,6 +19,7 @@ from distjob.protocol.history import history_loop
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.keepalive import keepalive_loop
 from distjob.protocol.state import CLOSED, ClientState
+from distjob.rules.reserved import RESOURCES, without_key
 
 log = logging.getLogger("distjob")
 
@@ -43,6 +44,8 @@ def translate_error(state: ClientState, effect: Effect[Any], error: BaseExceptio
     An outage also emits a `StoreFailed` event. If the store is unavailable because the client has
     closed it, the result is ClientClosed instead, unless a change may have been applied.
     """
+    if isinstance(error, DistjobError) and RESOURCES.name_of(key := getattr(effect, "vm", "")):
+        error.args = (without_key(str(error), key),)
     if not isinstance(error, BackendUnavailable):
         return error
     # `unanswered`: the request got no reply, so the store may have applied it.

@@ -62,6 +62,10 @@ class JobEvent(Event, frozen=True, kw_only=True):
     """The description that was passed as ``api`` to the begin."""
     controller: str = ""
     """The name of the controller that made the request. In `Evicted`, that is another client."""
+    resource: bool = False
+    """Whether the request is for a resource (see `Client.acquire`). ``vm`` is then the resource's
+    name, and ``job`` is ``shared`` or ``exclusive``.
+    """
 
 
 class Waiting(JobEvent, frozen=True, kw_only=True):

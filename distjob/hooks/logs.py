@@ -87,6 +87,8 @@ def _message(event: Event) -> tuple[Any, ...]:
     if not isinstance(event, JobEvent):
         return _session_message(event)
     text, *arguments = _job_message(event)
+    if event.resource:
+        text = text.replace("VM", "resource", 1)
     if not event.controller:  # an event that a program has created itself
         return text, *arguments
     return f"{text} (api %r, controller %r)", *arguments, event.api, event.controller

@@ -10,6 +10,8 @@ VM's record. The record's rules return a verdict:
 A refusal is final only after the store has confirmed (`probe`) that all sessions in the record, and
 the caller's own, are alive. So an expired session never causes a "busy" or "queue full" error.
 
+A request for a resource takes the same path, with the resource's store key as the VM's name.
+
 A ticket belongs to one session. If that session ends, the begin starts a new attempt with a new
 ticket, at the end of the queue. A begin that fails or is cancelled removes its ticket from the
 record: at once if possible, otherwise in the background.
@@ -68,6 +70,8 @@ from distjob.rules.messages import (
     unadoptable_text,
 )
 from distjob.rules.record import JobRecord
+from distjob.rules.reserved import subject
+from distjob.rules.resource import adopt_place, request_place
 from distjob.rules.ticket import NO_EXTENSION, Holder, Owner, Ticket, Verdict
 
 
@@ -329,6 +333,9 @@ class _Attempt:
             self.verdict, self.no_room = update.result, False
             if self.verdict in (Verdict.GRANTED, Verdict.WAITING, Verdict.EVICTED):
                 return update.snapshot
+            if update.committed and update.snapshot.record.is_resource:
+                ended = NO_SESSIONS
+                continue  # the commit may have granted a waiter, and it grants only one place
             ended, _ = yield from probe(state, update.snapshot.record.sessions() | {session.id})
             if session.id in ended or not session.is_valid(state.clock.monotonic()):
                 raise SessionEnded
@@ -339,18 +346,20 @@ class _Attempt:
         """Return the record with this ticket added, and the verdict."""
         if eviction_of(record, self.ticket.id, self.previous_id):
             return record, Verdict.EVICTED
+        ticket, wall, wait = self.ticket, self.state.clock.wall(), self.wait is not None
+        is_place = ticket.job is None and ticket.agent is None
         if self.spec.adopts:
-            verdict, new = async_job.adopt(record, self.ticket, self.spec.last_ticket)
+            rule = adopt_place if is_place else async_job.adopt
+            verdict, new = rule(record, ticket, self.spec.last_ticket)
             if new is not record:
                 self.adopted = record.async_
             return new, verdict
-        verdict, new = record.request(
-            self.ticket,
-            wall=self.state.clock.wall(),
-            max_queued=self.state.max_queued,
-            wait=self.wait is not None,
-        )
-        if verdict is Verdict.WAITING and new is not record and self.no_room:
+        if is_place:
+            verdict, new = request_place(record, ticket, wall=wall, wait=wait)
+        else:
+            max_queued = self.state.max_queued
+            verdict, new = record.request(ticket, wall=wall, max_queued=max_queued, wait=wait)
+        if self.no_room and new is not record and (is_place or verdict is Verdict.WAITING):
             return record, Verdict.FULL
         if verdict is Verdict.WAITING:  # register before the commit, so that no wake-up is missed
             self.state.waiting.register(self.vm, self.ticket.id)
@@ -489,7 +498,9 @@ class _Attempt:
             raise JobEvicted(text, vm=vm, job=name, by=notice.by, reason=notice.reason)
         if self.spec.adopts:
             if verdict is Verdict.BUSY:  # for an adoption, this means that grants are paused
-                raise BackendUnavailable(f"VM {vm!r}: {name} was not adopted: {_pause_text(state)}")
+                raise BackendUnavailable(
+                    f"{subject(vm)}: {name} was not adopted: {_pause_text(state)}"
+                )
             text = unadoptable_text(vm, record, ticket, self.spec.last_ticket, wall)
             raise (NotOwner if verdict is Verdict.NOT_OWNER else WrongJob)(text)
         if verdict is Verdict.FULL:
@@ -533,8 +544,8 @@ class _Attempt:
             else f"expires with the session within {self.state.ttl:g} s"
         )
         return OutcomeUnknown(
-            f"VM {self.vm!r}: outcome of the {name} request is unknown: {cause}. Treat the job as"
-            f" not held. The request is withdrawn when the store responds, or {fallback}",
+            f"{subject(self.vm)}: outcome of the {name} request is unknown: {cause}. Treat the job"
+            f" as not held. The request is withdrawn when the store responds, or {fallback}",
             vm=self.vm,
             job=name,
         )

@@ -29,6 +29,7 @@ from distjob.protocol.update import (
 )
 from distjob.rules.messages import hold_expired_text, job_name, job_removed_text
 from distjob.rules.record import JobRecord
+from distjob.rules.reserved import noun, subject
 
 
 def check(state: ClientState, held: HeldJob) -> None:
@@ -69,7 +70,7 @@ def check_in_store(state: ClientState, held: HeldJob) -> Op[None]:
 
 def not_held_error(held: HeldJob) -> NotOwner | LeaseLost | ClientClosed:
     """Return the error that explains why the job is no longer held."""
-    name = f"VM {held.vm!r}: {job_name(held.ticket)} (token {held.token})"
+    name = f"{subject(held.vm)}: {job_name(held.ticket)} (token {held.token})"
     if held.ended:
         return NotOwner(f"{name} was ended already")
     # The cause "hold" is the hold limit; "closed" means that the client was closed.
@@ -89,8 +90,9 @@ def _lease_lost_error(held: HeldJob) -> LeaseLost:
     else:
         reason = session.loss_reason or session.timeout_reason
         text = (
-            f"VM {held.vm!r}: the lease of {job} (token {held.token}) is lost: its session has"
-            f" ended ({reason}). Stop working on the VM: another controller may hold the job"
+            f"{subject(held.vm)}: the lease of {job} (token {held.token}) is lost: its session has"
+            f" ended ({reason}). Stop working on the {noun(held.vm)}: another controller may hold"
+            " the job"
         )
     return LeaseLost(text, vm=held.vm, job=job, token=held.token)
 
@@ -213,8 +215,8 @@ def _unconfirmed_end_error(state: ClientState, held: HeldJob, cause: Exception) 
         else f"the job expires with the session, {state.ttl:g} s after the last renewal"
     )
     return OutcomeUnknown(
-        f"VM {held.vm!r}: {problem}: {cause}. Treat the job as not held. The client ends it when"
-        f" the store responds, or {fallback}",
+        f"{subject(held.vm)}: {problem}: {cause}. Treat the job as not held. The client ends it"
+        f" when the store responds, or {fallback}",
         vm=held.vm,
         job=job,
     )

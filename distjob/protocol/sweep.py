@@ -1,4 +1,4 @@
-"""Remove the tickets of expired sessions from VMs that no client is using.
+"""Remove the tickets of expired sessions from VMs and resources that no client is using.
 
 A *ticket* is a request's entry in a VM's record. Any request for a VM removes the expired ones. But
 until then the VM looks busy, and the next request may never come. So one client in each namespace
@@ -22,10 +22,11 @@ from distjob.errors import DistjobError, RecordError
 from distjob.protocol.begin import JobSpec, begin_now
 from distjob.protocol.effects import Op
 from distjob.protocol.state import SWEEPER, ClientState
-from distjob.protocol.status import JobStatus, VMStatus, scan_statuses
+from distjob.protocol.status import JobStatus, VMStatus, scan_records
 from distjob.protocol.update import GRACE, no_edit, read_record, update_with_any_session
 from distjob.protocol.wait import probe
 from distjob.rules.jobs import Job
+from distjob.rules.reserved import is_reserved
 
 PERIOD = 60.0
 """Minimum time between two sweeps, in seconds."""
@@ -39,12 +40,13 @@ _SWEEPER_SPEC = JobSpec("sweep", job=Job.MODIFY)
 def sweep(state: ClientState) -> Op[list[VMStatus]]:
     """Remove the tickets of all expired sessions. Return the affected VMs with only those tickets.
 
-    An async job that outlives its owner stays, as an orphan. Unreadable records are skipped. Raises
-    `BackendUnavailable`, `OutcomeUnknown` or `ClientClosed`.
+    Resources are swept too, but not returned. An async job or a place that outlives its owner
+    stays, as an orphan. Unreadable records are skipped. Raises `BackendUnavailable`,
+    `OutcomeUnknown` or `ClientClosed`.
     """
     candidates = yield from _find_candidates(state)
     yield from _remove_expired(state, candidates)
-    return [status for status in candidates if not status.idle]
+    return [status for status in candidates if not (status.idle or is_reserved(status.vm))]
 
 
 def periodic_sweep(state: ClientState) -> Op[None]:
@@ -77,7 +79,7 @@ def next_sweep(state: ClientState, scan_duration: float = 0.0) -> float:
 
 def _find_candidates(state: ClientState) -> Op[list[VMStatus]]:
     """Return the VMs with expired tickets (listing only these), and the idle VMs with a record."""
-    statuses = yield from scan_statuses(state)
+    statuses = yield from scan_records(state)
     pairs = [(status, _only_expired(status)) for status in statuses if not status.unreadable]
     return [expired for status, expired in pairs if status.idle or not expired.idle]
 

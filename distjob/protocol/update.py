@@ -51,6 +51,8 @@ from distjob.rules.async_job import clear, detach, same_job
 from distjob.rules.codec import decode, encode, sessions_to_notify
 from distjob.rules.pause import due, grants, needs_replicas, pause, resume
 from distjob.rules.record import JobRecord
+from distjob.rules.reserved import subject
+from distjob.rules.resource import place_to_replicate
 from distjob.rules.tail import joins_by_append, joins_to_keep, log_entry_for
 from distjob.rules.ticket import AsyncHolder, Ticket
 from distjob.rules.wakeups import woken
@@ -326,10 +328,12 @@ class RetryState(Generic[R]):
         """
         if self.unreplicated is None or not self.maybe_applied:
             return False
-        if same_job(record.async_, self.unreplicated):
+        if same_job(record.async_, self.unreplicated) or (
+            record.is_resource and record.lasting(self.unreplicated.ticket.id)
+        ):
             return True
         msg = "the store did not confirm a change of the async job, which has ended or was lost"
-        raise OutcomeUnknown(f"VM {self.vm!r}: {msg}", vm=self.vm)
+        raise OutcomeUnknown(f"{subject(self.vm)}: {msg}", vm=self.vm)
 
     def make_room(self, error: RecordError, *, from_store: bool) -> None:
         """Prepare a smaller commit if the last one was too large; otherwise raise ``error``.
@@ -356,7 +360,7 @@ class RetryState(Generic[R]):
             return new
         ids = {ticket.id for ticket in self._dropped}
         if not ids.issubset(ticket.id for ticket in old.queue):
-            msg = f"VM {self.vm!r}: its record has no room for another waiter; try again later"
+            msg = f"{subject(self.vm)}: its record has no room for another waiter; try again later"
             raise RecordError(msg, too_large=True)
         return new.dequeue(ids)
 
@@ -366,7 +370,8 @@ class RetryState(Generic[R]):
         """Return the request that turns ``snapshot`` into ``new``. It wakes none of ``ended``."""
         author = self.session.id
         # Wake the waiters that only a pause blocks: they must grant themselves their jobs after it.
-        delayed = due(new) if self.state.pauses and new.queue else ()
+        # So must the next waiter of a resource, because a commit grants only one place.
+        delayed = due(new) if new.queue and (self.state.pauses or new.is_resource) else ()
         if (
             (self.conflicts or new.queue)
             and not delayed
@@ -415,6 +420,8 @@ class RetryState(Generic[R]):
         marked.exclusive = grants(new)
         if old.async_ and needs_replicas(old, new):
             self.unreplicated = new.async_
+        elif old.is_resource:
+            self.unreplicated = place_to_replicate(old, new) or self.unreplicated
         marked.replicated = self.unreplicated is not None
         return marked
 
@@ -457,7 +464,7 @@ class RetryState(Generic[R]):
                 yield from perform(Wait(_backoff(self.failures)))
                 return
         if self.unanswered or self.maybe_applied:
-            raise OutcomeUnknown(f"VM {self.vm!r}: {error}", vm=self.vm) from error
+            raise OutcomeUnknown(f"{subject(self.vm)}: {error}", vm=self.vm) from error
         raise error
 
 
@@ -497,7 +504,7 @@ def update_with_any_session(
             yield from lose_session(state, session, ENDED_BY_STORE)
         except (BackendUnavailable, ClientClosed) as error:
             if maybe_applied:  # a commit of the previous session may have been applied
-                raise OutcomeUnknown(f"VM {vm!r}: {error}", vm=vm) from error
+                raise OutcomeUnknown(f"{subject(vm)}: {error}", vm=vm) from error
             raise
         else:
             maybe_applied += update.maybe_applied

@@ -236,8 +236,8 @@ class ClientState:
         queued = {ticket.id for ticket in new.queue}
         tickets = () if queued.isdisjoint(waiters) else affected_waiters(old, new)
         affected = {ticket.id for ticket in tickets}
-        if self.pauses:
-            # `due`: the waiters that only a pause of grants keeps waiting.
+        if self.pauses or new.is_resource:
+            # `due`: the waiters that must grant themselves their jobs.
             affected.update(ticket.id for ticket in due(new))
         for waiter in waiters.values():
             if waiter.ticket_id in affected or waiter.ticket_id not in queued:

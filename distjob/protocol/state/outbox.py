@@ -9,11 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+import msgspec
+
 from distjob.hooks import Event, Evicted, Fate
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state.cleanup import SWEEPER
 from distjob.protocol.state.history import HistoryBuffer
 from distjob.rules.messages import job_name
+from distjob.rules.reserved import RESOURCES
 from distjob.rules.ticket import Ticket
 
 
@@ -35,9 +38,12 @@ class Outbox:
         """Queue an event. Without hooks, queue only those that are logged as warnings (``grave``).
 
         Events about `SWEEPER` are dropped. It is a reserved VM name, whose job only elects the
-        client that cleans up after expired sessions.
+        client that cleans up after expired sessions. An event about a resource gets the resource's
+        name in place of its store key.
         """
-        if (self.has_hooks or event.grave) and getattr(event, "vm", "") != SWEEPER:
+        if (self.has_hooks or event.grave) and (key := getattr(event, "vm", "")) != SWEEPER:
+            if name := RESOURCES.name_of(key):
+                event = msgspec.structs.replace(event, vm=name, resource=True)
             self.events.append(event)
 
     def emit_evicted(self, vm: str, ticket: Ticket, since: float, token: int, how: Fate) -> None:

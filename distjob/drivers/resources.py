@@ -1,0 +1,102 @@
+"""Validates the arguments of the client's calls about resources, as arguments.py does for VMs.
+
+The protocol knows a resource by its store key, `RESOURCES.key_of` its name. The name itself selects
+the shard.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
+from typing import cast
+
+from distjob.drivers.arguments import check_tickets, parse_labels
+from distjob.errors import BadRequest
+from distjob.protocol import admin
+from distjob.protocol import begin as begin_ops
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.effects import Op
+from distjob.protocol.state import ClientState, HeldJob
+from distjob.protocol.status import PlaceStatus, ResourceStatus
+from distjob.rules.labels import decode_labels
+from distjob.rules.reserved import RESOURCES
+from distjob.rules.resource import MAX_PLACES, Terms, configured_limit, encode_terms
+from distjob.validation import Seconds, check_hold, check_label, check_vm, check_wait
+
+
+def check_resource(name: object) -> str:
+    """Return ``name`` if it is a valid name of a resource. The rules are those for a VM's name."""
+    return check_vm(name, "resource")
+
+
+def check_limit(name: str, limit: object) -> int:
+    """Return ``limit`` if it is a valid limit for the resource or the pattern ``name``."""
+    if isinstance(limit, int) and not isinstance(limit, bool):
+        if 1 <= limit <= MAX_PLACES:
+            return int(limit)
+        got = str(limit) if abs(limit) < 1e18 else "a number far out of range"
+    else:
+        got = f"{limit!r:.80}"
+    raise BadRequest(f"resource {name!r}: a limit must be an int from 1 to {MAX_PLACES}, got {got}")
+
+
+def check_limits(limits: object) -> Mapping[str, int]:
+    """Validate and copy a client's limits by name pattern. None means that there are none."""
+    if limits is None:
+        return {}
+    if not isinstance(limits, Mapping):
+        raise BadRequest(f"limits must be {{pattern: number}}, got {type(limits).__name__}")
+    return {check_resource(pattern): check_limit(pattern, n) for pattern, n in limits.items()}
+
+
+def resource_spec(
+    name: str,
+    limits: Mapping[str, int],
+    *,
+    limit: object = None,
+    shared: object = False,
+    api: str = "",
+    labels: object = None,
+    hold: Seconds | None = None,
+) -> JobSpec:
+    """Describe a request for the resource ``name``. ``limits`` has the client's limits by pattern.
+
+    The request is exclusive unless it has a ``limit`` or is ``shared``.
+    """
+    key = RESOURCES.key_of(check_resource(name))
+    if not isinstance(shared, bool):
+        raise BadRequest(
+            f"resource {name!r}: shared must be True or False, got {shared!r:.80};"
+            " pass a number of places as limit="
+        )
+    terms = Terms()
+    if shared or limit is not None:
+        own = None if limit is None else check_limit(name, limit)
+        given = filter(None, (own, configured_limit(limits, name)))
+        terms = Terms(shared=True, limit=min(given, default=0))
+    return JobSpec(
+        check_label("api", api or "acquire"),
+        more=encode_terms(terms, decode_labels(parse_labels(key, labels))),
+        hold=math.inf if hold is None else check_hold(hold),
+    )
+
+
+def acquire(state: ClientState, name: str, spec: JobSpec, wait: Seconds | None) -> Op[HeldJob]:
+    """Build the operation that takes a place and waits ``wait`` seconds, or the default time."""
+    timeout = state.wait if wait is None else check_wait(wait)
+    return begin_ops.begin(state, RESOURCES.key_of(name), spec, timeout)
+
+
+def evict(
+    state: ClientState, name: str, tickets: Iterable[str], reason: str
+) -> Op[list[PlaceStatus]]:
+    """Build the operation that removes holders and waiters of a resource by force."""
+    key = RESOURCES.key_of(name)
+    operation = admin.evict(state, key, check_tickets(key, tickets), check_label("reason", reason))
+    return cast("Op[list[PlaceStatus]]", operation)
+
+
+def merge(per_shard: Iterable[Sequence[ResourceStatus]]) -> Sequence[ResourceStatus]:
+    """Merge the resources of all shards, sorted by name."""
+    return sorted((one for shard in per_shard for one in shard), key=attrgetter("name"))
