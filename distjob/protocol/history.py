@@ -29,12 +29,12 @@ from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.keepalive import create_session
 from distjob.protocol.rewrite import rewrite
 from distjob.protocol.state import ClientState, Session
-from distjob.protocol.state.history import HistoryBuffer
+from distjob.protocol.state.history import MAX_PENDING, HistoryBuffer
 from distjob.protocol.status import PAGE, PAGE_PAUSE
 from distjob.protocol.update import GRACE, SessionEnded, live_session, with_retries
 from distjob.rules import codec, history_codec
 from distjob.rules.history import (
-    WRITE_INTERVAL,
+    MAX_WRITE_DELAY,
     History,
     HistoryEntry,
     HistoryGap,
@@ -49,6 +49,10 @@ from distjob.rules.reserved import HISTORIES
 from distjob.rules.ticket import AsyncHolder, Left, Ticket
 from distjob.store import Entry, Versioned
 
+WRITE_DELAY = 1.0
+"""Seconds for which entries are collected before they are written."""
+WRITES_PER_SECOND = 15
+"""Entries of more VMs than this are collected for longer, up to `MAX_WRITE_DELAY`."""
 VMS_PER_WRITER = 50
 """One more concurrent writer starts for each of this many VMs that have unwritten entries."""
 MAX_WRITERS = 4
@@ -68,7 +72,10 @@ def history_loop(state: ClientState) -> Op[None]:
         if not (buffer.by_vm or buffer.gap):
             yield from perform(Wait(_IDLE_WAIT, buffer.wakeup))
             continue
-        yield from perform(Wait(WRITE_INTERVAL, buffer.wakeup))
+        yield from perform(Wait(WRITE_DELAY, buffer.wakeup))
+        delay = min(len(buffer.by_vm) / WRITES_PER_SECOND, MAX_WRITE_DELAY)
+        if delay > WRITE_DELAY and buffer.size < MAX_PENDING // 2:
+            yield from perform(Wait(delay - WRITE_DELAY, buffer.wakeup))
         if (session := state.session) is None or state.closing:
             continue
         try:

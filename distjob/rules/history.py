@@ -22,8 +22,8 @@ from distjob.rules.jobs import Job, Slot
 from distjob.rules.messages import job_name, owner_name, shown
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Owner, Ticket
 
-WRITE_INTERVAL = 1.0
-"""Seconds for which a controller collects entries before it writes them."""
+MAX_WRITE_DELAY = 5.0
+"""The longest time, in seconds, for which a controller collects entries before it writes them."""
 MAX_KEEP = 5000
 
 
@@ -272,7 +272,7 @@ def crash_gaps(entries: Sequence[HistoryEntry], now: float) -> list[HistoryGap]:
         # A controller writes the entries of a VM in order, so only later ones can be missing.
         start = last_report.get(owner, inf)
         if start > end:
-            start = min(entry.requested for entry in lost) - WRITE_INTERVAL
+            start = min(entry.requested for entry in lost) - MAX_WRITE_DELAY
         reason = "its session ended before it wrote its last entries"
         gaps.append(HistoryGap(start=start, end=end, controller=owner[0], reason=reason))
     return gaps

@@ -50,7 +50,7 @@ class HistoryBuffer:
     ) -> None:
         self.settings = settings
         self.wakeup = wakeup
-        """Set when the buffer gets its first entry, and when the client closes."""
+        """Set when the buffer gets its first entry or becomes half full, and at close."""
         self.by_vm: dict[str, deque[Pending]] = {}
         self.size = 0
         """The number of entries in `by_vm`."""
@@ -122,7 +122,7 @@ class HistoryBuffer:
             if pending is None:
                 pending = self.by_vm[vm] = deque()
             pending.append(item)
-            if not self.size:
+            if self.size in (0, MAX_PENDING // 2):
                 self.wakeup.set()
             self.size += 1
 
