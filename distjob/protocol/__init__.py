@@ -39,6 +39,8 @@ Modules
     admin.py          abort, discard or evict the jobs of other clients
     status.py         read-only queries
     placement.py      read and change the hosts on which a VM runs
+    history.py        write, read and expire the past jobs of each VM
+    rewrite.py        the compare-and-set loop for placements and histories
     names.py          find a VM by its libvirt name
     keepalive.py      open and renew the session
     recovery.py       verify held jobs after the store may have lost writes

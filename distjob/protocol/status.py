@@ -239,15 +239,24 @@ def scan_statuses(state: ClientState) -> Op[list[VMStatus]]:
     return _scan(state, lambda key: not is_reserved(key))
 
 
-def scan_records(state: ClientState) -> Op[list[VMStatus]]:
-    """Like `scan_statuses`, but include each resource, as a VM with its reserved name."""
-    return _scan(state, lambda key: not is_reserved(key) or RESOURCES.name_of(key) is not None)
+def scan_records(state: ClientState, scanned: list[Entry] | None = None) -> Op[list[VMStatus]]:
+    """Like `scan_statuses`, but include each resource, as a VM with its reserved name.
+
+    ``scanned`` receives all values of the scan, for a caller that also needs other records.
+    """
+    return _scan(
+        state, lambda key: not is_reserved(key) or RESOURCES.name_of(key) is not None, scanned
+    )
 
 
-def _scan(state: ClientState, wanted: Callable[[str], bool]) -> Op[list[VMStatus]]:
+def _scan(
+    state: ClientState, wanted: Callable[[str], bool], scanned: list[Entry] | None = None
+) -> Op[list[VMStatus]]:
     def read() -> Op[list[VMStatus]]:
         state.check_open()
         entries = yield from perform(Scan())
+        if scanned is not None:
+            scanned[:] = entries
         jobs = [entry for entry in entries if entry[0] == SWEEPER or wanted(entry[0])]
         return (yield from _build_statuses(state, jobs))
 

@@ -4,7 +4,7 @@ A *ticket* is a request's entry in a VM's record. Any request for a VM removes t
 until then the VM looks busy, and the next request may never come. So one client in each namespace
 *sweeps* (scans all VMs and removes them) periodically: the one that holds the job of the reserved
 VM `SWEEPER`. It keeps that job while its session lives. The other clients try to get the job at
-longer intervals.
+longer intervals. A sweep also removes the history entries that are too old.
 
 A session that has ended never comes back. So a sweep cannot remove a live ticket, however old the
 records are that it has scanned.
@@ -21,12 +21,14 @@ import msgspec
 from distjob.errors import DistjobError, RecordError
 from distjob.protocol.begin import JobSpec, begin_now
 from distjob.protocol.effects import Op
+from distjob.protocol.history import remove_old_entries
 from distjob.protocol.state import SWEEPER, ClientState
 from distjob.protocol.status import JobStatus, VMStatus, scan_records
 from distjob.protocol.update import GRACE, no_edit, read_record, update_with_any_session
 from distjob.protocol.wait import probe
 from distjob.rules.jobs import Job
 from distjob.rules.reserved import is_reserved
+from distjob.store import Entry
 
 PERIOD = 60.0
 """Minimum time between two sweeps, in seconds."""
@@ -44,8 +46,9 @@ def sweep(state: ClientState) -> Op[list[VMStatus]]:
     stays, as an orphan. Unreadable records are skipped. Raises `BackendUnavailable`,
     `OutcomeUnknown` or `ClientClosed`.
     """
-    candidates = yield from _find_candidates(state)
+    candidates, scanned = yield from _find_candidates(state)
     yield from _remove_expired(state, candidates)
+    yield from remove_old_entries(state, scanned)
     return [status for status in candidates if not (status.idle or is_reserved(status.vm))]
 
 
@@ -57,10 +60,11 @@ def periodic_sweep(state: ClientState) -> Op[None]:
             state.set_deadline(inf)  # lift the deadline that `begin_now` set for requests
             started_at = state.clock.monotonic()
             try:
-                candidates = yield from _find_candidates(state)
+                candidates, scanned = yield from _find_candidates(state)
             finally:
                 scan_duration = state.clock.monotonic() - started_at
             yield from _remove_expired(state, candidates)
+            yield from remove_old_entries(state, scanned)
     except DistjobError:
         pass  # the next sweep tries again
     finally:
@@ -77,11 +81,15 @@ def next_sweep(state: ClientState, scan_duration: float = 0.0) -> float:
     return state.clock.monotonic() + delay
 
 
-def _find_candidates(state: ClientState) -> Op[list[VMStatus]]:
-    """Return the VMs with expired tickets (listing only these), and the idle VMs with a record."""
-    statuses = yield from scan_records(state)
+def _find_candidates(state: ClientState) -> Op[tuple[list[VMStatus], list[Entry]]]:
+    """Return the VMs with expired tickets (listing only these), and the idle VMs with a record.
+
+    The second result has all values of the scan.
+    """
+    scanned: list[Entry] = []
+    statuses = yield from scan_records(state, scanned)
     pairs = [(status, _only_expired(status)) for status in statuses if not status.unreadable]
-    return [expired for status, expired in pairs if status.idle or not expired.idle]
+    return [expired for status, expired in pairs if status.idle or not expired.idle], scanned
 
 
 def _remove_expired(state: ClientState, candidates: list[VMStatus]) -> Op[None]:

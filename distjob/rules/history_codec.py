@@ -3,10 +3,10 @@
 A history is stored like a placement: under a reserved name, in the extension field of a job record
 without jobs. Versions of distjob that predate histories see an idle VM and leave it alone.
 
-Every scan of the store transfers these values, so they are compressed. They have one column for each
-field of the entries, with times and tokens as differences, which halves the compressed size. The
-time at which the oldest entry expires is not compressed, so that a sweep can skip a history cheaply.
-The limits are stored too, because a client that reads or sweeps may not have the setting.
+Every scan of the store transfers these values, so they are compressed. They have one column for
+each field of the entries, with times and tokens as differences, which saves another 40 %. The time
+at which the oldest entry expires is not compressed, so that a sweep can skip a history cheaply. The
+limits are stored too, because a client that reads or sweeps may not have the setting.
 """
 
 from __future__ import annotations
