@@ -24,6 +24,7 @@ from distjob.backend.source import Fault, Feed
 from distjob.backend.world import World
 from distjob.errors import RecordError
 from distjob.store import (
+    Committed,
     Entry,
     Gone,
     Guarantees,
@@ -208,7 +209,13 @@ class RedisSource:
         args = self._layout.commit_args(
             vm, expected, value, sessions, self._settle_numbers.of(author)
         )
-        script_reply = await self._run_write_script(vm, author, COMMIT, args)
+        # Not `run_script`, whose coroutine would be one more object for each suspended task.
+        [script_reply] = await self.router.exchange(
+            (("EVALSHA", COMMIT.digest, *args),), is_write=True
+        )
+        if isinstance(script_reply, int):
+            return Committed(script_reply)
+        script_reply = await self._finish_write(vm, author, COMMIT, args, script_reply)
         if isinstance(script_reply, list) and script_reply[0] == REPLICATED_COMMIT:
             await self._epoch.replicate(script_reply[2], script_reply[3])
         reply = parse_commit_reply(script_reply, vm, sessions)
@@ -219,15 +226,16 @@ class RedisSource:
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         args = self._layout.append_args(vm, line, author, self._settle_numbers.of(author))
-        script_reply = await self._run_write_script(vm, author, APPEND, args)
+        [reply] = await self.router.exchange((("EVALSHA", APPEND.digest, *args),), is_write=True)
+        script_reply = await self._finish_write(vm, author, APPEND, args, reply)
         return parse_append_reply(script_reply, vm, line, author)
 
-    async def _run_write_script(
-        self, vm: str, author: str, script: Script, args: Sequence[Any]
+    async def _finish_write(
+        self, vm: str, author: str, script: Script, args: Sequence[Any], reply: Any
     ) -> Any:
-        """Run a write script and return its reply. Remember a newer settle number in the reply."""
+        """Return a script's result, given the reply to EVALSHA. Remember a newer settle number."""
         try:
-            script_reply = await self.router.run_script(script, *args)
+            script_reply = await self.router.finish_script(script, args, reply)
         except Fault as fault:
             if fault.why is FaultKind.DAMAGED:
                 raise RecordError(f"VM {vm!r}: {fault}") from fault.__cause__

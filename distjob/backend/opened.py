@@ -131,7 +131,10 @@ class OpenStore:
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
     ) -> Reply:
         self._life.check()
-        return await told(self.source.commit(vm, expected, value, author, wake))
+        try:  # the same as `told`, without a further coroutine on the ordinary path
+            return await self.source.commit(vm, expected, value, author, wake)
+        except Fault as fault:
+            raise _unavailable(fault) from fault.__cause__
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         self._life.check()
@@ -243,5 +246,8 @@ async def told(steps: Coroutine[Any, Any, T], *, connecting: bool = False) -> T:
     except Fault as fault:
         if connecting and fault.unfit:
             raise ConfigError(str(fault)) from fault.__cause__
-        unanswered = fault.made == "unknown"
-        raise BackendUnavailable(str(fault), unanswered=unanswered) from fault.__cause__
+        raise _unavailable(fault) from fault.__cause__
+
+
+def _unavailable(fault: Fault) -> BackendUnavailable:
+    return BackendUnavailable(str(fault), unanswered=fault.made == "unknown")

@@ -161,6 +161,9 @@ class AsyncServer(Server):
             if isinstance(failure, RedisError | OSError):
                 raise self.to_fault(failure, is_write=is_write and request.sent_at > 0) from failure
             raise failure
+        for reply in request.replies:
+            if isinstance(reply, RedisError):
+                return self.convert_errors(request.replies)
         return request.replies
 
     async def open_connection(self) -> PublicApiWire:

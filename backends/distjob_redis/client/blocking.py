@@ -100,17 +100,22 @@ class BlockingServer(Server):
         self._idle: deque[Any] = deque()
 
     async def send(self, commands: Sequence[Command], *, is_write: bool) -> list[Any]:
-        connection = await self._acquire_connection()
+        connection = self._take_idle() or await self._open_in_time()
         reset_count, seconds = self._main.reset_count, self.timeout
+        replies, has_error = [], False
         try:
             connection.send_packed_command([b"".join(map(pack_command, commands))])
             # `left` caps the timeout at the caller's deadline, of which redis-py knows nothing.
-            seconds = max(0.0, left(self.timeout))
-            if seconds < self.timeout * FULL_WAIT_FRACTION and not connection.can_read(
-                timeout=seconds
-            ):
-                raise TimeoutError(f"no reply within {seconds:.1f} s")
-            replies = [_read_reply(connection) for _ in commands]
+            if (seconds := left(seconds)) < self.timeout * FULL_WAIT_FRACTION:
+                seconds = max(0.0, seconds)
+                if not connection.can_read(timeout=seconds):
+                    raise TimeoutError(f"no reply within {seconds:.1f} s")
+            for _ in commands:
+                try:
+                    replies.append(connection.read_response(disable_decoding=True))
+                except ResponseError as error:
+                    replies.append(error)
+                    has_error = True
         except BaseException as error:  # a late reply must not be read as the next command's
             self.discard_connection(connection)
             if isinstance(error, RedisError | OSError):
@@ -122,7 +127,7 @@ class BlockingServer(Server):
                 raise self.to_fault(error, is_write=is_write) from error
             raise
         self._idle.append(connection)
-        return replies
+        return self.convert_errors(replies) if has_error else replies
 
     def drop_own_connections(self) -> None:
         with contextlib.suppress(IndexError):  # another thread may take the last one
@@ -162,30 +167,23 @@ class BlockingServer(Server):
         connection.disconnect()
         self._pool.release(connection)
 
-    async def _acquire_connection(self) -> Any:
-        with contextlib.suppress(IndexError):  # no idle connection is left
-            if _is_usable(connection := self._idle.pop()):
+    def _take_idle(self) -> Any:
+        """Return a checked idle connection, or None. Pending input means EOF."""
+        try:
+            connection = self._idle.pop()
+        except IndexError:
+            return None
+        try:
+            if not connection.can_read(timeout=0):
+                connection.re_auth()  # does nothing unless redis-py was given new credentials
                 return connection
-            self.discard_connection(connection)
-            self.connection_lost(timed_out=False)
+        except (RedisError, OSError):
+            pass
+        self.discard_connection(connection)
+        self.connection_lost(timed_out=False)
+        return None
+
+    async def _open_in_time(self) -> Any:
         if left(self.timeout) < self.timeout * CONNECT_FRACTION:
             raise self.to_fault(ConnectionError("too little time is left to open a new connection"))
         return await self.open_connection()
-
-
-def _read_reply(connection: Any) -> Any:
-    try:
-        return connection.read_response(disable_decoding=True)
-    except ResponseError as error:
-        return error
-
-
-def _is_usable(connection: Any) -> bool:
-    """Check an idle connection, and re-authenticate if needed. Pending input means EOF."""
-    try:
-        if connection.can_read(timeout=0):
-            return False
-        connection.re_auth()  # does nothing unless redis-py was given new credentials
-    except (RedisError, OSError):
-        return False
-    return True

@@ -28,6 +28,7 @@ from distjob_redis.feed import Channel
 from distjob_redis.layout import Script
 
 Command: TypeAlias = tuple[Any, ...]
+Replies: TypeAlias = Coroutine[Any, Any, list[Any]]
 Execute: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
 """Sends one command on a specific connection and returns its reply."""
 ConnectionCheck: TypeAlias = Callable[[Address, Execute], Coroutine[Any, Any, None]]
@@ -84,7 +85,7 @@ class Router(ABC):
     """The name for messages. It contains no password."""
 
     @abstractmethod
-    async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
+    def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> Replies:
         """Send commands in one round trip and return their replies.
 
         An error reply is returned as a `Fault` in the list.
@@ -105,6 +106,10 @@ class Router(ABC):
     async def run_script(self, script: Script, *arguments: Any) -> Any:
         """Run a script that writes data. Send its text only if the server has not cached it."""
         [reply] = await self.exchange((("EVALSHA", script.digest, *arguments),), is_write=True)
+        return await self.finish_script(script, arguments, reply)
+
+    async def finish_script(self, script: Script, arguments: Sequence[Any], reply: Any) -> Any:
+        """Return a script's result, given the ``reply`` to its EVALSHA. Raises `Fault`."""
         if isinstance(reply, Fault):
             if reply.why is not FaultKind.NO_SCRIPT:
                 raise reply
@@ -185,16 +190,12 @@ class Server(Router):
         self.reset_count = 0
         """The number of calls of `reset_connections`. Subscriptions reconnect when it changes."""
 
-    async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
-        sender = self._renewals if _RENEWING.get() else self
-        replies = await sender.send(commands, is_write=is_write)
-        if self.convert_errors(replies) and primary_lost(replies):
-            self.reset_connections()
-        return replies
+    def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> Replies:
+        return (self._renewals if _RENEWING.get() else self).send(commands, is_write=is_write)
 
     @abstractmethod
     async def send(self, commands: Sequence[Command], *, is_write: bool) -> list[Any]:
-        """Send commands on this object's own connections. Error replies are not converted."""
+        """Send commands on this object's own connections. Apply `convert_errors` to the replies."""
 
     @abstractmethod
     def drop_own_connections(self) -> None:
@@ -255,13 +256,12 @@ class Server(Router):
         """Convert an error to a `Fault`. ``is_write`` says that a write had been sent."""
         return to_fault(error, self.name, is_write=is_write, host=self.address[0], tls=self._tls)
 
-    def convert_errors(self, replies: list[Any]) -> bool:
-        """Replace each error in ``replies`` with a `Fault`. Return whether there was one."""
-        found = False
-        for index, reply in enumerate(replies):
-            if isinstance(reply, RedisError):
-                replies[index], found = self.to_fault(reply), True
-        return found
+    def convert_errors(self, replies: list[Any]) -> list[Any]:
+        """Replace each error in ``replies`` with a `Fault`, and reconnect to a lost primary."""
+        converted = [self.to_fault(r) if isinstance(r, RedisError) else r for r in replies]
+        if primary_lost(converted):
+            self.reset_connections()
+        return converted
 
 
 def primary_lost(replies: Iterable[Any]) -> bool:
