@@ -245,11 +245,12 @@ def _combine(*reports: HistoryEntry) -> HistoryEntry:
     best = max(reports, key=lambda entry: (precedence(entry), -(entry.ended or inf)))
     # A holder notices a loss before the store lets another controller remove the job.
     ends = [entry.ended for entry in reports if entry.ended and entry.outcome is best.outcome]
+    left_at = [entry.left_at for entry in reports if entry.left_at]
     return msgspec.structs.replace(
         best,
         ended=min(ends, default=None),
         left=best.left or next((entry.left for entry in reports if entry.left), None),
-        left_at=min((entry.left_at for entry in reports if entry.left_at), default=None),
+        left_at=min(left_at + ends) if left_at else None,
         self_reported=any(entry.self_reported for entry in reports),
     )
 
@@ -280,7 +281,9 @@ def crash_gaps(entries: Sequence[HistoryEntry], now: float) -> list[HistoryGap]:
 
 def select(history: History, since: float | None, until: float | None) -> History:
     """Return the part of ``history`` that overlaps a period, in the order for display."""
-    start, end = -inf if since is None else since, inf if until is None else until
+    # Round as the entries do, or a job could seem to start after a moment at which it was held.
+    start = -inf if since is None else round(since, 3)
+    end = inf if until is None else round(until, 3)
     entries = [e for e in history.entries if e.requested <= end and (e.ended or inf) >= start]
     gaps = [gap for gap in history.gaps if gap.start <= end and gap.end >= start]
     removed = history.removed_until

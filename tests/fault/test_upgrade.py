@@ -124,6 +124,31 @@ def test_release_neither_shows_nor_changes_a_placement(
         assert client.placements() == before
 
 
+@pytest.mark.parametrize("kind", STORES)
+def test_release_neither_shows_nor_changes_a_history(
+    kind, released, request, tmp_path, fresh_namespace
+) -> None:
+    settings = settings_of(kind, request, tmp_path, fresh_namespace) | {"session": {"ttl": TTL}}
+    script = """if True:
+        import json, sys, distjob
+        with distjob.connect(json.loads(sys.argv[1])) as jobs:
+            jobs.begin("vm", "modify").end()
+            print(distjob.__file__, list(jobs.sweep()), list(jobs.list()), list(jobs.orphans()))
+            jobs.begin_async("vm", "backup", api="release").detach()
+    """
+    vms = ("vm", "x" * 255)
+    with distjob.connect(settings | {"history": True}) as client:
+        for vm in vms:
+            client.begin(vm, "modify", api="tree").end()
+    command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
+    output = subprocess.check_output(command, env=environment_for(released), text=True)
+    assert output == f"{released}/distjob/__init__.py [] [] []\n"
+    with distjob.connect(settings | {"history": True}) as client:
+        client.discard("vm")
+        entries = [(one.api, one.outcome) for vm in vms for one in client.history(vm).entries]
+    assert entries == [("tree", "ended"), ("release", "discarded"), ("tree", "ended")]
+
+
 def test_contenders_on_separate_stores_detect_an_overlap(start, tmp_path) -> None:
     stores = [{"sqlite": {"path": str(tmp_path / name)}} for name in ("a.db", "b.db")]
     processes = [start_contender(start, ROOT, settings, tmp_path) for settings in stores]

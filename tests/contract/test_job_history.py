@@ -1,0 +1,110 @@
+"""Test `Client.history` on every store, with the blocking and asyncio APIs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+from distjob import JobTimeout, LeaseLost, Slot, clock
+from distjob.config import HistorySettings
+from distjob.protocol import history as history_ops
+from distjob.rules.reserved import HISTORIES
+from support.wait import until
+
+
+@pytest.fixture(autouse=True)
+def short_write_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history_ops, "WRITE_DELAY", 0.01)
+    monkeypatch.setattr(history_ops, "WRITES_PER_SECOND", 1000)
+
+
+def test_every_outcome_is_recorded_and_read_without_the_setting(clients) -> None:
+    a, b = clients("a", history=True, ttl=60), clients("b", history=True, ttl=60)
+    started = clock.wall() - 0.001
+    with a.begin("vm", "modify", agent="query", api="ends") as first, pytest.raises(JobTimeout):
+        b.begin("vm", "modify", api="waits", wait=0)
+    with suppress(KeyError), a.begin("vm", "modify", api="fails"):
+        raise KeyError
+    evicted = a.begin("vm", "modify", api="hangs")
+    b.evict("vm", [b.status("vm").holders[0].ticket], reason="stuck")
+    with pytest.raises(LeaseLost):
+        evicted.end()
+    a.begin_async("vm", "backup", api="detaches").detach()
+    b.adopt("vm", "backup", api="adopts").detach()
+    a.discard("vm")
+    held = [
+        a.begin_async("vm", "migration out", on_owner_loss="orphan", api="migrates"),
+        a.begin_agent("vm", "query", api="is cut short"),
+    ]
+    a.close()
+    held.append(b.adopt("vm", "migration out", api="resumes"))
+    held.pop().end()
+    b.close()
+
+    history = clients("reader").history("vm")
+    entries = {entry.api: entry for entry in history.entries}
+    assert len(entries) == len(history.entries)
+    assert {
+        api: (one.controller, one.left, one.outcome, one.by and one.by.controller)
+        for api, one in entries.items()
+    } == {
+        "ends": ("a", None, "ended", None),
+        "waits": ("b", None, "timed out", None),
+        "fails": ("a", None, "failed", None),
+        "hangs": ("a", None, "evicted", "b"),
+        "detaches": ("a", "detached", "adopted", "b"),
+        "adopts": ("b", "detached", "discarded", "a"),
+        "migrates": ("a", "orphaned", "adopted", "b"),
+        "is cut short": ("a", None, "lost", None),
+        "resumes": ("b", None, "ended", None),
+    }
+    ends, waits = entries["ends"], entries["waits"]
+    assert (ends.token, ends.slots) == (first.token, (Slot.SYNC, Slot.AGENT))
+    assert started <= ends.requested <= ends.granted <= ends.ended <= entries["fails"].granted
+    assert (waits.token, waits.granted, waits.behind[0].ticket) == (None, None, ends.ticket)
+    assert waits.summary == "timed out behind modify + agent query (ends) of a"
+    assert entries["fails"].summary == "failed: KeyError"
+    assert entries["hangs"].reason == "stuck"
+    assert (history.gaps, history.removed_until, history.enabled) == ((), None, True)
+
+
+def test_concurrent_writers_lose_and_repeat_no_entry(clients, pool) -> None:
+    writers = [clients(name, history=True, ttl=60) for name in "abc"]
+
+    def work(jobs) -> list[int]:
+        tokens = []
+        for _ in range(15):
+            with jobs.begin("vm", "modify") as lease:
+                tokens.append(lease.token)
+        return tokens
+
+    tokens = sorted(token for own in pool.map(work, writers) for token in own)
+    reader = clients("reader")
+    # The writers stay open, so only their background loops can have written the entries.
+    until(lambda: len(reader.history("vm").entries) >= len(tokens))
+    assert sorted(entry.token for entry in reader.history("vm").entries) == tokens
+
+
+def test_the_newest_entries_stay_until_a_sweep_finds_them_too_old(
+    clients, open_store, monkeypatch
+) -> None:
+    vm = "é" * 127 + "\n"  # the longest name
+    writer = clients("writer", history=HistorySettings(keep=3, max_age=3600))
+    for number in range(6):
+        writer.begin(vm, "modify", api=str(number)).end()
+    writer.close()
+    reader, store = clients("reader"), open_store()
+    try:
+        assert (reader.sweep(), reader.list()) == ([], [])
+        history = reader.history(vm)
+        assert [entry.api for entry in history.entries] == ["3", "4", "5"]
+        assert history.removed_until <= history.entries[0].ended
+        later = clock.wall() + 3601
+        monkeypatch.setattr(clock, "wall", lambda: later)
+        assert reader.history(vm).entries == ()
+        assert store.read(HISTORIES.key_of(vm)).value
+        reader.sweep()
+        assert list(store.scan()) == []
+    finally:
+        store.close()

@@ -1,0 +1,377 @@
+"""The history on the memory store: selection, settings, shards, limits and cost."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import threading
+import uuid
+from itertools import permutations
+from typing import Any
+
+import msgspec
+import pytest
+
+from distjob import (
+    BadRequest,
+    Client,
+    ConfigError,
+    HistoryEntry,
+    JobCancelled,
+    Left,
+    Outcome,
+    Owner,
+    RecordError,
+    clock,
+)
+from distjob.config import HistorySettings, load
+from distjob.config.dump import as_yaml
+from distjob.history_json import history_data
+from distjob.hooks import HistoryDropped
+from distjob.hooks.logs import LogHook
+from distjob.protocol import history as history_ops
+from distjob.protocol import sweep
+from distjob.protocol.effects import Wait
+from distjob.rules import history_codec
+from distjob.rules.history import crash_gaps, entry_of, merge
+from distjob.rules.history_codec import StoredHistory
+from distjob.rules.jobs import Job
+from distjob.rules.reserved import HISTORIES
+from distjob.rules.shards import shard_of
+from distjob.rules.ticket import Ticket
+from distjob.store import ABSENT
+from distjob.testing.memory import MemoryServer, MemoryStore
+from support.listeners import Listener
+from support.shards import VMS, Shards, async_sharded_client, sharded_client
+from support.wait import until
+
+NOON = 1_798_200_000.0
+"""2026-12-25 12:00 UTC."""
+
+
+@pytest.fixture
+def server() -> MemoryServer:
+    return MemoryServer()
+
+
+@pytest.fixture
+def now(monkeypatch) -> list[float]:
+    """Replace the wall clock with ``now[0]``."""
+    now = [NOON]
+    monkeypatch.setattr(clock, "wall", lambda: now[0])
+    return now
+
+
+@pytest.fixture
+def no_background_writes(monkeypatch) -> None:
+    monkeypatch.setattr(history_ops, "WRITE_DELAY", 3600.0)
+
+
+def outcomes(jobs: Client, vm: str = "vm", **period: Any) -> list[tuple[str, str]]:
+    return [(entry.api, entry.outcome) for entry in jobs.history(vm, **period).entries]
+
+
+def test_without_the_setting_nothing_is_stored_and_only_present_jobs_are_shown(server) -> None:
+    with Client(MemoryStore(server)) as jobs:
+        jobs.begin("vm", "modify").end()
+        with jobs.begin("vm", "query"):
+            assert outcomes(jobs) == [("query", "running")]
+        assert not jobs.history("vm").enabled
+        assert "distjob-history" not in [thread.name for thread in jobs._router.first.threads]
+    assert server.scan() == []
+
+
+def test_at_and_since_select_past_and_present_jobs(server, now, pool) -> None:
+    with Client(MemoryStore(server), history=True) as jobs:
+        with jobs.begin("vm", "modify", api="first"):
+            now[0] += 90
+        now[0] += 3600
+        with jobs.begin("vm", "modify", api="second"):
+            cancel = threading.Event()
+            call = pool.submit(jobs.begin, "vm", "modify", api="third", cancel=cancel)
+            until(lambda: jobs.status("vm").waiters)
+            now[0] += 600
+            present = [("second", "running"), ("third", "waiting")]
+            assert outcomes(jobs, at="12:00 UTC") == [("first", "ended")]
+            assert outcomes(jobs, at="12:30 UTC") == []
+            assert outcomes(jobs, at="13:01 UTC") == present  # requested at 13:01:30
+            assert outcomes(jobs, at="13:01:00Z") == []
+            assert outcomes(jobs, since="1m ago") == present
+            assert len(outcomes(jobs, since=NOON)) == 3
+            cancel.set()
+            assert isinstance(call.exception(), JobCancelled)
+        assert outcomes(jobs, since="1m") == [("second", "ended"), ("third", "gave up")]
+        with pytest.raises(BadRequest, match="is before since"):
+            jobs.history("vm", since="1h", at="2h")
+
+
+def test_the_rounding_of_stored_times_hides_no_job(server, now) -> None:
+    now[0] += 0.0006
+    with Client(MemoryStore(server)) as jobs, jobs.begin("vm", "modify"):
+        assert outcomes(jobs, at="now") == [("modify", "running")]
+
+
+@pytest.mark.usefixtures("no_background_writes")
+def test_pairs_only_fill_a_bounded_buffer_that_close_writes(server) -> None:
+    with Client(MemoryStore(server), history=HistorySettings(keep=5)) as jobs:
+        for number in range(50):
+            jobs.begin("vm", "modify", api=str(number)).end()
+        assert (server.scan(), jobs._state.outbox.history.size) == ([], 6)
+        own = jobs.history("vm")
+        assert [entry.api for entry in own.entries] == ["45", "46", "47", "48", "49"]
+        assert own.removed_until is not None
+    with Client(MemoryStore(server)) as reader:
+        assert reader.history("vm") == own
+
+
+def test_a_write_that_hangs_delays_no_job(server) -> None:
+    writing, resume = threading.Event(), threading.Event()
+
+    class Hanging(MemoryStore):
+        def commit(self, vm: str, *args: Any) -> Any:
+            if HISTORIES.name_of(vm):
+                writing.set()
+                assert resume.wait(60)
+            return super().commit(vm, *args)
+
+    with Client(Hanging(server), history=True, ttl=60) as jobs:
+        jobs.begin("vm", "modify", api="before").end()
+        assert writing.wait(60)
+        jobs.begin("vm", "modify", api="meanwhile").end()
+        resume.set()
+    with Client(MemoryStore(server)) as reader:
+        assert outcomes(reader) == [("before", "ended"), ("meanwhile", "ended")]
+
+
+def test_the_loop_sleeps_while_there_is_nothing_to_write(server) -> None:
+    with Client(MemoryStore(server), history=True) as jobs:
+        effect = next(history_ops.history_loop(jobs._state))
+        assert isinstance(effect, Wait)
+        assert effect.seconds > 3600
+
+
+def test_an_unexpected_error_in_the_loop_costs_no_lease(server, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(history_ops, "WRITE_DELAY", 0.1)
+    with Client(MemoryStore(server), history=True) as jobs, jobs.begin("other", "modify") as lease:
+        with monkeypatch.context() as patch:
+            patch.setattr(history_codec, "encode", None)
+            jobs.begin("vm", "modify").end()
+            until(lambda: "writing the history failed" in caplog.text)
+        until(lambda: server.read(HISTORIES.key_of("vm")).value)
+        lease.check(ask=True)
+
+
+def test_queries_and_resources_can_be_left_out(server) -> None:
+    with Client(MemoryStore(server), history=HistorySettings(queries=False)) as jobs:
+        jobs.begin("vm", "query").end()
+        jobs.begin_agent("vm", "query").end()
+        jobs.begin("vm", "query", agent="modify", api="freeze").end()
+        jobs.acquire("template").end()
+        assert outcomes(jobs) == [("freeze", "ended")]
+    assert [HISTORIES.name_of(key) for key, _ in server.scan()] == ["vm"]
+
+
+def test_an_exception_fails_all_jobs_of_begin_many_that_are_still_held(server) -> None:
+    def work(jobs: Client) -> None:
+        with jobs.begin_many({"a": "modify", "b": "modify"}, api="swap") as leases:
+            leases["a"].end()
+            raise OSError
+
+    with Client(MemoryStore(server), history=True) as jobs:
+        with pytest.raises(OSError, match=r"^$"):
+            work(jobs)
+        assert outcomes(jobs, "a") + outcomes(jobs, "b") == [("swap", "ended"), ("swap", "failed")]
+
+
+def test_a_hold_limit_loses_a_job_or_detaches_it(server) -> None:
+    with Client(MemoryStore(server), history=True) as jobs:
+        short = jobs.begin("vm", "modify", hold=0.1)
+        long = jobs.begin_async("other", "backup", on_owner_loss="orphan", hold=0.1)
+        until(lambda: short.lost and long.lost and not jobs._state.holdings.by_vm)
+        assert [jobs.history(vm).entries[0].summary for vm in ("vm", "other")] == [
+            "lost: the job reached its hold limit",
+            "detached: the job reached its hold limit",
+        ]
+
+
+def test_a_controller_that_reports_its_own_loss_leaves_no_gap(server) -> None:
+    with (
+        Client(MemoryStore(server), history=True) as a,
+        Client(MemoryStore(server), history=True) as b,
+    ):
+        lease = a.begin("vm", "modify", api="cut off")
+        server.close_session(a._state.session.id)
+        b.begin("vm", "modify", api="next").end()
+        until(lambda: lease.lost)
+    with Client(MemoryStore(server)) as reader:
+        assert outcomes(reader) == [("cut off", "lost"), ("next", "ended")]
+        assert reader.history("vm").gaps == ()
+
+
+def test_an_orphan_that_was_discarded_without_a_report_is_no_longer_present(server, now) -> None:
+    with Client(MemoryStore(server), history=True) as jobs:
+        jobs.begin_async("vm", "backup").detach()
+    now[0] += 600
+    with Client(MemoryStore(server)) as operator:
+        assert outcomes(operator, at="now") == [("backup", "detached")]
+        operator.discard("vm")
+        assert (outcomes(operator, at="now"), outcomes(operator)) == ([], [("backup", "detached")])
+
+
+def test_a_client_without_the_setting_expires_entries_unasked(server, now, monkeypatch) -> None:
+    with Client(MemoryStore(server), history=HistorySettings(max_age=100)) as jobs:
+        jobs.begin("vm", "modify", api="old").end()
+        now[0] += 60
+        jobs.begin("vm", "modify", api="new").end()
+    monkeypatch.setattr(sweep, "PERIOD", 0.05)
+    monkeypatch.setattr(sweep, "PERIOD_IN_TTLS", 0)
+    key = HISTORIES.key_of("vm")
+    with Client(MemoryStore(server)):
+        now[0] += 60
+        until(lambda: len(history_codec.decode("vm", server.read(key).value).entries) == 1)
+        now[0] += 60
+        until(lambda: server.read(key).value is None)
+
+
+def test_an_unreadable_history_is_left_alone_and_blocks_no_job(server) -> None:
+    key, listener = HISTORIES.key_of("vm"), Listener()
+    server.commit(key, ABSENT, b"garbage", server.open_session(60, "test"), ())
+    with Client(MemoryStore(server), history=True, hooks=[listener]) as jobs:
+        jobs.begin("vm", "modify").end()
+        assert (jobs.sweep(), jobs.list()) == ([], [])
+        with pytest.raises(RecordError, match=r"its history is corrupt.*'history:vm:'"):
+            jobs.history("vm")
+    assert "its history is corrupt" in listener.wait_for_event(HistoryDropped).why
+    assert server.read(key).value == b"garbage"
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_each_history_is_on_the_shard_of_its_vm(count: int) -> None:
+    """One shard gets enough VMs for concurrent writers."""
+    shards = Shards(count)
+
+    async def write() -> None:
+        async with async_sharded_client(shards.opens_async, history=True) as jobs:
+            for vm in VMS:
+                await (await jobs.begin(vm, "modify", api=vm)).end()
+
+    asyncio.run(write())
+    for number, server in enumerate(shards.servers):
+        stored = {HISTORIES.name_of(key) for key, _ in server.scan()}
+        assert stored == {vm for vm in VMS if shard_of(vm, count) == number}
+    with sharded_client(shards.opens) as reader:
+        assert [outcomes(reader, vm) for vm in VMS] == [[(vm, "ended")] for vm in VMS]
+
+
+def test_log_lines_name_the_api_and_the_controller(server, caplog) -> None:
+    caplog.set_level(logging.DEBUG, "distjob")
+    with (
+        Client(MemoryStore(server), controller="ctl-a", hooks=[LogHook()]) as jobs,
+        pytest.raises(KeyError),
+        jobs.begin("vm", "modify", api="attach"),
+    ):
+        raise KeyError
+    begun, ended = (record for record in caplog.records if hasattr(record, "vm"))
+    assert begun.getMessage().endswith("token 1 (api 'attach', controller 'ctl-a')")
+    assert ended.getMessage().endswith("with KeyError (api 'attach', controller 'ctl-a')")
+    assert (ended.api, ended.controller, ended.error) == ("attach", "ctl-a", "KeyError")
+
+
+def test_json_has_every_field_and_the_summary(server) -> None:
+    with Client(MemoryStore(server), history=True) as jobs:
+        jobs.begin("vm", "modify").end()
+        data = msgspec.to_builtins(history_data(jobs.history("vm")))
+    assert (data["format_version"], data["vm"]) == ("1.0", "vm")
+    assert list(data["entries"][0]) == [*HistoryEntry.__struct_fields__, "summary"]
+
+
+# -- settings ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("namespace: a", False),
+        ("history: false", False),
+        ("history: true", True),
+        ("history: {}", HistorySettings(keep=200, max_age=30 * 86_400)),
+        (
+            "history: {keep: 5, max_age: 2d, queries: false}",
+            HistorySettings(keep=5, max_age=172_800, queries=False),
+        ),
+    ],
+)
+def test_the_setting_loads_and_survives_a_dump(text: str, expected: Any, tmp_path) -> None:
+    file = tmp_path / "distjob.yaml"
+    for _ in range(2):
+        file.write_text(text)
+        assert load(file).history == expected
+        text = as_yaml(load(file))
+
+
+def test_invalid_settings_are_refused(server) -> None:
+    with pytest.raises(ConfigError, match=r"history\.keep: must be a whole number from 1 to 5000"):
+        load({"history": {"keep": 0}})
+    with pytest.raises(ConfigError, match=r"did you mean history\.max_age"):
+        load({"max_age": "30d"})
+    with pytest.raises(BadRequest, match="keep must be"):
+        HistorySettings(keep=0)
+    with pytest.raises(BadRequest, match="HistorySettings, got dict"):
+        Client(MemoryStore(server), history={"keep": 5})
+
+
+# -- rules ---------------------------------------------------------------------------------------
+
+
+def entry(number: int, outcome: Outcome, session: str = "s", **fields: Any) -> HistoryEntry:
+    owner = Owner(session[:5], "host-1", 1234)
+    ticket = Ticket(
+        "attach", Job.MODIFY, id=f"{session}.{number}", session=session, owner=owner, asked=NOON
+    )
+    return msgspec.structs.replace(entry_of(ticket, outcome), **fields)
+
+
+def test_merging_depends_neither_on_order_nor_on_repetition() -> None:
+    heir, orphaned = Owner("heir", "host-2", 1), Left.ORPHANED
+    reports = [
+        entry(1, Outcome.RUNNING),
+        entry(1, Outcome.ORPHANED, left=orphaned, left_at=NOON + 9, self_reported=True),
+        entry(1, Outcome.ORPHANED, left=orphaned, left_at=NOON + 10),
+        entry(1, Outcome.ADOPTED, by=heir, ended=NOON + 20),
+    ]
+    expected = msgspec.structs.replace(
+        reports[1], outcome=Outcome.ADOPTED, by=heir, ended=NOON + 20
+    )
+    for order in permutations(reports):
+        assert merge(order * 2) == [expected]
+
+
+def test_the_gap_of_a_crash_starts_at_the_controllers_last_report() -> None:
+    lost = entry(1, Outcome.LOST, ended=NOON + 900)
+    reported = entry(2, Outcome.ENDED, ended=NOON + 880, self_reported=True)
+    for entries, start in ([lost], NOON - 5), ([reported, lost], NOON + 880):
+        [gap] = crash_gaps(entries, NOON + 1000)
+        assert (gap.start, gap.end) == (start, NOON + 900)
+
+
+def test_200_entries_take_less_than_6_kb_and_fewer_are_kept_if_the_store_has_no_room() -> None:
+    """Five controllers, with jobs of up to 3 s every few minutes, and tokens in microseconds."""
+    rng, time, entries = random.Random(1), NOON, []
+    sessions = [uuid.UUID(int=rng.getrandbits(128)).hex for _ in range(5)]
+    for number in range(200):
+        time += rng.uniform(3, 600)
+        times = {"requested": time, "granted": time + 0.002, "ended": time + rng.uniform(0.1, 3)}
+        fields = {name: round(value, 3) for name, value in times.items()}
+        api = rng.choice(["attach-disk", "get-info", "resize", "reboot"])
+        fields |= {"token": int(time * 1e6), "api": api}
+        entries.append(entry(37 * number, Outcome.ENDED, rng.choice(sessions), **fields))
+    history = StoredHistory(200, 1e6, entries, [])
+    value = history_codec.encode(history, time, 1e6)
+    assert (len(value) < 6000, b"\n" in value) == (True, False)
+    assert history_codec.decode("vm", value) == history
+    small = history_codec.encode(history, time, 2000)
+    kept = history_codec.decode("vm", small)
+    count = len(kept.entries)
+    assert (len(small) <= 2000, kept.entries) == (True, entries[-count:])
+    assert kept.removed_until == entries[-count - 1].ended
