@@ -73,8 +73,10 @@ def _run_round(state: ClientState, session: Session) -> Op[None]:
     if now >= state.cleanup.sweep_at:
         state.cleanup.schedule_sweep(inf)  # the sweep schedules its successor when it finishes
         yield from perform(Spawn(periodic_sweep(state)))
-    max_sleep = state.ttl / (RECEIVER_CHECKS_PER_TTL if state.waiting.by_vm else 3)
-    due_times = [state.cleanup.sweep_at, now + max_sleep, now + expire_hold_limits(state)]
+    check_at = now + state.ttl / 3
+    if state.waiting.by_vm:
+        check_at = state.waiting.next_check(state.ttl / RECEIVER_CHECKS_PER_TTL)
+    due_times = [state.cleanup.sweep_at, check_at, now + expire_hold_limits(state)]
     # `released_at`: when a lost session may be closed in the store.
     due_times += (lost.released_at for lost in state.sessions.lost if lost.released_at > now)
     due_times += (entry.due for entry in state.cleanup.pending.values())
@@ -109,7 +111,7 @@ def _receive(state: ClientState, session: Session, timeout: float) -> Op[None]:
             dispatch(state, event)
     finally:
         state.waiting.receiver = None  # before any call, in which a signal handler could raise
-        state.waiting.receive_stopped_at = state.clock.monotonic()
+        state.waiting.note_receive_stopped()
         if state.waiting.by_vm:
             state.waiting.ensure_receiver()
 

@@ -81,6 +81,7 @@ def wait_in_queue(
         if latest is not None and latest.version > snapshot.version:
             snapshot, waiter.poll_at = latest, now + state.ttl / 2
             continue
+        waiter.delays.note(snapshot.record, ticket_id, state.clock.wall())
         sessions = watched(snapshot.record, ticket_id)
         try:
             if sessions != probed or now >= probe_at or waiter.needs_probe:
@@ -148,6 +149,7 @@ def _wait_for_wakeup(
             yield from perform(Interrupt())  # housekeeping then hands the role to a waiter
         yield from perform(Wait(deadline - state.clock.monotonic(), waiter.signal))
         return
+    waiting.receive_until = deadline
     waiting.receiver = waiter
     try:
         while not waiter.woken and (timeout := deadline - state.clock.monotonic()) > 0:
@@ -158,7 +160,7 @@ def _wait_for_wakeup(
                 return
     finally:
         waiting.receiver = None  # before any call, in which a signal handler could raise
-        waiting.receive_stopped_at = state.clock.monotonic()
+        waiting.note_receive_stopped()
 
 
 def _reread(

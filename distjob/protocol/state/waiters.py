@@ -11,6 +11,7 @@ from collections.abc import Callable
 from math import inf
 
 from distjob.protocol.effects import Clock, Signal
+from distjob.rules.delays import DelayLog
 
 HOUSEKEEPING = object()
 """The value of `Waiters.receiver` while the housekeeping loop receives."""
@@ -20,6 +21,7 @@ class Waiter:
     """The local state of one begin call that waits."""
 
     __slots__ = (
+        "delays",
         "needs_probe",
         "needs_read",
         "poll_at",
@@ -32,6 +34,7 @@ class Waiter:
     def __init__(self, ticket_id: str, signal: Signal) -> None:
         self.ticket_id = ticket_id
         self.signal = signal
+        self.delays = DelayLog()
         self.woken = False
         self.needs_read = False
         """The record must be read, because a wake-up may have been lost."""
@@ -69,6 +72,7 @@ class Waiters:
     def __init__(
         self, clock: Clock, new_signal: Callable[[], Signal], housekeeping_wakeup: Signal
     ) -> None:
+        self._clock = clock
         self._new_signal = new_signal
         self._housekeeping_wakeup = housekeeping_wakeup
         self.by_vm: dict[str, dict[str, Waiter]] = {}
@@ -81,6 +85,27 @@ class Waiters:
         A waiter that is stuck on its VM's record does not receive, so housekeeping takes over when
         there has been no receiver for a while.
         """
+        self.receive_until = -inf
+        """When the receive of a waiter ends, unless a message arrives."""
+        self._unchecked_until = -inf
+        """Housekeeping relies on the current receive to last until this time."""
+
+    def next_check(self, interval: float) -> float:
+        """Return when housekeeping must next check that there is a receiver.
+
+        It checks every ``interval``, except during a receive that has been quiet for a while.
+        """
+        now = self._clock.monotonic()
+        quiet = isinstance(self.receiver, Waiter) and now > self.receive_stopped_at + interval / 2
+        self._unchecked_until = self.receive_until if quiet else -inf
+        return max(now, self._unchecked_until) + interval
+
+    def note_receive_stopped(self) -> None:
+        """Record the end of a receive, and wake housekeeping if it has relied on a later end."""
+        self.receive_stopped_at = self._clock.monotonic()
+        if self.receive_stopped_at < self._unchecked_until:
+            self._unchecked_until = -inf
+            self._housekeeping_wakeup.set()
 
     def register(self, vm: str, ticket_id: str) -> Waiter:
         """Return the waiter of a ticket, creating it if necessary.

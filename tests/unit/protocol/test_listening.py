@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -229,3 +230,17 @@ def test_coalesced_caller_times_out_at_its_own_deadline_unless_the_leader_is_gon
     state.coalesced.by_key["key"].leader = lambda: None
     third = coalesce(state, "key", lambda: read_version([]), clock.monotonic() - 1.0)
     assert next(third) == Read("vm")
+
+
+def test_housekeeping_sleeps_through_a_quiet_receive_and_is_woken_if_that_ends_early():
+    manual_clock = SimpleNamespace(now=0.0, monotonic=lambda: manual_clock.now)
+    state = client_state(clock=manual_clock)
+    waiting, wakeup, start = state.waiting, state.cleanup.housekeeping_wakeup, manual_clock.now
+    waiting.receiver, waiting.receive_until = waiting.register("vm", "t"), start + 5.0
+    assert waiting.next_check(0.5) == start + 0.5  # messages have arrived a moment ago
+    waiting.note_receive_stopped()
+    assert not wakeup.is_set()
+    manual_clock.now += 0.5
+    assert waiting.next_check(0.5) == start + 5.5
+    waiting.note_receive_stopped()
+    assert wakeup.is_set()
