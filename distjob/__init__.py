@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from distjob.client import Client, connect
     from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
     from distjob.protocol.status import JobStatus, PlaceStatus, ResourceStatus, VMStatus
+    from distjob.rules.delays import Delay
     from distjob.rules.fence import Fence
     from distjob.rules.history import History, HistoryBlocker, HistoryEntry, HistoryGap, Outcome
     from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
@@ -66,6 +67,7 @@ _LAZY_NAMES = {
     "PlaceStatus": "distjob.protocol.status",
     "ResourceStatus": "distjob.protocol.status",
     "VMStatus": "distjob.protocol.status",
+    "Delay": "distjob.rules.delays",
     "Fence": "distjob.rules.fence",
     "History": "distjob.rules.history",
     "HistoryBlocker": "distjob.rules.history",
@@ -100,6 +102,7 @@ __all__ = [
     "Client",
     "ClientClosed",
     "ConfigError",
+    "Delay",
     "DistjobError",
     "Fence",
     "History",

@@ -32,6 +32,7 @@ from distjob import _install_check
 from distjob.rules.reserved import RESOURCES
 
 if TYPE_CHECKING:
+    from distjob.rules.delays import Delay
     from distjob.rules.ticket import Holder, Owner
 
 # Checked here because every program imports this module, even if __init__.py was overwritten.
@@ -86,8 +87,24 @@ class JobTimeout(_NotGranted):
     """The job was not granted within ``wait`` seconds.
 
     The job is not held, and the request no longer waits. ``blockers`` lists the holders that
-    blocked it. It is safe to try again.
+    blocked it at the end. It is safe to try again.
     """
+
+    delays: tuple[Delay, ...]
+    """Where the time went: the jobs that blocked the request, in order, and for how long."""
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        vm: str = "",
+        job: str = "",
+        blockers: tuple[Holder, ...] = (),
+        libvirt_text: str = "",
+        delays: tuple[Delay, ...] = (),
+    ) -> None:
+        super().__init__(message, vm=vm, job=job, blockers=blockers, libvirt_text=libvirt_text)
+        self.delays = delays
 
 
 class JobEvicted(_NotGranted):

@@ -62,6 +62,7 @@ from distjob.rules.eviction import eviction_of
 from distjob.rules.history import HistoryBlocker, Outcome, blocker_of
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss
 from distjob.rules.messages import (
+    delays_text,
     evicted_text,
     full_text,
     job_name,
@@ -527,12 +528,16 @@ class _Attempt:
         self.add_to_history(Outcome.TIMED_OUT, behind)
         was_paused = state.paused_until > state.clock.monotonic() - waited
         pause = _pause_text(state) if was_paused else ""
+        wall, log = state.clock.wall(), state.waiting.register(self.vm, ticket.id).delays
+        log.note(record, ticket.id, wall)
+        delays = log.delays(wall)
         raise JobTimeout(
-            timeout_text(self.vm, record, ticket, waited, state.clock.wall(), pause=pause),
+            timeout_text(self.vm, record, ticket, waited, wall, pause=pause) + delays_text(delays),
             vm=self.vm,
             job=job_name(ticket),
             blockers=tuple(holder for _, holder in record.blockers(ticket)),
             libvirt_text=libvirt_text(record, ticket),
+            delays=delays,
         )
 
     def outcome_unknown(self, cause: Exception) -> OutcomeUnknown:

@@ -26,10 +26,16 @@ from distjob.rules.resource import (
 from distjob.rules.ticket import AsyncHolder, Eviction, Holder, Left, Owner, Ticket
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     import msgspec
+
+    from distjob.rules.delays import Delay
 
 HOLD_API_PREFIX = "held by "
 """The ``api`` of a manual hold is this prefix followed by the user's name."""
+MAX_NAMED_DELAYS = 3
+"""A message names this many delays. The error's ``delays`` has more."""
 MAX_NAMED_HOLDERS = 5
 """A message names this many holders of a resource. The error's ``blockers`` has all of them."""
 
@@ -218,6 +224,20 @@ def timeout_text(
         f"{libvirt_text(record, ticket)}: VM {vm!r}: {job_name(ticket)} waited {waited:.1f} s; "
         + ("; ".join(details) or "older requests were granted first")
     )
+
+
+def delays_text(delays: Sequence[Delay]) -> str:
+    """Return the end of a `JobTimeout` message: the longest delays, if several jobs caused them."""
+    if len(delays) < 2:
+        return ""
+    longest = sorted(delays, key=lambda delay: -delay.seconds)[:MAX_NAMED_DELAYS]
+    parts = []
+    for delay in longest:
+        ticket = delay.holder.ticket
+        unseen = f" and up to {delay.unseen} more" if delay.unseen else ""
+        job = f"{shown(ticket.api)} of {owner_name(ticket.owner)}"
+        parts.append(f"{delay.seconds:.1f} s behind {job}{unseen}")
+    return f". Longest delays: {'; '.join(parts)}"
 
 
 def _own_job_advice(slot: Slot, holder: Holder, ticket: Ticket) -> str:
