@@ -45,7 +45,17 @@ tests:
         values: 0+60x100
       - series: 'distjob_longest_held_seconds{instance="ctl-a", type="async backup"}'
         values: 0+60x100
+      - series: 'distjob_longest_held_seconds{instance="ctl-a", type="resource shared"}'
+        values: 0+1000x100
     alert_rule_test:
+      - {eval_time: 80m, alertname: DistjobPlaceHeldVeryLong, exp_alerts: []}
+      - eval_time: 90m
+        alertname: DistjobPlaceHeldVeryLong
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: ctl-a, type: resource shared}
+            exp_annotations:
+              summary: ctl-a has held a place in a resource for more than a day
+              what_to_do: Find the place with distjob ls --resources --sort age.
       - {eval_time: 60m, alertname: DistjobHeldVeryLong, exp_alerts: []}
       - eval_time: 62m
         alertname: DistjobHeldVeryLong

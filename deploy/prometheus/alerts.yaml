@@ -24,7 +24,7 @@ groups:
           summary: "store requests from {{ $labels.instance }} fail repeatedly"
           what_to_do: The verb label shows which requests fail. LogHook logs each error at DEBUG.
       - alert: DistjobHeldVeryLong
-        expr: max by (type, instance) (distjob_longest_held_seconds{type!~"async.*"}) > 3600
+        expr: max by (type, instance) (distjob_longest_held_seconds{type!~"(async|resource).*"}) > 3600
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has held a {{ $labels.type }} job for more than an hour"
@@ -35,6 +35,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has run an {{ $labels.type }} job for more than a day"
           what_to_do: distjob status shows its phase and progress; distjob abort asks it to stop.
+      - alert: DistjobPlaceHeldVeryLong
+        expr: max by (type, instance) (distjob_longest_held_seconds{type=~"resource.*"}) > 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has held a place in a resource for more than a day"
+          what_to_do: Find the place with distjob ls --resources --sort age.
       - alert: DistjobGone
         expr: absent(distjob_session_up)
         for: 5m
@@ -76,7 +82,7 @@ groups:
           summary: "{{ $labels.type }} jobs of {{ $labels.instance }} were evicted"
           what_to_do: Check the log for who ran distjob evict or distjob discard, and why.
       - alert: DistjobOrphan
-        expr: sum by (type) (increase(distjob_evicted_total{how="orphaned"}[1h])) > 0
+        expr: sum by (type) (increase(distjob_evicted_total{how="orphaned", type!~"resource.*"}[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.type }} jobs have lost their owner"

@@ -1,8 +1,10 @@
 """A hook that exports Prometheus metrics: ``connect(..., hooks=[Metrics()])``.
 
-Metrics are labelled by job type and never by VM, which keeps the number of series bounded. This
-module needs the ``metrics`` extra: ``pip install "distjob-vm[metrics]"``. No other part of distjob
-imports it.
+Metrics are labelled by job type and never by VM or resource, which keeps the number of series
+bounded. A place in a resource has the type ``resource shared`` or ``resource exclusive``.
+
+This module needs the ``metrics`` extra: ``pip install "distjob-vm[metrics]"``. No other part of
+distjob imports it.
 
 Some gauges are computed at scrape time. In prometheus_client's multiprocess mode a scrape reads
 only stored values, so these gauges are also stored after each event that affects them.
@@ -33,7 +35,9 @@ from distjob.hooks import (
     Evicted,
     Fate,
     GaveUp,
+    HistoryDropped,
     How,
+    JobEvent,
     Lost,
     Refused,
     RenewalFailed,
@@ -146,6 +150,7 @@ class Metrics:
         )
         self._sessions_lost = counter("sessions_lost", "Sessions that ended.", "how")
         self._failed = counter("renewals_failed", "Failed keep-alives.")
+        self._dropped = counter("history_dropped", "Times that history entries were dropped.")
         self._errors = counter("store_errors", "Failed store operations.", "verb", "outcome")
         for how in get_args(How):
             self._sessions_lost.labels(how)
@@ -161,34 +166,39 @@ class Metrics:
         _INSTANCES.add(self)
 
     def __call__(self, event: Event) -> None:
+        if isinstance(event, JobEvent):
+            self._record_job_event(event, f"resource {event.job}" if event.resource else event.job)
+        else:
+            self._record_session_event(event)
+
+    def _record_job_event(self, event: JobEvent, job: str) -> None:
+        """Record ``event`` in the series whose ``type`` label is ``job``."""
         match event:
-            case Waiting(job=job):
+            case Waiting():
                 self._init_series(job)
                 self._waiting.labels(job).inc()
                 self._depth.labels(job).observe(event.depth)
-            case Begun(job=job):
+            case Begun():
                 self._init_series(job)
                 self._record_wait(job, "granted", event.waited, queued=event.queued)
                 self._held.labels(job).inc()
                 with self._lock:
                     self._started_at[job][event.vm, event.token] = clock.monotonic()
-            case TimedOut(job=job):
+            case TimedOut():
                 self._record_wait(job, "timed out", event.waited)
                 self._timed_out.labels(job).inc()
-            case GaveUp(job=job):
+            case GaveUp():
                 self._record_wait(job, "gave up", event.waited)
-            case Refused(job=job):
+            case Refused():
                 self._init_series(job)
                 self._refused.labels(job).inc()
             case Ended():
-                self._record_release(event)
-            case Lost(job=job):
-                self._record_release(event)
+                self._record_release(event, job)
+            case Lost():
+                self._record_release(event, job)
                 self._lost.labels(job, event.how).inc()
-            case Evicted(job=job):
+            case Evicted():
                 self._evicted.labels(job, event.how).inc()
-            case _:
-                self._record_session_event(event)
 
     def _record_session_event(self, event: Event) -> None:
         match event:
@@ -203,6 +213,8 @@ class Metrics:
                     self._deadlines.pop(event.session, None)
             case RenewalFailed():
                 self._failed.inc()
+            case HistoryDropped():
+                self._dropped.inc()
             case StoreFailed():
                 outcome = "unanswered" if event.unanswered else "not done"
                 self._errors.labels(event.verb, outcome).inc()
@@ -251,12 +263,12 @@ class Metrics:
         if queued:
             self._waiting.labels(job).dec()
 
-    def _record_release(self, event: Ended | Lost) -> None:
-        self._hold.labels(event.job).observe(event.held)
-        self._held.labels(event.job).dec()
+    def _record_release(self, event: Ended | Lost, job: str) -> None:
+        self._hold.labels(job).observe(event.held)
+        self._held.labels(job).dec()
         with self._lock:
-            self._started_at[event.job].pop((event.vm, event.token), None)
-            self._oldest.labels(event.job).set(self._oldest_age(event.job))
+            self._started_at[job].pop((event.vm, event.token), None)
+            self._oldest.labels(job).set(self._oldest_age(job))
 
     def _forget_parent(self) -> None:
         """Drop the sessions and jobs that a forked child has inherited, and does not hold."""

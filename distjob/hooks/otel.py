@@ -2,7 +2,8 @@
 
 A request that waits gets a ``distjob wait`` span, and a held job gets a ``distjob hold`` span. Both
 belong to the trace of the code that began the job. If the holder used `traced`, the wait spans of
-the requests that it blocks link to the holder's span.
+the requests that it blocks link to the holder's span. The spans of a place in a resource have the
+attribute ``distjob.resource`` instead of ``distjob.vm``.
 
 This module needs the ``otel`` extra: ``pip install "distjob-vm[otel]"``. The extra installs only
 the OpenTelemetry API; the application chooses the SDK. No other part of distjob imports it.
@@ -117,9 +118,10 @@ class Spans:
     def _start_span(
         self, name: str, event: JobEvent, links: list[trace.Link] | None = None
     ) -> trace.Span:
+        subject = "distjob.resource" if event.resource else "distjob.vm"
         return self._tracer.start_span(
             f"distjob {name}",
-            attributes={"distjob.vm": event.vm, "distjob.job": event.job},
+            attributes={subject: event.vm, "distjob.job": event.job},
             links=links,
         )
 

@@ -17,7 +17,7 @@ import yaml
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from distjob import clock
+from distjob import Client, clock
 from distjob.aio import AsyncClient
 from distjob.cli.libvirt import METRICS
 from distjob.config import load
@@ -26,6 +26,7 @@ from distjob.hooks import (
     Blocker,
     Ended,
     Evicted,
+    HistoryDropped,
     Lost,
     Refused,
     RenewalFailed,
@@ -39,7 +40,7 @@ from distjob.rules.jobs import Slot
 from distjob.rules.ticket import Owner
 from distjob.serve.metrics import exposition
 from distjob.serve.poller import Poller
-from distjob.testing.memory import AsyncMemoryStore, MemoryServer
+from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.fixtures.telemetry import Samples
 from support.servers.plan import DEPLOYMENTS
 
@@ -133,6 +134,24 @@ def test_longest_held_seconds_is_the_age_of_the_oldest_job(
     assert samples("longest_held_seconds", type="modify") == 10
     samples.metrics(Ended(vm="vm", job="modify", token=2, held=10.0))
     assert samples("longest_held_seconds", type="modify") == 0
+
+
+def test_places_are_counted_by_mode_and_not_by_name(samples: Samples) -> None:
+    with (
+        Client(MemoryStore(MemoryServer()), hooks=[samples.metrics]) as jobs,
+        jobs.acquire("host-a/builds", limit=2),
+        jobs.acquire("template-7", shared=True),
+    ):
+        jobs.acquire("host-b/disk").end()
+        assert samples("held", type="resource shared") == 2
+        assert samples("held", type="resource exclusive") == 0
+        assert samples("hold_seconds_count", type="resource exclusive") == 1
+    assert not re.search(b"host-|template", generate_latest(samples.registry))
+
+
+def test_dropped_history_is_counted(samples: Samples) -> None:
+    samples.metrics(HistoryDropped(why="the buffer is full"))
+    assert samples("history_dropped_total") == 1
 
 
 def test_labels_contain_no_vm_or_blocker_names(samples: Samples) -> None:

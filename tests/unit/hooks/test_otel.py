@@ -133,3 +133,13 @@ def test_import_without_opentelemetry_names_the_extra() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, check=False
     )
     assert 'pip install "distjob-vm[otel]"' in result.stderr
+
+
+def test_span_of_a_place_names_the_resource_and_no_vm(
+    client: Client, exporter: InMemorySpanExporter
+) -> None:
+    client.acquire("builds", limit=2).end()
+    [span] = finished_spans(exporter, "hold")
+    assert span.attributes is not None
+    assert span.attributes["distjob.resource"] == "builds"
+    assert "distjob.vm" not in span.attributes
