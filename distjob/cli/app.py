@@ -10,9 +10,10 @@ from distjob.cli.output import Group, log_to_stderr
 _COMMANDS = {
     name: (f"distjob.cli.{module}", summary)
     for name, module, summary in (
-        ("run", "run.command", "Run a command while holding a job."),
-        ("status", "status", "Show the holders and waiters of a VM."),
-        ("ls", "ls", "List the jobs of all busy VMs; filter, sort, watch."),
+        ("run", "run.command", "Run a command while holding a job or a resource."),
+        ("status", "status", "Show the holders and waiters of a VM or a resource."),
+        ("ls", "ls", "List all busy VMs and resources; filter, sort, watch."),
+        ("history", "history", "Show who held a VM, and how each job ended."),
         ("hold", "hold", "Put a VM on hold for manual work."),
         ("abort", "abort", "Ask an async job to stop."),
         ("adopt", "adopt", "Take over an async job that has no owner."),
@@ -52,11 +53,21 @@ def cli() -> None:
     \b
         distjob run vm-42 --job modify -- ./attach-disk.sh
 
+    Run at most two backups at a time, on all hosts together:
+
+    \b
+        distjob run vm-42 --async backup --limit backups=2 -- ./backup.sh
+
     Show the holders and waiters of a VM, or watch all VMs:
 
     \b
         distjob status vm-42
         distjob ls --watch
+
+    Show who held a VM at a given time, if the settings turn the history on:
+
+    \b
+        distjob history vm-42 --at 03:12
 
     Ask an async job (such as a migration) to stop; take it over; remove a job by force:
 

@@ -11,7 +11,7 @@ _SHELLS = ("bash", "zsh", "fish")
 @click.command()
 @click.argument("shell", type=click.Choice(_SHELLS))
 def completion(shell: str) -> None:
-    """Print a script for SHELL that completes subcommands, options, values and busy VMs.
+    """Print a script for SHELL that completes subcommands, options, values and stored names.
 
     \b
         eval "$(distjob completion bash)"                            # in ~/.bashrc

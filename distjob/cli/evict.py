@@ -13,7 +13,7 @@ import sys
 import click
 
 from distjob.cli.names import resolve
-from distjob.cli.options import Source, store_options, vm_argument
+from distjob.cli.options import Source, resource_option, store_options, vm_argument
 from distjob.cli.output import (
     EX_USAGE,
     exit_on_signals,
@@ -23,14 +23,15 @@ from distjob.cli.output import (
     print_message,
     printable,
 )
-from distjob.cli.rows import describe_job
-from distjob.client import connect
+from distjob.cli.rows import Status, describe_job, describe_subject
+from distjob.client import Client, connect
 from distjob.protocol.status import JobStatus, VMStatus
 from distjob.rules.jobs import Slot
 
 
 @click.command()
 @vm_argument()
+@resource_option("The argument is the name of a resource.")
 @click.option(
     "--slot",
     type=click.Choice([slot.value for slot in Slot]),
@@ -44,6 +45,7 @@ from distjob.rules.jobs import Slot
 def evict(
     *,
     vm: str,
+    resource: bool,
     slot: str | None,
     ticket: str | None,
     evict_all: bool,
@@ -55,35 +57,47 @@ def evict(
 
     \b
         distjob evict vm-42 --slot sync
+        distjob evict --resource host-a/out --ticket ID
 
     The holder may still be changing the VM, which only a guard can prevent: stop it first if you
     can. The holder is notified immediately that its lease is lost. Evicting an async job also
     evicts its steps. An evicted waiter gets an error that says who evicted it and why. A job whose
     session has ended needs no eviction: the next request removes it.
 
+    With --resource, VM is the name of a resource. The holder of an evicted place loses its lease,
+    and with it the job that it began together with that place.
+
     Lists the jobs and asks for confirmation, unless you give --yes. Without a terminal, --yes is
     required.
 
     Exit codes: 0 on success; 1 if nothing was evicted.
     """
+    if resource and (slot is not None or (ticket is not None) == evict_all):
+        raise click.UsageError("with --resource, give either --ticket or --all")
     if (slot is not None) + (ticket is not None) + evict_all != 1:
         raise click.UsageError("give exactly one of --slot, --ticket and --all")
     mute_evictions()
     mute_controller_warnings()
     with exit_on_signals(), connect(source) as client:
-        vm = resolve(client, vm)
-        selected = _select_jobs(client.status(vm), slot, ticket)
+        name = vm if resource else resolve(client, vm)
+        read = client.resource if resource else client.status
+        status = read(name)
+        subject, selected = describe_subject(status), _select_jobs(status, slot, ticket)
         if not selected:
-            fail(f"VM {vm!r}: there is nothing to evict: {_describe_no_match(slot, ticket)}", 1)
+            cause = _describe_no_match(status, slot, ticket)
+            hint = "" if resource else _resource_hint(client, vm)
+            fail(f"{subject}: there is nothing to evict: {cause}{hint}", 1)
         if not yes:
-            _confirm(vm, selected)
-            if granted := _granted_since(selected, client.status(vm)):
+            _confirm(subject, selected)
+            if granted := _granted_since(selected, read(name)):
                 fail(
-                    f"VM {vm!r}: nothing was evicted: {granted.job} of {granted.controller} was"
-                    " waiting and holds the VM now. Repeat the command to evict it",
+                    f"{subject}: nothing was evicted: {granted.job} of {granted.controller} was"
+                    f" waiting and holds {'a place' if resource else 'the VM'} now. Repeat the"
+                    " command to evict it",
                     1,
                 )
-        evicted = client.evict(vm, [job.ticket for job in selected], reason=reason)
+        remove = client.evict_resource if resource else client.evict
+        evicted = remove(name, [job.ticket for job in selected], reason=reason)
     evicted_tickets = {job.ticket for job in evicted}
     for job in evicted:
         description = (
@@ -94,12 +108,12 @@ def evict(
         click.echo(printable(f"evicted: {description}"))
     for job in selected:
         if job.ticket not in evicted_tickets:
-            print_message(f"VM {vm!r}: {job.job} (ticket {job.ticket}) had already ended")
+            print_message(f"{subject}: {job.job} (ticket {job.ticket}) had already ended")
     if not evicted:
-        fail(f"VM {vm!r}: nothing was evicted", 1)
+        fail(f"{subject}: nothing was evicted", 1)
 
 
-def _select_jobs(status: VMStatus, slot: str | None, ticket: str | None) -> list[JobStatus]:
+def _select_jobs(status: Status, slot: str | None, ticket: str | None) -> list[JobStatus]:
     """Return the jobs to evict, including the steps of a selected async job.
 
     A job that occupies two slots is returned once, with its first slot.
@@ -112,7 +126,8 @@ def _select_jobs(status: VMStatus, slot: str | None, ticket: str | None) -> list
     else:
         tickets = set(jobs)
     # ``long`` is the VM's async job, if it has one.
-    if (async_job := status.long) is not None and async_job.ticket in tickets:
+    async_job = status.long if isinstance(status, VMStatus) else None
+    if async_job is not None and async_job.ticket in tickets:
         tickets |= {job.ticket for job in jobs.values() if _is_step_of(async_job, job)}
     return [job for job in reversed(jobs.values()) if job.ticket in tickets]
 
@@ -121,15 +136,21 @@ def _is_step_of(async_job: JobStatus, job: JobStatus) -> bool:
     return job.session == async_job.session and job.job.startswith("nested step of ")
 
 
-def _describe_no_match(slot: str | None, ticket: str | None) -> str:
+def _resource_hint(client: Client, name: str) -> str:
+    return "" if client.resource(name).idle else ". For the resource of this name, give --resource"
+
+
+def _describe_no_match(status: Status, slot: str | None, ticket: str | None) -> str:
     if slot is not None:
         return f"the {slot} slot is free"
-    return "the VM is idle" if ticket is None else f"no job has the ticket {ticket!r}"
+    if ticket is not None:
+        return f"no job has the ticket {ticket!r}"
+    return "the VM is idle" if isinstance(status, VMStatus) else "the resource is idle"
 
 
-def _confirm(vm: str, selected: list[JobStatus]) -> None:
+def _confirm(subject: str, selected: list[JobStatus]) -> None:
     """List the jobs and ask for confirmation. Exit if the user declines or there is no terminal."""
-    click.echo(f"on VM {printable(repr(vm))}:")
+    click.echo(f"on {printable(subject)}:")
     for job in selected:
         click.echo(f"  {printable(describe_job(job))}")
     if not sys.stdin.isatty():
@@ -139,7 +160,7 @@ def _confirm(vm: str, selected: list[JobStatus]) -> None:
         fail("nothing was evicted", 1)
 
 
-def _granted_since(selected: list[JobStatus], current: VMStatus) -> JobStatus | None:
+def _granted_since(selected: list[JobStatus], current: Status) -> JobStatus | None:
     """Return a job that was shown as waiting and has been granted since."""
     waiting = {job.ticket for job in selected if job.slot is None}
     return next((job for job in current.holders if job.ticket in waiting), None)

@@ -2,7 +2,7 @@
 
 If one job of a VM matches, all its jobs are shown, because a waiter means little without the
 holder. A VM with an unreadable record matches every filter: it may be the one that the user is
-looking for.
+looking for. The same applies to resources.
 """
 
 from __future__ import annotations
@@ -13,12 +13,15 @@ from typing import Any, TypeVar
 
 import click
 
+from distjob._base import merge_statuses
 from distjob.cli.names import resolve
 from distjob.cli.options import Seconds
-from distjob.cli.rows import COLUMNS, EXTRA_COLUMNS, domain_name
+from distjob.cli.rows import COLUMNS, EXTRA_COLUMNS, Status, domain_name, name_of
 from distjob.client import Client
+from distjob.drivers.resources import merge
 from distjob.errors import RecordError
-from distjob.protocol.status import VMStatus, unreadable_status
+from distjob.protocol.status import ResourceStatus, VMStatus, overview, unreadable_status
+from distjob.store import ABSENT
 from distjob.validation import suggestion
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -78,13 +81,46 @@ def _parse_columns(
     return names
 
 
-def read_statuses(client: Client, vms: Sequence[str]) -> Sequence[VMStatus]:
-    """Return the status of the given VMs, or of all busy VMs if none is given.
+def read_statuses(
+    client: Client, names: Sequence[str], *, resource: bool, columns: Sequence[str]
+) -> Sequence[Status]:
+    """Return the statuses of VMs, and then those of resources.
 
-    An unreadable record yields a status with ``unreadable`` set, so that it does not hide the other
-    VMs.
+    These are the VMs and the busy resources that have one of ``names``. Without names, they are all
+    that are busy. An unreadable record yields a status with ``unreadable`` set, so that it does not
+    hide the others.
+
+    Args:
+        client: The client of the namespace.
+        names: The names as the user gave them.
+        resource: Return only resources, and also the idle ones among ``names``.
+        columns: The columns to print. If a script selects its columns, it expects only VMs, unless
+            it selects ``resource``.
     """
-    return [_read_status(client, resolve(client, vm)) for vm in vms] if vms else client.list()
+    if resource:
+        return [_read_resource(client, name) for name in names] if names else client.resources()
+    both = columns is COLUMNS or "resource" in columns
+    if not names:
+        vms, resources = _read_all(client)
+    else:
+        vms = [_read_status(client, resolve(client, name)) for name in names]
+        resources = [_read_resource(client, name) for name in names if both]
+    return [*vms, *(status for status in resources if both and not status.idle)]
+
+
+def _read_all(client: Client) -> tuple[Sequence[VMStatus], Sequence[ResourceStatus]]:
+    """Return the results of `Client.list` and `Client.resources`, with one scan of each shard."""
+    shards = [each.runner.run(overview(each.state)) for each in client._router.open_all()]  # noqa: SLF001
+    return merge_statuses([vms for vms, _ in shards]), merge(found for _, found in shards)
+
+
+def _read_resource(client: Client, name: str) -> ResourceStatus:
+    try:
+        return client.resource(name)
+    except RecordError as error:
+        return ResourceStatus(
+            name=name, version=ABSENT, holders=(), waiters=(), limit=None, unreadable=str(error)
+        )
 
 
 def _read_status(client: Client, vm: str) -> VMStatus:
@@ -95,7 +131,7 @@ def _read_status(client: Client, vm: str) -> VMStatus:
 
 
 def filter_and_sort(
-    statuses: Sequence[VMStatus],
+    statuses: Sequence[Status],
     *,
     controller: str | None,
     older_than: float | None,
@@ -103,10 +139,10 @@ def filter_and_sort(
     orphans: bool,
     held: bool,
     sort: str,
-) -> list[VMStatus]:
-    """Return the VMs that match all filters, sorted by the key named ``sort``."""
+) -> list[Status]:
+    """Return the VMs and then the resources that match all filters, sorted by the key ``sort``."""
 
-    def matches(vm: VMStatus) -> bool:
+    def matches(vm: Status) -> bool:
         jobs = (*vm.holders, *vm.waiters)
         return bool(vm.unreadable) or (
             (controller is None or any(job.controller == controller for job in jobs))
@@ -116,22 +152,25 @@ def filter_and_sort(
             and (not held or any(job.on_hold for job in jobs))
         )
 
-    return sorted(filter(matches, statuses), key=_SORT_KEYS[sort])
+    def key(status: Status) -> tuple[bool, Any]:
+        return isinstance(status, ResourceStatus), _SORT_KEYS[sort](status)
+
+    return sorted(filter(matches, statuses), key=key)
 
 
-def _age(vm: VMStatus) -> float:
+def _age(vm: Status) -> float:
     # A VM without jobs, such as one with an unreadable record, counts as the oldest.
     return max((job.seconds for job in (*vm.holders, *vm.waiters)), default=inf)
 
 
-def _first_controller(vm: VMStatus) -> str:
+def _first_controller(vm: Status) -> str:
     return next((job.controller for job in (*vm.holders, *vm.waiters)), "")
 
 
-_SORT_KEYS: dict[str, Callable[[VMStatus], Any]] = {
-    "vm": lambda vm: vm.vm,
-    "name": lambda vm: (domain_name(vm) or vm.vm, vm.vm),
-    "age": lambda vm: (-_age(vm), vm.vm),
-    "waiting": lambda vm: (-len(vm.waiters), vm.vm),
-    "controller": lambda vm: (_first_controller(vm), vm.vm),
+_SORT_KEYS: dict[str, Callable[[Status], Any]] = {
+    "vm": name_of,
+    "name": lambda vm: (domain_name(vm) or name_of(vm), name_of(vm)),
+    "age": lambda vm: (-_age(vm), name_of(vm)),
+    "waiting": lambda vm: (-len(vm.waiters), name_of(vm)),
+    "controller": lambda vm: (_first_controller(vm), name_of(vm)),
 }

@@ -1,4 +1,4 @@
-"""The table of ``distjob ls`` on a terminal: one line for each job.
+"""The table of ``distjob ls`` on a terminal: one line for each job. Resources follow the VMs.
 
 The VM, the job, its start time, its host and the details are always shown. Further columns are
 added while they fit. If the terminal is too narrow, host names lose their domain, and the details
@@ -19,7 +19,7 @@ from rich.cells import cell_len, set_cell_size
 from rich.text import Text
 
 from distjob import clock
-from distjob.cli.rows import ON_HOLD, Row, row_color
+from distjob.cli.rows import ON_HOLD, Row, row_color, sections
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderResult
@@ -42,14 +42,21 @@ class JobList:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Render the table (rich's console protocol)."""
-        width, gap = options.max_width, 2
-        lines = [_cells(row, short=False) for row in self._rows]
-        widths = _widths(lines)
+        for index, (heading, rows) in enumerate(sections(self._rows)):
+            if index:
+                yield Text()
+            yield from self._render(heading, rows, options.max_width)
+
+    @staticmethod
+    def _render(heading: str, rows: Sequence[Row], width: int) -> Iterator[Text]:
+        titles = {name: name for name in (*_ORDER, "details")} | {"vm": heading}
+        lines, gap = [_cells(row, short=False) for row in rows], 2
+        widths = _widths([titles, *lines])
         shown = {name: widths[name] for name in _ORDER if name not in _OPTIONAL}
         spare = width - sum(shown.values()) - gap * len(shown)
         if spare < widths["details"] and spare < _LONG_DETAILS:
-            lines, gap = [_cells(row, short=True) for row in self._rows], 1
-            widths = _widths(lines)
+            lines, gap = [_cells(row, short=True) for row in rows], 1
+            widths = _widths([titles, *lines])
             shown = {name: min(widths[name], _NARROW_LIMITS.get(name, width)) for name in shown}
         else:
             spare -= min(widths["details"], _LONG_DETAILS)
@@ -62,8 +69,8 @@ class JobList:
             parts = [_pad(cells[name], name, shown[name]) for name in _ORDER if name in shown]
             return _truncate((" " * gap).join([*parts, cells["details"]]).rstrip(), width)
 
-        yield Text(format_line({name: name for name in widths}), "bold")
-        for row, cells in zip(self._rows, lines, strict=True):
+        yield Text(format_line(titles), "bold")
+        for row, cells in zip(rows, lines, strict=True):
             if row["unreadable"] == "-":
                 yield Text(format_line(cells), row_color(row))
             else:
@@ -76,10 +83,7 @@ def distinct_jobs(rows: Sequence[Row]) -> list[Row]:
 
 
 def _widths(lines: Sequence[Row]) -> dict[str, int]:
-    return {
-        name: max([len(name), *(cell_len(line[name]) for line in lines)])
-        for name in (*_ORDER, "details")
-    }
+    return {name: max(cell_len(line[name]) for line in lines) for name in (*_ORDER, "details")}
 
 
 def _pad(text: str, column: str, width: int) -> str:
@@ -126,6 +130,10 @@ def _details(row: Row, *, short: bool) -> Iterator[str]:
     if row["left"] == ON_HOLD:
         yield f"on hold: {row['phase']}" if row["phase"] != "-" else "on hold"
         return
+    if row["taken"] not in ("-", "all"):
+        yield f"place {row['taken']}"
+    if row["vms"] != "-":
+        yield f"for {row['vms']}"
     if row["left"] != "-":
         yield row["left"]
     if row["session"] == "ended":

@@ -1,4 +1,4 @@
-"""``distjob ls``: list the busy VMs, once or repeatedly.
+"""``distjob ls``: list the busy VMs and resources, once or repeatedly.
 
 With ``--watch``, a store outage is reported and polling continues.
 
@@ -24,6 +24,7 @@ from distjob.cli.options import (
     complete_vms,
     literal_option,
     location_suffix,
+    resource_option,
     store_options,
 )
 from distjob.cli.output import (
@@ -33,20 +34,21 @@ from distjob.cli.output import (
     print_note,
     printable,
 )
-from distjob.cli.rows import exit_if_unreadable, job_rows, print_jobs, shows_table
+from distjob.cli.rows import Status, exit_if_unreadable, job_rows, print_jobs, shows_table
 from distjob.cli.run.execute import open_client
 from distjob.config import load
 from distjob.errors import BackendUnavailable, DistjobError
 from distjob.protocol.status import VMStatus
 
 _MIN_INTERVAL, _MAX_INTERVAL = 0.1, 86_400.0
-Display = Callable[[Sequence[VMStatus] | DistjobError], None]
+Display = Callable[[Sequence[Status] | DistjobError], None]
 """Shows the result of one poll: the statuses, or the error if the store was unavailable."""
 
 
 @click.command()
 @click.argument("vms", nargs=-1, metavar="[VM]...", shell_complete=complete_vms)
 @literal_option
+@resource_option("Only resources; the arguments are their names.")
 @filter_options
 @click.option(
     "--watch",
@@ -64,6 +66,7 @@ Display = Callable[[Sequence[VMStatus] | DistjobError], None]
 def ls(
     *,
     vms: tuple[str, ...],
+    resource: bool,
     source: Source,
     watch: float | None,
     json_: bool,
@@ -71,7 +74,7 @@ def ls(
     no_header: bool,
     **filters: Any,
 ) -> None:
-    """List the jobs of all busy VMs, or of the given VMs.
+    """List the jobs of all busy VMs and resources, or of those with the given names.
 
     On a terminal each job takes one line, and "distjob status VM" shows the rest. Other output is
     that of "distjob status". Without VM names, it reads the whole namespace.
@@ -85,21 +88,24 @@ def ls(
             f" got {watch:g}"
         )
 
-    def print_list(result: Sequence[VMStatus]) -> bool:
+    def print_list(result: Sequence[Status]) -> bool:
         return print_jobs(result, columns, header=not no_header, brief=True)
 
     if filters["sort"] == "vm" and not json_ and shows_table(columns, header=not no_header):
         filters["sort"] = "name"  # The table shows the domain's name in place of the VM.
     mute_controller_warnings()
     settings = load(source)
-    empty_message = _empty_message(vms=vms, **filters) + location_suffix(source, settings)
+    empty_message = _empty_message(resource=resource, vms=vms, **filters)
+    empty_message += location_suffix(source, settings)
     with exit_on_signals(), ExitStack() as stack:
         # Connect lazily, so that --watch also retries the first connection. cache() does not
         # store exceptions.
         client = cache(lambda: stack.enter_context(open_client(settings)))
 
-        def poll() -> Sequence[VMStatus]:
-            result = read_statuses(client(), vms)
+        def poll() -> Sequence[Status]:
+            result = read_statuses(client(), vms, resource=resource, columns=columns)
+            if filters["orphans"] and not resource:  # scripts adopt or discard each name
+                result = [status for status in result if isinstance(status, VMStatus)]
             return filter_and_sort([vm for vm in result if not vm.idle], **filters)
 
         if watch is None:
@@ -118,14 +124,16 @@ def ls(
             _watch(poll, watch, display)
 
 
-def _empty_message(*, orphans: bool, sort: str, **other_filters: Any) -> str:  # noqa: ARG001  not a filter
+def _empty_message(*, resource: bool, orphans: bool, sort: str, **other_filters: Any) -> str:  # noqa: ARG001  not a filter
     """Return the message for an empty list, which depends on the filters."""
     if any(other_filters.values()):
         return "no job matches"
-    return "every async job has an owner" if orphans else "all VMs are idle"
+    if orphans:
+        return f"every {'place' if resource else 'async job'} has an owner"
+    return f"all {'resources' if resource else 'VMs'} are idle"
 
 
-def _watch(poll: Callable[[], Sequence[VMStatus]], interval: float, display: Display) -> None:
+def _watch(poll: Callable[[], Sequence[Status]], interval: float, display: Display) -> None:
     """Poll and display the result every ``interval`` seconds until Ctrl-C."""
     pause = threading.Event()
     try:
@@ -139,7 +147,7 @@ def _watch(poll: Callable[[], Sequence[VMStatus]], interval: float, display: Dis
         return
 
 
-def _print_json_line(result: Sequence[VMStatus] | DistjobError) -> None:
+def _print_json_line(result: Sequence[Status] | DistjobError) -> None:
     if isinstance(result, DistjobError):
         print_message(str(result))
     else:
@@ -148,12 +156,12 @@ def _print_json_line(result: Sequence[VMStatus] | DistjobError) -> None:
 
 @contextmanager
 def _watch_display(
-    empty_message: str, print_list: Callable[[Sequence[VMStatus]], bool]
+    empty_message: str, print_list: Callable[[Sequence[Status]], bool]
 ) -> Iterator[Display]:
     """Yield a `Display` that redraws in place on a terminal, and otherwise appends each table."""
     if not sys.stdout.isatty():
 
-        def append_table(result: Sequence[VMStatus] | DistjobError) -> None:
+        def append_table(result: Sequence[Status] | DistjobError) -> None:
             if isinstance(result, DistjobError):
                 print_message(str(result))
             else:
@@ -170,7 +178,7 @@ def _watch_display(
     screen = WatchScreen()
     with Live(screen, screen=True, auto_refresh=False) as live:
 
-        def redraw(result: Sequence[VMStatus] | DistjobError) -> None:
+        def redraw(result: Sequence[Status] | DistjobError) -> None:
             screen.error = printable(str(result)) if isinstance(result, DistjobError) else ""
             if not isinstance(result, DistjobError):
                 screen.rows, screen.empty_message = job_rows(result), empty_message

@@ -20,7 +20,8 @@ from click.shell_completion import CompletionItem
 
 from distjob.cli.output import log_to_stderr
 from distjob.errors import DistjobError
-from distjob.validation import MAX_VM_BYTES, parse_duration, suggestion
+from distjob.rules.reserved import HISTORIES, RESOURCES, is_reserved
+from distjob.validation import parse_duration, suggestion
 
 Source: TypeAlias = str | Path | None
 """The source of the settings: a store URL, a settings file, or None for the defaults."""
@@ -153,7 +154,9 @@ class WrapperCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Require ``--`` followed by a command, except for help and shell completion."""
-        if not ctx.resilient_parsing:
+        # A command line with these options may have no VM, and is not one of 0.1.0.
+        options = {word.partition("=")[0] for word in _split_at_separator(args)[0]}
+        if not ctx.resilient_parsing and options.isdisjoint(("--limit", "--shared", "--exclusive")):
             from distjob._compat.cli import insert_separator
 
             args = insert_separator(ctx, args)
@@ -285,7 +288,33 @@ def _dashed(text: str) -> str:
 
 
 def complete_vms(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """Complete the names of busy VMs, or return nothing if the store cannot be read.
+    """Complete the names of busy VMs, or of busy resources after ``--resource``."""
+    name_of = RESOURCES.name_of if ctx.params.get("resource") else _vm_of
+    return _complete_stored(ctx, incomplete, name_of)
+
+
+def complete_resources(
+    ctx: click.Context, _: click.Parameter, incomplete: str
+) -> list[CompletionItem]:
+    """Complete the names of busy resources."""
+    return _complete_stored(ctx, incomplete, RESOURCES.name_of)
+
+
+def complete_histories(
+    ctx: click.Context, _: click.Parameter, incomplete: str
+) -> list[CompletionItem]:
+    """Complete the names of the VMs that are busy or have a history."""
+    return _complete_stored(ctx, incomplete, lambda key: _vm_of(key) or HISTORIES.name_of(key))
+
+
+def _vm_of(key: str) -> str | None:
+    return None if is_reserved(key) else key
+
+
+def _complete_stored(
+    ctx: click.Context, incomplete: str, name_of: Callable[[str], str | None]
+) -> list[CompletionItem]:
+    """Complete the names that ``name_of`` finds in the store's keys.
 
     Errors are suppressed because they would garble the shell's prompt.
     """
@@ -295,13 +324,14 @@ def complete_vms(ctx: click.Context, _: click.Parameter, incomplete: str) -> lis
     try:
         store = open_backend(load(ctx.params.get("source")))
         try:
-            # Longer names are reserved for distjob's own records.
-            names = sorted(vm for vm, _ in store.scan() if len(vm.encode()) <= MAX_VM_BYTES)
+            names = sorted({name for key, _ in store.scan() if (name := name_of(key))})
         finally:
             store.close()
     except DistjobError:
         return []
-    return [CompletionItem(vm) for vm in names if vm.startswith(incomplete) and vm.isprintable()]
+    return [
+        CompletionItem(name) for name in names if name.startswith(incomplete) and name.isprintable()
+    ]
 
 
 def _remember_literal(context: click.Context, _: click.Parameter, literal: bool) -> None:
@@ -319,6 +349,11 @@ literal_option = click.option(
 )
 
 
+def resource_option(text: str) -> Callable[[F], F]:
+    """Return a decorator that adds the flag ``--resource``, with the help ``text``."""
+    return click.option("--resource", "--resources", "resource", is_flag=True, help=text)
+
+
 def vm_argument() -> Callable[[F], F]:
     """Return a decorator that adds the argument VM, with shell completion, and ``--literal``."""
     argument = click.argument("vm", shell_complete=complete_vms)
@@ -326,7 +361,7 @@ def vm_argument() -> Callable[[F], F]:
 
 
 def vms_argument() -> Callable[[F], F]:
-    """Return a decorator that adds the argument VM...: one or more distinct VM names."""
+    """Return a decorator that adds the argument [VM]...: any number of distinct VM names."""
 
     def reject_duplicates(ctx: click.Context, param: click.Parameter, vms: tuple[str, ...]) -> Any:
         for vm in vms:
@@ -336,9 +371,8 @@ def vms_argument() -> Callable[[F], F]:
 
     argument = click.argument(
         "vms",
-        metavar="VM...",
+        metavar="[VM]...",
         nargs=-1,
-        required=True,
         callback=reject_duplicates,
         shell_complete=complete_vms,
     )

@@ -1,10 +1,12 @@
-"""Convert VM statuses to rows of text, and print them as a table or as tab-separated lines.
+"""Convert statuses to rows of text, and print them as a table or as tab-separated lines.
 
 Scripts parse the tab-separated lines: the default columns and their values must not change.
 All values are escaped here, because other processes wrote them.
 
 Two column names need a hint. ``lets_in`` is the async job's mask: the job types that it allows.
 ``left`` says why an async job has no owner: it was detached, or orphaned when its session ended.
+
+The rows of a resource have its name in ``vm`` and ``resource``, and "resource" in ``slot``.
 """
 
 from __future__ import annotations
@@ -12,16 +14,18 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from itertools import groupby
 
 import click
 
 from distjob import clock
 from distjob.cli.output import EX_DATAERR, fail, printable
-from distjob.protocol.status import JobStatus, VMStatus
+from distjob.protocol.status import JobStatus, PlaceStatus, ResourceStatus, VMStatus
 from distjob.rules.jobs import Slot
-from distjob.rules.messages import owner_name
+from distjob.rules.messages import MAX_NAMED_HOLDERS, owner_name
 from distjob.rules.ticket import Progress
 
+Status = VMStatus | ResourceStatus
 Row = Mapping[str, str]
 """One job as text, keyed by column name. An empty value is ``-``.
 
@@ -51,7 +55,17 @@ COLUMNS = (
     "waits_for",
     "unreadable",
 )
-EXTRA_COLUMNS = ("name", "source", "target", "started", "progress_seconds")
+EXTRA_COLUMNS = (
+    "name",
+    "source",
+    "target",
+    "started",
+    "progress_seconds",
+    "resource",
+    "limit",
+    "vms",
+    "taken",
+)
 """The columns that tab-separated output has only if ``--columns`` names them."""
 ON_HOLD = "held by a person"
 """The value of ``left`` for a manual hold: an ownerless job made by ``distjob hold``."""
@@ -68,7 +82,7 @@ def shows_table(columns: Sequence[str], *, header: bool) -> bool:
 
 
 def print_jobs(
-    statuses: Sequence[VMStatus],
+    statuses: Sequence[Status],
     columns: Sequence[str] = COLUMNS,
     *,
     header: bool = True,
@@ -90,19 +104,37 @@ def print_jobs(
     return bool(rows)
 
 
-def exit_if_unreadable(statuses: Iterable[VMStatus]) -> None:
+def exit_if_unreadable(statuses: Iterable[Status]) -> None:
     """Exit with `EX_DATAERR` if any record is unreadable. Call this after printing the jobs."""
-    if count := sum(bool(status.unreadable) for status in statuses):
-        fail(f"{count} record(s) cannot be read; no job can begin on these VMs", EX_DATAERR)
+    if unreadable := [status for status in statuses if status.unreadable]:
+        only_vms = all(isinstance(status, VMStatus) for status in unreadable)
+        effect = "no job can begin on these VMs" if only_vms else "every request for them fails"
+        fail(f"{len(unreadable)} record(s) cannot be read; {effect}", EX_DATAERR)
 
 
-def job_rows(statuses: Iterable[VMStatus]) -> list[Row]:
-    """Return one row for each job and for each unreadable VM. Empty values are ``-``."""
-    return [row for status in statuses for row in _vm_rows(status)]
+def job_rows(statuses: Iterable[Status]) -> list[Row]:
+    """Return one row for each job and for each unreadable record. Empty values are ``-``."""
+    return [
+        row
+        for status in statuses
+        for row in (_vm_rows(status) if isinstance(status, VMStatus) else _resource_rows(status))
+    ]
 
 
-def domain_name(status: VMStatus) -> str:
+def name_of(status: Status) -> str:
+    """Return the name of the VM or the resource."""
+    return status.vm if isinstance(status, VMStatus) else status.name
+
+
+def describe_subject(status: Status) -> str:
+    """Return ``VM 'name'`` or ``resource 'name'``, for the start of a message."""
+    return f"{'VM' if isinstance(status, VMStatus) else 'resource'} {name_of(status)!r}"
+
+
+def domain_name(status: Status) -> str:
     """Return the ``name`` label of the VM's first job that has one, or ""."""
+    if isinstance(status, ResourceStatus):
+        return ""
     names = (job.labels.get("name") for job in (*status.holders, *status.waiters))
     return next(filter(None, names), "")
 
@@ -110,6 +142,8 @@ def domain_name(status: VMStatus) -> str:
 def describe_job(job: JobStatus) -> str:
     """Describe a job in one line, with the details that an operator needs."""
     where = "waits" if job.slot is None else f"holds the {job.slot} slot"
+    if isinstance(job, PlaceStatus) and job.slot:
+        where = "holds a place" + "".join(f" for VM {vm!r}" for vm in job.vms)
     state = job.left or ("session alive" if job.alive else "session ended")
     return (
         f"{job.job} of {job.controller} ({job.host}, pid {job.pid}), api {job.api}, {where},"
@@ -117,10 +151,39 @@ def describe_job(job: JobStatus) -> str:
     )
 
 
+def _unreadable_row(status: Status, **more: str) -> Row:
+    values = {"vm": name_of(status), "state": "unreadable", "unreadable": status.unreadable, **more}
+    return _EMPTY_ROW | {name: printable(value) for name, value in values.items()}
+
+
+def _resource_rows(status: ResourceStatus) -> list[Row]:
+    common = {"slot": "resource", "resource": status.name}
+    if status.unreadable:
+        return [_unreadable_row(status, **common)]
+
+    def row(job: PlaceStatus, **values: str) -> Row:
+        limit, vms = str(job.limit or ""), ", ".join(job.vms)
+        return _job_row(status, job, **common, limit=limit, vms=vms, **values)
+
+    of_limit = f" of {status.limit}" if status.limit else ""
+    names = [f"{job.controller}'s {job.api}" for job in status.holders]
+    if (more := len(names) - MAX_NAMED_HOLDERS) > 0:
+        names[-more:] = [f"{more} more"]
+    return [
+        *(
+            row(job, taken=f"{number}{of_limit}" if job.shared else "all")
+            for number, job in enumerate(status.holders, 1)
+        ),
+        *(
+            row(job, place=str(place), waits_for=", ".join(names))
+            for place, job in enumerate(status.waiters, 1)
+        ),
+    ]
+
+
 def _vm_rows(status: VMStatus) -> list[Row]:
     if status.unreadable:
-        values = {"vm": status.vm, "state": "unreadable", "unreadable": status.unreadable}
-        return [_EMPTY_ROW | {name: printable(value) for name, value in values.items()}]
+        return [_unreadable_row(status)]
     mask = ", ".join(status.mask) if status.mask is not None else ""
     names = {job.ticket: f"{job.controller}'s {job.job}" for job in status.holders}
     return [
@@ -138,12 +201,12 @@ def _vm_rows(status: VMStatus) -> list[Row]:
 
 
 def _job_row(
-    status: VMStatus, job: JobStatus, *, lets_in: str = "", place: str = "", waits_for: str = ""
+    status: Status, job: JobStatus, *, lets_in: str = "", place: str = "", **more: str
 ) -> Row:
     started = datetime.fromtimestamp(max(0.0, clock.wall() - job.seconds)).astimezone()
     progress = job.progress
     values = {
-        "vm": status.vm,
+        "vm": name_of(status),
         "state": "waits" if place else "holds",
         "slot": job.slot or "",
         "job": job.job,
@@ -162,8 +225,6 @@ def _job_row(
         "on_owner_loss": job.on_owner_loss or "",
         "ticket": job.ticket,
         "place": place,
-        "waits_for": waits_for,
-        "unreadable": "",
         "name": domain_name(status),
         "source": job.labels.get("source", ""),
         "target": job.labels.get("target", ""),
@@ -172,7 +233,7 @@ def _job_row(
         "amount": _format_amount(progress) + _format_age(job.progress_seconds) if progress else "",
         "percent": _format_percent(progress),
     }
-    return {name: printable(value) or "-" for name, value in values.items()}
+    return _EMPTY_ROW | {name: printable(value) for name, value in (values | more).items() if value}
 
 
 def _format_progress(progress: Progress | None) -> str:
@@ -214,6 +275,12 @@ def _format_abort(job: JobStatus) -> str:
     if job.abort is None:
         return ""
     return f"by {owner_name(job.abort.by)}" + (f": {job.abort.reason}" if job.abort.reason else "")
+
+
+def sections(rows: Sequence[Row]) -> list[tuple[str, list[Row]]]:
+    """Split the rows into the tables of VMs and of resources, each with its first heading."""
+    groups = groupby(rows, lambda row: "resource" if row["slot"] == "resource" else "vm")
+    return [(heading, list(group)) for heading, group in groups] or [("vm", [])]
 
 
 def row_color(row: Row) -> str:

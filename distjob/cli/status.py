@@ -1,4 +1,4 @@
-"""``distjob status``: show the holders and waiters of VMs, without taking a job."""
+"""``distjob status``: show the holders and waiters of VMs and resources, without taking a job."""
 
 from __future__ import annotations
 
@@ -7,9 +7,16 @@ from collections.abc import Sequence
 import click
 
 from distjob.cli.filters import column_options, read_statuses
-from distjob.cli.options import Source, complete_vms, literal_option, location_suffix, store_options
+from distjob.cli.options import (
+    Source,
+    complete_vms,
+    literal_option,
+    location_suffix,
+    resource_option,
+    store_options,
+)
 from distjob.cli.output import mute_controller_warnings, print_note
-from distjob.cli.rows import exit_if_unreadable, print_jobs
+from distjob.cli.rows import describe_subject, exit_if_unreadable, print_jobs
 from distjob.client import connect
 from distjob.config import load
 
@@ -17,13 +24,22 @@ from distjob.config import load
 @click.command()
 @click.argument("vms", nargs=-1, metavar="[VM]...", shell_complete=complete_vms)
 @literal_option
+@resource_option("Show only resources; the arguments are their names.")
 @column_options
 @click.option("--json", "json_", is_flag=True, help='Print JSON (see "distjob schema status").')
 @store_options
 def status(
-    vms: tuple[str, ...], source: Source, json_: bool, columns: Sequence[str], no_header: bool
+    *,
+    vms: tuple[str, ...],
+    resource: bool,
+    source: Source,
+    json_: bool,
+    columns: Sequence[str],
+    no_header: bool,
 ) -> None:
-    """Show the holders and waiters of the given VMs, or of all busy VMs.
+    """Show the holders and waiters of the given VMs, or of all busy VMs and resources.
+
+    A busy resource that has one of the given names is shown, too.
 
     This command is read-only. "session ended" means that the controller is dead: its job blocks
     nothing, and the next request removes it. "detached" and "orphaned" mean that an async job has
@@ -39,7 +55,7 @@ def status(
     mute_controller_warnings()
     settings = load(source)
     with connect(settings) as client:
-        statuses = read_statuses(client, vms)
+        statuses = read_statuses(client, vms, resource=resource, columns=columns)
     if json_:
         from distjob.cli.json_output import status_json
 
@@ -47,8 +63,8 @@ def status(
     else:
         location = location_suffix(source, settings)
         if not print_jobs(statuses, columns, header=not no_header) and not vms:
-            print_note(f"all VMs are idle{location}")
-        for vm_status in statuses:
-            if vm_status.idle:
-                print_note(f"VM {vm_status.vm!r} is idle{location}")
+            print_note(f"all {'resources' if resource else 'VMs'} are idle{location}")
+        for each in statuses:
+            if each.idle:
+                print_note(f"{describe_subject(each)} is idle{location}")
     exit_if_unreadable(statuses)

@@ -17,12 +17,14 @@ from distjob.cli.output import (
 )
 from distjob.cli.rows import describe_job
 from distjob.client import connect
+from distjob.hooks import Event, Evicted
+from distjob.rules.messages import owner_name
 
 
 @click.command()
 @store_options
 def sweep(source: Source) -> None:
-    """Remove the jobs of dead controllers.
+    """Remove the jobs of dead controllers, and their places in resources.
 
     \b
         distjob sweep
@@ -30,16 +32,27 @@ def sweep(source: Source) -> None:
     A dead controller's job blocks nothing, because the next request on its VM removes it. Until
     then, "distjob ls" shows it as "session ended". One of the running controllers sweeps about
     once a minute; use this command when no controller is running. It does not remove the jobs of
-    live controllers, or async jobs without an owner.
+    live controllers, or async jobs without an owner and their places.
 
     Exit code: 0, even if there was nothing to remove.
     """
     mute_evictions()
     mute_controller_warnings()
-    with exit_on_signals(), connect(source) as client:
+    events: list[Event] = []  # `Client.sweep` reports resources only to the hooks
+    with exit_on_signals(), connect(source, hooks=[events.append]) as client:
         swept = client.sweep()
-    for vm in swept:
-        for job in (*vm.holders, *vm.waiters):
-            click.echo(printable(f"VM {vm.vm!r}: removed: {describe_job(job)}"))
-    if not swept:
+    lines = [
+        f"VM {vm.vm!r}: removed: {describe_job(job)}"
+        for vm in swept
+        for job in (*vm.holders, *vm.waiters)
+    ]
+    lines += [
+        f"resource {event.vm!r}: removed: {event.job} of {owner_name(event.owner)}, api"
+        f" {event.api}, {event.seconds:.1f} s, token {event.token or '-'}, ticket {event.ticket}"
+        for event in events
+        if isinstance(event, Evicted) and event.resource and event.how != "orphaned"
+    ]
+    for line in lines:
+        click.echo(printable(line))
+    if not lines:
         print_note("nothing to remove")

@@ -24,7 +24,7 @@ from rich.table import Table
 from rich.text import Text
 
 from distjob.cli.job_list import JobList, distinct_jobs
-from distjob.cli.rows import ON_HOLD, Row, row_color
+from distjob.cli.rows import ON_HOLD, Row, row_color, sections
 from distjob.rules.jobs import OnOwnerLoss, Slot
 
 _NOTES = (  # the label and the column of each note
@@ -32,6 +32,7 @@ _NOTES = (  # the label and the column of each note
     ("source ", "source"),
     ("target ", "target"),
     ("api ", "api"),
+    ("for VM ", "vms"),
     ("waits for ", "waits_for"),
     ("allows ", "lets_in"),
     ("phase ", "phase"),
@@ -46,7 +47,14 @@ _UNLIMITED_WIDTH = 1 << 16
 
 def print_table(rows: Sequence[Row], *, brief: bool) -> None:
     """Print all rows as a table. With ``brief``, it has one line for each job."""
-    Console().print(JobList(distinct_jobs(rows)) if brief else JobTable(rows))
+    console = Console()
+    if brief:
+        console.print(JobList(distinct_jobs(rows)))
+        return
+    for index, (heading, section) in enumerate(sections(rows)):
+        if index:
+            console.print()
+        console.print(JobTable(section, heading))
 
 
 class WatchScreen:
@@ -98,8 +106,9 @@ def _join_lines(lines: list[list[Segment]]) -> Iterator[Segment]:
 class JobTable:
     """A table of jobs. Jobs with an ended session or no owner are red; manual holds are yellow."""
 
-    def __init__(self, rows: Sequence[Row]) -> None:
+    def __init__(self, rows: Sequence[Row], heading: str = "vm") -> None:
         self._rows = rows
+        self._heading = heading
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Render the table, with each job's notes below its row (rich's console protocol)."""
@@ -122,8 +131,11 @@ class JobTable:
         longest = max((len(row["vm"]) for row in self._rows), default=0)
         # Use a fixed width: rich applies min_width too late, and would truncate the columns on the
         # right.
-        table.add_column("vm", overflow="fold", width=max(2, min(longest, width // 2)))
-        table.add_column("slot", no_wrap=True, min_width=5)
+        heading = self._heading
+        table.add_column(
+            heading, overflow="fold", width=max(len(heading), min(longest, width // 2))
+        )
+        table.add_column("slot" if heading == "vm" else "place", no_wrap=True, min_width=5)
         table.add_column("job", overflow="fold")
         if wide:
             table.add_column("token", no_wrap=True, justify="right")
@@ -169,7 +181,8 @@ def _cells(row: Row, *, wide: bool, api: bool) -> list[str]:
     if row["unreadable"] != "-":
         return [row["vm"], "?", "unreadable"]
     controller = row["controller"] + (f" ({row['host']}, pid {row['pid']})" if wide else "")
-    slot = f"waits {row['place']}" if row["place"] != "-" else row["slot"]
+    held = row["slot"] if row["taken"] == "-" else row["taken"]
+    slot = f"waits {row['place']}" if row["place"] != "-" else held
     token = [row["token"]] if wide else []
     return [row["vm"], slot, row["job"], *token, row["seconds"], controller, *[row["api"]] * api]
 
@@ -188,8 +201,9 @@ def _notes(row: Row, *, api: bool) -> Iterator[str]:
     hidden = set() if api and not row["job"].endswith(row["api"]) else {"api"}
     if is_hold or row["on_owner_loss"] == OnOwnerLoss.RELEASE:  # omit the default
         hidden.add("on_owner_loss")
-    # A ticket is a job's id. abort, adopt and discard need only that of the async job.
-    if row["slot"] != Slot.ASYNC:
+    # A ticket is a job's id. abort, adopt and discard need only that of the async job,
+    # and evict needs it to select one holder of a resource.
+    if row["slot"] not in (Slot.ASYNC, "resource"):
         hidden.add("ticket")
     for label, name in _NOTES:
         if row[name] != "-" and name not in hidden:

@@ -1,0 +1,167 @@
+"""Tests of resources in ``status``, ``ls``, ``evict``, ``sweep`` and ``config``."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import jsonschema
+import pytest
+
+from distjob import errors
+from distjob.cli.rows import job_rows
+from distjob.cli.table import print_table
+from distjob.client import Client
+from distjob.config import load
+from distjob.rules.reserved import RESOURCES
+from support.cli import invoke
+from support.leases import keep
+from support.wait import until
+
+
+@pytest.fixture(autouse=True)
+def settings(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DISTJOB_CONFIG", str(config))
+
+
+@pytest.fixture
+def busy(client: Client) -> Iterator[Client]:
+    """Provide a client with a job on "vm", both places of "builds", and a waiter for those."""
+    with (
+        ThreadPoolExecutor(1) as pool,
+        client.begin("vm", "modify"),
+        client.acquire("builds", limit=2, api="first"),
+        client.acquire("builds", limit=5, api="second") as second,
+    ):
+        waiter = pool.submit(client.acquire, "builds", limit=2, wait=60)
+        until(lambda: client.resource("builds").waiters)
+        yield client
+        second.end()
+        waiter.result().end()
+
+
+def output(*args: str) -> list[list[str]]:
+    result = invoke(*args, "--no-header")
+    assert result.exit_code == 0, result.stderr
+    return [line.split("\t") for line in result.stdout.splitlines()]
+
+
+@pytest.mark.parametrize("command", ["status", "ls"])
+def test_resources_follow_the_vms(busy: Client, command: str) -> None:
+    job = [["vm", "holds", "sync", "modify"]]
+    places = [["builds", state, "resource", "shared"] for state in ("holds", "holds", "waits")]
+    for args, expected in [
+        ((), job + places),
+        (("vm",), job),
+        (("builds",), places),
+        (("--resources",), places),
+        (("--resource", "vm"), []),
+    ]:
+        assert [line[:4] for line in output(command, *args)] == expected, args
+
+
+def test_script_that_selects_columns_gets_resources_only_on_request(busy: Client) -> None:
+    assert output("ls", "--columns", "vm") == [["vm"]]
+    assert output("ls", "--columns", "limit", "--resources") == [["2"], ["5"], ["2"]]
+    assert output("ls", "--columns", "resource") == [["-"], *[["builds"]] * 3]
+
+
+def test_filters_apply_to_resources(busy: Client) -> None:
+    assert {line[0] for line in output("ls", "--waiting")} == {"builds"}
+    assert output("ls", "--controller", "another") == []
+
+
+def test_json_lists_resources_apart_from_vms_and_matches_its_schema(busy: Client) -> None:
+    printed = json.loads(invoke("ls", "--json").stdout)
+    jsonschema.validate(printed, json.loads(invoke("schema", "status").stdout))
+    assert [vm["vm"] for vm in printed["vms"]] == ["vm"]
+    [builds] = printed["resources"]
+    assert (builds["resource"], builds["limit"], builds["exclusive"]) == ("builds", 2, False)
+    assert [(job["api"], job["limit"]) for job in builds["holders"]] == [
+        ("first", 2),
+        ("second", 5),
+    ]
+    assert [job["place"] for job in builds["waiters"]] == [1]
+
+
+@pytest.mark.parametrize("brief", [True, False])
+def test_terminal_shows_resources_in_a_second_table(
+    busy: Client, brief: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    print_table(job_rows([*busy.list(), *busy.resources()]), brief=brief)
+    vms, resources = capsys.readouterr().out.split("\n\n")
+    assert (vms.split()[0], resources.split()[0]) == ("vm", "resource")
+    assert "1 of 2" in resources
+    assert "2 of 2" in resources
+    assert "waits" in resources
+
+
+def test_unreadable_resource_is_shown_with_exit_code_65(config: Path, client: Client) -> None:
+    keep(client.acquire("broken"))
+    with closing(sqlite3.connect(config.with_name("jobs.db"))) as database, database:
+        database.execute(
+            "UPDATE record SET value = x'00' WHERE vm = ?", [RESOURCES.key_of("broken").encode()]
+        )
+    for args in (("ls",), ("status", "--resource", "broken")):
+        result = invoke(*args, "--no-header")
+        assert result.exit_code == 65
+        assert result.stdout.startswith("broken\tunreadable\tresource\t")
+
+
+def test_evict_removes_one_place_and_leaves_the_vm_of_the_same_name(client: Client) -> None:
+    first, second = (client.acquire("x", shared=True) for _ in range(2))
+    with second, client.begin("x", "modify"):
+        ticket = client.resource("x").holders[0].ticket
+        result = invoke("evict", "--resource", "x", "--ticket", ticket, "--yes")
+        assert (result.exit_code, result.stdout.count("evicted: shared of ")) == (0, 1)
+        with pytest.raises(errors.LeaseLost):
+            first.end()
+
+
+@pytest.mark.parametrize(
+    ("args", "code", "message"),
+    [
+        (("x", "--all", "--yes"), 1, "For the resource of this name, give --resource"),
+        (("--resource", "x", "--all"), 2, "give --yes"),
+        (("--resource", "x", "--slot", "sync"), 2, "give either --ticket or --all"),
+        (("--resource", "x"), 2, "give either --ticket or --all"),
+        (("--resource", "y", "--all"), 1, "resource 'y': there is nothing to evict"),
+    ],
+)
+def test_evict_explains_a_mistake_and_removes_nothing(
+    client: Client, args: tuple[str, ...], code: int, message: str
+) -> None:
+    with client.acquire("x"):
+        result = invoke("evict", *args)
+    assert (result.exit_code, message in result.stderr) == (code, True)
+
+
+def test_sweep_reports_the_place_of_a_dead_controller(config: Path, client: Client) -> None:
+    script = (
+        "import distjob, os, sys; jobs = distjob.connect(sys.argv[1]);"
+        " lease = jobs.acquire('builds', limit=2, api='make'); os.kill(os.getpid(), 9)"
+    )
+    short = config.with_name("short.yaml")
+    short.write_text(config.read_text() + "session: {ttl: 1}\n")
+    with client.acquire("builds", limit=2):
+        subprocess.run([sys.executable, "-c", script, str(short)], check=False, timeout=60)
+        until(lambda: not client.resource("builds").holders[1].alive)
+        result = invoke("sweep")
+        assert len(client.resource("builds").holders) == 1
+    [line] = result.stdout.splitlines()
+    assert line.startswith("resource 'builds': removed: shared of ")
+    assert ("api make" in line, result.stderr) == (True, "")
+
+
+def test_config_and_init_accept_limits_and_history(config: Path) -> None:
+    config.write_text(config.read_text() + 'limits: {"*/out": 2}\nhistory: {max_age: 2d}\n')
+    assert invoke("init").exit_code == 0
+    printed = config.with_name("printed.yaml")
+    printed.write_text(invoke("config", "check").stdout)
+    assert (load(printed).limits, load(printed).history) == ({"*/out": 2}, load(config).history)
