@@ -43,7 +43,9 @@ class Period(NamedTuple):
     end: float
 
 
-def parse_time(value: TimeLike, name: str = "the time", *, now: float | None = None) -> Period:
+def parse_time(
+    value: TimeLike, name: str = "the time", *, now: float | None = None, zone: tzinfo | None = None
+) -> Period:
     """Return the period that ``value`` stands for. Only a typed time is longer than an instant.
 
     Args:
@@ -58,6 +60,7 @@ def parse_time(value: TimeLike, name: str = "the time", *, now: float | None = N
             - A `datetime.datetime`.
         name: The name of the argument, for the error message.
         now: The current time in seconds since the epoch. The default is the system's time.
+        zone: The zone of a text that names none. The default is local time.
 
     Returns:
         The period.
@@ -67,7 +70,7 @@ def parse_time(value: TimeLike, name: str = "the time", *, now: float | None = N
     """
     now = clock.wall() if now is None else now
     try:
-        return _parse(value, now)
+        return _parse(value, now, zone)
     except (ValueError, OverflowError, OSError) as error:
         cause = f" ({error})" if str(error) else ""
         shown = "a number" if isinstance(value, int) and abs(value) > 1e18 else f"{value!r:.60}"
@@ -76,29 +79,31 @@ def parse_time(value: TimeLike, name: str = "the time", *, now: float | None = N
         ) from None
 
 
-def parse_period(since: TimeLike | None, at: TimeLike | None) -> tuple[float | None, float | None]:
+def parse_period(
+    since: TimeLike | None, at: TimeLike | None, zone: tzinfo | None = None
+) -> tuple[float | None, float | None]:
     """Return the start and the end of the period that ``since`` and ``at`` select together.
 
     Raises:
         BadRequest: An argument is not a time, or ``at`` is before ``since``.
     """
-    start = None if since is None else parse_time(since, "since").start
+    start = None if since is None else parse_time(since, "since", zone=zone).start
     if at is None:
         return start, None
-    period = parse_time(at, "at")
+    period = parse_time(at, "at", zone=zone)
     if start is not None and start > period.end:
         raise BadRequest(f"at ({at!r}) is before since ({since!r}); pass only one of them")
     return max(period.start, start or period.start), period.end
 
 
-def _parse(value: object, now: float) -> Period:
+def _parse(value: object, now: float, zone: tzinfo | None = None) -> Period:
     match value:
         case str():
-            return _parse_text(value.strip().lower(), now)
+            return _parse_text(value.strip().lower(), now, zone)
         case datetime():
             moment = value.timestamp()
         case date():
-            return _parse_text(value.isoformat(), now)
+            return _parse_text(value.isoformat(), now, zone)
         case timedelta():
             moment = now - abs(value.total_seconds())
         case int() | float() if not isinstance(value, bool):
@@ -110,7 +115,7 @@ def _parse(value: object, now: float) -> Period:
     return Period(moment, moment)
 
 
-def _parse_text(text: str, now: float) -> Period:
+def _parse_text(text: str, now: float, zone: tzinfo | None) -> Period:
     if text == "now":
         return Period(now, now)
     if epoch := _EPOCH.fullmatch(text):
@@ -121,7 +126,7 @@ def _parse_text(text: str, now: float) -> Period:
     parts = _CALENDAR.fullmatch(text)
     if parts is None or not (parts["word"] or parts["year"] or parts["hour"]):
         raise ValueError
-    zone = _zone(parts)
+    zone = _zone(parts) or zone
     day = datetime.fromtimestamp(now, zone).date()
     if parts["year"]:
         day = date(int(parts["year"]), int(parts["month"]), int(parts["day"]))
@@ -137,7 +142,7 @@ def _parse_text(text: str, now: float) -> Period:
 
 
 def _zone(parts: re.Match[str]) -> tzinfo | None:
-    """Return the zone that was typed, or None for local time."""
+    """Return the zone that was typed, if any."""
     if not (parts["utc"] or parts["offset"]):
         return None
     return time.fromisoformat(f"00:00{parts['offset'] or 'Z'}").tzinfo

@@ -37,6 +37,7 @@ from distjob.protocol.status import (
     ResourceStatus,
     VMStatus,
     orphans,
+    overview,
     resource,
     resources,
     status,
@@ -359,6 +360,15 @@ class AsyncClient(BaseClient):
             for connection in await self._router.open_all()
         ]
         return resource_args.merge(results)
+
+    async def _overview(self) -> tuple[Sequence[VMStatus], Sequence[ResourceStatus]]:
+        """Return the results of `list` and `resources` from one scan of each shard."""
+        results = [
+            await connection.runner.run(overview(connection.state))
+            for connection in await self._router.open_all()
+        ]
+        vms = merge_statuses([vms for vms, _ in results])
+        return vms, resource_args.merge(found for _, found in results)
 
     @copy_doc(blocking.Client.evict_resource)
     async def evict_resource(

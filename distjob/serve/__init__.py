@@ -1,9 +1,9 @@
 """``distjob serve``: shows all jobs of a namespace as a web page, as JSON and as metrics.
 
-One `poller.Poller` reads the store and updates a `snapshot.NamespaceSnapshot`. All read requests
-are served from that snapshot, so the load on the store does not depend on the number of browsers.
-Only the authenticated requests in ``actions.py`` access the store directly. ``page/`` has the files
-that run in the browser.
+One `poller.Poller` reads the store and updates a `snapshot.NamespaceSnapshot`. The present state
+is served from that snapshot, so the load on the store does not depend on the number of browsers.
+Only the requests in ``history.py`` and the authenticated ones in ``actions.py`` access the store
+directly. ``page/`` has the files that run in the browser.
 
 This package needs the ``web`` extra.
 """

@@ -3,7 +3,7 @@
 Every action is logged with the user's name. Abort and evict also put the name in their reason.
 
 Abort asks the owner of an async job to stop it. Discard ends an async job that has no owner. Evict
-removes any job or request by force. A ticket is the unique id of one job or request.
+removes any holder or waiter of a VM or resource by force. A ticket is the unique id of one request.
 """
 
 from __future__ import annotations
@@ -49,14 +49,19 @@ class Discard(msgspec.Struct, forbid_unknown_fields=True):
     ticket: str | None = None
 
 
-class Evict(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of ``POST /v1/evict``."""
+class Evict(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """The body of ``POST /v1/evict``. It names either a VM or a resource."""
 
-    vm: str
+    vm: str = ""
+    resource: str = ""
     tickets: list[str]
     reason: str = ""
     waiting: list[str] = []
-    """The tickets that the user saw in the queue. If one holds the VM now, nothing is evicted."""
+    """The tickets that the user saw in the queue. If one is granted now, nothing is evicted."""
+
+    def __post_init__(self) -> None:
+        if bool(self.vm) == bool(self.resource):
+            raise ValueError("give the name of either a `vm` or a `resource`")
 
 
 Body = TypeVar("Body", Abort, Discard, Evict)
@@ -94,11 +99,14 @@ class ActionHandlers:
         """Evict jobs by ticket, unless one that the user saw waiting has been granted since."""
 
         async def action(client: AsyncClient, user: str, body: Evict) -> list[JobStatus]:
-            for job in (await client.status(body.vm)).holders if body.waiting else ():
+            kind, name = _target(body)
+            status = client.resource if body.resource else client.status
+            evict = client.evict_resource if body.resource else client.evict
+            for job in (await status(name)).holders if body.waiting else ():
                 if job.ticket in body.waiting:
-                    change = f"{job.job} of {job.controller} was waiting and holds the VM now"
-                    raise WrongJob(f"VM {body.vm!r}: nothing was evicted: {change}")
-            return list(await client.evict(body.vm, body.tickets, reason=_reason(user, body)))
+                    change = f"{job.job} of {job.controller} was waiting and holds the {kind} now"
+                    raise WrongJob(f"{kind} {name!r}: nothing was evicted: {change}")
+            return list(await evict(name, body.tickets, reason=_reason(user, body)))
 
         return await self._handle(request, Evict, action)
 
@@ -116,7 +124,8 @@ class ActionHandlers:
         client = self._poller.client
         if client is None:
             raise HTTPException(503, snapshot.error)
-        description = f"{body_type.__name__.lower()} on VM {body.vm!r} by {user}"
+        kind, name = _target(body)
+        description = f"{body_type.__name__.lower()} on {kind} {name!r} by {user}"
         try:
             jobs = await action(client, user, body)
         except DistjobError as error:
@@ -142,6 +151,13 @@ class ActionHandlers:
             text = "the token is missing or invalid; send Authorization: Bearer TOKEN"
             raise HTTPException(401, text, {"www-authenticate": 'Bearer realm="distjob"'})
         return user
+
+
+def _target(body: Abort | Discard | Evict) -> tuple[str, str]:
+    """Return the kind and the name of what the request acts on."""
+    if isinstance(body, Evict) and body.resource:
+        return "resource", body.resource
+    return "VM", body.vm
 
 
 def _reason(user: str, body: Abort | Evict) -> str:

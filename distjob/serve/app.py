@@ -1,6 +1,6 @@
 """The ASGI application: routes, static files, read-only endpoints, and error status codes.
 
-The read-only endpoints use the poller's snapshot and never access the store themselves.
+The endpoints in this module use the poller's snapshot and never access the store themselves.
 
 The poller is the background task that reads the store. A VM is busy while it has any job or waiter,
 and idle otherwise.
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from starlette.applications import Starlette
+from starlette.convertors import PathConvertor, register_url_convertor
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
@@ -37,10 +38,11 @@ from distjob.errors import (
 from distjob.protocol.status import VMStatus
 from distjob.serve.actions import ActionHandlers
 from distjob.serve.auth import TokenFile
+from distjob.serve.history import HistoryHandler
 from distjob.serve.metrics import CONTENT_TYPE, exposition
 from distjob.serve.middleware import SecurityMiddleware
 from distjob.serve.poller import Poller
-from distjob.serve.snapshot import status_to_dict
+from distjob.serve.snapshot import NamespaceSnapshot, status_to_dict
 from distjob.store import ABSENT
 from distjob.validation import check_vm
 
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
 MAX_STREAMS = 1_000
+_PAGE_PATHS = {"index.html": "/", "history.html": "/history"}
 _MEDIA_TYPES = {
     "html": "text/html",
     "css": "text/css",
@@ -65,6 +68,15 @@ _ERROR_STATUS_CODES: tuple[tuple[type[DistjobError], int], ...] = (
     (OutcomeUnknown, 503),
     (ClientClosed, 503),
 )
+
+
+class _NameConvertor(PathConvertor):
+    """Matches the rest of a path. Unlike Starlette's ``path``, it also matches line breaks."""
+
+    regex = "(?s:.*)"
+
+
+register_url_convertor("distjob_name", _NameConvertor())
 
 
 def create_app(
@@ -84,9 +96,13 @@ def create_app(
     max_streams = min(MAX_STREAMS, connection_limit * 3 // 4)
     events = _EventStreams(poller, max_streams, writable=tokens is not None)
     reads, actions = _ReadHandlers(poller), ActionHandlers(poller, tokens)
+    history = HistoryHandler(poller)
     routes = [
         Route("/v1/vms", reads.vms),
-        Route("/v1/vms/{vm:path}", reads.vm),
+        Route("/v1/vms/{vm:distjob_name}", reads.vm),
+        Route("/v1/resources", reads.resources),
+        Route("/v1/history", history.get),
+        Route("/v1/history/{vm:distjob_name}", history.get),
         Route("/v1/events", events, methods=["GET"]),
         Route("/metrics", reads.metrics),
         Route("/healthz", reads.healthz),
@@ -116,9 +132,7 @@ def _static_routes() -> list[Route]:
     """Return a route for each file of the web page. The files are read once, here."""
     folder = files("distjob.serve") / "page"
     return [
-        _static_route(
-            "/" if file.name == "index.html" else f"/{file.name}", file.read_bytes(), kind
-        )
+        _static_route(_PAGE_PATHS.get(file.name, f"/{file.name}"), file.read_bytes(), kind)
         for file in folder.iterdir()
         if (kind := _MEDIA_TYPES.get(file.name.rpartition(".")[2]))
     ]
@@ -177,10 +191,8 @@ class _ReadHandlers:
         self._poller = poller
 
     async def vms(self, _: Request) -> Response:
-        """Return all busy VMs, or status 503 if the store cannot be read."""
-        snapshot = await self._poller.fresh_snapshot()
-        if snapshot.error:
-            raise HTTPException(503, snapshot.error)
+        """Return all busy VMs and resources, or status 503 if the store cannot be read."""
+        snapshot = await self._snapshot()
         # Revision 0 gives the full state.
         chunks = snapshot.changes_since(0, clock.wall())
         return StreamingResponse(_paced(chunks), media_type="application/json")
@@ -188,14 +200,17 @@ class _ReadHandlers:
     async def vm(self, request: Request) -> Response:
         """Return one VM, even if it is idle, or status 503 if the store cannot be read."""
         vm = check_vm(request.path_params["vm"])
-        snapshot = await self._poller.fresh_snapshot()
-        if snapshot.error:
-            raise HTTPException(503, snapshot.error)
+        snapshot = await self._snapshot()
         if entry := snapshot.vms.get(vm):
             return Response(entry.json, media_type="application/json")
         idle = VMStatus(vm=vm, version=ABSENT, holders=(), waiters=(), mask=None)
         # "strip" is the VM's recent history, which the page draws as a coloured strip.
         return JSONResponse(status_to_dict(idle, clock.wall()) | {"strip": []})
+
+    async def resources(self, _: Request) -> Response:
+        """Return all busy resources, or status 503 if the store cannot be read."""
+        chunks = (await self._snapshot()).all_resources(clock.wall())
+        return StreamingResponse(_paced(chunks), media_type="application/json")
 
     async def metrics(self, _: Request) -> Response:
         """Return the Prometheus metrics."""
@@ -211,6 +226,12 @@ class _ReadHandlers:
         if self._poller.ready:
             return JSONResponse({"ready": True, "store": snapshot.store_state(clock.wall())})
         return JSONResponse({"ready": False, "store": snapshot.store_state(clock.wall())}, 503)
+
+    async def _snapshot(self) -> NamespaceSnapshot:
+        snapshot = await self._poller.fresh_snapshot()
+        if snapshot.error:
+            raise HTTPException(503, snapshot.error)
+        return snapshot
 
 
 _UNBUFFERED = {"x-accel-buffering": "no"}  # Otherwise nginx would buffer the events.

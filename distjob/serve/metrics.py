@@ -1,7 +1,8 @@
 """The Prometheus metrics at ``/metrics``. They describe the whole namespace.
 
-Metrics are labelled by job type and never by VM, which keeps the number of series bounded. Their
-names start with ``distjob_serve_``, unlike the per-controller metrics of `distjob.hooks.metrics`.
+Metrics are labelled by job type and never by VM, which keeps the number of series bounded. Only
+`MAX_RESOURCES` resources get series of their own. The names start with ``distjob_serve_``, unlike
+the per-controller metrics of `distjob.hooks.metrics`.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from distjob import clock
-from distjob.protocol.status import JobStatus
+from distjob.protocol.status import JobStatus, ResourceStatus
 from distjob.serve.poller import Poller
 
 # The format of generate_latest(). The library's CONTENT_TYPE_LATEST depends on its version.
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+MAX_RESOURCES = 500
+"""The number of resources that get series of their own. Those with the most waiters come first."""
 _PREFIX = "distjob_serve_"
 
 
@@ -59,6 +62,7 @@ class _PollerCollector(Collector):
         yield _gauge("holds", "Manual holds.", sum(job.on_hold for job in held))
         yield _gauge("abort_requests", "Async jobs with an abort request.", aborting)
         yield from _job_gauges(held, waiting)
+        yield from _resource_gauges([entry.status for entry in snapshot.resources.values()])
 
 
 def _gauge(name: str, description: str, value: float) -> Metric:
@@ -78,3 +82,24 @@ def _job_gauges(held: Sequence[JobStatus], waiting: Sequence[JobStatus]) -> list
         count.add_metric(label_values, len(seconds))
         oldest.add_metric(label_values, max(0.0, *seconds))
     return [count, oldest]
+
+
+def _resource_gauges(resources: Sequence[ResourceStatus]) -> Iterator[Metric]:
+    """Yield the totals of all resources, and the use and the limit of each."""
+    readable = [resource for resource in resources if not resource.unreadable]
+    unreadable = len(resources) - len(readable)
+    yield _gauge("resources", "Busy resources.", len(resources))
+    yield _gauge("unreadable_resources", "Resources whose record cannot be read.", unreadable)
+    prefix, labels = f"{_PREFIX}resource_", ("resource", "state")
+    limit = GaugeMetricFamily(f"{prefix}limit", "The limit in effect.", labels=labels[:1])
+    count = GaugeMetricFamily(f"{prefix}requests", "Holders and waiters.", labels=labels)
+    oldest = GaugeMetricFamily(f"{prefix}oldest_seconds", "Age of the oldest.", labels=labels)
+    readable.sort(key=lambda resource: (-len(resource.waiters), resource.name))
+    for resource in readable[:MAX_RESOURCES]:
+        if resource.limit is not None:
+            limit.add_metric([resource.name], resource.limit)
+        for state, places in (("held", resource.holders), ("waits", resource.waiters)):
+            age = max((place.seconds for place in places), default=0.0)
+            count.add_metric([resource.name, state], len(places))
+            oldest.add_metric([resource.name, state], age)
+    yield from (limit, count, oldest)

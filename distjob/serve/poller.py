@@ -125,13 +125,13 @@ class Poller:
     async def _poll(self, client: AsyncClient) -> None:
         started = clock.monotonic()
         try:
-            statuses = await client.list()
+            statuses, resources = await client._overview()  # noqa: SLF001
         except (BackendUnavailable, RecordError) as error:
             self._record_failure(str(error))
         else:
             if self.snapshot.error:
                 log.warning("the store can be read again")
-            self.snapshot.update(statuses, clock.wall())
+            self.snapshot.update(statuses, clock.wall(), resources)
             self._last_success = clock.monotonic()
         self.poll_count += 1
         self.poll_seconds = clock.monotonic() - started

@@ -1,57 +1,95 @@
-"""The last known state of all busy VMs, with revisions so that browsers can receive only changes.
+"""The last known state of all busy VMs and resources, with revisions for incremental updates.
 
 A browser that has fallen too far behind gets the full state, so an update is never larger than
-that. Each VM is encoded once, and all updates share that JSON. An update is produced in small
+that. Each status is encoded once, and all updates share that JSON. An update is produced in small
 chunks, so a slow reader holds no copy of it. This module does no I/O and knows nothing about HTTP.
 
-A VM is busy while it has any job or waiter, and idle otherwise.
+A VM or resource is busy while it has any holder or waiter, and idle otherwise.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterator, Sequence
-from typing import Any, Literal
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
-from distjob.protocol.status import JobStatus, VMStatus
+from distjob.protocol.status import JobStatus, ResourceStatus, VMStatus
+from distjob.status_json import resource_data, vm_data
 
 HISTORY_SECONDS = 300.0
 """Seconds of history that are kept for each VM. The page draws them as a coloured strip."""
 MAX_HISTORY_ITEMS = 60
 """The maximum number of state changes in one VM's history. The oldest are dropped."""
 MAX_IDLE_VMS = 5_000
-"""The number of newly idle VMs to remember. A browser that missed more gets the full state."""
+"""The number of newly idle VMs, and of resources, to remember for browsers that fall behind."""
 CHUNK_BYTES = 32_768
 """The size at which a chunk of an update ends."""
 VMState = Literal["held", "waited", "lost", "unreadable", "idle"]
 """A VM's state in the history. "waited": it has waiters. "lost": a job has no live owner."""
+Status = TypeVar("Status", VMStatus, ResourceStatus)
 
 
-class VMEntry(msgspec.Struct):
-    """A busy VM, the revision at which it last changed, and its cached JSON."""
+class Entry(msgspec.Struct, Generic[Status]):
+    """A busy VM or resource, the revision at which it last changed, and its cached JSON."""
 
-    status: VMStatus
+    status: Status
     revision: int
     json: bytes
 
 
 class _Changes(msgspec.Struct, frozen=True):
-    """The names of the VMs that have changed or become idle since some revision."""
+    """The names of the VMs or resources that have changed or become idle since some revision."""
 
-    whole: bool
     changed: list[str]
     gone: list[str]
 
 
+class _Table(Generic[Status]):
+    """The busy VMs, or the busy resources, and those that were busy recently."""
+
+    def __init__(self) -> None:
+        self.entries: dict[str, Entry[Status]] = {}
+        self._became_idle: deque[tuple[int, str]] = deque(maxlen=MAX_IDLE_VMS)
+        """The (revision, name) of those that became idle, oldest first."""
+
+    def update(self, busy: Mapping[str, Status], revision: int) -> _Changes:
+        """Remove the idle entries. The caller must then set the entries that have changed."""
+        changes = _Changes(changed=[], gone=[name for name in self.entries if name not in busy])
+        for name in changes.gone:
+            del self.entries[name]
+            self._became_idle.append((revision, name))
+        for name, status in busy.items():
+            previous = self.entries.get(name)
+            if previous is not None and _change_key(previous.status) == _change_key(status):
+                previous.status = status  # Only the jobs' ages have changed, so keep the revision.
+            else:
+                changes.changed.append(name)
+        return changes
+
+    def remembers(self, revision: int) -> bool:
+        """Return whether all changes since ``revision`` are known."""
+        return len(self._became_idle) < MAX_IDLE_VMS or revision >= self._became_idle[0][0]
+
+    def changes_since(self, revision: int) -> _Changes:
+        """Return the changes since ``revision``. Revision 0 gives all entries."""
+        idle = self._became_idle if revision else ()
+        return _Changes(
+            changed=[name for name, entry in self.entries.items() if entry.revision > revision],
+            gone=[name for at, name in idle if at > revision and name not in self.entries],
+        )
+
+
 class NamespaceSnapshot:
-    """All busy VMs as of the last successful poll, and the outcome of the latest poll."""
+    """The result of the last successful poll, and the outcome of the latest poll."""
 
     def __init__(self) -> None:
         self.revision = 0
         """Increases with every change."""
-        self.vms: dict[str, VMEntry] = {}
+        self._vms = _Table[VMStatus]()
+        self._resources = _Table[ResourceStatus]()
+        self.vms, self.resources = self._vms.entries, self._resources.entries
         self.error = ""
         """The error of the latest poll, or "" if it succeeded."""
         self.since: float | None = None
@@ -60,32 +98,33 @@ class NamespaceSnapshot:
         """The wall-clock time of the last successful poll."""
         self._histories: OrderedDict[str, deque[tuple[float, VMState]]] = OrderedDict()
         """The (time, state) changes of each VM. The least recently updated VM comes first."""
-        self._became_idle: deque[tuple[int, str]] = deque(maxlen=MAX_IDLE_VMS)
-        """The (revision, VM) of the VMs that became idle, oldest first."""
-        self._changes: dict[int, _Changes] = {}
+        self._changes: dict[int, tuple[_Changes, _Changes]] = {}
         """The changes since each revision that was requested after the last successful poll."""
 
-    def update(self, statuses: Sequence[VMStatus], now: float) -> None:
-        """Apply a successful poll, which found these busy VMs at wall-clock time ``now``."""
+    def update(
+        self, statuses: Sequence[VMStatus], now: float, resources: Sequence[ResourceStatus] = ()
+    ) -> None:
+        """Apply a successful poll, which found these VMs and resources at the time ``now``."""
         self._changes.clear()
         next_revision = self.revision + 1
         busy = {status.vm: status for status in statuses}
-        for vm in [vm for vm in self.vms if vm not in busy]:
-            del self.vms[vm]
-            self._became_idle.append((next_revision, vm))
+        vm_changes = self._vms.update(busy, next_revision)
+        for vm in vm_changes.gone:
             self._record_state(vm, "idle", now)
+        for vm in vm_changes.changed:
+            status = busy[vm]
+            if vm not in self._histories and status.holders:
+                # A new history starts at the grant of the oldest held job.
+                self._record_state(vm, "held", now - max(job.seconds for job in status.holders))
+            history = self._record_state(vm, vm_state(status), now)
+            self.vms[vm] = Entry(status, next_revision, _encode_vm(status, history, now))
+        in_use = {resource.name: resource for resource in resources}
+        resource_changes = self._resources.update(in_use, next_revision)
+        for name in resource_changes.changed:
+            encoded = msgspec.json.encode(status_to_dict(in_use[name], now))
+            self.resources[name] = Entry(in_use[name], next_revision, encoded)
+        if any(changes.changed or changes.gone for changes in (vm_changes, resource_changes)):
             self.revision = next_revision
-        for vm, status in busy.items():
-            previous = self.vms.get(vm)
-            if previous is not None and _change_key(previous.status) == _change_key(status):
-                previous.status = status  # Only the jobs' ages have changed, so keep the revision.
-            else:
-                if vm not in self._histories and status.holders:
-                    # A new history starts at the grant of the oldest held job.
-                    self._record_state(vm, "held", now - max(job.seconds for job in status.holders))
-                history = self._record_state(vm, vm_state(status), now)
-                self.vms[vm] = VMEntry(status, next_revision, _encode_vm(status, history, now))
-                self.revision = next_revision
         if self.error or self.last_read is None:
             self.error, self.since, self.revision = "", now, next_revision
         self.last_read = now
@@ -115,40 +154,31 @@ class NamespaceSnapshot:
         Revision 0 gives the full state. A chunk has the VMs as they are when it is produced, which
         can be newer than the update's revision. The next update then repeats those VMs.
         """
+        if not (self._vms.remembers(revision) and self._resources.remembers(revision)):
+            revision = 0
         if revision not in self._changes:
-            self._changes[revision] = self._find_changes(revision)
-        changes = self._changes[revision]
+            self._changes[revision] = (
+                self._vms.changes_since(revision),
+                self._resources.changes_since(revision),
+            )
+        vms, resources = self._changes[revision]
         head = {
             "revision": self.revision,
             "now": now,
-            "whole": changes.whole,
+            "whole": revision == 0,
             "store": self.store_state(now),
             "span": HISTORY_SECONDS,
-            "gone": changes.gone,
+            "gone": vms.gone,
+            "gone_resources": resources.gone,
         }
-        return self._chunks(msgspec.json.encode(head), changes.changed)
-
-    def _find_changes(self, revision: int) -> _Changes:
-        may_have_overflowed = len(self._became_idle) == MAX_IDLE_VMS
-        if revision == 0 or (may_have_overflowed and revision < self._became_idle[0][0]):
-            return _Changes(whole=True, changed=list(self.vms), gone=[])
-        return _Changes(
-            whole=False,
-            changed=[vm for vm, entry in self.vms.items() if entry.revision > revision],
-            gone=[vm for at, vm in self._became_idle if at > revision and vm not in self.vms],
+        return _chunks(
+            head, vms=(self.vms, vms.changed), resources=(self.resources, resources.changed)
         )
 
-    def _chunks(self, head: bytes, vms: Sequence[str]) -> Iterator[bytes]:
-        """Yield the JSON object ``head``, extended by the key ``vms``."""
-        chunk, separator = bytearray(head.removesuffix(b"}") + b',"vms":['), b""
-        for vm in vms:
-            if entry := self.vms.get(vm):
-                chunk += separator + entry.json
-                separator = b","
-            if len(chunk) >= CHUNK_BYTES:
-                yield bytes(chunk)
-                chunk.clear()
-        yield bytes(chunk) + b"]}"
+    def all_resources(self, now: float) -> Iterator[bytes]:
+        """Return the chunks of a JSON object that has all busy resources."""
+        head = {"now": now, "store": self.store_state(now)}
+        return _chunks(head, resources=(self.resources, list(self.resources)))
 
     def _record_state(self, vm: str, state: VMState, now: float) -> Sequence[tuple[float, VMState]]:
         """Add ``state`` to the VM's history if it changed, drop old items, and return it."""
@@ -181,24 +211,38 @@ def vm_state(status: VMStatus) -> VMState:
     return "waited" if status.waiters else "held"
 
 
-def status_to_dict(status: VMStatus, now: float) -> dict[str, Any]:
+def status_to_dict(status: VMStatus | ResourceStatus, now: float) -> dict[str, Any]:
     """Convert a status to the format of ``distjob status --json``, with one difference.
 
     Each job has the times ``since`` and ``progress_since`` instead of the ages ``seconds`` and
     ``progress_seconds``, so the JSON stays valid as time passes.
     """
-    data: dict[str, Any] = msgspec.to_builtins(status)
-    jobs = (*status.holders, *status.waiters)
-    data["unreadable"] = status.unreadable or None
-    for place, job in [*((None, job) for job in data["holders"]), *enumerate(data["waiters"], 1)]:
+    form = vm_data(status) if isinstance(status, VMStatus) else resource_data(status)
+    data: dict[str, Any] = msgspec.to_builtins(form)
+    for job in (*data["holders"], *data["waiters"]):
         job["since"] = round(now - job.pop("seconds"), 1)
-        job["token"], job["phase"] = job["token"] or None, job["phase"] or None
-        job["place"], job["waits_for"] = place, job["waits_for"] if place else None
         age = job.pop("progress_seconds")
         job["progress_since"] = None if age is None else round(now - age, 1)
-    for job, source in zip((*data["holders"], *data["waiters"]), jobs, strict=True):
-        job["on_hold"] = source.on_hold
     return data
+
+
+def _chunks(
+    head: Mapping[str, Any], **lists: tuple[Mapping[str, Entry[Any]], Sequence[str]]
+) -> Iterator[bytes]:
+    """Yield the JSON object ``head``, extended by ``lists``: each has entries and their names."""
+    chunk = bytearray(msgspec.json.encode(head).removesuffix(b"}"))
+    for key, (entries, names) in lists.items():
+        chunk += f',"{key}":['.encode()
+        separator = b""
+        for name in names:
+            if entry := entries.get(name):
+                chunk += separator + entry.json
+                separator = b","
+            if len(chunk) >= CHUNK_BYTES:
+                yield bytes(chunk)
+                chunk.clear()
+        chunk += b"]"
+    yield bytes(chunk) + b"}"
 
 
 def _encode_vm(status: VMStatus, history: Sequence[tuple[float, VMState]], now: float) -> bytes:
@@ -206,8 +250,8 @@ def _encode_vm(status: VMStatus, history: Sequence[tuple[float, VMState]], now: 
     return msgspec.json.encode(status_to_dict(status, now) | {"strip": strip})
 
 
-def _change_key(status: VMStatus) -> tuple[object, ...]:
-    """Return a value that changes when the VM's status does, ignoring the jobs' ages.
+def _change_key(status: VMStatus | ResourceStatus) -> tuple[object, ...]:
+    """Return a value that changes when the status does, ignoring the jobs' ages.
 
     The record's version is not enough: a session can end without a change to the record.
     """

@@ -1,7 +1,7 @@
 // Sign-in, and the dialogs for abort, discard and evict. The token is kept until the tab is closed.
 
 import { element } from "./dom.js";
-import { asyncJob, displayName, uniqueJobs } from "./row.js";
+import { asyncJob, displayName, isResource, uniqueJobs } from "./row.js";
 
 const $ = (id) => document.getElementById(id);
 const TOKEN_KEY = "distjob token";
@@ -43,16 +43,16 @@ function signOut() {
 }
 
 // Return the focus to the button that opened the dialog. Its row may have been re-rendered since.
-function restoreFocus(vm, key) {
+function restoreFocus(row, key) {
   const focused = document.activeElement;
   if (focused !== document.body && !$("dialog").contains(focused)) return;
-  const item = document.querySelector(`#vms > [data-vm="${CSS.escape(vm)}"]`);
+  const item = document.querySelector(`#vms > [data-row="${CSS.escape(row)}"]`);
   (item?.querySelector(`[data-key="${key}"]`) ?? $("vms")).focus();
 }
 
 function showDialog(title, confirmLabel, content, onConfirm) {
   const { key } = document.activeElement.dataset;
-  const vm = document.activeElement.closest("[data-vm]")?.dataset.vm;
+  const row = document.activeElement.closest("[data-row]")?.dataset.row;
   $("title").textContent = title;
   $("confirm").textContent = confirmLabel;
   $("body").replaceChildren(...content);
@@ -70,7 +70,7 @@ function showDialog(title, confirmLabel, content, onConfirm) {
       $("confirm").disabled = false;
     }
   };
-  $("dialog").onclose = () => vm && restoreFocus(vm, key);
+  $("dialog").onclose = () => row && restoreFocus(row, key);
   $("dialog").showModal();
   $("body").querySelector("input")?.focus();
 }
@@ -82,7 +82,7 @@ function signIn() {
 
 async function runAction(path, body, resultPrefix) {
   const { jobs } = await callApi(path, sessionStorage.getItem(TOKEN_KEY), body);
-  onChange(`VM ${body.vm}: ${jobs.length ? `${resultPrefix} ${jobs.map((job) => `${job.job} of ${job.controller}`).join(", ")}` : "the selected jobs had already ended"}`);
+  onChange(`${body.resource ? `Resource ${body.resource}` : `VM ${body.vm}`}: ${jobs.length ? `${resultPrefix} ${jobs.map((job) => `${job.job} of ${job.controller}`).join(", ")}` : "the selected jobs had already ended"}`);
 }
 
 function abort(vm, job) {
@@ -104,19 +104,22 @@ function evict(vm) {
   const jobs = [...uniqueJobs(vm.holders), ...vm.waiters];
   const boxes = jobs.map((job) => element("input", { type: "checkbox", value: job.ticket }));
   const labels = jobs.map((job, index) =>
-    element("label", { class: "check" }, boxes[index], ` ${job.job} of ${job.controller} (${job.host}, pid ${job.pid}), ${job.slot ? `holds, token ${job.token}` : "waits"}`),
+    element("label", { class: "check" }, boxes[index], ` ${job.job} of ${job.controller} (${job.host}, pid ${job.pid})${job.vms?.length ? ` for ${job.vms.join(", ")}` : ""}, ${job.slot ? `holds, token ${job.token}` : "waits"}`),
   );
   const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
-  const text = "Stop the holder first if you can. It may still be changing the VM, and only a guard at the resource can refuse it.";
-  showDialog(`Evict jobs on ${displayName(vm)}`, "Evict by force", [element("p", {}, text), ...labels, element("label", {}, "Reason (shown to evicted waiters) ", reason)], async () => {
+  const [title, risk] = isResource(vm)
+    ? ["Evict from resource", "It may still be using the resource when the next waiter gets its place."]
+    : ["Evict jobs on", "It may still be changing the VM, and only a guard at the resource can refuse it."];
+  const text = `Stop the holder first if you can. ${risk}`;
+  showDialog(`${title} ${displayName(vm)}`, "Evict by force", [element("p", {}, text), ...labels, element("label", {}, "Reason (shown to evicted waiters) ", reason)], async () => {
     const tickets = boxes.filter((box) => box.checked).map((box) => box.value);
     if (!tickets.length) throw new Error("Choose at least one job.");
     const waiting = vm.waiters.map((job) => job.ticket).filter((ticket) => tickets.includes(ticket));
-    await runAction("v1/evict", { vm: vm.vm, tickets, waiting, reason: reason.value }, "evicted:");
+    await runAction("v1/evict", { vm: vm.vm, resource: vm.resource, tickets, waiting, reason: reason.value }, "evicted:");
   });
 }
 
-// Return the buttons for the actions that the signed-in user can take on this VM.
+// Return the buttons for the actions that the signed-in user can take on this VM or resource.
 export function actionButtons(vm) {
   if (!signedIn() || vm.unreadable) return [];
   const job = asyncJob(vm);

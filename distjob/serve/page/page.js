@@ -1,15 +1,15 @@
-// The page's entry point: receives the server's event stream, and renders the filtered list of VMs.
+// The page's entry point: receives the server's event stream, and renders the list of busy resources and VMs.
 
 import * as actions from "./actions.js";
-import { asyncJob, displayName, renderHistory, renderRow, uniqueJobs, vmState } from "./row.js";
+import { asyncJob, displayName, historyUrl, isResource, renderHistory, renderRow, rowKey, uniqueJobs, vmState } from "./row.js";
 import { now, plural, setServerTime, timeOfDay, updateAges } from "./dom.js";
 
 const $ = (id) => document.getElementById(id);
 const PAGE_SIZE = 100; // rows shown at first, and added by each click on "more"
 const STREAM_TIMEOUT_MS = 15_000; // the server sends a message at least every 5 s
 
-const vms = new Map(); // the status of each busy VM, by name
-const items = new Map(); // the <li> of each rendered VM, by name
+const vms = new Map(); // the status of each busy VM and resource, by rowKey
+const items = new Map(); // the <li> of each rendered row, by rowKey
 const controls = { filter: "", only: "all", sort: "name" };
 let store = null; // whether the server can read the store; null before the first update
 let namespace = "";
@@ -38,8 +38,9 @@ function connect() {
     setServerTime(message.now);
     ({ store, span } = message);
     if (message.whole) vms.clear();
-    for (const vm of message.vms) vms.set(vm.vm, vm);
-    for (const name of message.gone) vms.delete(name);
+    for (const vm of [...message.vms, ...message.resources]) vms.set(rowKey(vm), vm);
+    for (const vm of message.gone) vms.delete(rowKey({ vm }));
+    for (const resource of message.gone_resources) vms.delete(rowKey({ resource }));
     renderStatus();
     scheduleRender();
   };
@@ -91,6 +92,8 @@ function setText(id, text) {
 
 const FILTERS = {
   all: () => true,
+  vms: (vm) => !isResource(vm),
+  resources: isResource,
   waited: (vm) => vm.waiters.length > 0,
   async: (vm) => Boolean(asyncJob(vm)),
   abort: (vm) => vm.holders.some((job) => job.abort),
@@ -110,7 +113,7 @@ const newest = (vm) => Math.max(...[...vm.holders, ...vm.waiters].map((job) => j
 
 // Return the lower-case text that the filter searches, cached on the VM.
 function searchText(vm) {
-  vm.searchText ??= [vm.vm, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase, job.labels.name, job.labels.source, job.labels.target])]
+  vm.searchText ??= [vm.vm, vm.resource, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase, job.labels.name, job.labels.source, job.labels.target, ...(job.vms ?? [])])]
     .join("\n")
     .toLowerCase();
   return vm.searchText;
@@ -122,7 +125,7 @@ function matchingVms() {
   const sort = SORTS[controls.sort];
   return [...vms.values()]
     .filter((vm) => (vm.unreadable || passesFilter(vm)) && words.every((word) => searchText(vm).includes(word)))
-    .sort((a, b) => sort(a, b) || byName(displayName(a), displayName(b)));
+    .sort((a, b) => sort(a, b) || isResource(b) - isResource(a) || byName(displayName(a), displayName(b)));
 }
 
 function scheduleRender() {
@@ -137,7 +140,7 @@ function scheduleRender() {
 function renderList(all) {
   const list = $("vms");
   const visible = all.slice(0, limit);
-  const names = new Set(visible.map((vm) => vm.vm));
+  const names = new Set(visible.map(rowKey));
   let focusRemoved = false; // whether a removed row had the keyboard focus
   for (const [name, item] of items) {
     if (names.has(name)) continue;
@@ -146,10 +149,10 @@ function renderList(all) {
     items.delete(name);
   }
   visible.forEach((vm, index) => {
-    let item = items.get(vm.vm);
+    let item = items.get(rowKey(vm));
     if (!item) {
-      items.set(vm.vm, (item = document.createElement("li")));
-      item.dataset.vm = vm.vm;
+      items.set(rowKey(vm), (item = document.createElement("li")));
+      item.dataset.row = rowKey(vm);
     }
     if (item.vm !== vm) renderRow(item, vm, span, actions.actionButtons(vm));
     item.vm = vm;
@@ -161,14 +164,18 @@ function renderList(all) {
 
 function renderCounts(all, visible) {
   const waiting = all.reduce((sum, vm) => sum + vm.waiters.length, 0);
-  const ofTotal = all.length < vms.size ? ` of ${vms.size.toLocaleString()}` : "";
+  const countResources = (rows) => rows.filter(isResource).length;
+  const [resources, totalResources] = [countResources(all), countResources([...vms.values()])];
+  const totalVms = vms.size - totalResources;
+  const share = (count, total, noun) => `${plural(count, noun)}${count < total ? ` of ${total.toLocaleString()}` : ""}, `;
+  const counts = share(all.length - resources, totalVms, "VM") + (totalResources ? share(resources, totalResources, "resource") : "");
   const more = all.length - visible.length;
-  setText("count", store ? `${plural(all.length, "VM")}${ofTotal}, ${waiting.toLocaleString()} waiting${more ? `; ${visible.length.toLocaleString()} shown` : ""}` : "");
+  setText("count", store ? `${counts}${waiting.toLocaleString()} waiting${more ? `; ${visible.length.toLocaleString()} shown` : ""}` : "");
   setText("more", `Show ${Math.min(more, PAGE_SIZE)} more of ${more.toLocaleString()}`);
   $("more").hidden = more === 0;
   setText("empty", vms.size ? "No VM matches." : `All VMs are idle in namespace ${namespace}.`);
   $("empty").hidden = all.length > 0 || !store?.seen;
-  document.title = `${vms.size.toLocaleString()} – ${namespace} – distjob`;
+  document.title = `${totalVms.toLocaleString()} – ${namespace} – distjob`;
 }
 
 // -- user input and timers ------------------------------------------------------------------------
@@ -176,6 +183,10 @@ function renderCounts(all, visible) {
 function applyControls() {
   for (const id of Object.keys(controls)) controls[id] = $(id).value;
   limit = PAGE_SIZE;
+  // An idle VM has no row, so this link leads to its history.
+  const name = controls.filter.trim();
+  setText("history", name ? `History of VM “${name}”` : "History of a VM");
+  $("history").href = name ? historyUrl(name) : "history";
   const query = new URLSearchParams(Object.entries(controls).filter(([, value]) => value && value !== "all" && value !== "name"));
   history.replaceState(null, "", query.size ? `?${query}` : location.pathname);
   scheduleRender();

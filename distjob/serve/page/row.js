@@ -1,8 +1,9 @@
-// Renders one VM's row: its holders, its waiters, and a strip that shows its recent history.
+// Renders the row of a VM or resource: its holders, its waiters, and a VM's recent history as a strip.
+// Unless a comment says otherwise, `vm` can also be a resource.
 
 import { ageElement, element, now, plural, staleElement, startTime, updateChildren } from "./dom.js";
 
-const VISIBLE_WAITERS = 3; // further waiters are collapsed
+const VISIBLE_JOBS = 3; // further holders or waiters are collapsed
 const SVG = "http://www.w3.org/2000/svg";
 const STATE_LABELS = { held: "held", waited: "has waiters", lost: "owner lost", unreadable: "unreadable", idle: "idle" };
 const SIZE_UNITS = [[2 ** 40, "TiB"], [2 ** 30, "GiB"], [2 ** 20, "MiB"], [2 ** 10, "KiB"]];
@@ -10,8 +11,15 @@ const SIZE_UNITS = [[2 ** 40, "TiB"], [2 ** 30, "GiB"], [2 ** 20, "MiB"], [2 ** 
 // A job that was detached or orphaned is not alive. A manual hold has no owner on purpose.
 const isLost = (job) => !job.alive && !job.on_hold;
 
+export const isResource = (vm) => "resource" in vm;
+
+// Return the row's key. A VM and a resource can have the same name.
+export const rowKey = (vm) => (isResource(vm) ? `resource ${vm.resource}` : `vm ${vm.vm}`);
+
+export const historyUrl = (name) => `history?${new URLSearchParams({ vm: name })}`;
+
 // Return the domain's name if a job has it as a label, and otherwise the VM's key.
-export const displayName = (vm) => (vm.displayName ??= [...vm.holders, ...vm.waiters].find((job) => job.labels.name)?.labels.name ?? vm.vm);
+export const displayName = (vm) => (vm.displayName ??= vm.resource ?? [...vm.holders, ...vm.waiters].find((job) => job.labels.name)?.labels.name ?? vm.vm);
 
 // Return the most severe state of a busy VM. Must match vm_state in snapshot.py.
 export function vmState(vm) {
@@ -26,23 +34,35 @@ export const uniqueJobs = (jobs) => [...new Map(jobs.map((job) => [job.ticket, j
 
 export function renderRow(item, vm, span, actions) {
   const focused = item.contains(document.activeElement) ? document.activeElement.dataset.key : null;
-  const open = item.querySelector("details")?.open;
+  const open = [...item.querySelectorAll("details[open] > summary")].map((summary) => summary.dataset.key);
   item.className = vmState(vm);
-  const id = displayName(vm) !== vm.vm && element("p", { class: "id" }, note(vm.vm));
   updateChildren(item, [
-    element("div", { class: "name" }, element("h2", {}, displayName(vm)), badge(vm), id, element("div", { class: "strip" })),
+    element("div", { class: "name" }, ...(isResource(vm) ? resourceName(vm) : vmName(vm))),
     vm.unreadable
       ? element("p", { class: "holders" }, vm.unreadable)
-      : element("ul", { class: "holders", "aria-label": "holders" }, ...uniqueJobs(vm.holders).map((job) => holder(vm, job))),
-    waiters(vm, open),
+      : jobList("ul", "holders", "holding", uniqueJobs(vm.holders).map((job) => holder(vm, job)), open),
+    vm.waiters.length ? jobList("ol", "waiters", "waiting", vm.waiters.map((job) => waiter(vm, job)), open) : element("div", { class: "no-waiters" }),
     element("div", { class: "actions" }, ...actions),
   ]);
   renderHistory(item, vm, span);
   if (focused) item.querySelector(`[data-key="${focused}"]`)?.focus();
 }
 
-// Draw the last `span` seconds of the VM's history as coloured bars.
+function vmName(vm) {
+  const link = element("a", { href: historyUrl(vm.vm), title: "Show the history", "data-key": "history" }, displayName(vm));
+  const id = displayName(vm) !== vm.vm && element("p", { class: "id" }, note(vm.vm));
+  return [element("h2", {}, link), badge(vm), id, element("div", { class: "strip" })];
+}
+
+function resourceName(resource) {
+  const { holders, limit, exclusive, unreadable } = resource;
+  const use = exclusive ? "held exclusively" : limit === null ? `${plural(holders.length, "holder")}, no limit` : `${holders.length} of ${plural(limit, "place")} taken`;
+  return [element("h2", {}, resource.resource), badge(resource), element("p", { class: "use" }, note("resource"), !unreadable && ` ${use}`)];
+}
+
+// Draw the last `span` seconds of a VM's history as coloured bars. A resource has no history.
 export function renderHistory(item, vm, span) {
+  if (isResource(vm)) return;
   const end = now();
   const start = end - span;
   const svg = document.createElementNS(SVG, "svg");
@@ -76,12 +96,14 @@ function badge(vm) {
 
 function holder(vm, job) {
   const slots = vm.holders.filter((other) => other.ticket === job.ticket).map((other) => other.slot);
+  const place = isResource(vm) ? "" : `${slots.join(" + ")} slot, `;
   const maskText = job.slot === "async" && vm.mask ? `allows ${vm.mask.join(", ")}` : "";
   return element(
     "li",
     { class: isLost(job) ? "job ownerless" : "job" },
-    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`started ${startTime(job.since)}, ${slots.join(" + ")} slot, token ${job.token}`)),
+    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`started ${startTime(job.since)}, ${place}token ${job.token}`)),
     element("p", { class: "owner" }, ...owner(job)),
+    job.vms?.length > 0 && element("p", { class: "hosts" }, "for ", ...job.vms.flatMap((name, index) => [index > 0 && ", ", element("a", { href: historyUrl(name) }, name)])),
     hosts(job),
     job.phase && element("p", {}, job.on_hold ? job.phase : `phase ${job.phase}`),
     job.progress && progress(job),
@@ -115,17 +137,13 @@ function progress({ job, progress_since: changed, progress: { done, total, unit:
   return element("p", { class: "progress" }, bar, " ", note(share + text), " ", changed != null && staleElement(changed));
 }
 
-function waiters(vm, open) {
-  const items = vm.waiters.map((job) => waiter(vm, job));
-  const list = (children, start) => element("ol", { class: "waiters", "aria-label": "waiters", start }, ...children);
-  if (items.length <= VISIBLE_WAITERS + 1) return items.length ? list(items, 1) : element("div", { class: "no-waiters" });
-  const rest = items.splice(VISIBLE_WAITERS);
-  return element(
-    "div",
-    {},
-    list(items, 1),
-    element("details", { open: Boolean(open) }, element("summary", { "data-key": "rest" }, `${rest.length} more waiting`), list(rest, VISIBLE_WAITERS + 1)),
-  );
+// Return a list of holders or waiters. `open` has the keys of the lists that the user has expanded.
+function jobList(tag, kind, verb, items, open) {
+  const list = (children, start) => element(tag, { class: kind, "aria-label": kind, start: tag === "ol" && start }, ...children);
+  if (items.length <= VISIBLE_JOBS + 1) return list(items, 1);
+  const rest = items.splice(VISIBLE_JOBS);
+  const summary = element("summary", { "data-key": kind }, `${rest.length} more ${verb}`);
+  return element("div", {}, list(items, 1), element("details", { open: open.includes(kind) }, summary, list(rest, VISIBLE_JOBS + 1)));
 }
 
 function waiter(vm, job) {
@@ -133,10 +151,11 @@ function waiter(vm, job) {
     .map((ticket) => vm.holders.find((other) => other.ticket === ticket))
     .filter(Boolean)
     .map((other) => `${other.job} of ${other.controller}`);
+  const blockers = isResource(vm) && names.length ? (job.shared ? "a place" : plural(names.length, "holder")) : names.join(" and ");
   return element(
     "li",
     { class: job.alive ? "job" : "job ownerless" },
-    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`waits for ${names.join(" and ") || "earlier waiters"} since ${startTime(job.since)}`)),
+    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`waits for ${blockers || "earlier waiters"} since ${startTime(job.since)}`)),
     element("p", { class: "owner" }, ...owner(job)),
   );
 }
