@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from os import PathLike
 from types import TracebackType
-from typing import Any, Never, Self
+from typing import Any, Never, Self, cast
 
 from distjob import clock
 from distjob._base import BaseClient, drop_unreturned, merge_placements, merge_statuses
@@ -27,8 +27,9 @@ from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.protocol import history as history_ops
 from distjob.protocol import placement as placement_ops
-from distjob.protocol.begin_many import Part, begin_many
+from distjob.protocol.begin_many import Part
 from distjob.protocol.effects import Op
+from distjob.protocol.limits import begin_limited
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import (
     JobStatus,
@@ -56,7 +57,7 @@ from distjob.rules.reserved import RESOURCES
 from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import Store
 from distjob.times import TimeLike, parse_period
-from distjob.validation import Seconds, check_hold, check_vm, check_wait
+from distjob.validation import Limits, Seconds, check_hold, check_vm, check_wait
 
 
 class Client(BaseClient):
@@ -133,6 +134,7 @@ class Client(BaseClient):
         agent: AgentJobLike | None = None,
         api: str = "",
         labels: Mapping[str, str] | None = None,
+        limits: Limits | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
@@ -150,6 +152,10 @@ class Client(BaseClient):
                 the job's name.
             labels: Texts that describe the job, shown as `JobStatus.labels`: at most 16, with keys
                 of 1 to 63 and values of up to 255 printable characters.
+            limits: The resources in which the job needs a place; see `acquire`. For each name, give
+                a limit, None for the limit in the settings, "shared" or "exclusive". A list of
+                names means None for each. The call takes the job and all places, or nothing. It
+                holds no job while it waits for a place. The lease is lost if a place is lost.
             wait: The timeout for all waiting in this call, in seconds or as a timedelta. None means
                 the client's default, which is 30 s unless configured.
             hold: A time limit, in seconds or as a timedelta, after which the lease is lost even
@@ -172,9 +178,10 @@ class Client(BaseClient):
             ClientClosed: The client is closed.
         """
         lease = Lease(self._router.route(vm).runner, self)
-        return lease._begin(
-            vm, arguments.sync_spec(vm, job, agent, api, labels=labels), wait, hold, cancel
-        )
+        spec = arguments.sync_spec(vm, job, agent, api, labels=labels)
+        if limits is not None:
+            return self._begin_parts([Part(check_vm(vm), spec)], wait, hold, cancel, limits)[vm]
+        return lease._begin(vm, spec, wait, hold, cancel)
 
     def try_begin(
         self,
@@ -258,6 +265,7 @@ class Client(BaseClient):
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
         api: str = "",
         labels: Mapping[str, str] | None = None,
+        limits: Limits | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
@@ -280,6 +288,8 @@ class Client(BaseClient):
                 `adopt` or `discard`.
             api: A description of your operation, as for `begin`.
             labels: Texts that describe the job, as for `begin`.
+            limits: The resources in which the job needs a place, as for `begin`. The places stay
+                taken while the job is orphaned or detached, and pass to its next owner.
             wait: The timeout, as for `begin`.
             hold: The time limit of the lease, as for `begin`.
             cancel: An event that cancels the wait, as for `begin`.
@@ -292,6 +302,9 @@ class Client(BaseClient):
         """
         lease = AsyncJobLease(self._router.route(vm).runner, self)
         spec = arguments.async_spec(vm, kind, mask, on_owner_loss, api, labels=labels)
+        if limits is not None:
+            leases = self._begin_parts([Part(check_vm(vm), spec)], wait, hold, cancel, limits)
+            return cast("AsyncJobLease", leases[vm])
         return lease._begin(vm, spec, wait, hold, cancel)
 
     def begin_many(
@@ -300,6 +313,7 @@ class Client(BaseClient):
         *,
         api: str = "",
         labels: Mapping[str, Mapping[str, str]] | None = None,
+        limits: Limits | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
@@ -322,6 +336,8 @@ class Client(BaseClient):
                 async job is released if its owner dies.
             api: A description of your operation, as for `begin`. It applies to all of the jobs.
             labels: For each VM name, the labels of its job, as for `begin`.
+            limits: Resources, as for `begin`. The call takes one place in each, for all of the jobs
+                together, and keeps it until the last job has ended.
             wait: The timeout for all of the jobs together, as for `begin`.
             hold: The time limit of the leases, as for `begin`. It starts when all jobs are held.
             cancel: An event that cancels the wait, as for `begin`.
@@ -334,7 +350,8 @@ class Client(BaseClient):
             DistjobError: Any error of `begin`, for the VM that failed. JobTimeout and QueueFull
                 name that VM in ``vm`` and its holders in ``blockers``.
         """
-        leases = self._begin_parts(arguments.many_specs(jobs, api, labels), wait, hold, cancel)
+        parts = arguments.many_specs(jobs, api, labels)
+        leases = self._begin_parts(parts, wait, hold, cancel, limits)
         return Leases({vm: leases[vm] for vm in jobs})
 
     def _begin_parts(
@@ -343,11 +360,14 @@ class Client(BaseClient):
         wait: Seconds | None,
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
+        limits: Limits | None = None,
     ) -> dict[str, Lease]:
-        """Begin all of ``parts``, which are sorted by VM name, or none."""
+        """Begin all of ``parts``, which are sorted by VM name, with their places, or none."""
         started = clock.monotonic()
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
+        wanted = resource_args.place_parts(limits, self._limits, parts[0].spec.api)
+        places = [(self._router.route(name).runner, part) for name, part in wanted]
         leases: dict[str, Lease] = {}
         requests = []
         for part in parts:
@@ -357,7 +377,7 @@ class Client(BaseClient):
             requests.append((runner, part.with_on_granted(lease._attach)))
         cancellation = None if cancel is None else Cancellation.for_many(cancel, parts)
         try:
-            run_plan(begin_many(requests, started, timeout, hold_limit), cancellation)
+            run_plan(begin_limited(places, requests, started, timeout, hold_limit), cancellation)
         except BaseException:
             drop_unreturned(leases.values())
             raise
@@ -371,9 +391,10 @@ class Client(BaseClient):
         """Take over an async job that was detached or whose owner has died.
 
         This does not wait in the queue. The job keeps its phase, progress, labels, mask and
-        ``on_owner_loss``, and gets a new, larger token. If this raises, you do not hold the job. If
-        the call is cancelled, the job remains without an owner, possibly with a new ticket. The
-        libvirt equivalent is ``qemuDomainObjStartJobPhase``.
+        ``on_owner_loss``, and gets a new, larger token. Its places in resources pass to you too. If
+        this raises, you do not hold the job. If the call is cancelled, the job remains without an
+        owner, possibly with a new ticket. The libvirt equivalent is
+        ``qemuDomainObjStartJobPhase``.
 
         Args:
             vm: The VM's name.
@@ -439,7 +460,7 @@ class Client(BaseClient):
     def discard(self, vm: str, *, ticket: str | None = None) -> JobStatus:
         """End an async job that was detached or whose owner has died.
 
-        Its nested jobs are evicted with it.
+        Its nested jobs are evicted with it, and its places in resources are freed.
 
         Args:
             vm: The VM's name.

@@ -16,11 +16,12 @@ from importlib import import_module
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from distjob import clock
+from distjob import clock, deadline
 from distjob.drivers.blocking import Connection
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
-from distjob.protocol.state import CLOSED
+from distjob.protocol.effects import Op
+from distjob.protocol.state import CLOSED, ClientState
 from distjob.rules.shards import shard_of
 from distjob.store import Guarantees, Store
 from distjob.validation import check_vm
@@ -155,6 +156,12 @@ class ShardRouter:
         in_use = f"{len(self._connections)} of {len(self._openers)} shards in use"
         return f"{self.first.describe()}, {in_use}"
 
+    def _run_on_shard(self, name: str, operation: Callable[[ClientState], Op[Any]]) -> Any:
+        """Run an operation on the shard of ``name``, on behalf of an operation of any shard."""
+        with deadline.suspended():
+            connection = self.route(name)
+            return connection.runner.run(operation(connection.state))
+
     def _connect_first_reachable(self) -> Connection:
         last = len(self._openers) - 1
         for shard in range(last):
@@ -189,6 +196,7 @@ class ShardRouter:
         except BackendUnavailable as error:
             self._last_failure[shard] = clock.monotonic(), str(error)
             raise
+        connection.state.run_on_shard = self._run_on_shard
         if self._connections.setdefault(shard, connection) is not connection:
             connection.close()  # a signal handler opened the same shard in the meantime
         if self._closed:  # a signal handler closed the router before this connection was stored

@@ -11,7 +11,7 @@ import difflib
 import logging
 import re
 import unicodedata
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from datetime import timedelta
 from typing import TypeAlias
 
@@ -19,6 +19,8 @@ from distjob.errors import BadRequest
 
 Seconds: TypeAlias = float | timedelta
 """A duration, as a number of seconds or a timedelta."""
+Limits: TypeAlias = Mapping[str, int | str | None] | Collection[str]
+"""The ``limits`` of a begin call: the terms for each resource, or only the resources' names."""
 MAX_VM_BYTES = 255
 MAX_LABEL = 255
 MAX_WAIT = 31_536_000.0

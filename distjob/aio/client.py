@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, S
 from functools import partial
 from os import PathLike
 from types import TracebackType
-from typing import Any, Never, Self
+from typing import Any, Never, Self, cast
 
 from distjob import client as blocking
 from distjob import clock
@@ -28,8 +28,9 @@ from distjob.errors import DistjobError
 from distjob.hooks import Hook
 from distjob.protocol import history as history_ops
 from distjob.protocol import placement as placement_ops
-from distjob.protocol.begin_many import begin_many
+from distjob.protocol.begin_many import Part
 from distjob.protocol.effects import Op
+from distjob.protocol.limits import begin_limited
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import (
     JobStatus,
@@ -56,7 +57,7 @@ from distjob.rules.jobs import (
 from distjob.rules.placement import Placement
 from distjob.store import AsyncStore
 from distjob.times import TimeLike, parse_period
-from distjob.validation import Seconds, check_hold, check_vm, check_wait
+from distjob.validation import Limits, Seconds, check_hold, check_vm, check_wait
 
 
 class AsyncClient(BaseClient):
@@ -139,12 +140,15 @@ class AsyncClient(BaseClient):
         agent: AgentJobLike | None = None,
         api: str = "",
         labels: Mapping[str, str] | None = None,
+        limits: Limits | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> Lease:
         """Begin a sync job, waiting until it is granted."""
         connection = await self._router.route(vm)
         spec = arguments.sync_spec(vm, job, agent, api, labels=labels)
+        if limits is not None:
+            return (await self._begin_parts([Part(check_vm(vm), spec)], wait, hold, limits))[vm]
         return await Lease(connection.runner, self)._begin(vm, spec, wait, hold)
 
     @copy_doc(blocking.Client.try_begin)
@@ -195,12 +199,16 @@ class AsyncClient(BaseClient):
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
         api: str = "",
         labels: Mapping[str, str] | None = None,
+        limits: Limits | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> AsyncJobLease:
         """Begin an async job, such as a migration, waiting until it is granted."""
         connection = await self._router.route(vm)
         spec = arguments.async_spec(vm, kind, mask, on_owner_loss, api, labels=labels)
+        if limits is not None:
+            leases = await self._begin_parts([Part(check_vm(vm), spec)], wait, hold, limits)
+            return cast("AsyncJobLease", leases[vm])
         return await AsyncJobLease(connection.runner, self)._begin(vm, spec, wait, hold)
 
     @returns_opening
@@ -211,14 +219,28 @@ class AsyncClient(BaseClient):
         *,
         api: str = "",
         labels: Mapping[str, Mapping[str, str]] | None = None,
+        limits: Limits | None = None,
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> Leases:
         """Begin one job on each of several VMs, either all of them or none."""
-        started = clock.monotonic()
         parts = arguments.many_specs(jobs, api, labels)
+        leases = await self._begin_parts(parts, wait, hold, limits)
+        return Leases({vm: leases[vm] for vm in jobs})
+
+    async def _begin_parts(
+        self,
+        parts: Sequence[Part],
+        wait: Seconds | None,
+        hold: Seconds | None,
+        limits: Limits | None,
+    ) -> dict[str, Lease]:
+        """Begin all of ``parts``, which are sorted by VM name, with their places, or none."""
+        started = clock.monotonic()
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
+        wanted = resource_args.place_parts(limits, self._limits, parts[0].spec.api)
+        places = [((await self._router.route(name)).runner, part) for name, part in wanted]
         leases: dict[str, Lease] = {}
         requests = []
         for part in parts:
@@ -227,11 +249,11 @@ class AsyncClient(BaseClient):
             lease = leases[part.vm] = lease_class(runner, self)
             requests.append((runner, part.with_on_granted(lease._attach)))
         try:
-            await run_plan(begin_many(requests, started, timeout, hold_limit))
+            await run_plan(begin_limited(places, requests, started, timeout, hold_limit))
         except BaseException:
             drop_unreturned(leases.values())
             raise
-        return Leases({vm: leases[vm] for vm in jobs})
+        return leases
 
     # -- jobs of other controllers -----------------------------------------------------------------
 

@@ -12,11 +12,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import Any
 
-from distjob import clock
+from distjob import clock, deadline
 from distjob.drivers.aio import NOT_OPEN, AsyncConnection
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed
-from distjob.protocol.state import CLOSED
+from distjob.protocol.effects import Op
+from distjob.protocol.state import CLOSED, ClientState
 from distjob.rules.shards import shard_of
 from distjob.sharded import check_placement
 from distjob.store import AsyncStore
@@ -127,6 +128,12 @@ class AsyncShardRouter:
         status = "closed" if self._closed else "open" if self._connections else "not open yet"
         return f"{len(self._connections)} of {len(self._openers)} shards in use, {status}"
 
+    async def _run_on_shard(self, name: str, operation: Callable[[ClientState], Op[Any]]) -> Any:
+        """Run an operation on the shard of ``name``, on behalf of an operation of any shard."""
+        with deadline.suspended():
+            connection = await self.route(name)
+            return await connection.runner.run(operation(connection.state))
+
     async def _connection(self, shard: int) -> AsyncConnection:
         """Return the connection of ``shard``, opening it on first use.
 
@@ -157,6 +164,7 @@ class AsyncShardRouter:
         except BaseException:
             await store.close()
             raise
+        connection.state.run_on_shard = self._run_on_shard
         await connection.open()
         return connection
 

@@ -252,6 +252,7 @@ async def run_plan(plan: Plan[AsyncRunner, T]) -> T:
             except BaseException as raised:  # noqa: BLE001  thrown into the plan
                 error = raised
     finally:
+        plan.close()  # after this coroutine was closed, or a signal handler has raised
         error = None  # break the reference cycle between the exception and this frame
 
 

@@ -24,7 +24,7 @@ from distjob import clock, deadline
 from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.hooks import Hook
-from distjob.protocol import admin
+from distjob.protocol import admin, limits
 from distjob.protocol import begin as begin_ops
 from distjob.protocol.begin import JobSpec
 from distjob.protocol.begin_many import Part
@@ -143,7 +143,7 @@ def begin_now(
 
 def adopt(state: ClientState, vm: str, spec: JobSpec) -> Op[HeldJob]:
     """Build the operation that takes over an async job without an owner."""
-    return begin_ops.adopt(state, check_vm(vm), spec)
+    return limits.adopt(state, check_vm(vm), spec)
 
 
 def abort(state: ClientState, vm: str, reason: str, ticket: str | None) -> Op[JobStatus]:
@@ -233,7 +233,12 @@ def nested_spec(parent: HeldJob, api: str) -> JobSpec:
     kind = parent.ticket.kind
     api = check_label("api", api or f"{kind} step")
     return JobSpec(
-        api, job=Job.ASYNC_NESTED, kind=kind, parent=parent.ticket.id, hold_until=parent.hold_until
+        api,
+        job=Job.ASYNC_NESTED,
+        kind=kind,
+        parent=parent.ticket.id,
+        hold_until=parent.hold_until,
+        limited=parent.limited,
     )
 
 

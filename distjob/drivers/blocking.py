@@ -36,7 +36,7 @@ from distjob.drivers.common import (
     translate_error,
     unregister_for_exit,
 )
-from distjob.errors import BackendUnavailable, BadRequest, DistjobError, JobCancelled
+from distjob.errors import BackendUnavailable, BadRequest, DistjobError, JobCancelled, JobTimeout
 from distjob.hooks import Hook
 from distjob.protocol import shutdown
 from distjob.protocol.begin import JobSpec
@@ -323,8 +323,11 @@ def run_plan(plan: Plan[Runner, T], cancellation: Cancellation | None = None) ->
             try:
                 reply = runner.run(op, cancellation)
             except BaseException as raised:  # noqa: BLE001  thrown into the plan
-                error, cancellation = raised, None
+                error = raised
+                if not isinstance(raised, JobTimeout):  # after a timeout, a plan may wait again
+                    cancellation = None
     finally:
+        plan.close()  # after a signal handler has raised between two operations
         error = None  # break the reference cycle between the exception and this frame
 
 

@@ -14,7 +14,7 @@ from distjob import deadline
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.hooks import Event, Hook, StoreFailed
 from distjob.hooks.logs import warn
-from distjob.protocol.effects import Effect, Op
+from distjob.protocol.effects import Effect, OnShard, Op
 from distjob.protocol.history import history_loop
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.keepalive import keepalive_loop
@@ -46,7 +46,8 @@ def translate_error(state: ClientState, effect: Effect[Any], error: BaseExceptio
     """
     if isinstance(error, DistjobError) and RESOURCES.name_of(key := getattr(effect, "vm", "")):
         error.args = (without_key(str(error), key),)
-    if not isinstance(error, BackendUnavailable):
+    # The connection of the other shard has translated and reported the error of an `OnShard`.
+    if not isinstance(error, BackendUnavailable) or isinstance(effect, OnShard):
         return error
     # `unanswered`: the request got no reply, so the store may have applied it.
     if state.store_closed and not error.unanswered:

@@ -16,6 +16,7 @@ from distjob.errors import BadRequest
 from distjob.protocol import admin
 from distjob.protocol import begin as begin_ops
 from distjob.protocol.begin import JobSpec
+from distjob.protocol.begin_many import Part
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.protocol.status import PlaceStatus, ResourceStatus
@@ -80,6 +81,38 @@ def resource_spec(
         more=encode_terms(terms, decode_labels(parse_labels(key, labels))),
         hold=math.inf if hold is None else check_hold(hold),
     )
+
+
+def place_parts(limits: object, configured: Mapping[str, int], api: str) -> list[tuple[str, Part]]:
+    """Describe the ``limits`` of a begin call: each resource's name and request, sorted by name.
+
+    ``configured`` has the client's limits by pattern. The places get the ``api`` of the job.
+    """
+    if limits is None:
+        return []
+    if isinstance(limits, str | bytes) or not isinstance(limits, Iterable):
+        raise BadRequest(
+            f"limits must be {{name: limit}} or a list of names, got {limits!r:.80};"
+            " for example limits={'host-a/out': 2}"
+        )
+    wanted = limits if isinstance(limits, Mapping) else dict.fromkeys(map(check_resource, limits))
+    parts = []
+    for name in sorted(map(check_resource, wanted)):
+        value = wanted[name]
+        if value is None and configured_limit(configured, name) is None:
+            raise BadRequest(
+                f"resource {name!r}: no pattern under limits: in the settings matches it; add one,"
+                f" or pass limits={{{name!r}: N}}"
+            )
+        if isinstance(value, str) and value not in ("shared", "exclusive"):
+            raise BadRequest(
+                f"resource {name!r}: a limit must be an int, None, 'shared' or 'exclusive',"
+                f" got {value!r:.80}"
+            )
+        limit = None if isinstance(value, str) else value
+        spec = resource_spec(name, configured, limit=limit, shared=value != "exclusive", api=api)
+        parts.append((name, Part(RESOURCES.key_of(name), spec)))
+    return parts
 
 
 def acquire(state: ClientState, name: str, spec: JobSpec, wait: Seconds | None) -> Op[HeldJob]:

@@ -28,7 +28,7 @@ from distjob.libvirt.destroy import TwoStepDestroy
 from distjob.libvirt.hosts import LEFT_BY_MIGRATION
 from distjob.libvirt.job_monitor import JobMonitor
 from distjob.libvirt.orphans import Orphan, reconcile
-from distjob.libvirt.plan import Held, plan_requests
+from distjob.libvirt.plan import Held, check_limits, plan_requests
 from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Proxy
 from distjob.rules.jobs import (
     AgentJobLike,
@@ -37,7 +37,7 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
-from distjob.validation import Seconds
+from distjob.validation import Limits, Seconds
 
 T = TypeVar("T")
 
@@ -73,23 +73,37 @@ class AsyncDomains:
         return AsyncDomain(self._settings, dom)
 
     @copy_doc(blocking.Domains.createXML)
-    async def createXML(self, conn: Any, xml: str, flags: int = 0) -> AsyncDomain:  # noqa: N802
-        return await self._create(proxy.plan_with_xml(conn, "createXML", xml, flags))
+    async def createXML(  # noqa: N802
+        self, conn: Any, xml: str, flags: int = 0, *, limits: Limits | None = None
+    ) -> AsyncDomain:
+        return await self._create(proxy.plan_with_xml(conn, "createXML", xml, flags), limits)
 
     @copy_doc(blocking.Domains.restore)
     async def restore(
-        self, conn: Any, file: str, dxml: str | None = None, flags: int = 0
+        self,
+        conn: Any,
+        file: str,
+        dxml: str | None = None,
+        flags: int = 0,
+        *,
+        limits: Limits | None = None,
     ) -> AsyncDomain:
         return await self._create(
-            await _run_in_thread(partial(proxy.plan_restore, conn, file, dxml, flags))
+            await _run_in_thread(partial(proxy.plan_restore, conn, file, dxml, flags)), limits
         )
 
     @copy_doc(blocking.Domains.createXMLWithFiles)
     async def createXMLWithFiles(  # noqa: N802
-        self, conn: Any, xml: str, files: Sequence[int], flags: int = 0
+        self,
+        conn: Any,
+        xml: str,
+        files: Sequence[int],
+        flags: int = 0,
+        *,
+        limits: Limits | None = None,
     ) -> AsyncDomain:
         planned = proxy.plan_with_xml(conn, "createXMLWithFiles", xml, files, flags)
-        return await self._create(planned)
+        return await self._create(planned, limits)
 
     @copy_doc(blocking.Domains.defineXML)
     async def defineXML(self, conn: Any, xml: str, flags: int = 0) -> AsyncDomain:  # noqa: N802
@@ -97,10 +111,10 @@ class AsyncDomains:
 
     @copy_doc(blocking.Domains.restoreParams)
     async def restoreParams(  # noqa: N802
-        self, conn: Any, params: Mapping[str, Any], flags: int = 0
+        self, conn: Any, params: Mapping[str, Any], flags: int = 0, *, limits: Limits | None = None
     ) -> AsyncDomain:
         plan = partial(proxy.plan_restore_params, conn, params, flags)
-        return await self._create(await _run_in_thread(plan))
+        return await self._create(await _run_in_thread(plan), limits)
 
     @copy_doc(blocking.Domains.saveImageDefineXML)
     async def saveImageDefineXML(  # noqa: N802
@@ -113,7 +127,10 @@ class AsyncDomains:
     async def reconcile(self, *conns: Any) -> list[Orphan]:
         return await _run_steps(reconcile(self._settings, conns))
 
-    async def _create(self, planned: proxy.ConnectionCall) -> AsyncDomain:
+    async def _create(
+        self, planned: proxy.ConnectionCall, limits: Limits | None = None
+    ) -> AsyncDomain:
+        planned = planned._replace(call=planned.call._replace(limits=limits))
         return AsyncDomain(self._settings, await self._run(planned, planned.domain_from))
 
     async def _run(self, planned: proxy.ConnectionCall, convert: Callable[[Any], Any]) -> Any:
@@ -184,9 +201,10 @@ class AsyncDomain(AsyncPart):
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.ORPHAN,
         api: str = "",
         wait: Seconds | None = None,
+        limits: Limits | None = None,
     ) -> AbstractAsyncContextManager[Held]:
         call = self._located(proxy.plan_block(self.vm, job, agent, mask, api))
-        return self._block(call, on_owner_loss, wait)
+        return self._block(call._replace(limits=limits), on_owner_loss, wait)
 
     @asynccontextmanager
     async def _block(
@@ -237,6 +255,8 @@ class _CallRunner:
         If any job had to be acquired, the yielded value has the domain's state after the grant.
         """
         requests = plan_requests(self._vm, call.label, call.needs, held)
+        if call.limits:
+            check_limits(self._vm, call.label, requests)
         held.check()
         is_checked = self._domain is not None and call.is_for_the_guest
         if not requests:
@@ -251,6 +271,7 @@ class _CallRunner:
             "api": call.api or call.label,
             "wait": self._wait,
             "labels": await _run_steps(tracking.labels_for(call)),
+            "limits": call.limits,
             "on_owner_loss": self._on_owner_loss,
         }
         may_move = (is_checked or call.is_block) and await _run_steps(

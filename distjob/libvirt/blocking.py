@@ -25,7 +25,7 @@ from distjob.libvirt.destroy import TwoStepDestroy
 from distjob.libvirt.hosts import LEFT_BY_MIGRATION
 from distjob.libvirt.job_monitor import JobMonitor
 from distjob.libvirt.orphans import Orphan, reconcile
-from distjob.libvirt.plan import Held, plan_requests
+from distjob.libvirt.plan import Held, check_limits, plan_requests
 from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Proxy
 from distjob.rules.jobs import (
     AgentJobLike,
@@ -34,7 +34,7 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
-from distjob.validation import Seconds
+from distjob.validation import Limits, Seconds
 
 
 class Domains:
@@ -78,7 +78,9 @@ class Domains:
         """
         return Domain(self._settings, dom)
 
-    def createXML(self, conn: Any, xml: str, flags: int = 0) -> Domain:  # noqa: N802
+    def createXML(  # noqa: N802
+        self, conn: Any, xml: str, flags: int = 0, *, limits: Limits | None = None
+    ) -> Domain:
         """Create and start a transient domain under an async ``start`` job.
 
         The job is no longer held when this method returns or raises.
@@ -87,6 +89,7 @@ class Domains:
             conn: The ``libvirt.virConnect`` of the host.
             xml: The domain XML. Its ``<uuid>`` names the VM; a random one is added if missing.
             flags: The flags for ``virDomainCreateXML``.
+            limits: The resources in which the job needs a place, as for `Client.begin`.
 
         Returns:
             The wrapped domain.
@@ -96,9 +99,17 @@ class Domains:
             libvirt.libvirtError: libvirt failed to create the domain.
             DistjobError: The job was not granted (see `Client.begin_async`), or was lost.
         """
-        return self._create(proxy.plan_with_xml(conn, "createXML", xml, flags))
+        return self._create(proxy.plan_with_xml(conn, "createXML", xml, flags), limits)
 
-    def restore(self, conn: Any, file: str, dxml: str | None = None, flags: int = 0) -> Domain:
+    def restore(
+        self,
+        conn: Any,
+        file: str,
+        dxml: str | None = None,
+        flags: int = 0,
+        *,
+        limits: Limits | None = None,
+    ) -> Domain:
         """Start a domain from a saved image under an async ``start`` job.
 
         The job is no longer held when this method returns or raises.
@@ -108,6 +119,7 @@ class Domains:
             file: The path of the image on that host. The VM's UUID is read from the image.
             dxml: Domain XML to use instead of the XML in the image.
             flags: The flags for ``virDomainRestoreFlags``.
+            limits: The resources in which the job needs a place, as for `Client.begin`.
 
         Returns:
             The wrapped domain.
@@ -116,10 +128,16 @@ class Domains:
             libvirt.libvirtError: libvirt failed to read the image or to restore the domain.
             DistjobError: The job was not granted (see `Client.begin_async`), or was lost.
         """
-        return self._create(proxy.plan_restore(conn, file, dxml, flags))
+        return self._create(proxy.plan_restore(conn, file, dxml, flags), limits)
 
     def createXMLWithFiles(  # noqa: N802
-        self, conn: Any, xml: str, files: Sequence[int], flags: int = 0
+        self,
+        conn: Any,
+        xml: str,
+        files: Sequence[int],
+        flags: int = 0,
+        *,
+        limits: Limits | None = None,
     ) -> Domain:
         """Create and start a container as `createXML` does, and pass it open files.
 
@@ -128,6 +146,7 @@ class Domains:
             xml: The domain XML, as for `createXML`.
             files: The file descriptors for the container's init process.
             flags: The flags for ``virDomainCreateXMLWithFiles``.
+            limits: The resources in which the job needs a place, as for `Client.begin`.
 
         Returns:
             The wrapped domain.
@@ -136,7 +155,9 @@ class Domains:
             libvirt.libvirtError: libvirt failed to create the domain.
             DistjobError: Any error of `createXML`.
         """
-        return self._create(proxy.plan_with_xml(conn, "createXMLWithFiles", xml, files, flags))
+        return self._create(
+            proxy.plan_with_xml(conn, "createXMLWithFiles", xml, files, flags), limits
+        )
 
     def defineXML(self, conn: Any, xml: str, flags: int = 0) -> Domain:  # noqa: N802
         """Define a persistent domain, or replace its definition, under a ``modify`` job.
@@ -157,7 +178,7 @@ class Domains:
         return self._create(proxy.plan_define(conn, xml, flags))
 
     def restoreParams(  # noqa: N802
-        self, conn: Any, params: Mapping[str, Any], flags: int = 0
+        self, conn: Any, params: Mapping[str, Any], flags: int = 0, *, limits: Limits | None = None
     ) -> Domain:
         """Start a domain from a saved image as `restore` does, with typed parameters.
 
@@ -165,6 +186,7 @@ class Domains:
             conn: The ``libvirt.virConnect`` of the host.
             params: The parameters for ``virDomainRestoreParams``. ``file`` is required.
             flags: The flags for ``virDomainRestoreParams``.
+            limits: The resources in which the job needs a place, as for `Client.begin`.
 
         Returns:
             The wrapped domain.
@@ -174,7 +196,7 @@ class Domains:
             libvirt.libvirtError: libvirt failed to read the image or to restore the domain.
             DistjobError: Any error of `restore`.
         """
-        return self._create(proxy.plan_restore_params(conn, params, flags))
+        return self._create(proxy.plan_restore_params(conn, params, flags), limits)
 
     def saveImageDefineXML(  # noqa: N802
         self, conn: Any, file: str, dxml: str, flags: int = 0
@@ -220,7 +242,8 @@ class Domains:
         """
         return steps.run(reconcile(self._settings, conns))
 
-    def _create(self, planned: proxy.ConnectionCall) -> Domain:
+    def _create(self, planned: proxy.ConnectionCall, limits: Limits | None = None) -> Domain:
+        planned = planned._replace(call=planned.call._replace(limits=limits))
         return Domain(self._settings, self._run(planned, planned.domain_from))
 
     def _run(self, planned: proxy.ConnectionCall, convert: Callable[[Any], Any]) -> Any:
@@ -278,6 +301,9 @@ class Domain(Part):
     of `Client.begin`, in which case libvirt was not called, and those of `Lease.end`, in which case
     the call was made. The VM's name in distjob is the domain's UUID. Domains, snapshots and
     checkpoints in a result are wrapped too. Thread-safe.
+
+    A method that waits for a sync or async job also takes the keyword ``limits``, as `Client.begin`
+    does: ``dom.migrate3(target, params, flags, limits={"host-a/out": 2})``.
     """
 
     def job(
@@ -289,6 +315,7 @@ class Domain(Part):
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.ORPHAN,
         api: str = "",
         wait: Seconds | None = None,
+        limits: Limits | None = None,
     ) -> AbstractContextManager[Held]:
         """Hold one job for several calls: ``with dom.job("modify") as held:``.
 
@@ -306,6 +333,7 @@ class Domain(Part):
                 is unknown, although libvirt may still be working.
             api: A label that other clients see. Default: the job type.
             wait: The timeout in seconds. Default: the ``wait`` of the `Domains` object.
+            limits: The resources in which the job needs a place, as for `Client.begin`.
 
         Returns:
             A context manager that yields a `Held`. ``held.state`` is read after the grant.
@@ -316,7 +344,7 @@ class Domain(Part):
             libvirt.libvirtError: On entry, the domain no longer exists. The job has been ended.
         """
         call = self._located(proxy.plan_block(self.vm, job, agent, mask, api))
-        return self._block(call, on_owner_loss, wait)
+        return self._block(call._replace(limits=limits), on_owner_loss, wait)
 
     @contextmanager
     def _block(
@@ -386,6 +414,8 @@ class _CallRunner:
         If any job had to be acquired, the yielded value has the domain's state after the grant.
         """
         requests = plan_requests(self._vm, call.label, call.needs, held)
+        if call.limits:
+            check_limits(self._vm, call.label, requests)
         held.check()
         is_checked = self._domain is not None and call.is_for_the_guest
         if not requests:
@@ -398,6 +428,7 @@ class _CallRunner:
             "api": call.api or call.label,
             "wait": self._wait,
             "labels": steps.run(tracking.labels_for(call)),
+            "limits": call.limits,
             "on_owner_loss": self._on_owner_loss,
         }
         may_move = (is_checked or call.is_block) and steps.run(

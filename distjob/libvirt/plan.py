@@ -54,7 +54,7 @@ class JobRequest(NamedTuple):
     def open(self, jobs: Any, vm: str, held: Held, options: Mapping[str, Any]) -> Any:
         """Request the job, and return a context manager for its lease (an async one on asyncio).
 
-        ``options`` has the keys ``api``, ``wait``, ``labels`` and ``on_owner_loss``.
+        ``options`` has the keys ``api``, ``wait``, ``labels``, ``limits`` and ``on_owner_loss``.
         """
         sync_options = {name: options[name] for name in ("api", "wait")}
         if self.kind is not None:
@@ -64,7 +64,7 @@ class JobRequest(NamedTuple):
         sync_options["labels"] = options["labels"]
         if self.job is None:
             return jobs.begin_agent(vm, self.agent, **sync_options)
-        return jobs.begin(vm, self.job, agent=self.agent, **sync_options)
+        return jobs.begin(vm, self.job, agent=self.agent, limits=options["limits"], **sync_options)
 
 
 class Held(NamedTuple):
@@ -164,6 +164,15 @@ def plan_requests(vm: str, label: str, needs: RequiredJobs, held: Held) -> list[
     if needs.agent is not None and not any(item.agent for item in requests):
         requests += _plan_agent(vm, label, needs.agent, held)
     return requests
+
+
+def check_limits(vm: str, label: str, requests: Sequence[JobRequest]) -> None:
+    """Raise BadRequest unless ``requests`` begin with a job that can take places in resources."""
+    if not requests or requests[0].slot is Slot.AGENT or requests[0].job is Job.ASYNC_NESTED:
+        raise BadRequest(
+            f"VM {vm!r}: {label} cannot take limits=, because it does not wait for a sync or async"
+            " job of its own. Pass them to an enclosing dom.job(...), or use jobs.acquire()"
+        )
 
 
 def _plan_async(vm: str, label: str, needs: RequiredJobs, held: Held) -> list[JobRequest]:

@@ -25,10 +25,10 @@ import libvirt_qemu
 from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import RequiredJobs, table
-from distjob.libvirt.plan import Held, jobs_for_block
+from distjob.libvirt.plan import Held, check_limits, jobs_for_block
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
-from distjob.validation import Seconds, check_wait
+from distjob.validation import Limits, Seconds, check_wait
 
 NOTHING_HELD = Held()
 NO_JOB = RequiredJobs()
@@ -69,6 +69,8 @@ class PlannedCall(NamedTuple):
     """The domain's name."""
     target: Any = None
     """The target of a migration: a ``virConnect`` or a URI."""
+    limits: Limits | None = None
+    """The resources in which the call's job needs a place."""
 
     @property
     def is_block(self) -> bool:
@@ -151,6 +153,14 @@ class Proxy:
         return f"<{type(self).__name__} {self._vm} ({self._class_name})>"
 
     def _plan_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PlannedCall:
+        """Plan a method call. The keyword ``limits`` is for distjob, the rest is for libvirt."""
+        for_libvirt = {key: value for key, value in kwargs.items() if key != "limits"}
+        call = self._bind_call(name, args, for_libvirt)._replace(limits=kwargs.get("limits"))
+        if call.limits and (call.needs == NO_JOB or is_destroy(call)):
+            check_limits(self.vm, call.label, ())
+        return call
+
+    def _bind_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PlannedCall:
         """Look up a method call in the table and bind its arguments.
 
         Raises BadRequest if the method is not in the table and ``unknown`` was not set.

@@ -32,6 +32,10 @@ Modules
     update.py         the compare-and-set loop, with retries and in-doubt commits
     begin.py          acquire one job
     begin_many.py     acquire jobs on several VMs, all or none
+    limits.py         acquire jobs together with places in resources; adopt both
+    places.py         release the places of a job, and report their loss
+    bound.py          remove the places whose async jobs are gone
+    shards.py         run an operation in the store of another shard
     wait.py           wait in the queue and dispatch wake-ups
     withdraw.py       remove timed-out and abandoned tickets
     lease.py          check, end and expire a held job

@@ -15,6 +15,7 @@ from collections.abc import Collection
 import msgspec
 
 from distjob.errors import JobTimeout, NotOwner, WrongJob
+from distjob.protocol.bound import free_places_of
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import JobStatus, job_status, waiter_status
@@ -103,6 +104,7 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
             state.outbox.emit_evicted(vm, removed.ticket, removed.since, removed.token, "force")
             _add_to_history(state, vm, removed, Outcome.DISCARDED)
         if removed := removed or expired_job:
+            yield from free_places_of(state, vm, removed)
             return job_status(removed, Slot.ASYNC, wall, alive=False)
         if running is None or find_async_job(update.snapshot.record, ticket) is None:
             raise WrongJob(absent_text(vm, running, ticket, "discard", wall))
@@ -178,4 +180,6 @@ def evict(
     for holder, _ in evicted.values():
         state.outbox.emit_evicted(vm, holder.ticket, holder.since, holder.token, "force")
         _add_to_history(state, vm, holder, Outcome.EVICTED, reason)
+    for holder, _ in evicted.values():
+        yield from free_places_of(state, vm, holder)
     return [status for _, status in evicted.values()]

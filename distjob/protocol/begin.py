@@ -42,9 +42,10 @@ from distjob.errors import (
     WrongJob,
 )
 from distjob.hooks import Begun, Blocker, GaveUp, Refused, TimedOut, Waiting
+from distjob.protocol.bound import remove_stale
 from distjob.protocol.coalesce import CoalesceTimeout
 from distjob.protocol.effects import Op
-from distjob.protocol.state import IDLE, ClientState, HeldJob, Session, Snapshot
+from distjob.protocol.state import IDLE, ClientState, HeldJob, Limited, Session, Snapshot
 from distjob.protocol.state.locks import LockTimeout
 from distjob.protocol.update import (
     GRACE,
@@ -75,6 +76,8 @@ from distjob.rules.reserved import subject
 from distjob.rules.resource import adopt_place, request_place
 from distjob.rules.ticket import NO_EXTENSION, Holder, Owner, Ticket, Verdict
 
+_BLOCKED = (Verdict.WAITING, Verdict.BUSY, Verdict.FULL)
+
 
 class JobSpec(msgspec.Struct, frozen=True):
     """The validated arguments of a begin call."""
@@ -95,6 +98,14 @@ class JobSpec(msgspec.Struct, frozen=True):
     """Take over an async job that has no owner, instead of beginning a new one."""
     last_ticket: str = ""
     """Adopt only the job whose last owner had this ticket id. Empty means any."""
+    bound_to: tuple[str, str] | None = None
+    """Adopt the place that is bound to this VM and job id."""
+    confirms: bool = True
+    """Let an async job outlive its owner, if it asks for that, as soon as it is granted."""
+    asked: float | None = None
+    """For a place that the caller has waited for before, the wall-clock time of its call."""
+    limited: Limited | None = None
+    """For a step, the places of its async job."""
     hold: float = math.inf
     """Seconds after the grant at which the job is lost even though its session is alive."""
     hold_until: float = math.inf
@@ -113,7 +124,7 @@ class JobSpec(msgspec.Struct, frozen=True):
             session=session.id,
             owner=owner,
             api=self.api,
-            asked=round(wall, 3),
+            asked=round(wall if self.asked is None else self.asked, 3),
             job=self.job,
             agent=self.agent,
             kind=self.kind,
@@ -292,7 +303,7 @@ class _Attempt:
             else:  # the ticket was evicted, its async job has ended, or the store has lost it
                 snapshot = yield from self.request()
         if self.verdict is Verdict.GRANTED:
-            if self.ticket.stays:  # the async job is to outlive its owner's session
+            if self.ticket.stays and self.spec.confirms:  # the job is to outlive its owner
                 snapshot = yield from self.confirm(snapshot)
             if self.recoveries != self.session.recoveries:
                 snapshot = yield from self.verify()
@@ -332,6 +343,10 @@ class _Attempt:
                 self.no_room = True
                 continue
             self.verdict, self.no_room = update.result, False
+            if self.verdict in _BLOCKED and (record := update.snapshot.record).is_resource:
+                freed, _ = yield from remove_stale(state, session, self.vm, record, deadline)
+                if freed is not None:
+                    continue
             if self.verdict in (Verdict.GRANTED, Verdict.WAITING, Verdict.EVICTED):
                 return update.snapshot
             if update.committed and update.snapshot.record.is_resource:
@@ -350,13 +365,15 @@ class _Attempt:
         ticket, wall, wait = self.ticket, self.state.clock.wall(), self.wait is not None
         is_place = ticket.job is None and ticket.agent is None
         if self.spec.adopts:
-            rule = adopt_place if is_place else async_job.adopt
-            verdict, new = rule(record, ticket, self.spec.last_ticket)
+            if self.spec.bound_to is not None:
+                return adopt_place(record, ticket, self.spec.bound_to)[::-1]
+            verdict, new = async_job.adopt(record, ticket, self.spec.last_ticket)
             if new is not record:
                 self.adopted = record.async_
             return new, verdict
         if is_place:
-            verdict, new = request_place(record, ticket, wall=wall, wait=wait)
+            senior = self.spec.asked is not None
+            verdict, new = request_place(record, ticket, wall=wall, wait=wait, senior=senior)
         else:
             max_queued = self.state.max_queued
             verdict, new = record.request(ticket, wall=wall, max_queued=max_queued, wait=wait)
@@ -439,6 +456,7 @@ class _Attempt:
         state, spec = self.state, self.spec
         now = state.clock.monotonic()
         held = HeldJob(self.vm, holder, snapshot.record, self.session, now, spec.adopts)
+        held.limited = spec.limited
         state.holdings.add(held)
         if (hold_until := min(spec.hold_until, now + spec.hold)) < math.inf:
             state.holdings.set_hold_limit(held, hold_until)

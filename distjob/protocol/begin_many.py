@@ -23,7 +23,7 @@ from distjob.protocol import begin, lease
 from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState, HeldJob
-from distjob.protocol.withdraw import abandon_now
+from distjob.protocol.withdraw import clean_up_now
 from distjob.rules.jobs import Slot
 
 
@@ -87,11 +87,11 @@ def begin_many(
                 raise error
             yield from _release(held, [index for index in held if index >= lost])
         for runner, job in held.values() if hold < math.inf else ():
-            yield runner, _set_hold_limit(runner.state, job, hold)
+            yield runner, set_hold_limit(runner.state, job, hold)
     except GeneratorExit:  # no more operations can run; the leases' finalizers end the jobs
         raise
     except BaseException as error:
-        all_ended = yield from _roll_back(_in_order(held))
+        all_ended = yield from roll_back(_in_order(held))
         if isinstance(error, DistjobError) and len(parts) > 1:
             elapsed = parts[0][0].state.clock.monotonic() - started_at
             others = [job.vm for _, job in _in_order(held) if job.vm != vm]
@@ -144,7 +144,7 @@ def _blocks_steps(state: ClientState, job: HeldJob) -> bool:
 
 def _release(held: dict[int, Held[R]], indexes: Collection[int]) -> Plan[R, None]:
     """End the jobs at ``indexes`` and remove them from ``held``."""
-    yield from _roll_back([held[index] for index in sorted(indexes)])
+    yield from roll_back([held[index] for index in sorted(indexes)])
     for index in indexes:  # only now, so that an interrupted plan still finds and ends the jobs
         del held[index]
 
@@ -182,7 +182,7 @@ def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
     except GeneratorExit:  # no more operations can run; the leases' finalizers end the jobs
         raise
     except BaseException:  # a cancelled call still ends the jobs
-        yield from _roll_back(remaining)
+        yield from roll_back(remaining)
         raise
     if errors:
         main_error = min(errors, key=lambda error: not isinstance(error, LeaseLost))
@@ -192,19 +192,20 @@ def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
         raise main_error
 
 
-def _roll_back(held: Sequence[Held[R]]) -> Plan[R, bool]:
+def roll_back(held: Sequence[Held[R]]) -> Plan[R, bool]:
     """End the jobs. Return False if a store did not answer; background cleanup then ends them."""
     # Schedule all cleanups first, so that they still happen if a commit below is interrupted.
     for runner, job in held:
         yield runner, _end_later(runner.state, job)
     unreachable: set[int] = set()
     for runner, job in reversed(held):
-        if id(runner) not in unreachable and not (yield runner, _clean_up_now(runner.state, job)):
+        if id(runner) not in unreachable and not (yield runner, clean_up_now(runner.state, job)):
             unreachable.add(id(runner))
     return not unreachable
 
 
-def _set_hold_limit(state: ClientState, job: HeldJob, hold: float) -> Op[None]:
+def set_hold_limit(state: ClientState, job: HeldJob, hold: float) -> Op[None]:
+    """Make the job expire ``hold`` seconds from now."""
     yield from ()  # a generator without effects, which the driver runs atomically
     state.holdings.set_hold_limit(job, state.clock.monotonic() + hold)
 
@@ -212,16 +213,6 @@ def _set_hold_limit(state: ClientState, job: HeldJob, hold: float) -> Op[None]:
 def _end_later(state: ClientState, job: HeldJob) -> Op[None]:
     yield from ()  # a generator without effects, which the driver runs atomically
     lease.end_later(state, job)
-
-
-def _clean_up_now(state: ClientState, job: HeldJob) -> Op[bool]:
-    """Run the job's scheduled cleanup now. Return whether the job is gone from its VM's record."""
-    if (job.vm, job.ticket.id) not in state.cleanup.pending:
-        return True  # background cleanup has removed it, or its session has ended
-    # may_orphan: the job would outlive the session, so the next session must retry the removal.
-    return (
-        yield from abandon_now(state, job.session, job.vm, job.ticket.id, may_orphan=job.may_orphan)
-    )
 
 
 def _rollback_note(

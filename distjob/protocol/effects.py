@@ -196,6 +196,21 @@ class Spawn(Effect[None], frozen=True):
         io.spawn(self.op)
 
 
+RunOnShard: TypeAlias = Callable[[str, Callable[[Any], Op[Any]]], Any]
+"""Takes a name and a function from a shard's state to an operation, and runs that operation."""
+
+
+class OnShard(Effect[Any], frozen=True):
+    """Run an operation with the connection for ``name``, and return its result; see shards.py."""
+
+    run: RunOnShard
+    name: str
+    operation: Callable[[Any], Op[Any]]
+
+    def perform(self, io: DriverIO) -> Any:  # noqa: ARG002
+        return self.run(self.name, self.operation)
+
+
 class Report(Effect[None], frozen=True):
     """Log an unexpected error that a background loop survives. ``what`` names the activity."""
 

@@ -21,6 +21,7 @@ from distjob.protocol.async_job import flush_progress
 from distjob.protocol.coalesce import CoalesceTimeout
 from distjob.protocol.effects import Call, Interrupt, Op, Receive, Report, Spawn, Wait, perform
 from distjob.protocol.lease import end_later, expire_hold_limits
+from distjob.protocol.places import review
 from distjob.protocol.shutdown import close_lost_sessions
 from distjob.protocol.state import HOUSEKEEPING, ClientState, Session
 from distjob.protocol.sweep import next_sweep, periodic_sweep
@@ -166,6 +167,8 @@ def callback_loop(state: ClientState) -> Op[None]:
         expire_hold_limits(state)
         while state.holdings.dropped:
             end_later(state, state.holdings.dropped.popleft())
+        if state.holdings.to_review:
+            yield from review(state)
         if (state.cleanup.pending or outbox.callbacks) and state.waiting.receiver is HOUSEKEEPING:
             yield from perform(Interrupt())  # wake housekeeping now: a callback below may hang
         yield from run_callbacks(state)

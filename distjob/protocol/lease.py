@@ -15,7 +15,9 @@ from collections.abc import Callable
 from functools import partial
 
 from distjob.errors import BackendUnavailable, ClientClosed, LeaseLost, NotOwner, OutcomeUnknown
+from distjob.protocol import places
 from distjob.protocol.effects import KeepAlive, Op, perform
+from distjob.protocol.shards import on_shard
 from distjob.protocol.state import MARGIN, ClientState, HeldJob
 from distjob.protocol.update import (
     ENDED_BY_STORE,
@@ -29,7 +31,7 @@ from distjob.protocol.update import (
 )
 from distjob.rules.messages import hold_expired_text, job_name, job_removed_text
 from distjob.rules.record import JobRecord
-from distjob.rules.reserved import noun, subject
+from distjob.rules.reserved import noun, public_name, subject
 
 
 def check(state: ClientState, held: HeldJob) -> None:
@@ -59,13 +61,20 @@ def check_in_store(state: ClientState, held: HeldJob) -> Op[None]:
 
     Also raises `BackendUnavailable` or `RecordError` if the store cannot answer the question.
     """
+    yield from _refresh(state, held)
+    for place in held.limited.places if held.limited else ():
+        yield from on_shard(state, public_name(place.vm), partial(_refresh, held=place))
+    require_held(state, held)
+
+
+def _refresh(state: ClientState, held: HeldJob) -> Op[None]:
+    """Mark the job as lost if the store no longer has it or its session."""
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     if not (yield from perform(KeepAlive(held.session.id))):
         yield from lose_session(state, held.session, ENDED_BY_STORE)
     snapshot = yield from read_record(state, held.vm)
     if not held.ended and snapshot.record.holder_of(held.ticket.id) is None:
         state.holdings.mark_missing(held)
-    require_held(state, held)
 
 
 def not_held_error(held: HeldJob) -> NotOwner | LeaseLost | ClientClosed:
@@ -83,6 +92,13 @@ def _lease_lost_error(held: HeldJob) -> LeaseLost:
     session, job, cause = held.session, job_name(held.ticket), held.loss_cause
     if held.evicted:
         text = job_removed_text(held.vm, job, held.token)
+    elif place := _lost_place(held):
+        lost = place.session.loss_reason or place.session.timeout_reason
+        why = "it was evicted" if place.evicted else lost
+        text = (
+            f"{subject(held.vm)}: the lease of {job} (token {held.token}) is lost with its place in"
+            f" {subject(place.vm)} ({why}). Stop working on the VM"
+        )
     elif cause == "hold" or (cause is None and held.hold_until <= session.deadline):
         text = hold_expired_text(
             held.vm, held.ticket, held.token, held.hold_until - held.granted_at
@@ -95,6 +111,16 @@ def _lease_lost_error(held: HeldJob) -> LeaseLost:
             " the job"
         )
     return LeaseLost(text, vm=held.vm, job=job, token=held.token)
+
+
+def _lost_place(held: HeldJob) -> HeldJob | None:
+    """Return the place whose loss has made the job invalid, if that came first."""
+    if held.limited is None or held.loss_cause == "hold":
+        return None
+    if held.loss_cause is None and held.hold_until <= held.limited.deadline:
+        return None
+    first = min(held.limited.places, key=held.limited.deadline_of, default=None)
+    return first if held.limited.deadline < held.session.deadline else None
 
 
 def on_lost(state: ClientState, held: HeldJob, callback: Callable[[], None]) -> Op[bool]:
@@ -112,11 +138,13 @@ def on_lost(state: ClientState, held: HeldJob, callback: Callable[[], None]) -> 
 
 
 def renew_every(state: ClientState, held: HeldJob, seconds: float) -> Op[None]:
-    """Renew the session of ``held`` at least every ``seconds``, until that session ends."""
+    """Renew the sessions of ``held`` and its places at least every ``seconds``, until they end."""
     yield from ()  # run as one atomic step
-    if seconds < held.session.interval:
-        held.session.shorten_interval(seconds)
-        state.sessions.keepalive_wakeup.set()
+    others = zip(held.limited.states, held.limited.places, strict=True) if held.limited else ()
+    for shard, each in ((state, held), *others):
+        if seconds < each.session.interval:
+            each.session.shorten_interval(seconds)
+            shard.sessions.keepalive_wakeup.set()
 
 
 # -- ending a job ------------------------------------------------------------------------------
@@ -179,6 +207,8 @@ def release(state: ClientState, held: HeldJob, edit: Edit[bool], *, detaches: bo
             state.holdings.mark_lost(held, session.loss_reason, session.loss_cause)
         else:
             state.holdings.emit_ended(held, now)
+    if held.limited is not None:
+        yield from places.finish(state, held, held.limited, ended=not detaches)
 
 
 def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[bool]) -> Op[None]:

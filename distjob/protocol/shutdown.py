@@ -23,6 +23,7 @@ from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.history import report_unwritten, write_at_close
 from distjob.protocol.keepalive import create_session
 from distjob.protocol.lease import expire_hold_limits
+from distjob.protocol.places import may_remain
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.update import GRACE, Edit, SessionEnded, no_edit, removal_edit, update_record
 from distjob.rules.async_job import release_atomically
@@ -95,6 +96,9 @@ def _unfinished_tickets(state: ClientState) -> dict[str, dict[str, bool]]:
     detaches.update(state.cleanup.in_flight)  # the tickets of begin calls in progress
     for held in state.holdings.being_ended():  # the session may close before the end is committed
         detaches[held.vm, held.ticket.id] = held.detaches
+    for held in state.holdings.jobs():  # a bound place would otherwise outlive the session
+        if held.place_of is not None and not may_remain(held.place_of):
+            detaches[held.vm, held.ticket.id] = False
     by_vm: dict[str, dict[str, bool]] = {}
     for (vm, ticket_id), detach in detaches.items():
         by_vm.setdefault(vm, {})[ticket_id] = detach
@@ -109,10 +113,9 @@ def _closing_edit(state: ClientState, session: Session, unfinished: dict[str, bo
     """
 
     def free_slots(record: JobRecord) -> JobRecord:
-        running = record.async_
-        if running and running.ticket.id in unfinished:
-            ticket_id = running.ticket.id
-            record, _ = removal_edit(state, ticket_id, detaches=unfinished[ticket_id])(record)
+        for ticket_id, detaches in unfinished.items():
+            if record.lasting(ticket_id):
+                record, _ = removal_edit(state, ticket_id, detaches=detaches)(record)
         return record.evict((session.id,), wall=state.clock.wall())
 
     def edit(record: JobRecord) -> tuple[JobRecord, None]:

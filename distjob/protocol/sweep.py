@@ -20,6 +20,7 @@ import msgspec
 
 from distjob.errors import DistjobError, RecordError
 from distjob.protocol.begin import JobSpec, begin_now
+from distjob.protocol.bound import clean_resource
 from distjob.protocol.effects import Op
 from distjob.protocol.history import remove_old_entries
 from distjob.protocol.state import SWEEPER, ClientState
@@ -27,7 +28,7 @@ from distjob.protocol.status import JobStatus, VMStatus, scan_records
 from distjob.protocol.update import GRACE, no_edit, read_record, update_with_any_session
 from distjob.protocol.wait import probe
 from distjob.rules.jobs import Job
-from distjob.rules.reserved import is_reserved
+from distjob.rules.reserved import RESOURCES, is_reserved
 from distjob.store import Entry
 
 PERIOD = 60.0
@@ -84,12 +85,21 @@ def next_sweep(state: ClientState, scan_duration: float = 0.0) -> float:
 def _find_candidates(state: ClientState) -> Op[tuple[list[VMStatus], list[Entry]]]:
     """Return the VMs with expired tickets (listing only these), and the idle VMs with a record.
 
-    The second result has all values of the scan.
+    A resource that has a place without an owner is included too. The second result has all values
+    of the scan.
     """
     scanned: list[Entry] = []
     statuses = yield from scan_records(state, scanned)
     pairs = [(status, _only_expired(status)) for status in statuses if not status.unreadable]
-    return [expired for status, expired in pairs if status.idle or not expired.idle], scanned
+    return [
+        expired
+        for status, expired in pairs
+        if status.idle or not expired.idle or _has_unowned_place(status)
+    ], scanned
+
+
+def _has_unowned_place(status: VMStatus) -> bool:
+    return is_reserved(status.vm) and any(place.left for place in status.holders)
 
 
 def _remove_expired(state: ClientState, candidates: list[VMStatus]) -> Op[None]:
@@ -97,12 +107,14 @@ def _remove_expired(state: ClientState, candidates: list[VMStatus]) -> Op[None]:
         state.check_open()
         ended = frozenset(job.session for job in (*status.holders, *status.waiters))
         with suppress(RecordError):  # the record was damaged after the scan
-            if status.idle:  # the record has only eviction notices, whose sessions may have ended
+            if status.idle:  # the record may have eviction notices of sessions that have ended
                 state.set_deadline(state.clock.monotonic() + 2 * GRACE)
                 snapshot = yield from read_record(state, status.vm)
                 ended, _ = yield from probe(state, snapshot.record.sessions())
             if ended:
                 yield from update_with_any_session(state, status.vm, no_edit, ended)
+            if name := RESOURCES.name_of(status.vm):
+                yield from clean_resource(state, name)
 
 
 def _only_expired(status: VMStatus) -> VMStatus:

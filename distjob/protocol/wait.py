@@ -19,6 +19,7 @@ from itertools import pairwise
 from math import inf
 
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError
+from distjob.protocol.bound import remove_stale
 from distjob.protocol.coalesce import CoalesceTimeout, coalesce
 from distjob.protocol.effects import Interrupt, Op, Receive, Remaining, Wait, perform
 from distjob.protocol.state import HOUSEKEEPING, IDLE, ClientState, Session, Snapshot, Waiter
@@ -34,6 +35,7 @@ from distjob.rules.codec import decode
 from distjob.rules.pause import due
 from distjob.rules.record import JobRecord
 from distjob.rules.reserved import subject
+from distjob.rules.resource import as_resource
 from distjob.rules.wakeups import watched
 from distjob.store import ABSENT, Ended, Event, Missed, Woken
 
@@ -48,7 +50,7 @@ A dead client's jobs may outlast its session by one second; this delay uses half
 """
 
 
-def wait_in_queue(
+def wait_in_queue(  # noqa: C901  one branch for each reason to wake up
     state: ClientState,
     session: Session,
     vm: str,
@@ -69,6 +71,7 @@ def wait_in_queue(
     probed = _trusted_sessions(state, snapshot.record, ticket_id)
     probe_at = state.clock.monotonic() + TRUST_PERIOD if probed else 0.0
     waiter.poll_at = state.clock.monotonic() + state.ttl / 2
+    unowned = _UnownedPlaces()
     while snapshot.record.waits(ticket_id):
         now = state.clock.monotonic()
         if state.closing:
@@ -94,11 +97,14 @@ def wait_in_queue(
                 is_poll = now >= waiter.poll_at
                 snapshot = yield from _reread(state, session, vm, waiter, deadline, is_poll=is_poll)
                 continue
+            if now >= (check_at := unowned.check_at(snapshot.record, ticket_id)):
+                snapshot = (yield from unowned.check(state, session, vm, deadline)) or snapshot
+                continue
             claim_at = _claim_at(state, snapshot.record, ticket_id)
             if now >= claim_at:  # no commit marks the end of a pause: the waiter grants its own job
                 snapshot = yield from _advance_queue(state, session, vm, NO_SESSIONS, deadline)
                 continue
-            wake_at = min(deadline, probe_at, waiter.poll_at, session.deadline, claim_at)
+            wake_at = min(deadline, probe_at, waiter.poll_at, session.deadline, claim_at, check_at)
             yield from _wait_for_wakeup(state, session, waiter, wake_at)
         except (BackendUnavailable, CoalesceTimeout):
             waiter.needs_read = True
@@ -108,6 +114,34 @@ def wait_in_queue(
         if vm not in state.cache.snapshots:  # the latest record does not contain this session
             waiter.needs_read = True
     return snapshot
+
+
+class _UnownedPlaces:
+    """Makes the first waiter of a resource check the jobs of the places that have no owner."""
+
+    __slots__ = ("_checked", "_due", "_record")
+
+    def __init__(self) -> None:
+        self._checked: list[str] = []
+        self._due = inf
+
+    def check_at(self, record: JobRecord, ticket_id: str) -> float:
+        """Return when to call `check`: at once if there is a new place without an owner."""
+        if not record.is_resource or record.queue[0].id != ticket_id:
+            return inf
+        unowned = [place.ticket.id for place in as_resource(record).places if place.owner_gone]
+        if unowned != self._checked:
+            self._checked, self._due = unowned, -inf if unowned else inf
+        self._record = record
+        return self._due
+
+    def check(
+        self, state: ClientState, session: Session, key: str, deadline: float
+    ) -> Op[Snapshot | None]:
+        """Remove the places whose jobs are gone. Return the new record, if there were any."""
+        snapshot, recheck = yield from remove_stale(state, session, key, self._record, deadline)
+        self._due = state.clock.monotonic() + min(recheck + PROBE_DELAY, state.ttl / 2)
+        return snapshot
 
 
 def _claim_at(state: ClientState, record: JobRecord, ticket_id: str) -> float:
@@ -180,6 +214,9 @@ def _reread(
         # After a pause, the waiter that should grant itself the job may be stuck, too.
         if ended or ((state.pauses or snapshot.record.is_resource) and due(snapshot.record)):
             snapshot = yield from _advance_queue(state, session, vm, ended, deadline)
+        if snapshot.record.is_resource:
+            freed, _ = yield from remove_stale(state, session, vm, snapshot.record, deadline)
+            snapshot = freed or snapshot
         for local_waiter in state.waiting.by_vm.get(vm, {}).values():
             local_waiter.poll_at = state.clock.monotonic() + state.ttl / 2
         return snapshot

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
 from distjob.protocol.coalesce import CoalesceTimeout, coalesce
 from distjob.protocol.effects import Op
-from distjob.protocol.state import IDLE, ClientState, Session
+from distjob.protocol.state import IDLE, ClientState, HeldJob, Session
 from distjob.protocol.update import (
     ENDED_BY_STORE,
     GRACE,
@@ -121,3 +121,19 @@ def abandon_now(
     except (BackendUnavailable, OutcomeUnknown, RecordError, ClientClosed, CoalesceTimeout):
         return False
     return True
+
+
+def clean_up_now(state: ClientState, job: HeldJob) -> Op[bool]:
+    """Run the job's scheduled cleanup now. Return False if it is still pending."""
+    if (entry := state.cleanup.pending.get((job.vm, job.ticket.id))) is None:
+        return True  # background cleanup has done it, or the job's session has ended
+    return (
+        yield from abandon_now(
+            state,
+            job.session,
+            job.vm,
+            job.ticket.id,
+            detaches=entry.detaches,
+            may_orphan=entry.may_orphan,
+        )
+    )

@@ -137,9 +137,9 @@ class ResourceRecord(JobRecord, frozen=True, gc=False):
     def lasting(self, ticket_id: str) -> Place | None:
         return next((place for place in self.places if place.ticket.id == ticket_id), None)
 
-    def bound_to(self, job_id: str) -> Place | None:
-        """Return the place that is bound to the job with this id, or None."""
-        return next((p for p in self.places if any(job_id == each for _, each in p.bound)), None)
+    def bound_to(self, job: tuple[str, str]) -> Place | None:
+        """Return the place that is bound to ``job``, a VM and a job id, or None."""
+        return next((place for place in self.places if job in place.bound), None)
 
     def has_room(self, ticket: Ticket) -> bool:
         """Return whether the limits of ``ticket`` and of all holders allow one more place."""
@@ -205,12 +205,22 @@ def as_resource(record: JobRecord) -> ResourceRecord:
 
 
 def request_place(
-    record: JobRecord, ticket: Ticket, *, wall: float, wait: bool
+    record: JobRecord, ticket: Ticket, *, wall: float, wait: bool, senior: bool = False
 ) -> tuple[Verdict, JobRecord]:
-    """Grant, queue or refuse a request for a place, as `JobRecord.request` does for a job."""
+    """Grant, queue or refuse a request for a place, as `JobRecord.request` does for a job.
+
+    A ``senior`` request has waited before, and joins the queue ahead of those that asked later.
+    """
     resource = as_resource(record)
     verdict, new = resource.request(ticket, wall=wall, wait=wait)
-    return verdict, record if new is resource else new
+    if new is resource:
+        return verdict, record
+    if senior and verdict is Verdict.WAITING:
+        queue = resource.queue
+        index = next((i for i, other in enumerate(queue) if other.asked > ticket.asked), len(queue))
+        new = replace(resource, queue=(*queue[:index], ticket, *queue[index:])).promote(wall)
+        verdict = Verdict.GRANTED if new.owned(ticket.id) else verdict
+    return verdict, new
 
 
 def bind(record: JobRecord, ticket_id: str, jobs: tuple[tuple[str, str], ...]) -> JobRecord:
@@ -221,14 +231,16 @@ def bind(record: JobRecord, ticket_id: str, jobs: tuple[tuple[str, str], ...]) -
     return record.with_lasting(place, replace(place, bound=jobs, outlives=bool(jobs)))
 
 
-def adopt_place(record: JobRecord, ticket: Ticket, job_id: str) -> tuple[Verdict, JobRecord]:
+def adopt_place(
+    record: JobRecord, ticket: Ticket, job: tuple[str, str]
+) -> tuple[Verdict, JobRecord]:
     """Give the place that is bound to this job to ``ticket``, with its terms and a new token.
 
     The place may still have an owner: the caller has adopted the job, which decides.
     """
     if record.owned(ticket.id):
         return Verdict.GRANTED, record
-    place = as_resource(record).bound_to(job_id)
+    place = as_resource(record).bound_to(job)
     if place is None:
         return Verdict.WRONG_JOB, record
     if record.paused:

@@ -30,6 +30,7 @@ from distjob.protocol.state.cache import IDLE, Snapshot
 from distjob.protocol.state.cleanup import SWEEPER
 from distjob.protocol.state.client import CLOSED, ClientState
 from distjob.protocol.state.holdings import HeldJob
+from distjob.protocol.state.limited import Limited
 from distjob.protocol.state.session import MARGIN, Session
 from distjob.protocol.state.waiters import HOUSEKEEPING, Waiter
 
@@ -41,6 +42,7 @@ __all__ = [
     "SWEEPER",
     "ClientState",
     "HeldJob",
+    "Limited",
     "Session",
     "Snapshot",
     "Waiter",

@@ -12,7 +12,7 @@ from math import inf
 
 from distjob.errors import ClientClosed
 from distjob.hooks import How, SessionLost, SessionOpened
-from distjob.protocol.effects import Clock, Signal
+from distjob.protocol.effects import Clock, RunOnShard, Signal
 from distjob.protocol.state.cache import IDLE, LivenessCache, RecordCache, Snapshot
 from distjob.protocol.state.cleanup import Cleanup
 from distjob.protocol.state.history import HistoryBuffer
@@ -83,6 +83,8 @@ class ClientState:
         self.keeps_entries = keeps_entries
         self.clock = clock
         self.new_signal = signal
+        self.run_on_shard: RunOnShard | None = None
+        """Set by the router of a namespace with several shards; see protocol/shards.py."""
         self.set_deadline = set_deadline
 
         self.closing = False

@@ -14,8 +14,10 @@ from functools import partial
 
 from distjob.hooks import Ended, How, Lost
 from distjob.protocol.effects import Clock, Signal
+from distjob.protocol.state.limited import Limited
 from distjob.protocol.state.outbox import Outbox
 from distjob.protocol.state.session import Session
+from distjob.rules.binding import Binding, binding_of
 from distjob.rules.fence import Fence, fence_of
 from distjob.rules.jobs import Job
 from distjob.rules.messages import job_name
@@ -30,16 +32,19 @@ class HeldJob:
         "_fence",
         "abort",
         "abort_callbacks",
+        "binding",
         "detaches",
         "ended",
         "error",
         "evicted",
         "granted_at",
         "hold_until",
+        "limited",
         "loss_callbacks",
         "loss_cause",
         "pending_progress",
         "phase",
+        "place_of",
         "progress",
         "progress_due",
         "session",
@@ -94,7 +99,14 @@ class HeldJob:
         """Progress that has not been written to the store yet."""
         self.progress_due = 0.0
         """The earliest time for the next write of progress."""
+        self.limited: Limited | None = None
+        """The places that the job needs, if it or its async job was begun with limits."""
+        self.place_of: Limited | None = None
+        """For such a place, the jobs that need it."""
+        self.binding: Binding | None = None
+        """For an adopted job, what its record says about its places."""
         if isinstance(holder, AsyncHolder):
+            self.binding = binding_of(holder) if adopted else None
             self.phase, self.progress, self.abort = holder.phase, holder.progress, holder.abort
 
     @property
@@ -118,7 +130,8 @@ class HeldJob:
     @property
     def deadline(self) -> float:
         """The time until which the job is certain to be held without another renewal."""
-        return min(self.session.deadline, self.hold_until)
+        own = min(self.session.deadline, self.hold_until)
+        return own if self.limited is None else min(own, self.limited.deadline)
 
     def is_valid(self, now: float) -> bool:
         """Return whether the job is certain to be held at ``now``."""
@@ -127,6 +140,7 @@ class HeldJob:
             and not self.evicted
             and now < self.hold_until
             and self.session.is_valid(now)
+            and (self.limited is None or self.limited.lost_place(now) is None)
         )
 
     def wake_watchers(self) -> None:
@@ -155,6 +169,8 @@ class Holdings:
         """No hold limit needs attention before this time, on the local clock."""
         self.dropped: deque[HeldJob] = deque()
         """Jobs to end because their lease was garbage-collected. Any thread appends, unlocked."""
+        self.to_review: deque[HeldJob] = deque()
+        """Jobs with limits that may be gone, or may have lost a place. Any thread appends."""
 
     def jobs(self) -> list[HeldJob]:
         """Return the jobs of all VMs."""

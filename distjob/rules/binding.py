@@ -1,0 +1,63 @@
+"""The link between an async job and the places that it has in resources (resource.py).
+
+A place that is *bound* to a job stays taken while its owner's session lives or the job exists. The
+two are in different records, and possibly in different stores, so each names the other:
+
+- The place has the job's VM and id in `Place.bound`.
+- The job has a `Binding` in its holder's extension data, as ``{"limits": {...}}``. Earlier releases
+  preserve that data without reading it, also when they adopt the job.
+
+A job's *id* is the ticket id of its first owner. So the job is found by that id even before its
+`Binding` is written, and that write comes before the job can get another owner.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from distjob.rules.async_job import confirm
+from distjob.rules.record import JobRecord
+from distjob.rules.ticket import AsyncHolder, Holder
+
+
+class Binding(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What an async job records about its places."""
+
+    job: str
+    """The job's id."""
+    resources: tuple[str, ...]
+    """The names of the resources."""
+    joint: bool = False
+    """The places are also for other jobs of the same ``begin_many`` call."""
+
+
+class _Extension(msgspec.Struct):
+    limits: Binding | None = None
+
+
+def binding_of(holder: Holder) -> Binding | None:
+    """Return the binding of an async job, or None if it was begun without limits."""
+    try:
+        return msgspec.json.decode(holder.more, type=_Extension).limits if holder.more else None
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None  # Data of another shape belongs to a newer release.
+
+
+def find_job(record: JobRecord, job_id: str) -> AsyncHolder | None:
+    """Return the VM's async job if it has this id, whoever owns it now."""
+    running = record.async_
+    if running is None:
+        return None
+    binding = binding_of(running)
+    return running if job_id == (binding.job if binding else running.ticket.id) else None
+
+
+def bind_job(record: JobRecord, binding: Binding) -> JobRecord:
+    """Record the places of a new async job, and only now let the job outlive its owner."""
+    running = record.owned(binding.job)
+    if running is None or binding_of(running):
+        return record
+    fields = msgspec.json.decode(running.more, type=dict[str, msgspec.Raw]) if running.more else {}
+    more = msgspec.Raw(msgspec.json.encode({**fields, "limits": binding}))
+    return confirm(record.with_lasting(running, replace(running, more=more)), binding.job)

@@ -1,0 +1,174 @@
+"""Crash a controller at each of its commits while it works on a job with ``limits=``.
+
+After each crash, an async job that remains must have all of its places, and no other place may
+stay taken. The VM and the resources are in one store, or on two shards.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import distjob
+from compat.releases import RELEASES, environment_for
+from distjob import Client, DistjobError, JobTimeout
+from distjob.config import load, open_backend
+from distjob.rules.shards import shard_of
+from distjob.store import Store
+from support.fixtures.stores import settings_of
+from support.shards import sharded_client
+
+STORES = ("sqlite", "redis", "etcd", "zookeeper")
+OUT = "migration out"
+VM = next(f"vm-{n}" for n in count() if shard_of(f"vm-{n}", 2) == 0)
+LIMITS = {next(f"r-{n}" for n in count() if shard_of(f"r-{n}", 2) == shard): 1 for shard in (0, 1)}
+Openers = list[Callable[[], Store]]
+
+
+class Victim:
+    """A controller that crashes after ``commits`` commits: no later request reaches a store."""
+
+    def __init__(self, openers: Openers, commits: int) -> None:
+        self.commits_left = commits
+        self.sessions: list[tuple[Store, str]] = []
+        self.jobs = sharded_client([partial(self._open, opener) for opener in openers], ttl=60.0)
+
+    def _open(self, opener: Callable[[], Store]) -> Any:
+        return _DyingStore(opener(), self)
+
+    def expire(self) -> None:
+        """Crash now at the latest, and end the sessions as the stores would after the TTL."""
+        self.commits_left = 0
+        for store, session in self.sessions:
+            store.close_session(session)
+        for connection in self.jobs._router.opened():
+            with connection.runner.lock:
+                connection.state.lose_session(connection.state.session, "crashed")
+                connection.state.close()
+        with suppress(DistjobError):
+            self.jobs.close()
+
+
+class _DyingStore:
+    def __init__(self, store: Store, victim: Victim) -> None:
+        self._store, self._victim = store, victim
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._store, name)
+
+    def open_session(self, ttl: float, owner: str) -> str:
+        session = self._store.open_session(ttl, owner)
+        self._victim.sessions.append((self._store, session))
+        return session
+
+    def commit(self, *args: Any) -> Any:
+        if self._victim.commits_left <= 0:
+            raise distjob.ClientClosed("this controller has crashed")
+        self._victim.commits_left -= 1
+        return self._store.commit(*args)
+
+
+@pytest.fixture(params=[f"{store}-{shards}" for store in STORES for shards in (1, 2)])
+def openers(request: pytest.FixtureRequest, quick_folder: Path, fresh_namespace: str) -> Openers:
+    """Provide a function for each shard that opens its store."""
+    store, shards = request.param.split("-")
+    names = [f"{fresh_namespace}-{shard}" for shard in range(int(shards))]
+    return [
+        partial(open_backend, load(settings_of(store, request, quick_folder, n))) for n in names
+    ]
+
+
+@pytest.fixture
+def survivor(openers: Openers) -> Iterator[Client]:
+    with sharded_client(openers, controller="survivor", ttl=60.0) as jobs:
+        yield jobs
+
+
+def migrate(jobs: Client) -> None:
+    jobs.begin_async(VM, OUT, on_owner_loss="orphan", limits=LIMITS, wait=0).end()
+
+
+def hand_over(jobs: Client) -> None:
+    jobs.begin_async(VM, OUT, limits=LIMITS, wait=0).detach()
+    jobs.adopt(VM, OUT).end()
+
+
+def discard(jobs: Client) -> None:
+    jobs.begin_async(VM, OUT, on_owner_loss="orphan", limits=LIMITS, wait=0).detach()
+    jobs.adopt(VM, OUT).detach()
+    jobs.discard(VM)
+
+
+def is_free(jobs: Client, name: str) -> bool:
+    try:
+        jobs.acquire(name, wait=0).end()
+    except JobTimeout:
+        return False
+    return True
+
+
+@pytest.mark.parametrize("work", [migrate, hand_over, discard])
+def test_crash_at_any_commit_neither_leaks_nor_frees_a_place(
+    openers: Openers, survivor: Client, work: Callable[[Client], None]
+) -> None:
+    outcomes = []
+    for commits in count():
+        victim = Victim(openers, commits)
+        with suppress(DistjobError):
+            work(victim.jobs)
+        finished = victim.commits_left > 0
+        victim.expire()
+        if commits % 2:  # a request and the sweep must each be able to clean up alone
+            survivor.sweep()
+            taken = [resource.name for resource in survivor.resources()]
+        else:
+            taken = [name for name in sorted(LIMITS) if not is_free(survivor, name)]
+        outcomes.append(bool(survivor.orphans()))
+        assert taken == (sorted(LIMITS) if outcomes[-1] else []), commits
+        if outcomes[-1]:
+            with survivor.adopt(VM, OUT):
+                owners = [p.controller for r in survivor.resources() for p in r.holders]
+                assert owners == ["survivor"] * len(LIMITS), commits
+        survivor.sweep()
+        assert (survivor.resources(), survivor.list()) == ([], []), commits
+        if finished:
+            break
+    assert any(outcomes)
+    assert outcomes[0] is outcomes[-1] is False
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the source tree of the last release without resources."""
+    [release] = [release for release in RELEASES if release.version == "0.2.0"]
+    if not release.is_in_clone():
+        pytest.skip(f"this checkout lacks commit {release.commit}")
+    release.check_out(folder := tmp_path_factory.mktemp("release"))
+    return folder
+
+
+@pytest.mark.parametrize("config", STORES, indirect=True)
+def test_places_follow_a_job_that_an_earlier_release_adopts_and_discards(
+    config: Path, release: Path
+) -> None:
+    def run_release(code: str) -> None:
+        program = f"import distjob, sys\nwith distjob.connect(sys.argv[1]) as jobs: {code}"
+        command = [sys.executable, "-P", "-c", program, config]
+        subprocess.run(command, env=environment_for(release), check=True, timeout=120)
+
+    with distjob.connect(config) as jobs:
+        jobs.begin_async(VM, OUT, limits=LIMITS).detach()
+        run_release(f"job = jobs.adopt({VM!r}, {OUT!r}); job.set_progress(1); job.detach()")
+        assert not any(is_free(jobs, name) for name in LIMITS)
+        jobs.adopt(VM, OUT).detach()
+        run_release(f"jobs.discard({VM!r})")
+        assert len(jobs.resources()) == len(LIMITS)
+        assert all(is_free(jobs, name) for name in LIMITS)
