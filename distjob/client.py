@@ -22,7 +22,7 @@ from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
 from distjob.drivers import resources as resource_args
 from distjob.drivers.blocking import Cancellation, Connection, run_plan
-from distjob.errors import DistjobError
+from distjob.errors import BadRequest, DistjobError
 from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.protocol import history as history_ops
@@ -102,7 +102,11 @@ class Client(BaseClient):
             BackendUnavailable: The store is unreachable.
             BadRequest: An argument is invalid.
         """
-        self._limits = resource_args.check_limits(limits)
+        try:
+            self._limits = resource_args.check_limits(limits)
+        except BadRequest:
+            store.close()
+            raise
         options: dict[str, Any] = {
             "controller": controller,
             "ttl": ttl,

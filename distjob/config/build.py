@@ -13,7 +13,7 @@ import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar, get_origin
 
 import msgspec
 
@@ -112,6 +112,8 @@ class Builder:
             isinstance(value, dict) or (value is None and type(None) not in allowed)
         ):
             return self.build_struct(node if value else Node({}, node.line), struct, path)
+        if value is None and all(get_origin(member) is dict for member in allowed):
+            return {}  # all entries are commented out
         if isinstance(value, dict):
             item = item_type(allowed, dict, 0)
             value = {key: self.build(v, item, child_path(path, key)) for key, v in value.items()}

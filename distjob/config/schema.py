@@ -45,7 +45,7 @@ def file_schema(common: type[msgspec.Struct]) -> Schema:
     for name in sorted(backends.installed()):
         section = by_struct[sections[name]] if name in sections else {"type": "object"}
         top["properties"][name] = _or_null(section, defs)
-    for name in ("job", "session"):
+    for name in ("job", "limits", "session"):
         top["properties"][name] = _or_null(top["properties"][name], defs)
     defs[_VARIABLE] = {
         "description": "Text in which ${NAME} is replaced by an environment variable.",

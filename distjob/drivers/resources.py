@@ -46,9 +46,9 @@ def check_limits(limits: object) -> Mapping[str, int]:
     """Validate and copy a client's limits by name pattern. None means that there are none."""
     if limits is None:
         return {}
-    if not isinstance(limits, Mapping):
-        raise BadRequest(f"limits must be {{pattern: number}}, got {type(limits).__name__}")
-    return {check_resource(pattern): check_limit(pattern, n) for pattern, n in limits.items()}
+    if not isinstance(limits, Mapping) or not all(isinstance(key, str) for key in limits):
+        raise BadRequest(f"limits must map names or patterns to numbers, got {limits!r:.80}")
+    return {pattern: check_limit(pattern, n) for pattern, n in limits.items()}
 
 
 def resource_spec(

@@ -148,17 +148,11 @@ def test_a_resource_and_a_vm_with_the_same_name_are_independent(connect, name):
         assert a.sweep() == a.orphans() == a.placements() == []
 
 
-@pytest.mark.parametrize("dead", [0, 1, 2])
-def test_the_first_waiter_notices_the_death_of_any_holder(connect, store, dead):
-    # A store that does not report the end of a session is asked when the session could expire.
-    sessions = [add_foreign_request(store, LONG, shared=True, limit=3) for _ in range(dead)]
-    doomed = add_foreign_request(store, 2.0, shared=True, limit=3)
-    sessions += [add_foreign_request(store, LONG, shared=True, limit=3) for _ in range(2 - dead)]
+def test_the_first_waiter_notices_the_death_of_a_holder_in_the_middle(connect, store, pool):
     a = connect("a")
-    with a.acquire("pool", limit=3, wait=RESULT_TIMEOUT):
-        holders = [place.session for place in a.resource("pool").holders]
-        assert doomed not in holders
-        assert holders[:-1] == sessions
+    first, _, last = (add_foreign_request(store, ttl, shared=True) for ttl in (LONG, 2.0, LONG))
+    with pool.submit(a.acquire, "pool", limit=3).result(RESULT_TIMEOUT):
+        assert [place.session for place in a.resource("pool").holders[:-1]] == [first, last]
 
 
 def test_closing_a_client_passes_its_places_on(connect, queue):

@@ -76,6 +76,22 @@ def test_begin_and_end_are_one_round_trip_each(
     assert end in ends, ends
 
 
+@pytest.mark.parametrize("limit", [None, 2])
+def test_acquire_and_release_are_one_round_trip_each(
+    settings: Settings, count_requests: RequestCounter, limit: int | None
+) -> None:
+    acquires, releases = [], []
+    with Client(open_backend(settings)) as jobs:
+        jobs.acquire("pool").end()
+        for _ in range(6):
+            lease, counts = measure(count_requests, lambda: jobs.acquire("pool", limit=limit))
+            acquires.append(counts)
+            releases.append(measure(count_requests, lease.end)[1])
+    begin, end = EXPECTED_REQUESTS[settings.backend]
+    assert begin in acquires, acquires
+    assert end in releases, releases
+
+
 def test_begin_on_a_new_vm_is_one_round_trip(
     settings: Settings, count_requests: RequestCounter
 ) -> None:

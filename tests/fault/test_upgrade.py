@@ -30,6 +30,7 @@ from distjob.testing.campaign.run import TROUBLE, Played
 from distjob.testing.campaign.worker import WorkerConfig
 from scripts import contender, next_version_worker
 from support.fixtures.stores import settings_of
+from support.leases import keep
 from support.wait import until
 
 TTL = 20.0
@@ -147,6 +148,38 @@ def test_release_neither_shows_nor_changes_a_history(
         client.discard("vm")
         entries = [(one.api, one.outcome) for vm in vms for one in client.history(vm).entries]
     assert entries == [("tree", "ended"), ("release", "discarded"), ("tree", "ended")]
+
+
+@pytest.mark.parametrize("kind", STORES)
+def test_release_neither_shows_nor_changes_a_resource(
+    kind, released, request, tmp_path, fresh_namespace, pool
+) -> None:
+    """One holder's session has ended, which would make the release sweep the record of a VM."""
+    settings = settings_of(kind, request, tmp_path, fresh_namespace) | {"session": {"ttl": TTL}}
+    script = """if True:
+        import json, sys, distjob
+        with distjob.connect(json.loads(sys.argv[1])) as jobs:
+            jobs.begin("pool", "modify", wait=0).end()
+            print(distjob.__file__, list(jobs.sweep()), list(jobs.list()), list(jobs.orphans()))
+    """
+
+    def contents() -> list[tuple[int, int, int]]:
+        return [(one.version, len(one.holders), len(one.waiters)) for one in client.resources()]
+
+    with distjob.connect(settings) as client, distjob.connect(settings) as dead:
+        keep(dead.acquire("x" * 255, limit=2))
+        dead._store.close_session(dead._state.session.id)
+        with client.acquire("pool", shared=True) as lease:
+            waiting = pool.submit(client.acquire, "pool", wait=TIMEOUT)
+            until(lambda: client.resource("pool").waiters)
+            before = contents()
+            assert [counts[1:] for counts in before] == [(1, 1), (1, 0)]
+            command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
+            output = subprocess.check_output(command, env=environment_for(released), text=True)
+            assert output == f"{released}/distjob/__init__.py [] [] []\n"
+            assert contents() == before
+            lease.check(ask=True)
+        waiting.result(TIMEOUT).end()
 
 
 def test_contenders_on_separate_stores_detect_an_overlap(start, tmp_path) -> None:

@@ -148,6 +148,36 @@ def test_a_lost_grant_is_not_repeated_while_its_lease_is_valid(client, server, r
     assert second.status("vm").idle
 
 
+def test_a_lost_place_is_not_given_again_while_its_lease_is_valid(client, server, replica):
+    first = client(server.url)
+    replica.link.stall()
+    lease = keep(first.acquire("pool", limit=1))
+    second = client(replica.promote())
+    with pytest.raises(JobTimeout, match=r"^resource 'pool': .* grants are paused for another"):
+        second.acquire("pool", limit=1, wait=0.2)
+    assert not lease.lost
+    assert second.resource("pool").idle
+
+
+@pytest.mark.long
+def test_readers_get_their_places_when_the_pause_ends(client, server):
+    writer, *readers = (client(server.url, ttl=SHORT_TTL) for _ in range(3))
+    lease = writer.acquire("pool")
+
+    def read(jobs):
+        return keep(jobs.acquire("pool", shared=True, wait=2 * WAIT_TIMEOUT)), clock.monotonic()
+
+    with ThreadPoolExecutor(2) as pool:
+        waiting = [pool.submit(read, jobs) for jobs in readers]
+        wait_for(lambda: len(writer.resource("pool").waiters) == 2, "the waiters")
+        began = clock.monotonic()
+        change_replication_id(server)
+        lease.end()
+        results = [future.result(WAIT_TIMEOUT) for future in waiting]
+    assert all(granted_at >= began + SHORT_TTL for _, granted_at in results)
+    assert len({place.token for place, _ in results}) == 2
+
+
 def test_the_pause_can_be_turned_off(client, server, replica):
     first = client(server.url)
     replica.link.stall()

@@ -1,4 +1,4 @@
-"""Test `acquire` on the memory store: arguments, settings, cancellation, shards and store errors."""
+"""Test `acquire` on the memory store: arguments, settings, cancellation, shards and errors."""
 
 from __future__ import annotations
 

@@ -111,7 +111,10 @@ def test_the_first_waiter_watches_all_holders_and_is_woken_when_they_change() ->
 
 def test_a_pause_grants_nothing_but_lets_holders_and_waiters_come_and_go() -> None:
     paused = pause(JobRecord())
-    assert request_place(paused, ticket("a", SHARED), wall=0.0, wait=False) == (Verdict.BUSY, paused)
+    assert request_place(paused, ticket("a", SHARED), wall=0.0, wait=False) == (
+        Verdict.BUSY,
+        paused,
+    )
     assert names(request_place(paused, ticket("a", SHARED), wall=0.0, wait=True)[1]) == ("", "a")
     record = pause(with_requests(a=EXCLUSIVE, b=SHARED)).end("a", wall=0.0)
     assert names(record) == ("", "b")
