@@ -179,7 +179,7 @@ class RedisSource:
             sent = self._world.monotonic()
             *replies, registered = await self.router.exchange(commands, is_write=True)
         time, memory, reply = raise_on_fault(replies)
-        if policy := eviction_problem(parse_info(memory)):
+        if policy := eviction_problem(parse_info(memory, "maxmemory")):
             raise Fault(f"Redis at {self.router.name} {policy}", NO_EVICTION_ADVICE)
         step = self._clock_monitor.measure_step(time, sent, self._world.monotonic())
         text = f"the clock of Redis at {self.router.name} jumped by {step:+.1f} s"

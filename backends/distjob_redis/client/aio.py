@@ -32,6 +32,11 @@ from distjob_redis.feed import Channel
 
 GRACE = 0.01
 """Extra seconds before a timeout, to read a reply that arrived while the event loop was blocked."""
+FEW_SENDS, QUIET_PERIOD = 4, 0.5
+"""For this many sends after this many seconds without one, the last reply cancels the watchdog.
+
+An idle client is then not woken for nothing. A busy one saves the cost of a timer for each request.
+"""
 MAX_UNREAD_BYTES = 32 << 20
 """The limit for unread messages. It equals Redis's default output buffer limit for subscribers."""
 
@@ -143,6 +148,9 @@ class AsyncServer(Server):
         """Whether the connection accepts no more commands and closes after its last reply."""
         self._task: asyncio.Task[None] | None = None
         self._watchdog: asyncio.TimerHandle | None = None
+        self._last_send = 0.0
+        self._recent_sends = 0
+        """The number of sends since the last `QUIET_PERIOD`."""
         self._timed_out: _Request | None = None
         """The request that has exceeded the timeout and is in its grace period."""
         self._closed = False
@@ -222,6 +230,10 @@ class AsyncServer(Server):
         if data:
             wire.write(b"".join(data))
             self._used = True
+            self._recent_sends = (
+                self._recent_sends + 1 if now < self._last_send + QUIET_PERIOD else 1
+            )
+            self._last_send = now
             if self._watchdog is None:
                 self._watchdog = self._loop.call_at(now + self.timeout, self._check_timeout)
 
@@ -236,8 +248,15 @@ class AsyncServer(Server):
         self._sent.popleft()
         if not request.finished.done():
             request.finished.set_result(None)
+        if not self._sent and self._recent_sends <= FEW_SENDS:
+            self._cancel_watchdog()
         if self._draining:
             self._drain()
+
+    def _cancel_watchdog(self) -> None:
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+            self._watchdog = None
 
     def _drain(self) -> None:
         """Stop sending on the connection, and close it once no replies are outstanding."""
@@ -294,9 +313,7 @@ class AsyncServer(Server):
                     self.connection_lost(timed_out=isinstance(error, TimeoutError))
             finally:
                 self._wire = None
-                if self._watchdog is not None:
-                    self._watchdog.cancel()
-                    self._watchdog = None
+                self._cancel_watchdog()
                 await wire.close()
         self._task = None
 

@@ -5,6 +5,7 @@ A shard is a part of a namespace with its own VMs and sessions. Only a cluster h
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import (
     AsyncIterator,
@@ -274,11 +275,10 @@ def pairs(reply: Any) -> Iterable[tuple[Any, Any]]:
     return reply.items() if isinstance(reply, dict) else zip(*[iter(reply)] * 2, strict=True)
 
 
-def parse_info(reply: bytes) -> dict[str, Any]:
-    """Parse an INFO reply. Integer values are converted to `int`."""
-    lines = reply.decode(errors="replace").splitlines()
-    split = (line.split(":", 1) for line in lines if ":" in line)
-    return {name: int(value) if value.isdecimal() else value for name, value in split}
+def parse_info(reply: bytes, prefix: str = "") -> dict[str, Any]:
+    """Parse the INFO fields whose names start with ``prefix``. Integer values become `int`."""
+    fields = re.findall(rf"\n({prefix}[^:\n]*):([^\r\n]*)", "\n" + reply.decode(errors="replace"))
+    return {name: int(value) if value.isdecimal() else value for name, value in fields}
 
 
 def raise_on_fault(replies: Sequence[Any]) -> Sequence[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 
 from distjob.backend.source import Fault
-from distjob_redis.client.aio import AsyncServer
+from distjob_redis.client.aio import FEW_SENDS, AsyncServer
 
 WAIT_TIMEOUT = 20.0
 
@@ -69,6 +70,29 @@ def test_request_on_cancelled_connection_gets_no_reply_from_the_next() -> None:
         # `made` says whether the write was applied.
         assert caught.value.made == "unknown"
         assert await asyncio.wait_for(second_requests[0], WAIT_TIMEOUT) == [b"to the second"]
+        await server.close()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("requests", "timer_remains"), [(FEW_SENDS, False), (FEW_SENDS + 1, True)])
+def test_only_a_busy_connection_keeps_its_timer_after_the_last_reply(
+    monkeypatch: pytest.MonkeyPatch, requests: int, timer_remains: bool
+) -> None:
+    monkeypatch.setattr("distjob_redis.client.aio.QUIET_PERIOD", math.inf)
+
+    async def main() -> None:
+        pool = SimpleNamespace(connection_kwargs={}, disconnect=lambda **_: asyncio.sleep(0))
+        server, wire = AsyncServer(SimpleNamespace(connection_pool=pool)), FakeWire(lambda: None)
+        server.open_connection = lambda: asyncio.sleep(0, wire)  # type: ignore[method-assign]
+        for _ in range(requests):
+            request = asyncio.create_task(server.exchange([("PING",)]))
+            await wire.written.wait()
+            wire.written.clear()
+            assert server._watchdog is not None
+            wire.replies.put_nowait(b"PONG")
+            assert await request == [b"PONG"]
+        assert (server._watchdog is not None) is timer_remains
         await server.close()
 
     asyncio.run(main())
