@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Annotated
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from distjob.rules.history import History, HistoryEntry
 
@@ -33,4 +33,4 @@ class HistoryData(History, frozen=True, kw_only=True):
 def history_data(history: History) -> HistoryData:
     """Return ``history`` in the form to pass to `msgspec.json.encode`."""
     entries = tuple(EntryData(**asdict(entry), summary=entry.summary) for entry in history.entries)
-    return HistoryData(**asdict(history) | {"entries": entries})
+    return replace(HistoryData(**asdict(history)), entries=entries)

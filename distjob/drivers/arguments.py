@@ -61,7 +61,7 @@ def client_state(
     wait: float,
     max_queued: int,
     has_hooks: bool,
-    history: HistorySettings | bool = False,
+    history: object = False,
 ) -> ClientState:
     """Validate a client's options and create its protocol state.
 

@@ -46,7 +46,7 @@ from distjob.rules.history import (
 )
 from distjob.rules.history_codec import ALL_VMS, StoredHistory
 from distjob.rules.reserved import HISTORIES
-from distjob.rules.ticket import AsyncHolder, Left, Ticket
+from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
 from distjob.store import Entry, Versioned
 
 WRITE_DELAY = 1.0
@@ -244,7 +244,9 @@ def _present_entries(vm: str) -> Op[list[HistoryEntry]]:
     sessions = record.sessions()
     remaining = (yield from perform(Remaining(sessions))) if sessions else {}
     entries = []
-    for job in (*(holder for _, holder in record.holders()), *record.queue):
+    jobs: list[Holder | Ticket] = [holder for _, holder in record.holders()]
+    jobs += record.queue
+    for job in jobs:
         ticket = job if isinstance(job, Ticket) else job.ticket
         if isinstance(job, AsyncHolder) and job.owner_gone:
             entries.append(entry_in_record(job, Outcome(job.owner_gone)))

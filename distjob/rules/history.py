@@ -39,9 +39,9 @@ class HistorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     queries: Annotated[bool, msgspec.Meta(description="Whether to record query jobs.")] = True
 
     def __post_init__(self) -> None:
-        if not (isinstance(self.keep, int) and 1 <= self.keep <= MAX_KEEP):
+        if type(self.keep) is not int or not 1 <= self.keep <= MAX_KEEP:
             raise BadRequest(f"keep must be a whole number from 1 to {MAX_KEEP}, got {self.keep!r}")
-        if not (isinstance(self.max_age, int | float) and 1 <= self.max_age <= 1e9):
+        if type(self.max_age) not in (int, float) or not 1 <= self.max_age <= 1e9:
             raise BadRequest(f"max_age must be from 1 to 1e9 seconds, got {self.max_age!r}")
 
 

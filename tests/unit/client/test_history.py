@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from distjob import (
+    BackendUnavailable,
     BadRequest,
     Client,
     ConfigError,
@@ -207,6 +208,37 @@ def test_a_controller_that_reports_its_own_loss_leaves_no_gap(server) -> None:
     with Client(MemoryStore(server)) as reader:
         assert outcomes(reader) == [("cut off", "lost"), ("next", "ended")]
         assert reader.history("vm").gaps == ()
+
+
+def test_a_removal_whose_reply_is_lost_is_recorded(server) -> None:
+    class LosingReply(MemoryStore):
+        armed = True
+
+        def commit(self, vm: str, *args: Any) -> Any:
+            reply = super().commit(vm, *args)
+            if self.armed and b'"dead"' not in (server.read("vm").value or b""):
+                self.armed = False
+                raise BackendUnavailable("no reply", unanswered=True)
+            return reply
+
+    store = LosingReply(server)
+    with Client(MemoryStore(server)) as dead, Client(store, history=True) as jobs:
+        lease = dead.begin("vm", "modify", api="dead")
+        server.close_session(dead._state.session.id)
+        jobs.begin("vm", "modify", api="next").end()
+        assert (store.armed, outcomes(jobs)) == (False, [("dead", "lost"), ("next", "ended")])
+        until(lambda: lease.lost)
+
+
+@pytest.mark.parametrize(("vms", "seconds"), [(30, 2.0), (300, 5.0)])
+@pytest.mark.usefixtures("no_background_writes")
+def test_entries_of_many_vms_are_collected_for_longer(server, monkeypatch, vms, seconds) -> None:
+    with Client(MemoryStore(server), history=True) as jobs:
+        for number in range(vms):
+            jobs.begin(f"vm-{number}", "modify").end()
+        monkeypatch.setattr(history_ops, "WRITE_DELAY", 1.0)
+        loop = history_ops.history_loop(jobs._state)
+        assert next(loop).seconds + next(loop).seconds == seconds
 
 
 def test_an_orphan_that_was_discarded_without_a_report_is_no_longer_present(server, now) -> None:
