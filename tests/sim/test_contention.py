@@ -17,6 +17,7 @@ from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Append, Commit, Effect, Op, Read, Wait, perform
 from distjob.rules.codec import decode
 from distjob.rules.jobs import Job
+from distjob.store import Reply, Stale
 from distjob.testing.sim import workload
 from distjob.testing.sim.machine import Machine, Task
 from distjob.testing.sim.network import Network, Request
@@ -79,11 +80,14 @@ class Contender(Worker):
         rounds: int,
         hold: float,
         grants: list[Grant],
+        *,
+        max_pause: float,
     ) -> None:
         super().__init__(world, machine)
         self.rounds = rounds
         self.hold_seconds = hold
         self.grants = grants
+        self.max_pause = max_pause
 
     def run(self, rounds: Iterator[int]) -> Op[None]:
         yield from perform(Wait(START_TIME))
@@ -94,6 +98,8 @@ class Contender(Worker):
                 self.grants.append(Grant(self.sim.now, requested_at, self.machine.name))
                 yield from perform(Wait(self.hold_seconds))
                 yield from self.end(lease)
+            if self.max_pause:
+                yield from self.pause(self.max_pause)
 
 
 @pytest.fixture
@@ -108,14 +114,14 @@ def world(seed: int, speed: str, monkeypatch: pytest.MonkeyPatch) -> RandomSimul
 
 
 def start_contenders(
-    world: RandomSimulation, client_count: int, rounds: int, hold: float
+    world: RandomSimulation, client_count: int, rounds: int, hold: float, max_pause: float = 0.0
 ) -> list[Grant]:
     """Start the clients, and return the list to which they will append their grants."""
     grants: list[Grant] = []
     for number in range(client_count):
         machine = workload.start_client(world)
         machine.name = f"player {number}"
-        contender = Contender(world, machine, rounds, hold, grants)
+        contender = Contender(world, machine, rounds, hold, grants, max_pause=max_pause)
         contender.task = machine.spawn("play", contender.run(iter(range(rounds))))
     return grants
 
@@ -142,6 +148,34 @@ def test_no_client_starves_under_contention(
     grants = start_contenders(world, client_count, rounds, hold)
     world.run_until(1000.0, lambda: workload.all_workers_done(world))
     assert len(grants) == client_count * rounds
+    round_time = (grants[-1].granted_at - grants[0].granted_at) / (len(grants) - 1) * client_count
+    assert max(grant.granted_at - grant.requested_at for grant in grants) <= 1.5 * round_time
+
+
+@pytest.mark.parametrize(("speed", "seed"), [("near", 1)])
+@pytest.mark.parametrize("keeps_entries", [True, False])
+def test_newcomers_refuse_few_ends_only_if_the_store_keeps_entries(
+    world: RandomSimulation, monkeypatch: pytest.MonkeyPatch, keeps_entries: bool
+) -> None:
+    """Clients pause between jobs, so they join the queue while another one holds the job."""
+    client_count, rounds = 20, 10
+    grants = start_contenders(world, client_count, rounds, hold=0.002, max_pause=0.02)
+    for machine in world.machines:
+        machine.state.keeps_entries = keeps_entries
+    refused, commit = set[str](), world.server.commit
+
+    def counted(vm: str, expected: int, value: bytes | None, author: str, wake: Any) -> Reply:
+        reply = commit(vm, expected, value, author, wake)
+        holder = isinstance(reply, Stale) and decode(vm, reply.version, reply.value).sync
+        if holder and holder.ticket.session == author:
+            refused.add(holder.ticket.id)
+        return reply
+
+    monkeypatch.setattr(world.server, "commit", counted)
+    world.run_until(1000.0, lambda: workload.all_workers_done(world))
+    assert len(grants) == client_count * rounds
+    share = len(refused) / len(grants)
+    assert share < 0.05 if keeps_entries else share > 0.25
     round_time = (grants[-1].granted_at - grants[0].granted_at) / (len(grants) - 1) * client_count
     assert max(grant.granted_at - grant.requested_at for grant in grants) <= 1.5 * round_time
 

@@ -90,7 +90,8 @@ class BlockingChannel(Channel):
 class BlockingServer(Server):
     """A thread-safe server that reuses idle connections, the most recently used first.
 
-    The checks that redis-py's pool makes on every checkout would take a third of a command's time.
+    With redis-py's pool, a begin and end take 10 to 11 % more CPU time (redis-py 8.2; medians of
+    150 alternating rounds). That pool would also reconnect without our checks of the server.
     """
 
     channel = BlockingChannel

@@ -1,9 +1,12 @@
 """Low-level access to redis-py connections. This is the only module that uses its private names.
 
-redis-py waits for each write and parses one reply at a time. An asyncio pipeline on its public API
-reached only 73 %, 61 % and 71 % of the throughput in jobs per second with 10, 100 and 1,000 tasks.
-So `StreamWire` writes to the connection's stream directly and reads it with its own hiredis parser.
-A thread that waits on a subscription also needs the socket.
+redis-py waits for each write and parses one reply at a time. So `StreamWire` writes to the
+connection's stream directly and reads it with its own hiredis parser. On the public API, a begin
+and end take 37 to 46 % more CPU time with one task, 24 to 34 % with 10, and 18 to 26 % with 1,000
+(redis-py 8.2; medians of seven alternating rounds, in two runs).
+
+A thread that waits on a subscription needs the socket. Polling instead costs a waiter 1.3 seconds
+of CPU time a minute, not 0.05. ``_re_auth_token`` is not for speed: it reveals new credentials.
 
 tests/unit/backends/test_private_names.py checks each private name. If one is missing,
 `PublicApiWire` is used instead, and `socket_of` returns None.
