@@ -295,7 +295,8 @@ def parse_labels(vm: str, labels: object) -> msgspec.Raw:
                 f"{subject(vm)}: a label's key must be a str of 1 to {MAX_LABEL_KEY} printable"
                 f" characters, got {key!r:.80}"
             )
-        check_label(f"{subject(vm)}: the label {key!r}", value)
+        if not (isinstance(value, str) and is_label(value)):  # build the message only if needed
+            check_label(f"{subject(vm)}: the label {key!r}", value)
     return encode_labels({str(key): str(value) for key, value in labels.items()})
 
 

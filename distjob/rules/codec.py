@@ -28,7 +28,7 @@ from distjob.rules import format1
 from distjob.rules.jobs import PLAIN_JOBS, Job
 from distjob.rules.packed import PackedQueue, pack, unpack
 from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
-from distjob.rules.reserved import KEY_BYTES, RESOURCES, noun, subject
+from distjob.rules.reserved import MIN_KEY_CHARS, RESOURCES, noun, subject
 from distjob.rules.resource import MAX_PLACES, Place, ResourceRecord, terms_of
 from distjob.rules.tail import committed_at, fold, has_leaves, unnotified
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Eviction, Holder
@@ -37,8 +37,6 @@ FORMAT = 2
 _MAGIC = b"distjob/"
 _HEAD = b"distjob/%d" % FORMAT
 _PLAIN = frozenset(PLAIN_JOBS)
-_MIN_RESERVED_CHARS = KEY_BYTES // 4
-"""Shorter names are not reserved. This test saves a call for the usual VM names."""
 
 
 class _StoredRecord(
@@ -136,7 +134,7 @@ def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
             record, tail = format1.decode_body(body, committed), format1.strip_version_line(tail)
         if tail:
             record = fold(record, tail)
-        if len(vm) >= _MIN_RESERVED_CHARS and RESOURCES.name_of(vm):
+        if len(vm) >= MIN_KEY_CHARS and RESOURCES.name_of(vm):
             record = _unwrap_resource(record, committed)
     except msgspec.ValidationError as error:  # the checksum and the JSON syntax are correct
         raise RecordError(

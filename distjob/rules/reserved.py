@@ -12,6 +12,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 KEY_BYTES = 256
+MIN_KEY_CHARS = KEY_BYTES // 4
+"""Shorter names are not reserved. Testing this first saves a call for the usual VM names."""
 
 
 class KeySpace(NamedTuple):

@@ -16,7 +16,7 @@ from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state.cleanup import SWEEPER
 from distjob.protocol.state.history import HistoryBuffer
 from distjob.rules.messages import job_name
-from distjob.rules.reserved import RESOURCES
+from distjob.rules.reserved import MIN_KEY_CHARS, RESOURCES
 from distjob.rules.ticket import Ticket
 
 
@@ -42,7 +42,7 @@ class Outbox:
         name in place of its store key.
         """
         if (self.has_hooks or event.grave) and (key := getattr(event, "vm", "")) != SWEEPER:
-            if name := RESOURCES.name_of(key):
+            if len(key) >= MIN_KEY_CHARS and (name := RESOURCES.name_of(key)):
                 event = msgspec.structs.replace(event, vm=name, resource=True)
             self.events.append(event)
 
