@@ -28,7 +28,8 @@ KEY = RESOURCES.key_of("pool")
 
 
 @pytest.fixture
-def connect(clients):
+def connect(pool, clients):
+    """``pool`` comes first, so that closing the clients ends its waits after a failure."""
     return lambda name, **settings: clients(name, ttl=LONG, wait=LONG, **settings)
 
 
