@@ -4,6 +4,7 @@
 - `members`: a member, the interface of its channel, and the methods that it serves.
 - `streams`: the reader thread or task of the watch stream.
 - `channel`: calls to one member, and the choice of their connection.
-- `connection`, `dial`, `wire`: a socket's I/O, how it is opened, and gRPC on HTTP/2.
+- `connection`, `dial`: a socket's I/O, and how it is opened.
+- `wire`, `http2`: gRPC and HTTP/2, without I/O.
 - `supplied`: the grpcio channels that a user may supply instead.
 """

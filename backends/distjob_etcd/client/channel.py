@@ -28,8 +28,9 @@ from distjob.backend.world import World
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.connection import Connection, LoopConnection, ThreadConnection
 from distjob_etcd.client.dial import Dialer
+from distjob_etcd.client.http2 import Headers
 from distjob_etcd.client.members import KEEP_ALIVE, METHODS, TXN, WATCH, Metadata, Watch
-from distjob_etcd.client.wire import BUSY, REFUSED, Call, Headers
+from distjob_etcd.client.wire import BUSY, REFUSED, Call
 from distjob_etcd.faults import CANCELLED, SILENT_ADVICE, Code, Failure
 from distjob_etcd.settings import EtcdSettings
 

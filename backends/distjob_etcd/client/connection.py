@@ -214,10 +214,10 @@ class ThreadConnection(Connection):
             while (sock := self._socket) is not None:
                 self._run_commands()
                 seconds = None
-                if self.wire.pings:
+                if self.wire.http.pings:
                     answer_at = answer_at or clock.monotonic() + PING_DELAY
                     if (seconds := answer_at - clock.monotonic()) <= 0:
-                        self.wire.answer_pings()
+                        self.wire.http.answer_pings()
                         answer_at = seconds = None
                 if not self.wire.finished:
                     self._write(sock)
@@ -305,9 +305,9 @@ class LoopConnection(Connection):
         elif self._awaits_writable and not self._unsent:
             self._loop.remove_writer(sock.fileno())
         self._awaits_writable = bool(self._unsent)
-        if self.wire.pings and self._ping_timer is None:
+        if self.wire.http.pings and self._ping_timer is None:
             self._ping_timer = self._loop.call_later(PING_DELAY, self.post, self._answer_pings)
 
     def _answer_pings(self) -> None:
         self._ping_timer = None
-        self.wire.answer_pings()
+        self.wire.http.answer_pings()

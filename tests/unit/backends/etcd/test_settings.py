@@ -135,7 +135,7 @@ def test_recipe_keys_are_rejected_in_a_file_and_repr_hides_the_password(tmp_path
 def test_settings_and_promises_load_without_grpcio() -> None:
     script = (
         "import sys\n"
-        "sys.modules['grpc'] = sys.modules['h2'] = sys.modules['google.protobuf'] = None\n"
+        "sys.modules['grpc'] = sys.modules['hpack'] = sys.modules['google.protobuf'] = None\n"
         "from distjob_etcd import backend\n"
         "backend.settings(); print(sorted(backend.promises))\n"
     )

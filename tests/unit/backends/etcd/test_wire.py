@@ -176,7 +176,7 @@ def test_call_that_stays_open_ends_its_side_after_the_response() -> None:
 
 def test_connection_is_retired_when_its_stream_ids_run_out() -> None:
     peer = Peer()
-    peer.wire._http.highest_outbound_stream_id = 2**31 - 1
+    peer.wire.http.next_stream_id = 2**31 + 1
     peer.start("call")
     assert peer.results == {"call": [REFUSED]}
     assert peer.wire.finished
