@@ -1,8 +1,9 @@
 """The etcd backend, for etcd 3.4 or later: ``pip install distjob-vm[etcd]``.
 
-A commit is one etcd transaction. A session is an etcd lease with two keys attached to it. A
-record's version is derived from etcd's revision. `distjob_etcd.layout` describes the keys, and
-`distjob_etcd.source` implements the store operations.
+A commit is one etcd transaction, and concurrent commits of different VMs can share a request. A
+session is an etcd lease with two keys attached to it. A record's version is derived from etcd's
+revision. `distjob_etcd.layout` describes the keys, and `distjob_etcd.source` implements the store
+operations.
 
 The guarantees hold as long as a majority of the members keeps its disks. A cluster that is restored
 from a snapshot loses all later writes. Versions, and therefore fencing tokens, then go backwards

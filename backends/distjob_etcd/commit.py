@@ -21,6 +21,7 @@ from distjob.backend.settling import FIRST
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Gone, Reply, Settled, Stale, Versioned
 from distjob_etcd import rpc_pb2 as rpc
+from distjob_etcd.client.members import GroupKey
 from distjob_etcd.guarantees import MAX_VALUE_BYTES
 from distjob_etcd.layout import (
     MAX_SESSIONS_PER_TXN,
@@ -68,6 +69,13 @@ class Commit(NamedTuple):
     def revision(self) -> int:
         """The expected etcd revision of the VM's last write; 0 if the VM should have no record."""
         return self.expected - self.layout.base if self.expected != ABSENT else 0
+
+    @property
+    def group_key(self) -> GroupKey | None:
+        """The key for group commit; None if the commit writes a session's key, as others may."""
+        if self.wake or (self.value is None and self.expected == ABSENT):
+            return None
+        return GroupKey(self.vm, self.value is not None)
 
     def request(self) -> rpc.TxnRequest:
         """Build the transaction.

@@ -193,6 +193,11 @@ class Failure(NamedTuple):
         return self.rejected and "request is too large" in self.text
 
     @property
+    def too_many_operations(self) -> bool:
+        """Whether a transaction exceeded the server's ``--max-txn-ops``."""
+        return self.rejected and "too many operations" in self.text
+
+    @property
     def response_too_large(self) -> bool:
         """Whether the response exceeded the size limit of the user's channel and was discarded."""
         return self.code is Code.RESOURCE_EXHAUSTED and "larger than max" in self.text

@@ -198,11 +198,12 @@ class EtcdSource:
         """Compare and set the VM's record; see `distjob.store.Store.commit`."""
         if author in self._lost_sessions:
             return Gone(frozenset({author}))
+        # The number is read now, so `settle` also covers a commit that still waits for its group.
         number, deadline = self._settle_numbers.of(author), self.cluster.deadline()
         commit = Commit(self._layout, vm, expected, value, author, wake, number)
         try:
             response = await self.cluster.request(
-                TXN, commit.request(), change=True, deadline=deadline
+                TXN, commit.request(), change=True, deadline=deadline, group_key=commit.group_key
             )
         except EtcdFault as fault:
             if fault.failure.quota_exceeded:

@@ -5,6 +5,7 @@
 - `streams`: the reader thread or task of the watch stream.
 - `channel`: calls to one member, and the choice of their connection.
 - `connection`, `dial`: a socket's I/O, and how it is opened.
-- `wire`, `http2`: gRPC and HTTP/2, without I/O.
+- `group`: sends concurrent transactions in one request.
+- `call`, `wire`, `http2`: gRPC and HTTP/2, without I/O.
 - `supplied`: the grpcio channels that a user may supply instead.
 """

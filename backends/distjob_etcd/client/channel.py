@@ -3,10 +3,12 @@
 distjob speaks gRPC itself instead of through grpcio, whose C threads make child processes abort or
 hang after a fork. `distjob_etcd.client.supplied` adapts the grpcio channels that a user supplies.
 
-A request is sent at most once. It moves to a new connection only if the old one certainly did not
-process it. After a request has timed out, all connections to the member are retired, so that the
-next request resolves the name, reads the TLS files and connects again. Other requests in flight
-keep their own timeouts.
+A request is sent again only if it was certainly not processed: on a new connection if the old one
+refused it, or alone if etcd rejected its group.
+
+After a request has timed out, all connections to the member are retired, so that the next request
+resolves the name, reads the TLS files and connects again. Other requests in flight keep their own
+timeouts.
 
 Jobs use only transactions. All other requests, which include renewals, are urgent: they are sent
 first, and get a separate connection if the shared one has no free stream.
@@ -15,9 +17,9 @@ first, and get a separate connection if the shared one has no free stream.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import queue
 import threading
+from collections import deque
 from functools import partial
 from typing import Any
 
@@ -26,16 +28,18 @@ from google.protobuf.message import DecodeError
 from distjob import clock
 from distjob.backend.world import World
 from distjob_etcd import rpc_pb2 as rpc
+from distjob_etcd.client.call import Call
 from distjob_etcd.client.connection import Connection, LoopConnection, ThreadConnection
 from distjob_etcd.client.dial import Dialer
+from distjob_etcd.client.group import SEND_ALONE
 from distjob_etcd.client.http2 import Headers
-from distjob_etcd.client.members import KEEP_ALIVE, METHODS, TXN, WATCH, Metadata, Watch
-from distjob_etcd.client.wire import BUSY, REFUSED, Call
+from distjob_etcd.client.members import KEEP_ALIVE, METHODS, TXN, WATCH, GroupKey, Metadata, Watch
+from distjob_etcd.client.wire import BUSY, REFUSED
 from distjob_etcd.faults import CANCELLED, SILENT_ADVICE, Code, Failure
 from distjob_etcd.settings import EtcdSettings
 
 _ATTEMPTS = 4
-"""The most connections that are tried for a request that each of them refuses."""
+"""The most attempts to send a request that is refused each time."""
 _CLOSED = Failure(Code.CANCELLED, "the channel was closed", before_send=True)
 
 
@@ -54,20 +58,33 @@ class _ThreadResults:
 
 
 class _TaskResults:
-    """The results of one call, for which a task waits."""
+    """The results of one call, for which a task waits.
+
+    An `asyncio.Queue` has ten objects, which the garbage collector would visit for every call.
+    """
+
+    __slots__ = ("_results", "_waiter")
 
     def __init__(self) -> None:
-        self._results: asyncio.Queue[bytes | Failure | None] = asyncio.Queue()
-        self.put = self._results.put_nowait
+        self._results: deque[bytes | Failure | None] = deque()
+        self._waiter: asyncio.Future[None] | None = None
+
+    def put(self, result: bytes | Failure | None) -> None:
+        self._results.append(result)
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
     async def get(self, seconds: float | None) -> bytes | Failure | None:
-        if seconds is None:
-            return await self._results.get()
-        timer = asyncio.get_running_loop().call_later(seconds, self.put, None)
-        try:
-            return await self._results.get()
-        finally:
-            timer.cancel()
+        if not self._results:
+            loop = asyncio.get_running_loop()
+            self._waiter = loop.create_future()
+            timer = None if seconds is None else loop.call_later(seconds, self.put, None)
+            try:
+                await self._waiter
+            finally:
+                if timer is not None:
+                    timer.cancel()
+        return self._results.popleft()
 
 
 class Http2Channel:
@@ -85,7 +102,14 @@ class Http2Channel:
         """The shared connection, and the others that still have calls in flight."""
         self._closed = False
 
-    async def call(self, method: str, request: Any, timeout: float, metadata: Metadata) -> Any:
+    async def call(
+        self,
+        method: str,
+        request: Any,
+        timeout: float,
+        metadata: Metadata,
+        group_key: GroupKey | None = None,
+    ) -> Any:
         """Send ``request`` once, and return the response or a `Failure`."""
         deadline = clock.monotonic() + timeout
         headers, message = self._headers(method, metadata), request.SerializeToString()
@@ -95,11 +119,11 @@ class Http2Channel:
             if (connection := self._connection(separate=separate)) is None:
                 return _CLOSED
             results = self._results_class()
-            call = Call(headers, results.put, message, urgent=method != TXN)
+            call = Call(headers, results.put, message, urgent=method != TXN, group_key=group_key)
             call.stays_open = method == KEEP_ALIVE
             outcome = None
             try:
-                connection.post(partial(connection.wire.start, call))
+                connection.post(partial(connection.wire.start, call), gather=group_key is not None)
                 outcome = await results.get(max(0.0, deadline - clock.monotonic()))
             finally:
                 if outcome is None:
@@ -108,7 +132,9 @@ class Http2Channel:
                     connection.close()
             if outcome is None:
                 return self._timed_out(connection, timeout, sent=sent)
-            if (result := outcome) is not REFUSED and result is not BUSY:
+            if (result := outcome) is SEND_ALONE:
+                group_key = None
+            elif result is not REFUSED and result is not BUSY:
                 break
             if clock.monotonic() >= deadline:
                 return self._timed_out(connection, timeout, sent=False)
@@ -210,6 +236,7 @@ def _cancel(connection: Connection, call: Call) -> bool:
 def _decode(response_type: Any, result: bytes | Failure | None) -> Any:
     if not isinstance(result, bytes):
         return result
-    with contextlib.suppress(DecodeError):
+    try:
         return response_type.FromString(result)
-    return Failure(Code.INTERNAL, f"the reply is not a valid {response_type.__name__}")
+    except DecodeError:
+        return Failure(Code.INTERNAL, f"the reply is not a valid {response_type.__name__}")

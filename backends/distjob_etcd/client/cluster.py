@@ -20,7 +20,16 @@ from distjob.backend.world import World
 from distjob.deadline import left
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.channel import Http2Channel
-from distjob_etcd.client.members import AUTHENTICATE, RANGE, STATUS, TXN, Member, Metadata, shuffled
+from distjob_etcd.client.members import (
+    AUTHENTICATE,
+    RANGE,
+    STATUS,
+    TXN,
+    GroupKey,
+    Member,
+    Metadata,
+    shuffled,
+)
 from distjob_etcd.faults import NO_LEADER, PREFIX, EtcdFault, Failure
 from distjob_etcd.settings import EtcdRecipe, EtcdSettings
 
@@ -131,6 +140,7 @@ class Cluster:
         idempotent: bool = False,
         deadline: float = 0.0,
         with_token: bool = True,
+        group_key: GroupKey | None = None,
     ) -> Any:
         """Send a request, with failover to other members where that is safe, and return the
         response.
@@ -142,6 +152,7 @@ class Cluster:
             idempotent: Whether the write may be resent anyway.
             deadline: Monotonic time at which to give up. Default: `timeout` from now.
             with_token: Whether to send the auth token.
+            group_key: Lets a transaction share a request with concurrent ones.
 
         Raises:
             EtcdFault: The request failed. ``made`` says whether a write may have been applied.
@@ -162,7 +173,7 @@ class Cluster:
             else:
                 metadata = self._request_metadata() if with_token else _REQUIRE_LEADER
                 timeout = per_member if idempotent else remaining
-                response = await member.channel.call(method, request, timeout, metadata)
+                response = await member.channel.call(method, request, timeout, metadata, group_key)
             if not isinstance(response, Failure):
                 member.responsive = True
                 if sent and method in (RANGE, TXN):  # other methods do not involve a quorum

@@ -99,8 +99,12 @@ class Connection(ABC):
         self.post(self.wire.retire)
 
     @abstractmethod
-    def post(self, command: Callable[[], None]) -> None:
-        """Run ``command``, which changes `wire`, in order with other commands. Never blocks."""
+    def post(self, command: Callable[[], None], *, gather: bool = False) -> None:
+        """Run ``command``, which changes `wire`, in order with other commands. Never blocks.
+
+        With ``gather``, a busy connection first runs the commands of the other callers that are
+        ready, and then writes for all of them. It never waits for a timer or for a response.
+        """
 
     @abstractmethod
     def close(self) -> None:
@@ -184,8 +188,8 @@ class ThreadConnection(Connection):
         super().__init__(dialer)
         self._commands: deque[Callable[[], None]] = deque()
 
-    def post(self, command: Callable[[], None]) -> None:
-        self._commands.append(command)
+    def post(self, command: Callable[[], None], *, gather: bool = False) -> None:  # noqa: ARG002
+        self._commands.append(command)  # the thread always runs all commands before it writes
         self._wake()
         if self.ended:  # the thread may have missed the command; the wire now only refuses calls
             self._run_commands()
@@ -245,15 +249,18 @@ class LoopConnection(Connection):
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
         self._awaits_writable = False
+        self._gathering = False
         self._ping_timer: asyncio.TimerHandle | None = None
 
-    def post(self, command: Callable[[], None]) -> None:
+    def post(self, command: Callable[[], None], *, gather: bool = False) -> None:
         # A forked child that runs its parent's loop, if only to exit, must not touch the socket.
         if os.getpid() != self._pid:
             return
         try:
             command()
-            if self.established and not self.wire.finished:
+            if gather and (self._gathering or not self.wire.idle):
+                self._gather()
+            elif self.established and not self.wire.finished:
                 self._flush()
         except BaseException:  # such as KeyboardInterrupt, which may leave the wire inconsistent
             self.close()
@@ -295,6 +302,15 @@ class LoopConnection(Connection):
             self._loop.add_reader(sock.fileno(), self.post, lambda: self._read(sock))
             self.established = True
             self.wire.receive_data(reply)
+
+    def _gather(self) -> None:
+        """Write after the tasks that are ready have run."""
+        if not self._gathering:
+            self._gathering = True
+            self._loop.call_soon(self.post, self._stop_gathering)
+
+    def _stop_gathering(self) -> None:
+        self._gathering = False
 
     def _flush(self) -> None:
         if (sock := self._socket) is None:

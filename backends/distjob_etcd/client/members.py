@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from distjob.backend.source import Fault
 from distjob_etcd import rpc_pb2 as rpc
@@ -43,6 +43,18 @@ METHODS: dict[str, tuple[Any, Any]] = {
 """The request and response types of each method."""
 
 
+class GroupKey(NamedTuple):
+    """Marks a transaction that may share a request with others; see `distjob_etcd.client.group`.
+
+    The transaction must write something if it succeeds, and nothing if it fails.
+    """
+
+    name: str
+    """The transaction writes no key that one with another name compares, reads or writes."""
+    puts: bool
+    """Whether its first operation is a put. Otherwise it only deletes."""
+
+
 class Watch(Protocol):
     """A call of etcd's streaming method Watch."""
 
@@ -59,8 +71,18 @@ class Watch(Protocol):
 class Channel(Protocol):
     """The transport to one member. On a blocking store, its coroutines never suspend."""
 
-    async def call(self, method: str, request: Any, timeout: float, metadata: Metadata) -> Any:
-        """Send ``request`` once, and return the response or a `Failure`."""
+    async def call(
+        self,
+        method: str,
+        request: Any,
+        timeout: float,
+        metadata: Metadata,
+        group_key: GroupKey | None = None,
+    ) -> Any:
+        """Send ``request`` once, and return the response or a `Failure`.
+
+        With a ``group_key``, the channel may send it in one request with other transactions.
+        """
 
     def watch(self, metadata: Metadata) -> Watch:
         """Create a watch stream, without blocking."""

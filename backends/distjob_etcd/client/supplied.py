@@ -26,7 +26,16 @@ from distjob.backend.source import Fault
 from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob_etcd import rpc_pb2 as rpc
-from distjob_etcd.client.members import KEEP_ALIVE, METHODS, STATUS, WATCH, Member, Metadata, Watch
+from distjob_etcd.client.members import (
+    KEEP_ALIVE,
+    METHODS,
+    STATUS,
+    WATCH,
+    GroupKey,
+    Member,
+    Metadata,
+    Watch,
+)
 from distjob_etcd.faults import CANCELLED, ENDED, Code, Failure, channel_closed
 
 _AIO_PIDS: set[int] = set()
@@ -126,7 +135,14 @@ class BlockingChannel:
         self._stubs = _stubs(channel)
         self._owned = owned
 
-    async def call(self, method: str, request: Any, timeout: float, metadata: Metadata) -> Any:
+    async def call(
+        self,
+        method: str,
+        request: Any,
+        timeout: float,
+        metadata: Metadata,
+        group_key: GroupKey | None = None,  # noqa: ARG002  grpcio sends each call at once
+    ) -> Any:
         """Send ``request`` and return the response or a `Failure`.
 
         Raises:
@@ -218,7 +234,14 @@ class AioChannel:
         self._calls: dict[asyncio.Future[Any], Any] = {}
         """Calls in flight, including cancelled ones that gRPC has not finished yet."""
 
-    async def call(self, method: str, request: Any, timeout: float, metadata: Metadata) -> Any:
+    async def call(
+        self,
+        method: str,
+        request: Any,
+        timeout: float,
+        metadata: Metadata,
+        group_key: GroupKey | None = None,  # noqa: ARG002  grpcio sends each call at once
+    ) -> Any:
         """Send ``request`` and return the response or a `Failure`.
 
         Raises:

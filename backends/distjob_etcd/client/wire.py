@@ -1,8 +1,8 @@
 """gRPC calls on one HTTP/2 connection, without I/O: bytes go in, bytes and results come out.
 
-`distjob_etcd.client.http2` implements HTTP/2. This module adds gRPC's message framing and status, a
-queue for calls that wait for a stream, and the rule that decides whether a failed call was sent. A
-call is reported as unsent in exactly three cases (RFC 9113, section 8.7):
+`distjob_etcd.client.http2` implements HTTP/2. This module adds gRPC's status, a queue for calls
+that wait for a stream, and the rule that decides whether a failed call was sent. A call is reported
+as unsent in exactly three cases (RFC 9113, section 8.7):
 
 - No stream was opened for it.
 - The server reset its stream with REFUSED_STREAM.
@@ -16,14 +16,14 @@ A `Wire` is not thread-safe.
 
 from __future__ import annotations
 
-import struct
-import threading
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from operator import attrgetter
 from urllib.parse import unquote
 
-from distjob_etcd.client.http2 import MAX_STREAM_ID, ErrorCode, Headers, Http2, ProtocolError
+from distjob_etcd.client.call import Call, framed, take_message
+from distjob_etcd.client.group import Group, GroupingQueue
+from distjob_etcd.client.http2 import MAX_STREAM_ID, ErrorCode, Http2, ProtocolError
 from distjob_etcd.faults import ENDED, Code, Failure
 
 REFUSED = Failure(Code.UNAVAILABLE, "the connection accepts no more requests", before_send=True)
@@ -35,51 +35,9 @@ PING_DELAY = 0.05
 request, unless its last ping is still unanswered. Answering at once makes each call a third slower.
 """
 
-_PREFIX = struct.Struct(">BI")
-"""The prefix of a gRPC message: whether it is compressed, and its length."""
 _IS_URGENT = attrgetter("urgent")
 _MAX_CALLS = 256
 """The most calls in flight, except urgent ones, which must not queue behind them in the server."""
-
-
-class Call:
-    """One gRPC call.
-
-    Args:
-        headers: The request headers.
-        deliver: Receives each response message, or the `Failure` that ends the call. A unary call
-            gets only one of them. It must not block.
-        request: The message of a unary call, or None for a streaming call.
-        urgent: Whether the call takes priority over others.
-    """
-
-    def __init__(
-        self,
-        headers: Headers,
-        deliver: Callable[[bytes | Failure], None],
-        request: bytes | None,
-        *,
-        urgent: bool,
-    ) -> None:
-        self.headers = headers
-        self.deliver = deliver
-        self.urgent = urgent
-        self.unary = request is not None
-        self.stays_open = False
-        """Whether a unary call ends its request side only after the response has arrived."""
-        self.stream_id = 0
-        self.outgoing = bytearray(b"" if request is None else _framed(request))
-        self.incoming = bytearray()
-        self.response_headers: dict[bytes, bytes] = {}
-        self._unclaimed = threading.Lock()
-
-    def claim(self) -> bool:
-        """Return True to the first caller only. Thread-safe.
-
-        The wire claims a call before it sends anything. So a caller that gives up and wins the
-        claim knows that the call is never sent.
-        """
-        return self._unclaimed.acquire(blocking=False)
 
 
 class Wire:
@@ -89,8 +47,10 @@ class Wire:
         self.http = Http2()
         self.refusal: Failure | None = None
         """The result of every new call, once the connection accepts no more."""
-        self._waiting: deque[Call] = deque()
-        """Calls without a stream. Urgent ones are in front."""
+        self._urgent: deque[Call] = deque()
+        """Urgent calls without a stream."""
+        self._waiting = GroupingQueue()
+        """The other calls without a stream."""
         self._active: dict[int, Call] = {}
         self._sending: dict[int, Call] = {}
         """Active calls with data that has not been sent, usually because of flow control."""
@@ -114,19 +74,26 @@ class Wire:
         elif call.unary and 0 < self.http.stream_limit <= len(self._active):
             call.deliver(BUSY)
         else:
-            self._waiting.appendleft(call)
+            self._urgent.append(call)
 
     def send(self, call: Call, message: bytes) -> None:
         """Queue a message of a streaming call."""
-        call.outgoing += _framed(message)
+        call.outgoing += framed(message)
         if call.stream_id in self._active:
             self._sending[call.stream_id] = call
 
     def cancel(self, call: Call) -> None:
-        """Forget ``call``, which its caller has tried to claim, and reset its stream."""
-        if self._active.pop(call.stream_id, None) is not None:
-            self._sending.pop(call.stream_id, None)
-            self.http.reset(call.stream_id)
+        """Forget ``call``, which its caller has tried to claim, and reset its stream.
+
+        The stream of a group is reset only when all its members are cancelled.
+        """
+        if (owner := self._active.get(call.stream_id)) is None:
+            return
+        if isinstance(owner, Group) and owner is not call and owner.leave(call):
+            return
+        del self._active[call.stream_id]
+        self._sending.pop(call.stream_id, None)
+        self.http.reset(call.stream_id)
 
     def retire(self) -> None:
         """Accept no more calls and end the streaming ones. Unary calls in flight may finish."""
@@ -145,12 +112,17 @@ class Wire:
 
     def data_to_send(self) -> bytes:
         """Start the waiting calls that the server's limits allow, and return the bytes to send."""
-        while self._waiting and self._has_room(self._waiting[0]):
+        limit = self.http.stream_limit
+        while len(self._active) < limit and (
+            self._urgent or (self._waiting.batches and len(self._active) < _MAX_CALLS)
+        ):
             if self.http.next_stream_id > MAX_STREAM_ID:  # after 2**30 calls
                 self.retire()
-            elif (call := self._waiting.popleft()).claim():
-                call.stream_id = stream_id = self.http.open_stream(call.headers)
-                self._active[stream_id] = self._sending[stream_id] = call
+            elif not self._urgent:
+                if (call := self._waiting.take()) is not None:
+                    self._open(call)
+            elif (call := self._urgent.popleft()).claim():
+                self._open(call)
         if self._sending:
             for call in sorted(self._sending.values(), key=_IS_URGENT, reverse=True):
                 last = call.unary and not call.stays_open
@@ -166,14 +138,19 @@ class Wire:
         except ProtocolError as error:
             self.fail(Failure(Code.INTERNAL, f"the server violated HTTP/2: {error}"))
 
-    def _has_room(self, call: Call) -> bool:
-        limit = self.http.stream_limit
-        return len(self._active) < (limit if call.urgent else min(limit, _MAX_CALLS))
+    def _open(self, call: Call) -> None:
+        call.stream_id = stream_id = self.http.open_stream(call.headers)
+        self._active[stream_id] = self._sending[stream_id] = call
+        if isinstance(call, Group):
+            for member in call.members:
+                member.stream_id = stream_id
 
     def _refuse(self, refusal: Failure) -> None:
         self.refusal = self.refusal or refusal
-        while self._waiting:
-            self._waiting.popleft().deliver(self.refusal)
+        while self._urgent:
+            self._urgent.popleft().deliver(self.refusal)
+        for call in self._waiting.drain():
+            call.deliver(self.refusal)
 
     # -- The `distjob_etcd.client.http2.Listener` interface ---------------------------------------
 
@@ -185,7 +162,7 @@ class Wire:
         call = self._active[stream_id]
         call.incoming += data
         while (call.stays_open or not call.unary) and (
-            message := _take_message(call.incoming)
+            message := take_message(call.incoming)
         ) is not None:
             call.deliver(message)
             if call.stays_open:  # the caller has its result, and the server now ends the stream
@@ -211,23 +188,6 @@ class Wire:
                 call.deliver(REFUSED)
 
 
-def _framed(message: bytes) -> bytes:
-    return _PREFIX.pack(0, len(message)) + message
-
-
-def _take_message(buffer: bytearray) -> bytes | None:
-    """Remove the first message from ``buffer`` and return it; None if it is incomplete."""
-    if len(buffer) < _PREFIX.size:
-        return None
-    compressed, size = _PREFIX.unpack_from(buffer)
-    end = _PREFIX.size + size
-    if compressed or len(buffer) < end:  # this client offers no compression
-        return None
-    message = bytes(buffer[_PREFIX.size : end])
-    del buffer[:end]
-    return message
-
-
 def _result(call: Call) -> bytes | Failure:
     """Return the response or the failure of a call whose stream the server has ended."""
     headers = call.response_headers
@@ -242,6 +202,6 @@ def _result(call: Call) -> bytes | Failure:
         return Failure.from_status(Code(int(status)) if known else Code.UNKNOWN, text)
     if not call.unary:
         return ENDED
-    if (message := _take_message(call.incoming)) is None:
+    if (message := take_message(call.incoming)) is None:
         return Failure(Code.INTERNAL, "the reply contains no complete message")
     return message

@@ -23,7 +23,7 @@ from distjob.config import load, open_backend, open_backend_async
 from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.client.channel import Http2Channel
-from distjob_etcd.client.members import ALARM, MEMBERS, STATUS, Metadata
+from distjob_etcd.client.members import ALARM, MEMBERS, STATUS
 from distjob_etcd.faults import Code, Failure
 from support.backends.etcd import open_etcd
 from support.servers import EtcdCluster, EtcdNode
@@ -140,13 +140,12 @@ def test_store_opens_if_only_root_may_list_the_members(
         channel: Http2Channel,
         method: str,
         request: Any,
-        seconds: float,
-        metadata: Metadata,
+        *args: Any,
     ) -> Any:
         called_methods.add(method)
         if method in (STATUS, MEMBERS, ALARM):
             return Failure(Code.PERMISSION_DENIED, "etcdserver: permission denied")
-        return await call(channel, method, request, seconds, metadata)
+        return await call(channel, method, request, *args)
 
     monkeypatch.setattr(Http2Channel, "call", denying_call)
     settings = EtcdSettings(endpoints=tuple(etcd_cluster.endpoints), timeout=5.0)

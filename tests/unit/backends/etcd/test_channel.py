@@ -14,11 +14,11 @@ from distjob.backend.tasks import Tasks
 from distjob.backend.threads import Threads
 from distjob_etcd import EtcdSettings
 from distjob_etcd import rpc_pb2 as rpc
+from distjob_etcd.client.call import Call
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.connection import LoopConnection
 from distjob_etcd.client.dial import Dialer
 from distjob_etcd.client.members import TXN
-from distjob_etcd.client.wire import Call
 from distjob_etcd.faults import Code, Failure
 
 LONG = 30.0

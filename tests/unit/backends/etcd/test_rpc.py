@@ -6,6 +6,8 @@ and the next. To regenerate the code:
 
     pip install grpcio-tools==1.62.3
     cd backends && python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. distjob_etcd/rpc.proto
+
+Then restore the comments for ruff and mypy in the first lines of both files.
 """
 
 from __future__ import annotations

@@ -11,7 +11,9 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes
 
-from distjob_etcd.client.wire import BUSY, REFUSED, Call, Wire
+from distjob_etcd.client.call import Call
+from distjob_etcd.client.members import GroupKey
+from distjob_etcd.client.wire import BUSY, REFUSED, Wire
 from distjob_etcd.faults import ENDED, Code, Failure
 
 HEADERS = ((":method", "POST"), (":scheme", "http"), (":path", "/x"), (":authority", "etcd"))
@@ -180,3 +182,57 @@ def test_connection_is_retired_when_its_stream_ids_run_out() -> None:
     peer.start("call")
     assert peer.results == {"call": [REFUSED]}
     assert peer.wire.finished
+
+
+# -- groups; tests/fault/etcd/test_groups.py has the tests on a real server -----------------------
+
+
+def start_group(peer: Peer, *names: str) -> list[Call]:
+    """Start a transaction for each name, before the wire can send any of them."""
+    calls = []
+    for name in names:
+        deliver = peer.results.setdefault(name, []).append
+        key = GroupKey(name, puts=False)
+        calls.append(Call(HEADERS, deliver, b"", urgent=False, group_key=key))
+        peer.wire.start(calls[-1])
+    peer.exchange()
+    return calls
+
+
+def test_single_transaction_is_sent_unchanged() -> None:
+    peer = Peer()
+    start_group(peer, "alone")
+    sent = [event.data for event in peer.seen if isinstance(event, events.DataReceived)]
+    assert sent == [framed(b"")]
+
+
+def test_stream_of_a_group_is_reset_when_its_last_member_is_cancelled() -> None:
+    peer = Peer()
+    first, last = start_group(peer, "first", "last")
+    peer.wire.retire()
+    peer.wire.cancel(first)
+    peer.exchange()
+    assert (peer.streams(events.StreamReset), peer.wire.finished) == ([], False)
+    peer.wire.cancel(last)
+    peer.exchange()
+    assert (peer.streams(events.StreamReset), peer.wire.finished) == ([last.stream_id], True)
+
+
+def test_goaway_refuses_all_members_of_a_later_group() -> None:
+    peer = Peer()
+    start_group(peer, "first", "last")
+    peer.wire.receive_data(goaway(0))
+    assert peer.results == {"first": [REFUSED], "last": [REFUSED]}
+    assert peer.wire.finished
+
+
+@pytest.mark.parametrize(
+    "reply", [b"\xff", b"", b"\x1a\x02\x22\x00"], ids=["invalid", "empty", "one response"]
+)
+def test_reply_that_does_not_match_the_group_leaves_all_outcomes_unknown(reply: bytes) -> None:
+    peer = Peer()
+    peer.reply(start_group(peer, "first", "last")[0], framed(reply))
+    [failure] = peer.results["first"]
+    assert isinstance(failure, Failure)
+    assert not failure.unchanged
+    assert peer.results["last"] == [failure]
