@@ -67,7 +67,10 @@ Entry = tuple[str, Versioned | Unreadable]
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """Commit reply: success. ``version`` is larger than all earlier versions in the store."""
+    """Commit reply: success. ``version`` is larger than all earlier versions in the store.
+
+    Concurrent commits of different VMs may get the same version.
+    """
 
     version: int
 

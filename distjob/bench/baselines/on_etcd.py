@@ -18,7 +18,7 @@ _CLEAR_TIMEOUT = 60.0
 class EtcdBaseline:
     """The `distjob.bench.baselines.Baseline` for etcd."""
 
-    library = "h2"
+    library = "hpack"
 
     def __init__(self, settings: Settings) -> None:
         self._world = Threads()

@@ -18,7 +18,7 @@ import pytest
 import redis.asyncio
 
 ROOT = Path(__file__).parents[3]
-LIBRARIES = {"distjob_redis": "redis", "distjob_zookeeper": "kazoo", "distjob_etcd": "h2"}
+LIBRARIES = {"distjob_redis": "redis", "distjob_zookeeper": "kazoo", "distjob_etcd": "hpack"}
 _PRIVATE_NAME = re.compile(r"""(?<!self)(?:\.|["'])(_[a-z]\w*)""")
 
 
