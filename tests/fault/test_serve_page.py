@@ -24,6 +24,7 @@ from distjob.store import ABSENT, Committed
 from support.cli import invoke
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
 from support.leases import keep
+from support.page import FIND_LOW_CONTRAST, click_when_present, find, sign_in, text
 from support.wait import until
 
 BUSY = 2_000
@@ -111,22 +112,6 @@ def row_count(browser: Any) -> int:
     return browser.execute_script("return document.querySelectorAll('#vms > li').length")
 
 
-def text(browser: Any, css: str) -> str:
-    return browser.execute_script(
-        "return document.querySelector(arguments[0])?.textContent ?? ''", css
-    )
-
-
-def find(browser: Any, css: str) -> Any:
-    return browser.find_element(By.CSS_SELECTOR, css)
-
-
-def click_when_present(browser: Any, css: str) -> None:
-    """Wait until the element exists, then click it."""
-    until(lambda: browser.find_elements(By.CSS_SELECTOR, css))
-    find(browser, css).click()
-
-
 def filter_rows(browser: Any, words: str, count: int = 1) -> None:
     """Type ``words`` into the filter, and wait until ``count`` rows remain."""
     field = find(browser, "#filter")
@@ -154,28 +139,6 @@ def test_page_loads_quickly_fits_the_screen_and_has_enough_contrast(
     assert (brightness(background) > brightness(foreground)) == (scheme == "light")
     assert page.execute_script(FIND_LOW_CONTRAST) == []
     save_screenshot(page, f"serve-{width}-{scheme}")
-
-
-FIND_LOW_CONTRAST = """
-const luminance = (colour) => {
-  const parts = colour.match(/[0-9.]+/g).slice(0, 3).map((part) => part / 255);
-  const [r, g, b] = parts.map((c) => (c <= 0.04045 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4));
-  return 0.2126 * r + 0.7152 * g + 0.0722 * b;
-};
-const background = (element) => {
-  const colour = getComputedStyle(element).backgroundColor;
-  return colour.startsWith("rgba(0, 0, 0, 0") ? background(element.parentElement) : colour;
-};
-const failures = [];
-for (const element of document.querySelectorAll("body *")) {
-  const hasText = [...element.childNodes].some((node) => node.nodeType === 3 && node.data.trim());
-  if (!hasText || !element.checkVisibility()) continue;
-  const [a, b] = [getComputedStyle(element).color, background(element)].map(luminance).sort();
-  if ((b + 0.05) / (a + 0.05) < 4.5) failures.push(`${element.className} ${element.textContent}`);
-}
-return [...new Set(failures)];
-"""
-"""A script that returns the texts whose contrast is below 4.5, the minimum of WCAG 2.2 (1.4.3)."""
 
 
 def brightness(colour: str) -> int:
@@ -334,11 +297,6 @@ def test_signed_in_user_can_abort_a_job(page: Any, env: PageEnv) -> None:
     assert [
         message for message in log_messages if "401" not in message
     ] == []  # The wrong token causes a 401.
-
-
-def sign_in(browser: Any, token: str) -> None:
-    find(browser, "#account").click()
-    find(browser, "#token").send_keys(token, Keys.ENTER)
 
 
 def test_signed_in_user_can_evict_a_job(page: Any, env: PageEnv) -> None:

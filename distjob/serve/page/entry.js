@@ -32,11 +32,12 @@ export const describe = (entry) =>
 
 export function details(entry) {
   const times = { requested: entry.requested, granted: entry.granted, [entry.left]: entry.left_at, ended: entry.ended };
-  const facts = Object.entries(times).filter(([, time]) => time !== null).map(([name, time]) => `${name} ${dateTime(time, true)}`);
+  const moments = Object.entries(times).filter(([, time]) => time !== null).map(([name, time]) => `${name} ${dateTime(time, true)}`);
+  const facts = [...moments, `waited ${waited(entry)}`, ...(held(entry) ? [`held ${held(entry)}`, `token ${entry.token}`] : [])];
   return [
     element("p", {}, element("strong", {}, entry.job), " ", api(entry), " of ", element("b", {}, entry.controller), " ", process(entry)),
-    element("p", {}, symbol(entry.outcome), entry.summary, " ", note(`waited ${waited(entry)}${held(entry) ? `, held ${held(entry)}, token ${entry.token}` : ""}`)),
-    element("p", {}, note(facts.join(" · "))),
+    element("p", {}, symbol(entry.outcome), entry.summary),
+    element("p", {}, ...facts.map((fact) => element("small", { class: "fact" }, `${fact} `))),
   ];
 }
 

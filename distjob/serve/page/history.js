@@ -27,12 +27,12 @@ async function load() {
   const { signal } = (request = new AbortController());
   $("trouble").hidden = $("result").hidden = $("json").hidden = true;
   data = null;
+  $("show").textContent = query.get("vm") ? "Loading" : "Show";
   if (!query.get("vm")) return $("vm").focus();
   document.title = `${query.get("vm")} – history – distjob`;
   if (query.has("since") || query.has("at")) query.set("tz", ZONE);
   // The name is a parameter, because a browser would remove the names "." and ".." from a path.
   $("json").href = `v1/history?${query}`;
-  $("show").textContent = "Loading";
   const body = await fetch($("json").href, { signal })
     .then((response) => response.json())
     .catch(() => ({ error: "distjob serve is not responding" }));
@@ -63,7 +63,7 @@ function show(body) {
   $("rows").replaceChildren(...entries.map((entry) => (entry.row = tableRow(entry, () => showEntry(entry)))));
   $("legend").replaceChildren(...legend());
   selected = [];
-  whole = around([...entries, ...body.gaps], 0.02);
+  whole = around(body.until === null ? [...entries, ...body.gaps] : entries, 0.02);
   // An entry that began long before "since" must not make the requested period small.
   setView(body.until === null && body.since > whole.from ? { ...whole, from: body.since } : whole);
 }
@@ -74,7 +74,7 @@ function legend() {
     ["waiting", "waiting"],
     data.entries.some((entry) => entry.left_at !== null) && ["ownerless-time", "without an owner"],
     data.gaps.length > 0 && ["gap", "entries may be missing"],
-    data.until !== null && ["band", "the time in At"],
+    data.until !== null && ["band", "the entered time"],
   ];
   const outcomes = [...new Set(data.entries.map((entry) => entry.outcome))].filter(symbol);
   return [
@@ -108,7 +108,7 @@ function setView({ from, to }) {
 
 // Zoom around the selection if it is visible, and otherwise around the middle.
 function zoom(factor) {
-  const [from, to] = [Math.max(selected[0]?.start, view.from), Math.min(selected[0]?.end, view.to)];
+  const [from, to] = [Math.max(selected[0]?.start, view.from), Math.min(selected.at(-1)?.end, view.to)];
   const middle = from <= to ? (from + to) / 2 : (view.from + view.to) / 2;
   const half = ((view.to - view.from) * factor) / 2;
   setView({ from: middle - half, to: middle + half });
@@ -130,7 +130,7 @@ function select(entries, preferredBar) {
     mark(bar, current.includes(bar));
     bar.tabIndex = bar === tabStop ? 0 : -1;
   }
-  const hint = entries.length ? `${plural(entries.length, "short request")}. Zoom in to see each one.` : "Select a bar for its details, and select it again to zoom in. The arrow keys, + and − also work.";
+  const hint = entries.length ? `${plural(entries.length, "short request")}. Zoom in to see each one.` : "Select a bar for its details, and again to zoom in. Keys: ← and → select, + and − zoom.";
   $("details").replaceChildren(...(entries.length === 1 ? details(entries[0]) : [element("small", {}, hint)]));
   return tabStop;
 }
@@ -162,7 +162,11 @@ function onClick(event) {
   if (!bar) return;
   const zoomsIn = bar.entries.length > 1 || bar.hasAttribute("aria-current");
   select(bar.entries, bar);
-  if (zoomsIn) setView(around(bar.entries, 0.15));
+  if (!zoomsIn) return;
+  const wanted = around(bar.entries, 0.15);
+  // A group that fills the timeline needs a higher zoom to separate its entries.
+  if (bar.entries.length > 1 && wanted.to - wanted.from > (view.to - view.from) / 2) zoom(1 / 3);
+  else setView(wanted);
 }
 
 // Dragging the mouse over the timeline zooms in on that period.

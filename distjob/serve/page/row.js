@@ -57,7 +57,7 @@ function vmName(vm) {
 function resourceName(resource) {
   const { holders, limit, exclusive, unreadable } = resource;
   const use = exclusive ? "held exclusively" : limit === null ? `${plural(holders.length, "holder")}, no limit` : `${holders.length} of ${plural(limit, "place")} taken`;
-  return [element("h2", {}, resource.resource), badge(resource), element("p", { class: "use" }, note("resource"), !unreadable && ` ${use}`)];
+  return [element("h2", {}, resource.resource), " ", element("span", { class: "kind" }, "resource"), badge(resource), !unreadable && element("p", { class: "use" }, use)];
 }
 
 // Draw the last `span` seconds of a VM's history as coloured bars. A resource has no history.

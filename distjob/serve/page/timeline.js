@@ -14,7 +14,7 @@ const SHORT_BAR = 12; // only shorter bars are grouped
 const SYMBOL = 16;
 const COUNT = 34; // the number of entries in a group
 const MIN_LABEL = 56;
-const CHARACTER = 7.2; // an estimate; a label that is too long ends with an ellipsis
+const CHARACTER = 7; // an estimate; a label that is too long ends with an ellipsis
 const SPACE = 2;
 const LANE = 26;
 const TICK = 100;
@@ -31,9 +31,9 @@ function sized(node, pixels) {
 export function drawTimeline(root, history, view, { grouped }) {
   const axis = element("div", { class: "axis", "aria-hidden": "true" });
   const backdrop = element("div", { class: "backdrop" });
-  root.append(backdrop, axis);
+  // Measure before the old rows are removed, because a shorter page could change the scroll position.
+  root.append(axis);
   const { left, width } = axis.getBoundingClientRect();
-  // The old rows are removed after the measurement. An empty timeline could change the scroll position.
   root.replaceChildren(backdrop, axis);
   const scale = (width - RIGHT_MARGIN) / (view.to - view.from);
   const x = (time) => (Math.min(Math.max(time, view.from), view.to) - view.from) * scale;
@@ -49,7 +49,7 @@ export function drawTimeline(root, history, view, { grouped }) {
   for (const slot of SLOTS) {
     const entries = history.entries.filter((entry) => entry.slots.includes(slot) && isVisible(entry));
     const groups = grouped ? groupShort(entries, x) : entries.map((entry) => [entry]);
-    root.append(track(slot, groups.map((group) => (group.length > 1 ? groupBar(group, x) : entryBar(group[0], x))), width));
+    root.append(track(slot, groups.map((group) => (group.length > 1 ? groupBar(group, x) : entryBar(group[0], x, isVisible))), width));
   }
   const gaps = history.gaps.filter(isVisible);
   for (const gap of gaps) backdrop.append(sized(element("div", { class: "gap" }), extent(gap)));
@@ -78,22 +78,23 @@ function button(entries, text, ...children) {
   return Object.assign(node, { entries });
 }
 
-function entryBar(entry, x) {
+function entryBar(entry, x, isVisible) {
   const left = x(entry.start);
-  // The part that gives the entry its meaning is always visible, however short it is.
+  // This part has a minimum width. The others are omitted if they are too short to be seen.
   const essential = entry.granted === null ? "waiting" : "holding";
   const periods = { waiting: [entry.start, entry.waitEnd], holding: [entry.waitEnd, entry.holdEnd], "ownerless-time": [entry.holdEnd, entry.end] };
-  let parts = Object.entries(periods).map(([kind, [from, to]]) => ({ kind, width: x(to) - x(from), inView: x(from) < x(Infinity) && x(to) > 0 }));
-  if (!parts.some((part) => part.inView)) parts.find((part) => part.kind === essential).inView = true;
-  parts = parts.filter((part) => part.width >= 2 || (part.inView && part.kind === essential));
+  const parts = Object.entries(periods)
+    .filter(([, [start, end]]) => isVisible({ start, end }))
+    .map(([kind, [start, end]]) => ({ kind, width: x(end) - x(start) }))
+    .filter((part, _, visible) => part.kind === essential || part.width >= 2 || visible.length === 1);
   for (const part of parts) {
     part.width = Math.max(part.width, part.kind === essential ? MIN_BAR : 4);
     part.node = sized(element("span", { class: part.kind }), { width: part.width });
   }
-  const mark = x(entry.end) < x(Infinity) || entry.ended === null ? symbol(entry.outcome) : false;
+  const mark = isVisible({ start: entry.end, end: entry.end }) && symbol(entry.outcome);
   const width = parts.reduce((sum, part) => sum + part.width, mark ? SYMBOL : 0);
   const node = button([entry], describe(entry), ...parts.map((part) => part.node), mark);
-  const label = `${entry.job} · ${entry.controller}${entry.outcome === "ended" ? "" : ` · ${entry.outcome}`}`;
+  const label = `${entry.job.replace(/^async /, "")} · ${entry.controller}${entry.outcome === "ended" ? "" : ` · ${entry.outcome}`}`;
   return { node, left, width, label, inside: parts.find((part) => part.kind === "holding") };
 }
 
@@ -117,7 +118,7 @@ export const describeGap = (gap) => `Entries of ${gap.controller} may be missing
 function gapBar(gap, { left, width }) {
   const text = describeGap(gap);
   const node = element("div", { class: "bar", role: "img", title: text, "aria-label": text }, sized(element("span", { class: "gap" }), { width }));
-  return { node, left, width, label: `gap · ${gap.controller}` };
+  return { node, left, width, label: gap.controller };
 }
 
 // Return a row with the bars, which are sorted by their start.

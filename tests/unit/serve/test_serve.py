@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
+import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from starlette.requests import Request
 
+from distjob.aio import AsyncClient
 from distjob.cli.json_output import status_json
 from distjob.config import load
 from distjob.errors import ConfigError, RecordError
-from distjob.protocol.status import JobStatus, VMStatus, unreadable_status
+from distjob.protocol.status import JobStatus, PlaceStatus, ResourceStatus, VMStatus, unreadable_status
 from distjob.rules.jobs import Slot
 from distjob.rules.ticket import Left
+from distjob.serve import metrics as metrics_module
 from distjob.serve import snapshot as snapshot_module
 from distjob.serve.auth import TokenFile
 from distjob.serve.metrics import exposition
 from distjob.serve.poller import Poller
 from distjob.serve.snapshot import HISTORY_SECONDS, MAX_HISTORY_ITEMS, NamespaceSnapshot
+from distjob.testing.memory import AsyncMemoryStore, MemoryServer
+from distjob.rules.history import History
+from distjob.serve.history import MAX_READS, HistoryHandler
 
 NOW = 1_700_000_000.0
 
@@ -246,3 +255,89 @@ def test_unreadable_vm_is_reported_with_the_reason() -> None:
     assert "\ndistjob_serve_unreadable 1.0\n" in exposition(poller)
     poller.snapshot.update([vm("a"), unreadable_status("b", RecordError("it is too new"))], NOW + 2)
     assert changes(poller.snapshot, revision)["vms"][0]["unreadable"] == "it is too new"
+
+
+def resource(name: str, limit: int | None = 2, waiters: int = 0, **fields: Any) -> ResourceStatus:
+    holder = PlaceStatus(**msgspec.structs.asdict(job(**fields)), shared=True, limit=limit)
+    queue = (msgspec.structs.replace(holder, slot=None, token=0, seconds=9),) * waiters
+    return ResourceStatus(name=name, version=1, holders=(holder,), waiters=queue, limit=limit)
+
+
+def test_updates_have_only_the_changed_resources(monkeypatch: Any) -> None:
+    monkeypatch.setattr(snapshot_module, "MAX_IDLE_VMS", 2)
+    snapshot = NamespaceSnapshot()
+    snapshot.update([vm("a")], NOW, [resource("a"), resource("b"), resource("c")])
+    revision = snapshot.revision
+    snapshot.update([vm("a")], NOW + 1, [resource("b", alive=False), resource("c", seconds=1)])
+    sent = changes(snapshot, revision)
+    assert [item["resource"] for item in sent["resources"]] == ["b"]
+    assert (sent["gone_resources"], sent["gone"], sent["vms"]) == (["a"], [], [])
+    snapshot.update([vm("a")], NOW + 2, [])
+    assert changes(snapshot, revision)["whole"]
+
+
+def test_metrics_describe_the_resources_with_the_most_waiters(monkeypatch: Any) -> None:
+    monkeypatch.setattr(metrics_module, "MAX_RESOURCES", 2)
+    poller = Poller(load({}), 0.5)
+    broken = msgspec.structs.replace(resource("broken"), holders=(), unreadable="it is broken")
+    found = [resource("a", None, seconds=4), resource("b"), resource('z"\n', 1, waiters=3), broken]
+    poller.snapshot.update([], NOW, found)
+    samples = {
+        (sample.name.removeprefix("distjob_serve_"), *sample.labels.values()): sample.value
+        for family in text_string_to_metric_families(exposition(poller))
+        for sample in family.samples
+        if "resource" in sample.name
+    }
+    assert samples == {
+        ("resources",): 4,
+        ("unreadable_resources",): 1,
+        ("resource_limit", 'z"\n'): 1,
+        ("resource_requests", 'z"\n', "held"): 1,
+        ("resource_requests", 'z"\n', "waits"): 3,
+        ("resource_requests", "a", "held"): 1,
+        ("resource_requests", "a", "waits"): 0,
+        ("resource_oldest_seconds", 'z"\n', "held"): 0,
+        ("resource_oldest_seconds", 'z"\n', "waits"): 9,
+        ("resource_oldest_seconds", "a", "held"): 4,
+        ("resource_oldest_seconds", "a", "waits"): 0,
+    }
+
+
+def test_one_scan_finds_the_vms_and_the_resources(monkeypatch: Any) -> None:
+    server, poller = MemoryServer(), Poller(load({}), 0.5)
+    scan = Mock(wraps=server.scan)
+    monkeypatch.setattr(server, "scan", scan)
+
+    async def poll() -> None:
+        async with (
+            AsyncClient(await AsyncMemoryStore.connect(server)) as client,
+            client.begin("a", "modify"),
+            client.acquire("b", limit=2),
+        ):
+            scan.reset_mock()
+            await poller._poll(client)
+            assert scan.call_count == 1
+
+    asyncio.run(poll())
+    assert (list(poller.snapshot.vms), list(poller.snapshot.resources)) == (["a"], ["b"])
+
+
+def test_only_a_few_histories_are_read_at_once() -> None:
+    async def read_many() -> None:
+        release = asyncio.Event()
+
+        async def slow_read(vm: str, **_: object) -> History:
+            await release.wait()
+            return History(vm=vm)
+
+        poller = Mock(fresh_snapshot=AsyncMock(return_value=NamespaceSnapshot()))
+        poller.client.history = Mock(side_effect=slow_read)
+        handler = HistoryHandler(poller)
+        request = Request({"type": "http", "query_string": b"vm=a"})
+        responses = asyncio.gather(*(handler.get(request) for _ in range(3 * MAX_READS)))
+        await asyncio.sleep(0)  # Each request runs until it has to wait.
+        assert poller.client.history.call_count == MAX_READS
+        release.set()
+        assert {response.status_code for response in await responses} == {200}
+
+    asyncio.run(read_many())

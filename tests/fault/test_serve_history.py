@@ -1,0 +1,542 @@
+"""Histories and resources in ``distjob serve``: the HTTP API, and the pages in a real browser."""
+
+from __future__ import annotations
+
+import itertools
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pytest
+from selenium.webdriver import ActionChains, Keys
+
+from distjob import Client, JobTimeout, clock, connect
+from distjob.config import load, open_backend
+from distjob.history_json import history_data
+from distjob.rules.history import HistoryBlocker, HistoryEntry, HistoryGap, Outcome
+from distjob.rules.history_codec import MAX_BYTES, StoredHistory, encode
+from distjob.rules.jobs import Slot
+from distjob.rules.reserved import HISTORIES
+from distjob.rules.ticket import Left, Owner
+from distjob.store import ABSENT, Committed
+from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
+from support.page import FIND_LOW_CONTRAST, click_when_present, find, sign_in, text, texts
+from support.wait import until
+
+pytestmark = [pytest.mark.xdist_group("browser"), pytest.mark.timeout(180)]
+ZONE = "Asia/Calcutta"
+"""The browser's zone. Chromium uses this old name, which some systems' zone files lack."""
+NIGHT = datetime(2025, 12, 25, 3, tzinfo=ZoneInfo(ZONE)).timestamp()
+"""03:00 in that zone, when the stored history of the VM "web-1" begins."""
+NAMES = ["rack/7//vm é?at=1#%41+&", "..", "two\nlines\n", " "]
+_numbers = itertools.count(1)
+
+
+def entry(
+    job: str, api: str, owner: str, start: float, waits: float, holds: float | None, **fields: Any
+) -> HistoryEntry:
+    """Return an entry that is requested ``start`` seconds after `NIGHT`."""
+    number, granted = next(_numbers), NIGHT + start + waits
+    slot = {"async": Slot.ASYNC, "agent": Slot.AGENT}.get(job.split()[0], Slot.SYNC)
+    if holds is not None:
+        fields |= {"granted": granted, "token": 4_100 + number}
+    return HistoryEntry(
+        ticket=f"t{number}",
+        job=job,
+        slots=(slot,),
+        api=api,
+        controller=f"ctl-{owner}",
+        host=f"mgmt-{owner}",
+        pid=ord(owner[0]) * 13,
+        requested=NIGHT + start,
+        ended=granted + (holds or 0.0),
+        **{"outcome": Outcome.ENDED, "self_reported": True} | fields,
+    )
+
+
+def night() -> list[HistoryEntry]:
+    """Return an hour with a killed controller, an adopted orphan, timeouts and an eviction."""
+    migration = ("async migration out", "evacuate")
+    adopted = {"outcome": Outcome.ADOPTED, "by": Owner("ctl-b", "mgmt-b", 1274)}
+    orphan = {"left": Left.ORPHANED, "left_at": NIGHT + 900, "self_reported": False}
+    behind = HistoryBlocker(ticket="t", job=migration[0], api=migration[1], controller="ctl-a")
+    timed_out = {"outcome": Outcome.TIMED_OUT, "behind": (behind,)}
+    evicted = {"by": Owner("serve", "ops-1", 811), "reason": "anna: the guest agent hangs"}
+    lost = {"outcome": Outcome.LOST, "reason": "its session ended", "self_reported": False}
+    return [
+        entry("query", "get-xml", "a", 0, 0.001, 0.005),
+        entry(*migration, "a", 120, 0.002, 1140, **adopted, **orphan),
+        entry("modify", "attach-disk", "b", 400, 420, None, **timed_out),
+        entry("modify", "set-memory", "c", 520, 300, None, **timed_out),
+        entry("query", "block-stats", "a", 880, 0.001, 20, **lost),
+        entry(*migration, "b", 1260.002, 0.002, 840),
+        entry("modify", "set-vcpus", "c", 1700, 400.01, 0.4),
+        entry("agent modify", "fs-freeze", "c", 2300, 0, 700, outcome=Outcome.EVICTED, **evicted),
+        *(entry("query", "dom-stats", "b", 2500 + step, 0.001, 0.005) for step in range(5)),
+        entry("modify", "detach-disk", "b", 3100, 0, 2.5, outcome=Outcome.FAILED, error="OSError"),
+        entry("async backup", "nightly", "c", 3200, 0.002, 400),
+    ]
+
+
+def store_history(settings: Any, vm: str, entries: list[HistoryEntry], *gaps: HistoryGap) -> None:
+    """Write a history whose times the test chooses."""
+    history = StoredHistory(200, 1e10).add(entries, gaps)
+    store = open_backend(load(settings))
+    session = store.open_session(60.0, "test")
+    value = encode(history, clock.wall(), MAX_BYTES)
+    assert isinstance(store.commit(HISTORIES.key_of(vm), ABSENT, value, session, ()), Committed)
+    store.close_session(session)
+    store.close()
+
+
+@pytest.fixture(scope="module")
+def settings(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    path = tmp_path_factory.mktemp("store") / "jobs.db"
+    shared = {"controller": "ctl-a", "sqlite": {"path": str(path)}, "session": {"ttl": 120}}
+    store_history(shared, "web-1", night())
+    return shared
+
+
+@pytest.fixture(scope="module")
+def recording(settings: Any) -> Any:
+    """The settings of a controller that keeps a history."""
+    return settings | {"history": {"keep": 200, "max_age": "30d"}}
+
+
+@pytest.fixture(scope="module")
+def jobs(recording: Any) -> Iterator[Client]:
+    with connect(recording) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def server(settings: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServeProcess]:
+    with run_serve(settings, tmp_path_factory.mktemp("serve"), "--every", "0.1") as process:
+        yield process
+
+
+@pytest.fixture
+def page(browser: Any) -> Iterator[Any]:
+    """The browser in `ZONE`, 1280 px wide. An error other than a network error fails the test."""
+    set_screen(browser, 1280, 900)
+    browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": ZONE})
+    browser.get_log("browser")
+    yield browser
+    browser.execute_script("sessionStorage.clear()")
+    browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": ""})
+    assert [entry for entry in browser.get_log("browser") if entry["source"] != "network"] == []
+
+
+# -- the HTTP API ----------------------------------------------------------------------------------
+
+
+def apis(server: ServeProcess, path: str, **query: str) -> list[str]:
+    response = server.request(f"/v1/history{path}?{urlencode(query)}")
+    assert response.status == 200, response.body
+    return [entry["api"] for entry in response.json["entries"]]
+
+
+def test_history_has_the_json_form_of_the_command(jobs: Client, server: ServeProcess) -> None:
+    sent = server.request("/v1/history/web-1").json
+    assert sent.pop("now") > NIGHT
+    expected = msgspec.json.decode(msgspec.json.encode(history_data(jobs.history("web-1"))))
+    assert sent == expected
+    assert len(sent["entries"]) == 15
+
+
+def test_at_and_since_select_entries_in_the_given_zone(server: ServeProcess) -> None:
+    at_0312 = ["evacuate", "attach-disk", "set-memory"]
+    assert apis(server, "/web-1", at="2025-12-25 03:12", tz=ZONE) == at_0312
+    assert apis(server, "/web-1", at="2025-12-24T21:42Z", tz=ZONE) == at_0312
+    assert apis(server, "/web-1", at="2025-12-25 03:12", tz="UTC") == []
+    assert apis(server, "/web-1", since=str(NIGHT + 3050), at="") == ["detach-disk", "nightly"]
+
+
+@pytest.mark.parametrize("zone", ["Pacific/Kiritimati", "Pacific/Pago_Pago"])
+def test_today_is_the_day_in_the_given_zone(server: ServeProcess, zone: str) -> None:
+    sent = server.request(f"/v1/history/web-1?since=today&tz={zone}").json
+    start = datetime.fromtimestamp(sent["since"], ZoneInfo(zone))
+    assert (start.hour, start.minute) == (0, 0)
+    assert timedelta(0) <= datetime.fromtimestamp(sent["now"], start.tzinfo) - start < timedelta(2)
+
+
+@pytest.mark.parametrize("vm", NAMES)
+def test_any_vm_name_works_in_a_path_and_on_the_page(
+    recording: Any, server: ServeProcess, page: Any, vm: str
+) -> None:
+    with connect(recording) as client, client.begin(vm, "modify", api="resize"):
+        until(lambda: server.request(f"/v1/vms/{quote(vm, safe='')}").json["holders"])
+        page.get(server.url)
+        until(lambda: texts(page, "#vms h2 a") == [vm])
+        page.get(find(page, "#vms h2 a").get_property("href"))
+        until(lambda: texts(page, "#rows td:last-child") == ["»running"])
+    assert apis(server, "/" + quote(vm, safe="")) == apis(server, "/" + quote(vm)) == ["resize"]
+    find(page, "#show").click()
+    until(lambda: texts(page, "#rows td:last-child") == ["ended"])
+    assert text(page, "#name") == f"History of {vm}"
+
+
+@pytest.mark.parametrize(
+    ("path", "message"),
+    [
+        ("/web-1?at=teatime", "at must be a time, got 'teatime'"),
+        ("/web-1?since=1h&at=2h", "is before since"),
+        ("/web-1?at=03:12&tz=Berlin", "tz must be a time zone"),
+        ("/web-1?at=03:12&tz=Europe", "tz must be a time zone"),
+        ("/web-1?at=03:12&tz=/UTC", "tz must be a time zone"),
+        ("/web-1?from=03:12", "unknown parameter 'from'"),
+        ("/", "VM name is empty"),
+        ("/" + "x" * 256, "the limit is 255"),
+    ],
+)
+def test_invalid_history_request_gets_status_400(
+    server: ServeProcess, path: str, message: str
+) -> None:
+    response = server.request(f"/v1/history{path}")
+    assert response.status == 400
+    assert message in response.json["error"]
+
+
+def test_history_gets_status_503_while_the_store_is_down(
+    redis_server: Any, fresh_namespace: str, tmp_path: Path
+) -> None:
+    redis = {"url": redis_server.url, "timeout": 1.0}
+    settings = {"namespace": fresh_namespace, "backend": "redis", "redis": redis}
+    with run_serve(settings, tmp_path) as server:
+        until(lambda: server.request("/v1/history/vm").status == 200)
+        assert server.request("/v1/history/vm", Host="rebound.example").status == 421
+        redis_server.kill()
+        try:
+            assert server.request("/v1/history/vm").status == 503
+        finally:
+            redis_server.start()
+        until(lambda: server.request("/v1/history/vm").status == 200)
+
+
+def test_resource_is_listed_apart_from_a_vm_of_its_name_and_can_be_evicted(
+    jobs: Client, server: ServeProcess
+) -> None:
+    def evict(**body: Any) -> Any:
+        return server.request("/v1/evict", body, token=TOKEN)
+
+    with server.events() as stream, jobs.begin("same", "modify") as job:
+        place = jobs.acquire("same", limit=3, api="build")
+        (sent,) = next(update for update in stream if update["resources"])["resources"]
+        assert (sent["resource"], sent["limit"], len(sent["holders"])) == ("same", 3, 1)
+        assert server.request("/v1/resources").json["resources"] == [sent]
+        listed = server.request("/v1/vms").json
+        assert ([vm["vm"] for vm in listed["vms"]], listed["resources"]) == (["same"], [sent])
+        assert b'distjob_serve_resource_limit{resource="same"} 3' in server.request("/metrics").body
+        tickets = [sent["holders"][0]["ticket"]]
+        assert evict(vm="same", resource="same", tickets=tickets).status == 400
+        assert evict(tickets=tickets).status == 400
+        assert evict(resource="same", tickets=tickets, waiting=tickets).status == 409
+        assert evict(resource="same", tickets=tickets).json["jobs"][0]["api"] == "build"
+        update = next(update for update in stream if update["gone_resources"])
+        assert (update["gone_resources"], update["gone"]) == (["same"], [])
+        until(lambda: place.lost)
+        job.check()
+    assert "evict on resource 'same' by anna: shared of ctl-a" in server.log.read_text()
+
+
+# -- the timeline ----------------------------------------------------------------------------------
+
+BOXES = """
+return [...document.querySelectorAll(arguments[0])].map((node) => {
+  const { left, right, top, bottom } = node.getBoundingClientRect();
+  return { left, right, top, bottom, title: node.closest(".bar")?.title };
+});
+"""
+
+
+def open_history(page: Any, server: ServeProcess, vm: str, **query: str) -> None:
+    page.get(f"{server.url}history?{urlencode({'vm': vm, **query})}")
+    until(lambda: find(page, "#result").is_displayed())
+
+
+def assert_readable(page: Any, width: int) -> None:
+    """Check that every bar and label is inside the timeline, and covers no other."""
+    (frame,) = page.execute_script(BOXES, ".backdrop")
+    bars = page.execute_script(BOXES, ".bar, .bar > .label")
+    assert bars
+    for bar in bars:
+        assert frame["left"] - 1 <= bar["left"] <= bar["right"] - 4 <= frame["right"] - 3, bar
+    for a, b in itertools.combinations(bars, 2):
+        side_by_side = a["right"] <= b["left"] or b["right"] <= a["left"]
+        assert side_by_side or a["bottom"] <= b["top"] or b["bottom"] <= a["top"], (a, b)
+    assert page.execute_script("return document.documentElement.scrollWidth") <= width
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize(("width", "height"), [(1280, 1300), (375, 1500)])
+def test_timeline_is_readable_on_a_wide_and_a_narrow_screen(
+    page: Any, server: ServeProcess, width: int, height: int, scheme: str
+) -> None:
+    set_screen(page, width, height, scheme)
+    open_history(page, server, "web-1")
+    find(page, ".bar[title*=adopted]").click()
+    save_screenshot(page, f"history-{width}-{scheme}")
+    assert texts(page, ".track h3") == ["async", "sync", "agent", "gaps"]
+    assert "03:30" in texts(page, ".axis span")
+    assert len(texts(page, "#rows tr")) == 15
+    assert "orphaned, then adopted by ctl-b" in text(page, "#details")
+    assert "Entries of ctl-a may be missing from 2025-12-25 03:00:00" in text(page, "#notes")
+    symbols = texts(page, "#legend .symbol")
+    assert sorted(set(texts(page, ".bar .symbol"))) == sorted(symbols)
+    assert len(symbols) == 5  # adopted, timed out, lost, evicted and failed
+    assert_readable(page, width)
+    assert page.execute_script(FIND_LOW_CONTRAST) == []
+
+
+def test_bars_are_where_the_axis_says(page: Any, server: ServeProcess) -> None:
+    open_history(page, server, "web-1")
+    lefts = (box["left"] for box in page.execute_script(BOXES, ".axis span"))
+    axis = dict(zip(texts(page, ".axis span"), lefts, strict=True))
+    scale = (axis["03:30"] - axis["03:00"]) / 1800
+    for css, start, end in (
+        (".bar[title*=adopted] .holding", 120, 900),
+        (".bar[title*=adopted] .ownerless-time", 900, 1260),
+        (".bar[title*=attach-disk] .waiting", 400, 820),
+        (".bar[title*=set-vcpus] .waiting", 1700, 2100),
+        ("[data-slot=agent] .holding", 2300, 3000),
+        ("[data-slot=gaps] .gap", 0, 900),
+    ):
+        (box,) = page.execute_script(BOXES, css)
+        expected = [axis["03:00"] + scale * seconds for seconds in (start, end)]
+        assert [box["left"], box["right"]] == pytest.approx(expected, abs=2), css
+
+
+@pytest.mark.parametrize("width", [1280, 375])
+def test_short_jobs_and_many_waiters_stay_visible_beside_a_long_job(
+    page: Any, server: ServeProcess, settings: Any, width: int
+) -> None:
+    entries = [
+        entry("modify", "before", "a", -0.006, 0, 0.005),
+        entry("modify", "hour", "a", 0, 0, 3600),
+        *(entry("modify", "waiter", "b", n, 3600 - n + n / 10, 0.005) for n in range(1, 9)),
+        *(entry("agent query", "ping", "c", 1800 + n / 100, 0, 0.005) for n in range(150)),
+    ]
+    store_history(settings, f"crowd-{width}", entries)
+    set_screen(page, width, 900)
+    open_history(page, server, f"crowd-{width}")
+    assert_readable(page, width)
+    held = page.execute_script(BOXES, "[data-slot=sync] .holding")
+    assert [box["right"] - box["left"] >= 5.9 for box in held] == [True] * 10
+    assert texts(page, "[data-slot=agent] .bar") == ["×150"]
+    find(page, "[data-slot=agent] .bar").click()
+    assert "03:29:59." in text(page, "#period")
+    assert_readable(page, width)
+    page.execute_script("document.querySelectorAll('#rows button')[80].click()")
+    assert "agent query (ping)" in page.switch_to.active_element.get_attribute("title")
+    assert "held 5 ms" in text(page, "#details")
+
+
+@pytest.mark.parametrize("width", [1280, 375])
+def test_month_of_short_jobs_has_dates_on_the_axis_and_separates_when_zoomed(
+    page: Any, server: ServeProcess, settings: Any, width: int
+) -> None:
+    entries = [entry("query", "poll", "a", n * 12_000, 0, 0.005) for n in range(201)]
+    store_history(settings, f"month-{width}", entries)
+    set_screen(page, width, 900)
+    open_history(page, server, f"month-{width}")
+    assert text(page, "#notes").startswith("Entries up to 2025-12-25 03:00:00 were removed")
+    assert "2026-01-08" in texts(page, ".axis span")
+    assert texts(page, ".bar") == ["×200"]
+    for _ in range(4):
+        if texts(page, ".times"):
+            find(page, ".bar").click()
+    save_screenshot(page, f"history-month-{width}")
+    assert texts(page, ".times") == []
+    assert_readable(page, width)
+
+
+def test_timeline_works_by_keyboard(page: Any, server: ServeProcess) -> None:
+    def press(*keys: str) -> str:
+        ActionChains(page).send_keys(*keys).perform()
+        return page.switch_to.active_element.accessible_name
+
+    open_history(page, server, "web-1")
+    whole = text(page, "#period")
+    assert [press(Keys.TAB) for _ in range(10)] == [
+        *("All busy VMs", "VM", "Since", "At", "Show"),
+        *("Earlier", "Later", "Zoom in", "Zoom out", "Show all"),
+    ]
+    assert press(Keys.TAB).endswith("orphaned, then adopted by ctl-b (mgmt-b, pid 1274)")
+    assert press(Keys.END).endswith("anna: the guest agent hangs")
+    assert "(detach-disk)" in press(Keys.LEFT)
+    assert "failed: OSError" in text(page, "#details")
+    assert "detach-disk" in text(page, "tr[aria-current]")
+    assert "(detach-disk)" in press("+")
+    assert text(page, "#period") != whole
+    press("0")
+    assert text(page, "#period") == whole
+    assert press(Keys.LEFT).startswith("5 short requests")
+    assert "(dom-stats)" in press(Keys.ENTER)
+    assert press(Keys.TAB) == "2025-12-25 03:00:00.000"
+    assert "(get-xml)" in press(Keys.ENTER)
+
+
+def test_dragging_zooms_and_the_buttons_move_the_period(page: Any, server: ServeProcess) -> None:
+    open_history(page, server, "web-1")
+    start, end = (find(page, f".bar[title*={api}] > *") for api in ("attach-disk", "fs-freeze"))
+    ActionChains(page).drag_and_drop(start, end).perform()
+    assert text(page, "#period").startswith("2025-12-25 03:10:")
+    assert " to 03:44:" in text(page, "#period")
+    find(page, "#later").click()
+    assert " to 04:01:" in text(page, "#period")
+
+
+def test_typed_time_is_in_the_browsers_zone_and_stays_in_the_url(
+    page: Any, server: ServeProcess
+) -> None:
+    page.get(server.url)
+    find(page, "#filter").send_keys("web-1")  # This VM is idle, so it has no row.
+    find(page, "#history").click()
+    until(lambda: len(texts(page, "#rows tr")) == 15)
+    assert text(page, "#zone") == ZONE
+    find(page, "#at").send_keys("2025-12-25 3:12am", Keys.ENTER)
+    until(lambda: len(texts(page, "#rows tr")) == 3)
+    page.refresh()
+    until(lambda: text(page, "#count").startswith("3 entries from 2025-12-25 03:12:00 to 03:12:59"))
+    assert len(texts(page, ".backdrop .band")) == 1
+    save_screenshot(page, "history-at")
+    find(page, "#since").send_keys("teatime", Keys.ENTER)
+    until(lambda: find(page, "#trouble").is_displayed())
+    assert "since must be a time, got 'teatime'" in text(page, "#trouble")
+    assert not find(page, "#result").is_displayed()
+    page.back()
+    until(lambda: find(page, "#result").is_displayed())
+    assert find(page, "#since").get_property("value") == ""
+
+
+def test_vm_without_a_history_names_the_setting(page: Any, server: ServeProcess) -> None:
+    open_history(page, server, "unknown")
+    assert "add history: {keep: 200, max_age: 30d}" in text(page, "#notes")
+    assert find(page, "#empty").text == "No job is recorded under this exact name."
+
+
+MIGRATE = """
+import sys, distjob, json
+jobs = distjob.connect(json.loads(sys.argv[1]))
+lease = jobs.begin_async("db-2", "migration out", api="evacuate", on_owner_loss="orphan")
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+def test_timeline_shows_a_real_crash_adoption_timeout_and_eviction(
+    page: Any, server: ServeProcess, recording: Any
+) -> None:
+    doomed = msgspec.json.encode(recording | {"controller": "ctl-x", "session": {"ttl": 4}})
+    command = [sys.executable, "-c", MIGRATE, doomed.decode()]
+    with connect(recording) as jobs:
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+            assert process.stdout
+            assert process.stdout.readline()
+            process.kill()
+        until(jobs.orphans)
+        with pytest.raises(JobTimeout):
+            jobs.begin("db-2", "modify", api="attach-disk", wait=0.5)
+        lease = jobs.adopt("db-2", "migration out")
+        jobs.evict("db-2", [jobs.status("db-2").holders[0].ticket], reason="the target is full")
+        until(lambda: lease.lost)
+    open_history(page, server, "db-2")
+    save_screenshot(page, "history-real")
+    adopted, timed_out, evicted = texts(page, "#rows td:last-child")
+    assert adopted.startswith("→orphaned, then adopted by ctl-a")
+    assert timed_out == "◷timed out behind async migration out (evacuate) of ctl-x"
+    assert evicted.endswith(": the target is full")
+    assert find(page, "[data-slot=gaps] .bar").accessible_name.startswith("Entries of ctl-x may ")
+    assert_readable(page, 1280)
+
+
+def test_html_from_users_is_shown_as_text(page: Any, server: ServeProcess, recording: Any) -> None:
+    vm, api, reason, controller, resource, typed = (f'"><img src=x alt={n}>' for n in range(6))
+    with connect(recording | {"controller": controller}) as jobs:
+        with jobs.acquire(resource, api=api):
+            page.get(server.url)
+            until(lambda: texts(page, "#vms h2") == [resource])
+            assert api in text(page, ".owner")
+            assert controller in text(page, ".owner")
+            sign_in(page, TOKEN)
+            click_when_present(page, "[data-key=evict]")
+            assert text(page, "#title") == f"Evict from resource {resource}"
+            assert texts(page, "img[src=x]") == []
+        lease = jobs.begin(vm, "modify", api=api)
+        jobs.evict(vm, [jobs.status(vm).holders[0].ticket], reason=reason)
+        until(lambda: lease.lost)
+    open_history(page, server, vm)
+    find(page, "button.bar").click()
+    assert text(page, "#name") == f"History of {vm}"
+    for shown in (text(page, "#rows"), text(page, "#details"), find(page, ".bar").accessible_name):
+        assert [word for word in (api, reason, controller) if word not in shown] == []
+    find(page, "#at").send_keys(typed, Keys.ENTER)
+    until(lambda: typed in text(page, "#trouble"))
+    assert texts(page, "img[src=x]") == []
+    gap = HistoryGap(start=NIGHT, end=NIGHT + 1, controller=controller, reason=reason)
+    store_history(recording, "labels", [entry("modify", api, controller, 0, 0, 60)], gap)
+    open_history(page, server, "labels")
+    assert texts(page, ".label") == [f"modify · ctl-{controller}", controller]
+    assert reason in text(page, "#notes")
+    assert texts(page, "img[src=x]") == []
+
+
+# -- resources on the page -------------------------------------------------------------------------
+
+
+def test_place_of_a_detached_job_has_no_owner_and_links_to_its_vm(
+    page: Any, server: ServeProcess, jobs: Client
+) -> None:
+    jobs.begin_async("db-9", "migration out", on_owner_loss="orphan", limits={"hv9": 2}).detach()
+    page.get(server.url + "?only=lost&filter=db-9")
+    until(lambda: texts(page, ".lost h2") == ["hv9", "db-9"])
+    save_screenshot(page, "resources-detached")
+    assert text(page, ".hosts") == "for db-9"
+    assert find(page, ".hosts a").get_property("href") == f"{server.url}history?vm=db-9"
+    jobs.discard("db-9")
+    until(lambda: not texts(page, "#vms > li"))
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize(("width", "height"), [(1280, 900), (375, 1500)])
+def test_page_shows_resources_and_evicts_a_holder(
+    page: Any, server: ServeProcess, jobs: Client, width: int, height: int, scheme: str
+) -> None:
+    set_screen(page, width, height, scheme)
+    with ThreadPoolExecutor(1) as pool, ExitStack() as held:
+        held.enter_context(jobs.begin("image-3", "modify", api="resize"))
+        held.enter_context(jobs.acquire("image-3", api="update"))
+        for _ in range(6):
+            held.enter_context(jobs.acquire("template-7", shared=True, api="clone"))
+        places = [jobs.acquire("hv1/out", limit=2, api="evacuate") for _ in range(2)]
+        held.callback(places[1].end)
+        waiter = pool.submit(jobs.acquire, "hv1/out", limit=2, api="evacuate", wait=120)
+        page.get(server.url)
+        sign_in(page, TOKEN)
+        until(lambda: text(page, "#count") == "1 VM, 3 resources, 1 waiting")
+        until(lambda: len(texts(page, "[data-key=evict]")) == 4)
+        save_screenshot(page, f"resources-{width}-{scheme}")
+        assert texts(page, "#vms h2") == ["hv1/out", "image-3", "template-7", "image-3"]
+        uses = ["2 of 2 places taken", "held exclusively", "6 holders, no limit"]
+        assert texts(page, ".use") == uses
+        assert "waits for a place" in text(page, ".waiters")
+        assert texts(page, "summary") == ["3 more holding"]
+        assert page.execute_script("return document.documentElement.scrollWidth") <= width
+        assert page.execute_script(FIND_LOW_CONTRAST) == []
+        find(page, "#only").send_keys("resources")
+        until(lambda: text(page, "#count") == "0 VMs of 1, 3 resources, 1 waiting")
+        find(page, "[data-key=evict]").click()
+        find(page, "#body input").click()
+        find(page, "#confirm").click()
+        waiter.result(60).end()
+        until(lambda: places[0].lost)
+        until(lambda: text(page, "#notice") == "Resource hv1/out: evicted: shared of ctl-a")
+    until(lambda: not texts(page, "#vms > li"))
