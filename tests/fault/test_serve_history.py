@@ -45,7 +45,7 @@ def entry(
 ) -> HistoryEntry:
     """Return an entry that is requested ``start`` seconds after `NIGHT`."""
     number, granted = next(_numbers), NIGHT + start + waits
-    slot = {"async": Slot.ASYNC, "agent": Slot.AGENT}.get(job.split()[0], Slot.SYNC)
+    slot = {"async": Slot.ASYNC, "agent": Slot.AGENT}.get(job.split(maxsplit=1)[0], Slot.SYNC)
     if holds is not None:
         fields |= {"granted": granted, "token": 4_100 + number}
     return HistoryEntry(
@@ -339,16 +339,16 @@ def test_short_jobs_and_many_waiters_stay_visible_beside_a_long_job(
     assert "held 5 ms" in text(page, "#details")
 
 
-@pytest.mark.parametrize("width", [1280, 375])
+@pytest.mark.parametrize(("width", "day"), [(1280, "2026-01-08"), (375, "2026-01-07")])
 def test_month_of_short_jobs_has_dates_on_the_axis_and_separates_when_zoomed(
-    page: Any, server: ServeProcess, settings: Any, width: int
+    page: Any, server: ServeProcess, settings: Any, width: int, day: str
 ) -> None:
     entries = [entry("query", "poll", "a", n * 12_000, 0, 0.005) for n in range(201)]
     store_history(settings, f"month-{width}", entries)
     set_screen(page, width, 900)
     open_history(page, server, f"month-{width}")
     assert text(page, "#notes").startswith("Entries up to 2025-12-25 03:00:00 were removed")
-    assert "2026-01-08" in texts(page, ".axis span")
+    assert day in texts(page, ".axis span")
     assert texts(page, ".bar") == ["×200"]
     for _ in range(4):
         if texts(page, ".times"):

@@ -72,6 +72,7 @@ function legend() {
   const samples = [
     ["holding", "holding"],
     ["waiting", "waiting"],
+    ["several", "several short jobs"],
     data.entries.some((entry) => entry.left_at !== null) && ["ownerless-time", "without an owner"],
     data.gaps.length > 0 && ["gap", "entries may be missing"],
     data.until !== null && ["band", "the entered time"],

@@ -17,18 +17,24 @@ from distjob.aio import AsyncClient
 from distjob.cli.json_output import status_json
 from distjob.config import load
 from distjob.errors import ConfigError, RecordError
-from distjob.protocol.status import JobStatus, PlaceStatus, ResourceStatus, VMStatus, unreadable_status
+from distjob.protocol.status import (
+    JobStatus,
+    PlaceStatus,
+    ResourceStatus,
+    VMStatus,
+    unreadable_status,
+)
+from distjob.rules.history import History
 from distjob.rules.jobs import Slot
 from distjob.rules.ticket import Left
 from distjob.serve import metrics as metrics_module
 from distjob.serve import snapshot as snapshot_module
 from distjob.serve.auth import TokenFile
+from distjob.serve.history import MAX_READS, HistoryHandler
 from distjob.serve.metrics import exposition
 from distjob.serve.poller import Poller
 from distjob.serve.snapshot import HISTORY_SECONDS, MAX_HISTORY_ITEMS, NamespaceSnapshot
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
-from distjob.rules.history import History
-from distjob.serve.history import MAX_READS, HistoryHandler
 
 NOW = 1_700_000_000.0
 
