@@ -54,6 +54,7 @@ CLIENT_CALLS: dict[str, Callable[[Any], object]] = {
     "list": lambda client: client.list(),
     "orphans": lambda client: client.orphans(),
     "sweep": lambda client: client.sweep(),
+    "history": lambda client: client.history("vm"),
     "placement": lambda client: client.placement("vm"),
     "placements": lambda client: client.placements(),
     "release_claim": lambda client: client.release_claim("vm", "a", powered_off=True),
