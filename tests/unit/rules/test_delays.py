@@ -85,7 +85,8 @@ def test_timeout_names_the_job_that_used_most_of_the_wait():
     assert isinstance(op.send({"attach": 60.0}), Receive)
     handed_over = encode(decode("vm", 2, joined.value).end("resize", wall=7.0))
     clock.now = 8.0
-    assert isinstance(op.send([]), Commit)
+    op.send([])
+    assert isinstance(op.send({"resize": 60.0}), Commit)
     assert isinstance(op.send(Stale(3, handed_over)), Commit)
     with pytest.raises(JobTimeout) as caught:
         op.send(Committed(4))
