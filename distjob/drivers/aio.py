@@ -153,25 +153,11 @@ class AsyncRunner:
 
     async def run(self, op: Op[T]) -> T:
         """Run ``op`` to completion and return its result."""
-        try:
-            self.check_process()
-            return await self._run(op)
-        except BaseException:
-            # The operation does not see the exception if this coroutine was closed, or if a signal
-            # handler raised between two steps. Closing the generator runs its cleanup.
-            op.close()
-            if self.state.cleanup.pending:  # the callback loop then wakes the cleanup loop
-                self.state.outbox.callback_wakeup.set()
-            raise
-        finally:
-            # Clear the deadline that the operation has set. This does not block.
-            deadline.wait_until(inf)
-
-    async def _run(self, op: Op[T]) -> T:
         outbox = self.state.outbox
         reply: Any = None
         error: BaseException | None = None
         try:
+            self.check_process()
             while True:
                 try:
                     effect = op.send(reply) if error is None else op.throw(error)
@@ -190,10 +176,19 @@ class AsyncRunner:
                     raise
                 except BaseException as raised:  # noqa: BLE001  thrown into the operation
                     error = translate_error(self.state, effect, raised)
+        except BaseException:
+            # The operation does not see the exception if this coroutine was closed, or if a signal
+            # handler raised between two steps. Closing the generator runs its cleanup.
+            op.close()
+            if self.state.cleanup.pending:  # the callback loop then wakes the cleanup loop
+                outbox.callback_wakeup.set()
+            raise
         finally:
             # Break the reference cycle between the exception and this frame; it would delay the
             # lease's finalizer.
             error = None
+            # Clear the deadline that the operation has set. This does not block.
+            deadline.wait_until(inf)
 
     def run_immediate(self, op: Op[T]) -> T:
         """Run an operation that yields no effects, and return its result.

@@ -79,7 +79,7 @@ from distjob.rules.ticket import NO_EXTENSION, Holder, Owner, Ticket, Verdict
 _BLOCKED = (Verdict.WAITING, Verdict.BUSY, Verdict.FULL)
 
 
-class JobSpec(msgspec.Struct, frozen=True):
+class JobSpec(msgspec.Struct, frozen=True, gc=False):
     """The validated arguments of a begin call."""
 
     api: str

@@ -52,7 +52,7 @@ def due(record: JobRecord) -> list[Ticket]:
 
 def grants(new: JobRecord) -> bool:
     """Return whether the commit that writes ``new`` grants a job, or lets one be adopted."""
-    return not all(holder.token for holder in new.owners())
+    return 0 in [holder.token for holder in new.owners()]
 
 
 def needs_replicas(old: JobRecord, new: JobRecord) -> bool:

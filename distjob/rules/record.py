@@ -86,14 +86,14 @@ class JobRecord(
         if self.async_:
             yield Slot.ASYNC, self.async_
 
-    def owners(self) -> Iterator[Holder]:
-        """Yield the holder of each occupied slot, except for an async job without an owner."""
-        if self.sync:
-            yield self.sync
+    def owners(self) -> list[Holder]:
+        """Return the holder of each occupied slot, except for an async job without an owner."""
+        owners = [self.sync] if self.sync else []
         if self.agent:
-            yield self.agent
+            owners.append(self.agent)
         if self.async_ and not self.async_.owner_gone:
-            yield self.async_
+            owners.append(self.async_)
+        return owners
 
     def holder_of(self, ticket_id: str) -> Holder | None:
         """Return the holder with this ticket (of the sync slot, if it holds two), or None."""
@@ -135,7 +135,10 @@ class JobRecord(
     def tickets_of(self, session: str) -> list[Ticket]:
         """Return the tickets with which this session holds or waits, each once."""
         held = {h.ticket.id: h.ticket for h in self.owners() if h.ticket.session == session}
-        return [*held.values(), *[ticket for ticket in self.queue if ticket.session == session]]
+        tickets = list(held.values())
+        if self.queue:
+            tickets += [ticket for ticket in self.queue if ticket.session == session]
+        return tickets
 
     def is_newly_granted_step(self, ticket: Ticket, parent: str) -> bool:
         """Return whether ``ticket`` is a step of ``parent`` that the pending commit grants."""

@@ -127,8 +127,8 @@ class ResourceRecord(JobRecord, frozen=True, gc=False):
         """Yield each place. All of them are reported as the sync slot."""
         return ((Slot.SYNC, place) for place in self.places)
 
-    def owners(self) -> Iterator[Holder]:
-        return (place for place in self.places if not place.owner_gone)
+    def owners(self) -> list[Holder]:
+        return [place for place in self.places if not place.owner_gone]
 
     def owned(self, ticket_id: str) -> Place | None:
         place = self.lasting(ticket_id)

@@ -30,6 +30,7 @@ SHORT_QUEUE = 128
 """Up to this queue length, waking the holders for each new waiter is cheaper than letting their
 end fail once with a version conflict.
 """
+_NO_SESSIONS: frozenset[str] = frozenset()
 
 
 def watched(record: JobRecord, ticket_id: str) -> frozenset[str]:
@@ -73,7 +74,7 @@ def woken(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
     """
     uncontended = not (old.queue or new.queue or old.async_ or new.evicted or old.is_resource)
     if uncontended and _free_or_held_by(old.sync, author) and _free_or_held_by(old.agent, author):
-        return frozenset()  # the common case: an uncontended begin or end
+        return _NO_SESSIONS  # the common case: an uncontended begin or end
     sessions = displaced_sessions(old, new, author)
     sessions.update(notice.session for notice in new.evicted if notice.session != author)
     running = new.async_

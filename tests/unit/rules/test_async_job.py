@@ -368,7 +368,6 @@ def test_wakeup_that_arrives_before_the_reply_to_begin_triggers_a_read(taken):
     state = client_state(owner=OWNER)
     state.start_session("s1", clock.monotonic())
     op = begin(state, "vm", JobSpec("api", job=Job.ASYNC, kind=AsyncJob.BACKUP), 1.0)
-    next(op)  # skip the effect that sets the deadline
     granted = decode("vm", 5, next(op).value)
     # If `taken`, the job was evicted instead, and the record is gone.
     aborting = with_abort_request(granted)
