@@ -62,7 +62,8 @@ class Driver(coordination.CoordinationDriver):
             name: The name of the lock. It must not be empty.
 
         Returns:
-            A new lock object. All locks with the same name exclude each other.
+            A new lock object. All locks with the same name exclude each other, unless both are
+            acquired shared.
         """
         return Lock(self._started_client, utils.to_binary(name), self._acquired)
 

@@ -1,4 +1,7 @@
-"""A tooz lock, implemented as a ``modify`` job on the VM with the lock's name.
+"""A tooz lock, implemented with the resource and the VM that have the lock's name.
+
+A shared lock is a place in the resource. An exclusive lock is the whole resource, and also a
+``modify`` job on the VM, which is all that releases without shared locks take.
 
 The lock has tooz's interface and guarantees, plus `Lock.fence`. distjob's errors are translated to
 tooz's errors here.
@@ -12,12 +15,13 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import NoReturn
 
 import tooz
 from tooz import coordination, locking, utils
 
+from distjob import clock
 from distjob.client import Client
 from distjob.errors import (
     BackendUnavailable,
@@ -28,11 +32,11 @@ from distjob.errors import (
     NotOwner,
     OutcomeUnknown,
 )
-from distjob.lease import Lease
+from distjob.lease import Lease, ResourceLease
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Job, Slot
 from distjob.tooz.naming import vm_name
-from distjob.validation import MAX_WAIT
+from distjob.validation import MAX_WAIT, check_wait
 
 API_LABEL = "tooz lock"
 """The ``api`` label that marks a job as a tooz lock."""
@@ -56,12 +60,14 @@ def _raise_as(error_class: type[tooz.ToozError], error: DistjobError) -> NoRetur
 
 
 class Lock(locking.Lock):
-    """An exclusive lock, shared by all coordinators and lock objects that use the same name.
+    """A readers-writer lock for all coordinators and lock objects that use the same name.
 
-    The lock is not reentrant: a second ``acquire`` by the holder waits. It is thread-safe, and one
-    thread may release a lock that another thread acquired. However, if a thread acquired the lock
-    and then lost it, that thread's calls still refer to its own lost lease. It therefore cannot
-    release the lock of a later holder by accident.
+    A thread that holds the lock shared can acquire it shared again, and must release it as often.
+    Any other second ``acquire`` by the holder waits.
+
+    The lock is thread-safe, and one thread may release a lock that another thread acquired.
+    However, if a thread acquired the lock and then lost it, that thread's calls still refer to its
+    own lost lease. It therefore cannot release the lock of a later holder by accident.
     """
 
     def __init__(self, client: Callable[[], Client], name: bytes, acquired: set[Lock]) -> None:
@@ -79,12 +85,12 @@ class Lock(locking.Lock):
         self._acquired = acquired
         # These are keyed by process id: a forked child does not hold its parent's leases, and may
         # have inherited a locked mutex.
-        self._leases_by_pid: dict[int, dict[int, Lease]] = {}
+        self._leases_by_pid: dict[int, dict[int, list[Lease]]] = {}
         self._mutexes: dict[int, threading.Lock] = {}
 
     @property
-    def _leases(self) -> dict[int, Lease]:
-        """Leases by the id of the acquiring thread, oldest first. All but the newest are lost."""
+    def _leases(self) -> dict[int, list[Lease]]:
+        """One lease for each ``acquire`` to release, by the id of its thread, oldest first."""
         return self._leases_by_pid.setdefault(os.getpid(), {})
 
     @property
@@ -102,39 +108,58 @@ class Lock(locking.Lock):
         Args:
             blocking: True to wait, False to return immediately, or a timeout in seconds that is
                 used instead of ``timeout``.
-            shared: Must be False. Shared locks are not supported.
+            shared: True to hold the lock together with other shared holders.
             timeout: The longest wait in seconds. Default: no limit.
 
         Returns:
             True if the lock was acquired, False if it was not available in time.
 
         Raises:
-            tooz.NotImplemented: ``shared`` is true.
             ToozConnectionError: The store is unreachable. The lock was not acquired.
             OperationTimedOut: The outcome is unknown. Treat the lock as not acquired; if it was
                 granted, it is released in the background.
             ToozError: Any other failure.
         """
-        if shared:
-            raise tooz.NotImplemented("distjob locks are exclusive; shared=True is not supported")
         should_wait, seconds = utils.convert_blocking(blocking, timeout)
+        thread = threading.get_ident()
+        with self._mutex:
+            own = self._leases.get(thread)
+            # A new request would wait behind a writer, which waits for this thread.
+            if shared and own and isinstance(own[-1], ResourceLease) and not own[-1].lost:
+                own.append(own[-1])
+                return True
         with tooz_errors():
-            if not should_wait:
-                lease = self._client().try_begin(self._vm, Job.MODIFY, api=API_LABEL)
-                if lease is None:
-                    return False
-            else:
-                wait = MAX_WAIT if seconds is None else seconds
-                try:
-                    lease = self._client().begin(self._vm, Job.MODIFY, api=API_LABEL, wait=wait)
-                except JobTimeout:
-                    return False
+            wait = check_wait(MAX_WAIT if seconds is None else seconds) if should_wait else 0.0
+            try:
+                lease = self._take_shared(wait) if shared else self._take_exclusive(wait)
+            except JobTimeout:
+                return False
         with self._mutex:
             # Remove the old entry first, so that the new one is last in the dict's order.
-            self._leases.pop(threading.get_ident(), None)
-            self._leases[threading.get_ident()] = lease
+            lost = self._leases.pop(thread, [])
+            self._leases[thread] = [*lost, lease] if shared else [lease]
             self._acquired.add(self)
         return True
+
+    def _take_exclusive(self, wait: float) -> Lease:
+        return self._client().begin(
+            self._vm, Job.MODIFY, api=API_LABEL, wait=wait, limits={self._vm: "exclusive"}
+        )
+
+    def _take_shared(self, wait: float) -> Lease:
+        """Take a place, and wait for a holder of an earlier release, which has only the job."""
+        client, deadline = self._client(), clock.monotonic() + wait
+        lease = client.acquire(self._vm, shared=True, api=API_LABEL, wait=wait)
+        try:
+            if any(job.slot is Slot.SYNC for job in client.status(self._vm).holders):
+                wait = max(0.0, deadline - clock.monotonic())
+                client.begin(self._vm, Job.QUERY, api=API_LABEL, wait=wait).end()
+            lease.check()
+        except BaseException:
+            with suppress(DistjobError):  # the client then releases the place in the background
+                lease.end()
+            raise
+        return lease
 
     def release(self) -> bool:
         """Release the lock.
@@ -149,11 +174,15 @@ class Lock(locking.Lock):
         # lock immediately afterwards.
         with self._mutex:
             thread = self._lease_key()
-            lease = self._leases.pop(thread, None)
+            if (own := self._leases.get(thread)) is None:
+                return False
+            lease = own.pop()
+            if lease in own:
+                return not lease.lost
+            if not own:
+                del self._leases[thread]
             if not self._leases:
                 self._acquired.discard(self)
-        if lease is None:
-            return False
         with tooz_errors():
             try:
                 lease.end()
@@ -172,10 +201,11 @@ class Lock(locking.Lock):
     @property
     def _lease(self) -> Lease | None:
         with self._mutex:
-            return self._leases.get(self._lease_key())
+            own = self._leases.get(self._lease_key())
+            return own[-1] if own else None
 
     def break_(self) -> bool:
-        """Release the lock by force, regardless of its holder.
+        """Release the lock by force, regardless of its holders.
 
         The holder sees the lock as lost, and its later ``release`` has no effect. A job on the same
         VM that is not a tooz lock is left alone.
@@ -189,12 +219,22 @@ class Lock(locking.Lock):
         with tooz_errors():
             client = self._client()
             # A ticket is the unique id of a job; evicting it removes that job by force.
-            tickets = [
+            # Both are read first, because an eviction lets the next waiter in.
+            jobs = [
                 holder.ticket
                 for holder in client.status(self._vm).holders
                 if holder.slot is Slot.SYNC and holder.api == API_LABEL
             ]
-            return bool(tickets) and bool(client.evict(self._vm, tickets))
+            places = [
+                holder.ticket
+                for holder in client.resource(self._vm).holders
+                if holder.api == API_LABEL
+            ]
+            evicted = [
+                *(client.evict(self._vm, jobs) if jobs else ()),
+                *(client.evict_resource(self._vm, places) if places else ()),
+            ]
+            return bool(evicted)
 
     def is_still_owner(self) -> bool:
         """Ask the store whether the lock is still held through this object.
@@ -229,6 +269,6 @@ class Lock(locking.Lock):
 
     @property
     def fence(self) -> Fence | None:
-        """The fence to pass to a guard (see `distjob.fencing`), or None if not acquired."""
+        """The fence to pass to a guard (see `distjob.fencing`), or None if not held exclusively."""
         lease = self._lease
-        return None if lease is None else lease.fence
+        return None if lease is None or isinstance(lease, ResourceLease) else lease.fence

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import distjob
+from compat.releases import RELEASES, environment_for
 from support.fixtures.stores import section_of, settings_of
 
 SCRIPT = Path(__file__).parent.parent / "scripts" / "run_tooz_suite.py"
@@ -21,7 +22,6 @@ SHARED_LOCK_TESTS = {
     "test_get_shared_lock_locking_same_lock_twice",
     "test_get_shared_lock_locking_two_lock",
 }
-"""These tests are skipped because the driver raises tooz.NotImplemented for shared locks."""
 HEARTBEAT_TESTS = {"test_heartbeat", "test_heartbeat_loop"}
 NETWORK_TESTS = {"test_connection_error_bad_host"}
 
@@ -56,11 +56,16 @@ def test_tooz_lock_suite_passes(
     )
     report = json.loads(result.stdout)
     assert report["failed"] == {}
-    assert {"test_get_lock", "test_get_lock_release_broken", *NETWORK_TESTS} <= {
+    assert {
+        "test_get_lock",
+        "test_get_lock_release_broken",
+        *SHARED_LOCK_TESTS,
+        *NETWORK_TESTS,
+    } <= {
         *report["passed"],
         *(NETWORK_TESTS if kind == "sqlite" else ()),
     }
-    assert set(report["skipped"]) == SHARED_LOCK_TESTS | HEARTBEAT_TESTS | (
+    assert set(report["skipped"]) == HEARTBEAT_TESTS | (
         NETWORK_TESTS if kind == "sqlite" else set()
     )
 
@@ -139,3 +144,57 @@ def test_forked_worker_takes_its_own_locks_and_leaves_those_of_the_parent(
     command = [sys.executable, "-c", WORKER, url]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
     assert result.returncode == 0, result.stderr
+
+
+EARLIER_MEMBER = """
+import sys
+import distjob
+from tooz import coordination
+
+assert not hasattr(distjob.Client, "acquire")
+coordinator = coordination.get_coordinator(sys.argv[1], b"earlier")
+coordinator.start()
+lock = coordinator.get_lock(b"x")
+for line in sys.stdin:
+    print(lock.acquire(blocking=False) if line == "acquire\\n" else lock.release(), flush=True)
+coordinator.stop()
+"""
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "redis"])
+def test_locks_beside_a_member_of_0_2_0(
+    kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
+) -> None:
+    coordination = pytest.importorskip("tooz.coordination")
+    [release] = (release for release in RELEASES if release.version == "0.2.0")
+    if not release.is_in_clone():
+        pytest.skip(f"this checkout lacks commit {release.commit}")
+    (source := tmp_path / "release").mkdir()
+    release.check_out(source)
+    url = f"{coordinator_url(kind, request, tmp_path)}?namespace={fresh_namespace}"
+    coordinator = coordination.get_coordinator(url, b"current")
+    coordinator.start()
+    request.addfinalizer(coordinator.stop)
+    lock = coordinator.get_lock(b"x")
+    with subprocess.Popen(
+        [sys.executable, "-P", "-c", EARLIER_MEMBER, url],
+        env=environment_for(source),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as member:
+
+        def earlier(call: str) -> bool:
+            print(call, file=member.stdin, flush=True)
+            return {"True\n": True, "False\n": False}[member.stdout.readline()]
+
+        with lock:
+            assert not earlier("acquire")
+        assert earlier("acquire")
+        assert not lock.acquire(blocking=False)
+        assert not lock.acquire(blocking=False, shared=True)
+        assert earlier("release")
+        assert lock.acquire(blocking=False)
+        assert lock.release()
+        with lock(shared=True):
+            assert earlier("acquire"), "docs/howto/tooz.md states this limit"

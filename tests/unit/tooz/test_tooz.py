@@ -103,9 +103,61 @@ def test_acquire_respects_its_timeout_and_waits_without_one(
     assert lock.release()
 
 
-def test_shared_locks_are_refused(start: Any) -> None:
-    with pytest.raises(tooz.NotImplemented, match="exclusive"):
-        start().get_lock(b"x").acquire(shared=True)
+def test_readers_hold_together_and_a_waiting_writer_blocks_only_new_readers(
+    start: Any, jobs: distjob.Client
+) -> None:
+    first, second, writer, late = (start().get_lock(b"x") for _ in range(4))
+    assert first.acquire(shared=True)
+    assert second.acquire(shared=True, blocking=False)
+    assert (first.acquired, first.is_still_owner(), first.fence) == (True, True, None)
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(writer.acquire, timeout=60)
+        until(lambda: jobs.resource("x").waiters)
+        assert not late.acquire(shared=True, blocking=False)
+        assert first.acquire(shared=True, blocking=False)
+        assert [first.release(), second.release()] == [True, True]
+        assert len(jobs.resource("x").waiters) == 1
+        assert first.release()
+        assert writing.result()
+    assert not late.acquire(shared=True, timeout=0.01)
+    assert writer.release()
+    assert (jobs.list(), jobs.resources()) == ([], [])
+
+
+def test_each_thread_has_its_own_place_in_one_lock_object(start: Any, jobs: distjob.Client) -> None:
+    lock = start().get_lock(b"x")
+    with ThreadPoolExecutor(1) as second:
+        assert lock.acquire(shared=True)
+        assert second.submit(lock.acquire, shared=True).result()
+        assert len(jobs.resource("x").holders) == 2
+        assert lock.release()
+        assert second.submit(lock.is_still_owner).result()
+        assert second.submit(lock.release).result()
+    assert jobs.resources() == []
+
+
+def test_break_evicts_all_readers_who_then_cannot_release_a_later_one(start: Any) -> None:
+    lock, other = start().get_lock(b"x"), start(b"b").get_lock(b"x")
+    assert all(each.acquire(shared=True) for each in (lock, lock, other))
+    assert other.break_()
+    assert (lock.is_still_owner(), other.is_still_owner()) == (False, False)
+    with ThreadPoolExecutor(1) as second:
+        assert second.submit(lock.acquire, shared=True).result()
+        assert lock.acquire(shared=True)
+        assert [lock.release() for _ in range(3)] == [True, False, False]
+        assert second.submit(lock.release).result()
+
+
+def test_reader_waits_for_a_job_on_the_vm(start: Any, jobs: distjob.Client) -> None:
+    lock = start().get_lock(b"x")
+    with ThreadPoolExecutor(1) as pool, jobs.begin("x", Job.MODIFY) as job:
+        assert not lock.acquire(shared=True, blocking=False)
+        assert jobs.resources() == []
+        reading = pool.submit(lock.acquire, shared=True)
+        until(lambda: jobs.status("x").waiters)
+        job.end()
+        assert reading.result()
+    assert jobs.list() == []
 
 
 def test_break_evicts_a_lock_but_no_other_job(start: Any, jobs: distjob.Client) -> None:
