@@ -65,9 +65,9 @@ class HistoryTable:
         shown = [name for name in _ORDER if name not in _OPTIONAL]
         spare = available - widths["outcome"] - sum(widths[name] + len(_GAP) for name in shown)
         for name in _OPTIONAL:
-            if widths[name] + len(_GAP) <= spare:
+            spare -= widths[name] + len(_GAP)
+            if spare >= 0:
                 shown.append(name)
-                spare -= widths[name] + len(_GAP)
         return {name: widths[name] for name in _ORDER if name in shown}
 
 
@@ -79,6 +79,8 @@ def _lines(row: Row, widths: dict[str, int], available: int) -> Iterator[Text | 
         return
     color, start = _COLORS.get(row["outcome"], "red"), _align(row, widths)
     notes = [f"{name} {row[name]}" for name in _OPTIONAL[:2] if name not in widths]
+    if "api" not in widths and row["job"].endswith(row["api"]):
+        notes.pop()  # the default, which adds nothing
     fits = cell_len(start + row["summary"]) <= available
     yield Text(start + row["summary" if fits else "outcome"], color)
     if not fits and row["summary"] != row["outcome"]:

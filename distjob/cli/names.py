@@ -20,6 +20,7 @@ import click
 
 from distjob.cli.options import LITERAL
 from distjob.cli.output import print_message
+from distjob.cli.run.places import Places
 from distjob.client import Client
 from distjob.drivers import arguments
 from distjob.errors import BackendUnavailable, BadRequest, RecordError
@@ -109,16 +110,17 @@ def begin_async_jobs(
     orphaning: Collection[str],
     api: str,
     wait: float | None,
+    limits: Places | None = None,
 ) -> dict[str, AsyncJobLease]:
     """Begin an async job on each VM in ``labels``, in the order and time of `Client.begin_many`.
 
-    The jobs of the VMs in ``orphaning`` stay if their owner is lost.
+    The jobs of the VMs in ``orphaning`` stay if their owner is lost, and so do the places.
     """
     parts = []
     for vm in sorted(map(check_vm, labels)):
         policy = OnOwnerLoss.ORPHAN if vm in orphaning else OnOwnerLoss.RELEASE
         parts.append(Part(vm, arguments.async_spec(vm, kind, mask, policy, api, labels=labels[vm])))
-    leases = client._begin_parts(parts, wait)  # noqa: SLF001
+    leases = client._begin_parts(parts, wait, limits=limits)  # noqa: SLF001
     return {vm: cast("AsyncJobLease", leases[vm]) for vm in labels}
 
 

@@ -16,7 +16,7 @@ from distjob.cli.options import (
     store_options,
 )
 from distjob.cli.output import mute_controller_warnings, print_note
-from distjob.cli.rows import describe_subject, exit_if_unreadable, print_jobs
+from distjob.cli.rows import describe_subject, exit_if_unreadable, name_of, print_jobs
 from distjob.client import connect
 from distjob.config import load
 
@@ -64,7 +64,8 @@ def status(
         location = location_suffix(source, settings)
         if not print_jobs(statuses, columns, header=not no_header) and not vms:
             print_note(f"all {'resources' if resource else 'VMs'} are idle{location}")
+        busy = {name_of(each) for each in statuses if not each.idle}
         for each in statuses:
-            if each.idle:
+            if name_of(each) not in busy:
                 print_note(f"{describe_subject(each)} is idle{location}")
     exit_if_unreadable(statuses)

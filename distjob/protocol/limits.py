@@ -202,7 +202,9 @@ class _Request(Generic[R]):
                 change = partial(bind, ticket_id=place.ticket.id, jobs=ids)
                 yield runner, _change(runner.state, place, change, self.deadline)
             for runner, job in async_jobs:
-                binding = Binding(job.ticket.id, names, joint=len(self.jobs) > 1)
+                # `distjob run` begins a job that may orphan together with a twin that may not.
+                joint = len(self.jobs) > 1 and not job.may_orphan
+                binding = Binding(job.ticket.id, names, joint=joint)
                 change = partial(bind_job, binding=binding)
                 yield runner, _change(runner.state, job, change, self.deadline)
             for runner, job in self.jobs:

@@ -33,6 +33,7 @@ from distjob.cli.run.execute import (
     require_linux,
     run_under_lease,
 )
+from distjob.cli.run.places import Places, acquire_all, parse_places, place_options
 from distjob.cli.run.watchdog import Policy
 from distjob.client import Client
 from distjob.config import load
@@ -67,7 +68,8 @@ from distjob.validation import check_vm
     type=EnumChoice(OnOwnerLoss),
     help="Whether the async job stays if COMMAND is killed. Default: orphan for migration-out.",
 )
-@click.option("--wait", type=Seconds(), metavar="S", help="How long to wait for the job.")
+@place_options
+@click.option("--wait", type=Seconds(), metavar="S", help="How long to wait, in total.")
 @click.option(
     "--hold", "max_hold", type=Seconds(), default=inf, metavar="S", help="Stop COMMAND after S."
 )
@@ -83,6 +85,9 @@ def run(
     kind: str | None,
     mask: tuple[str, ...],
     on_owner_loss: str | None,
+    limit: tuple[str, ...],
+    shared: tuple[str, ...],
+    exclusive: tuple[str, ...],
     wait: float | None,
     max_hold: float,
     kill_after: float,
@@ -90,14 +95,20 @@ def run(
     api: str,
     source: Source,
 ) -> None:
-    """Run COMMAND while holding a job on one or more VMs.
+    """Run COMMAND while holding a job on one or more VMs, or places in resources.
 
     \b
         distjob run vm-42 --job modify -- virsh attach-disk vm-42 /dev/sdb vdb
         distjob run vm-42 --async backup --wait 600 -- ./backup.sh vm-42
         distjob run vm-42 vm-43 --job modify -- ./swap-disks.sh
+        distjob run vm-42 --job modify --shared template-7 -- ./clone.sh
+        distjob run --limit host-a/builds=10 -- ./build.sh
 
-    Give --job, --agent (or both), or --async.
+    With a VM, give --job, --agent (or both), or --async.
+
+    --limit, --shared and --exclusive can be repeated, and need no VM. COMMAND starts when all jobs
+    and places are held, and is stopped if one of them is lost. The places end with the job, and
+    stay taken while it stays without an owner.
 
     COMMAND gets the variables DISTJOB_VM, DISTJOB_JOB, DISTJOB_SLOT, DISTJOB_TOKEN and
     DISTJOB_FENCE. With several VMs, either all jobs are acquired or none. The variables are then
@@ -121,7 +132,7 @@ def run(
     the request was evicted; 78 if the settings are invalid; 126 if COMMAND cannot be executed; 127
     if it was not found.
     """
-    job_type = _job_type(job, agent, kind)
+    _check_job_options(vms, job, agent, kind, has_places=bool(limit or shared or exclusive))
     for option, value in (("--mask", mask), ("--on-owner-loss", on_owner_loss)):
         if value and not kind:
             raise click.UsageError(f"{option} needs --async")
@@ -136,9 +147,13 @@ def run(
     settings = load(source)
     for vm in vms:
         check_vm(vm)  # Its warning must not be deferred: another spelling is another lock.
+    places = parse_places(settings, limit, shared, exclusive)
     with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
         labels = resolve_for_begin(client, vms)
-        if kind and len(vms) == 1:
+        if not vms:
+            timeout = settings.job.wait if wait is None else wait
+            leases = acquire_all(client, places, api=api or _program_name(command), wait=timeout)
+        elif kind and len(vms) == 1:
             *_, vm = labels  # the guest's UUID, if the name has one
             jobs = begin_async_jobs(
                 client,
@@ -148,17 +163,18 @@ def run(
                 orphaning=[vm] if orphans else [],
                 api=api,
                 wait=wait,
+                limits=places,
             )
             lease, leases = jobs[vm], Leases(dict(jobs))
             if migrates:
-                _record_source(client, lease, command[0])
+                _record_source(client, lease, _program_name(command))
         else:
-            requests = dict.fromkeys(labels, job_type)
-            leases = client.begin_many(requests, api=api, labels=labels, wait=wait)
+            requests = dict.fromkeys(labels, _job_type(job, agent, kind))
+            leases = client.begin_many(requests, api=api, labels=labels, wait=wait, limits=places)
 
         def finish(code: int) -> None:
             if orphans:
-                _end_or_detach(lease, code, explicit=on_owner_loss is not None)
+                _end_or_detach(lease, code, explicit=on_owner_loss is not None, places=places)
             if not leases.ended:
                 leases.end()
 
@@ -176,13 +192,17 @@ def run(
         sys.exit(code)
 
 
+def _program_name(command: tuple[str, ...]) -> str:
+    return as_label(Path(command[0]).name)
+
+
 def _record_source(client: Client, lease: AsyncJobLease, program: str) -> None:
     """Set the labels by which ``distjob libvirt sync`` ends the orphan of a migration.
 
     They are read after the grant, because the request may have waited behind another migration.
     """
     try:
-        labels = {**lease.labels, CALL: as_label(Path(program).name)}
+        labels = {**lease.labels, CALL: program}
         if host := idle_host_of(lease.vm):
             labels[SOURCE], labels[SOURCE_ID] = host
         if len(placed := client.placement(lease.vm).hosts) == 1:
@@ -194,7 +214,7 @@ def _record_source(client: Client, lease: AsyncJobLease, program: str) -> None:
         raise
 
 
-def _end_or_detach(lease: AsyncJobLease, code: int, *, explicit: bool) -> None:
+def _end_or_detach(lease: AsyncJobLease, code: int, *, explicit: bool, places: Places) -> None:
     """End an orphaning job, or detach it if its work may continue.
 
     ``explicit`` is whether the user gave ``--on-owner-loss orphan``.
@@ -213,18 +233,31 @@ def _end_or_detach(lease: AsyncJobLease, code: int, *, explicit: bool) -> None:
         lease.end()
         return
     lease.detach()
+    sync = "distjob libvirt sync or " if source_known else ""
+    taken = f" Its places in {', '.join(map(repr, places))} stay taken." if places else ""
     print_message(
         f"VM {lease.vm!r}: {lease.job} stays without an owner, because its work may continue."
-        f" When it is over, run {'distjob libvirt sync or ' if source_known else ''}distjob discard"
+        f"{taken} When it is over, run {sync}distjob discard"
     )
+
+
+def _check_job_options(
+    vms: tuple[str, ...], job: str | None, agent: str | None, kind: str | None, *, has_places: bool
+) -> None:
+    """Require VMs with a job type, or else places."""
+    if kind and (job or agent):
+        raise click.UsageError("--async cannot be combined with --job or --agent")
+    if vms and not (kind or job or agent):
+        advice = f", or remove the VM {vms[0]!r} to hold only resources" if has_places else ""
+        raise click.UsageError(f"no job type given: use --job, --agent or --async{advice}")
+    if not vms and (kind or job or agent):
+        raise click.UsageError("Missing argument 'VM...': --job, --agent and --async need a VM")
+    if not (vms or has_places):
+        raise click.UsageError("give a VM and a job type, or --limit, --shared or --exclusive")
 
 
 def _job_type(job: str | None, agent: str | None, kind: str | None) -> AnyJobLike:
     """Return the job type that ``--job``, ``--agent`` and ``--async`` select."""
-    if kind and (job or agent):
-        raise click.UsageError("--async cannot be combined with --job or --agent")
-    if not (kind or job or agent):
-        raise click.UsageError("no job type given: use --job, --agent or --async")
     if kind:
         return AsyncJob(kind)
     if job and agent:

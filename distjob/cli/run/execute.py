@@ -24,13 +24,14 @@ from distjob.config import Settings
 from distjob.errors import DistjobError, LeaseLost
 from distjob.hooks import Event, Waiting
 from distjob.hooks.logs import LogHook
-from distjob.lease import AsyncJobLease, Lease, Leases
-from distjob.rules.messages import owner_name
+from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
+from distjob.rules.messages import MAX_NAMED_HOLDERS, owner_name
 
 _JOB_VARIABLES = re.compile(
     r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TOKEN|FENCE)(_\d+)?)"
 )
 """Variables that an enclosing ``run`` or ``adopt`` sets for its own job. They are not inherited."""
+_PLACE_VARIABLES = re.compile(r"DISTJOB_RESOURCE(_TOKEN|_FENCE)?")
 _EXEC_EXIT_CODES = {errno.ENOENT: 127, errno.ENOTDIR: 127}
 """As in shells: 127 if the program is not found. Any other failure of exec gives 126."""
 
@@ -73,7 +74,7 @@ def run_under_lease(
 
     Args:
         client: Used to look up the new holder if the lease is lost.
-        lease: The lease, or the leases on several VMs.
+        lease: The lease, or the leases on several VMs or resources.
         command: The program and its arguments.
         settings: The client's settings, for the session TTL.
         finish: Called with the exit code to end or detach the job.
@@ -110,6 +111,8 @@ def run_under_lease(
     if lease_expiring:
         _report_loss(client, leases, outcome)
     code = _exit_code(outcome, command[0])
+    for item in leases if code else ():
+        item._held.error = _describe_failure(outcome, code)  # noqa: SLF001  for the history
     if lease_expiring and lease.lost:
         # A lost lease cannot be ended or detached, and its loss was reported above.
         return code
@@ -125,14 +128,32 @@ def run_under_lease(
 
 
 def _environment(leases: Sequence[Lease]) -> dict[str, str]:
-    """Return this process's environment plus the variables that describe the jobs.
+    """Return this process's environment plus the variables that describe the jobs or the place.
+
+    Without a VM, the command keeps the variables of an enclosing ``run``, whose job is still held.
+    """
+    places = [lease for lease in leases if isinstance(lease, ResourceLease)]
+    replaced = _PLACE_VARIABLES if places else _JOB_VARIABLES
+    inherited = {name: text for name, text in os.environ.items() if not replaced.fullmatch(name)}
+    restore_locale(inherited)
+    return inherited | (_place_variables(places) if places else _job_variables(leases))
+
+
+def _place_variables(places: Sequence[ResourceLease]) -> dict[str, str]:
+    """Return the variables that describe a single place. Several places have none."""
+    place, *others = places
+    variables = {"DISTJOB_RESOURCE": place.name, "DISTJOB_RESOURCE_TOKEN": str(place.token)}
+    if not place.shared:
+        variables["DISTJOB_RESOURCE_FENCE"] = str(place.fence)
+    return {} if others else variables
+
+
+def _job_variables(leases: Sequence[Lease]) -> dict[str, str]:
+    """Return the variables that describe the jobs.
 
     With several VMs only the numbered variables are set, so that a script cannot mistake one VM for
     the only one.
     """
-    inherited = {
-        name: text for name, text in os.environ.items() if not _JOB_VARIABLES.fullmatch(name)
-    }
     job_variables = {"DISTJOB_COUNT": str(len(leases))}
     for number, lease in enumerate(leases, 1):
         for suffix in ("", f"_{number}") if len(leases) == 1 else (f"_{number}",):
@@ -141,8 +162,7 @@ def _environment(leases: Sequence[Lease]) -> dict[str, str]:
             job_variables[f"DISTJOB_SLOT{suffix}"] = lease.slot.value
             job_variables[f"DISTJOB_TOKEN{suffix}"] = str(lease.token)
             job_variables[f"DISTJOB_FENCE{suffix}"] = str(lease.fence)
-    restore_locale(inherited)
-    return inherited | job_variables
+    return job_variables
 
 
 def _encodable(text: str) -> str:
@@ -155,10 +175,25 @@ def _encodable(text: str) -> str:
 
 
 def _describe_leases(leases: Sequence[Lease]) -> str:
-    vms = ", ".join(repr(lease.vm) for lease in leases)
+    first, names = leases[0], ", ".join(repr(lease.vm) for lease in leases)
+    kind, what = (
+        ("resource", "") if isinstance(first, ResourceLease) else ("VM", f" of {first.job}")
+    )
     if len(leases) == 1:
-        return f"VM {vms}: the lease of {leases[0].job}"
-    return f"VMs {vms}: one of the leases of {leases[0].job}"
+        return f"{kind} {names}: the lease{what}"
+    return f"{kind}s {names}: one of the leases{what}"
+
+
+def _describe_failure(outcome: Outcome, code: int) -> str:
+    """Return why the command has failed, in a few words."""
+    causes = {
+        "not started": outcome.not_started or outcome.exec_errno,
+        "stopped by --hold": outcome.timed_out,
+        "aborted": outcome.aborted,
+        "stopped": outcome.lease_lost or outcome.watchdog_killed or outcome.background_stopped,
+    }
+    cause = next((text for text, applies in causes.items() if applies), "")
+    return f"{cause}, exit code {code}" if cause else f"exit code {code}"
 
 
 def _exit_code(outcome: Outcome, program: str) -> int:
@@ -199,7 +234,8 @@ def _report_loss(client: Client, leases: Sequence[Lease], outcome: Outcome) -> N
             lease.check()
         except LeaseLost as error:
             print_message(f"{error}; {consequence}")
-        _report_holders(client, lease)
+        if not isinstance(lease, ResourceLease):
+            _report_holders(client, lease)
 
 
 def _report_holders(client: Client, lease: Lease) -> None:
@@ -218,9 +254,12 @@ def _report_holders(client: Client, lease: Lease) -> None:
 def _report_waiting(event: Event) -> None:
     """On a terminal, report the blocking jobs, so that the wait does not look like a hang."""
     if isinstance(event, Waiting) and sys.stderr.isatty():
-        blockers = (f"{job.job} of {owner_name(job.owner)}, {job.api}" for job in event.blockers)
+        blockers = [f"{job.job} of {owner_name(job.owner)}, {job.api}" for job in event.blockers]
+        if (more := len(blockers) - MAX_NAMED_HOLDERS) > 0:
+            blockers[-more:] = [f"{more} more"]
         print_message(
-            f"VM {event.vm!r}: {event.job} waits for {'; '.join(blockers) or 'earlier requests'}"
+            f"{'resource' if event.resource else 'VM'} {event.vm!r}: {event.job} waits for"
+            f" {'; '.join(blockers) or 'earlier requests'}"
         )
 
 

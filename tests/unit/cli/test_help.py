@@ -156,6 +156,21 @@ def test_shell_completes_subcommands_values_and_busy_vms(config: Path, client: C
     assert _completions("distjob ls web-1 d", DISTJOB_CONFIG=str(config)) == ["db-1"]
 
 
+def test_shell_completes_resources_and_vms_with_a_history(config: Path, client: Client) -> None:
+    keep(client.acquire("web/builds", limit=2))
+    config.write_text(config.read_text() + "history: {keep: 5}\n")
+    assert (
+        invoke("run", "web-1", "--job", "modify", "--config", config, "--", "true").exit_code == 0
+    )
+    for line, expected in [
+        ("status w", []),
+        ("history w", ["web-1"]),
+        ("evict --resource w", ["web/builds"]),
+        ("run --limit w", ["web/builds"]),
+    ]:
+        assert _completions(f"distjob {line}", DISTJOB_CONFIG=str(config)) == expected, line
+
+
 # -- a full disk -----------------------------------------------------------------------------------
 
 
