@@ -355,6 +355,7 @@ def test_month_of_short_jobs_has_dates_on_the_axis_and_separates_when_zoomed(
             find(page, ".bar").click()
     save_screenshot(page, f"history-month-{width}")
     assert texts(page, ".times") == []
+    assert text(page, "#details").startswith("query poll of ctl-a")
     assert_readable(page, width)
 
 
@@ -484,7 +485,7 @@ def test_html_from_users_is_shown_as_text(page: Any, server: ServeProcess, recor
     gap = HistoryGap(start=NIGHT, end=NIGHT + 1, controller=controller, reason=reason)
     store_history(recording, "labels", [entry("modify", api, controller, 0, 0, 60)], gap)
     open_history(page, server, "labels")
-    assert texts(page, ".label") == [f"modify · ctl-{controller}", controller]
+    assert texts(page, ".label") == [f"ctl-{controller} · modify", controller]
     assert reason in text(page, "#notes")
     assert texts(page, "img[src=x]") == []
 

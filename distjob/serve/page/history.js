@@ -103,6 +103,8 @@ function setView({ from, to }) {
   $("period").textContent = period(view.from, view.to);
   // At the highest zoom nothing is grouped, so that every entry can be selected.
   drawn = drawTimeline($("timeline"), data, view, { grouped: span > 1.5 * MIN_SPAN });
+  // The groups depend on the zoom, so a selected group is replaced with the bar that has its entries now.
+  if (selected.length > 1) selected = drawn.bars.find((bar) => bar.entries.some((entry) => selected.includes(entry)))?.entries ?? [];
   const bar = select(selected);
   if (hadFocus) (bar ?? $("timeline")).focus({ preventScroll: true });
 }
