@@ -31,6 +31,7 @@ from distjob.errors import (
     DistjobError,
     JobTimeout,
     LeaseLost,
+    NotOwner,
     OutcomeUnknown,
     WrongJob,
 )
@@ -209,10 +210,12 @@ class _Request(Generic[R]):
                 yield runner, _change(runner.state, job, change, self.deadline)
             for runner, job in self.jobs:
                 lease.require_held(runner.state, job)
-        except LeaseLost:
-            if not self.time_left():
-                raise
-            return False
+        except (LeaseLost, NotOwner):  # the loss of the jobs has already released a place
+            if self.time_left():
+                return False
+            for runner, job in self.jobs:
+                lease.require_held(runner.state, job)
+            raise
         return True
 
     def release(self) -> Plan[R, None]:

@@ -107,6 +107,9 @@ def detach(record: JobRecord, ticket_id: str, *, wall: float) -> JobRecord | Non
         return None
     if running.owner_gone:
         return record
+    if record.is_resource and not running.outlives:
+        # No job is bound to this place, so nothing would ever remove it if it had no owner.
+        return record.remove((ticket_id,), wall=wall)
     detached = _replace_async(record, running, owner_gone=Left.DETACHED)
     return detached.without(
         lambda ticket: record.is_newly_granted_step(ticket, ticket_id),
