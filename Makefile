@@ -44,12 +44,19 @@ bench:  ## benchmark STORE (such as redis://localhost), or the configured store
 worlds:  ## run COUNT simulations of each profile
 	$(BIN)/python -m distjob.testing.sim.world --count $(COUNT)
 
+limits-worlds:  ## run COUNT simulations of limits and shared locks for each profile
+	$(BIN)/python -m distjob.testing.sim.world --limits --count $(COUNT)
+
 explore:  ## explore all schedules of short scripts with DEPTH deviations (above 1, only the four main scripts)
 	$(BIN)/python -m distjob.testing.explore --depth $(DEPTH) $(if $(filter-out 1,$(DEPTH)),--main)
 
 campaign:  ## kill, freeze and partition real processes for SECONDS on STORE (redis, etcd-cluster, ...)
 	DISTJOB_CAMPAIGN="SECONDS=$(SECONDS) SEED=$(SEED) TTL=$(TTL) FOLDER=$(FOLDER)" \
 	$(BIN)/python -m pytest -n 0 -q -s "tests/fault/test_campaign.py::test_guarantees_hold_under_faults[$(or $(STORE),$(error STORE is required, as in make campaign STORE=redis))]"
+
+limits-campaign:  ## the same with limits, shared locks and the history
+	DISTJOB_CAMPAIGN="SECONDS=$(SECONDS) SEED=$(SEED) TTL=$(TTL) FOLDER=$(FOLDER)" \
+	$(BIN)/python -m pytest -n 0 -q -s "tests/fault/test_campaign.py::test_limits_hold_under_faults[$(or $(STORE),$(error STORE is required, as in make limits-campaign STORE=redis))]"
 
 libvirt-campaign:  ## run OPERATIONS starts, stops and migrations with faults on two libvirt daemons (needs root)
 	DISTJOB_LIBVIRT_CAMPAIGN="OPERATIONS=$(OPERATIONS) SEED=$(SEED) STORE=$(or $(STORE),redis)" \
@@ -70,4 +77,4 @@ package:  ## build dist/ and run the demo from the wheel; TAG=v1.2.3 also checks
 	$(PYTHON) -m venv build/user && build/user/bin/pip -q install "$$(ls dist/*.whl)[cli]"
 	cd build && user/bin/distjob demo
 
-.PHONY: help venv lint types fast test test-all docs links bench worlds explore campaign libvirt-campaign matrix newest package
+.PHONY: help venv lint types fast test test-all docs links bench worlds limits-worlds explore campaign limits-campaign libvirt-campaign matrix newest package

@@ -9,6 +9,7 @@
     explore/         runs every schedule of a short script, up to a bounded number of deviations
     engine/          the code that sim/ and explore/ share
     campaign/        injects faults into real processes and servers, and checks the history
+    limits/          the workload and checks for limits that sim/ and campaign/ share
 
 bench.py, onloop.py and world.py are deprecated aliases. The rest of `distjob` imports this package
 only for ``backend: memory`` and for ``distjob bench``.

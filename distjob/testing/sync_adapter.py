@@ -11,6 +11,7 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError
+from functools import partial
 from typing import Any, Self, TypeVar
 
 from distjob.aio import AsyncClient
@@ -213,14 +214,15 @@ class Proxy:
             attribute = getattr(self._target, name)
         else:
             attribute = self._thread.run(_get(self._target, name))
-        if not callable(attribute):
-            return attribute
+        return partial(self._run, attribute) if callable(attribute) else attribute
 
-        def call(*args: Any, **kwargs: Any) -> Any:
-            result = self._thread.run(_call(attribute, args, kwargs))
-            return Proxy(self._thread, result) if hasattr(result, "__aenter__") else result
+    def apply(self, function: Callable[[Any], Any]) -> Any:
+        """Call ``function`` with the wrapped object, as if it were one of its methods."""
+        return self._run(function, self._target)
 
-        return call
+    def _run(self, method: Any, /, *args: Any, **kwargs: Any) -> Any:
+        result = self._thread.run(_call(method, args, kwargs))
+        return Proxy(self._thread, result) if hasattr(result, "__aenter__") else result
 
     def __getitem__(self, key: Any) -> Any:
         return Proxy(self._thread, self._target[key])

@@ -20,6 +20,7 @@ from random import Random
 import pytest
 
 from distjob.testing.campaign.ground import Blow, Ground
+from distjob.testing.campaign.limits import LimitsCampaign, judged_limits
 from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.report import render_report, write_report
 from distjob.testing.campaign.run import Campaign
@@ -33,6 +34,8 @@ TTL = float(OPTIONS.get("TTL", "3"))
 FOLDER = OPTIONS.get("FOLDER", "")
 MANY_THREADS = 6
 """Threads in each worker when the seed is even."""
+LOSES_WRITES = ("redis-sentinel", "redis-cluster")
+"""A fail-over of these stores can undo a call, which the checks of limits do not allow for."""
 
 
 @pytest.fixture
@@ -59,6 +62,22 @@ def test_guarantees_hold_under_faults(kind: str, ground: Ground, tmp_path: Path)
     assert outcome.played.faults
     assert outcome.operations["begin", ""] > 0  # "" is the error name of a successful call
     assert outcome.verdict == "held", f"see {file}; repeat with: {command}"
+
+
+@pytest.mark.timeout(SECONDS * 4 + 1800)
+@pytest.mark.parametrize("kind", [kind for kind in REAL if kind not in LOSES_WRITES])
+def test_limits_hold_under_faults(kind: str, ground: Ground, tmp_path: Path) -> None:
+    folder = Path(FOLDER).resolve() / f"{kind}-limits-{SEED}" if FOLDER else tmp_path / "campaign"
+    folder.mkdir(parents=True)
+    campaign = LimitsCampaign(ground, folder, seed=SEED, ttl=TTL, hands=3)
+    outcome = judged_limits(folder, campaign.run(SECONDS))
+    command = f"make limits-campaign STORE={kind} SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}"
+    text = outcome.report(f"limits on {kind}, {SECONDS:.0f} s, seed {SEED}", command)
+    file = write_report(folder, text, outcome.played)
+    print(f"\n{text}\n{file}")
+    assert outcome.played.faults
+    assert outcome.stats["places"] > 0
+    assert not outcome.violations, f"see {file}; repeat with: {command}"
 
 
 @pytest.mark.long

@@ -105,7 +105,7 @@ class Contender(Worker):
 @pytest.fixture
 def world(seed: int, speed: str, monkeypatch: pytest.MonkeyPatch) -> RandomSimulation:
     """Return a simulation with a serial server, no queue limit (0) and almost no jitter."""
-    monkeypatch.setattr("distjob.testing.sim.scheduler.MAX_STEPS", 3_000_000)
+    monkeypatch.setattr("distjob.testing.sim.scheduler.Scheduler.max_steps", 3_000_000)
     world = RandomSimulation(seed, CONTENDERS)
     world.ttl, world.max_queued = 10.0, 0
     world.network = SerialNetwork(world, SPEEDS[speed])

@@ -7,7 +7,7 @@ workers and servers, and disrupts the network between them. Then it checks the j
     outcome = judged(folder, campaign.run(600.0))
 
 The public modules are `ground` (the store under test), `run` (the campaign) and `outcome` (the
-results).
+results). `limits` is a second campaign, for concurrency limits and shared locks.
 
 The main check is linearizability (Herlihy and Wing): each operation must appear to take effect at
 one instant between its call and its return. An operation with an unknown outcome may take effect at

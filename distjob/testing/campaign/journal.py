@@ -42,6 +42,10 @@ class Journal:
         """Append one line with these keys and values."""
         os.write(self._fd, f"{json.dumps(fields)}\n".encode())
 
+    def close(self) -> None:
+        """Close the file."""
+        os.close(self._fd)
+
     def record_call(
         self,
         kind: str,

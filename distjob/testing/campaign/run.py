@@ -87,6 +87,9 @@ class Campaign:
             (see `Ground.stalled`), and workers hold some jobs for up to 1.5 TTL.
     """
 
+    worker_args: Sequence[str] = ("-m", "distjob.testing.campaign.worker")
+    """The arguments with which Python starts a worker. A `WorkerConfig` is appended."""
+
     def __init__(
         self,
         ground: Ground,
@@ -184,7 +187,7 @@ class Campaign:
         self._workers_started += 1
         name = f"p{self._workers_started}"
         proxies = self._links.add_worker(name, self.ground.servers)
-        settings = json.dumps({**self._settings, "controller": name})
+        settings = json.dumps(self._worker_settings(name))
         for server, proxy in proxies.items():
             settings = settings.replace(server, proxy)
         config = WorkerConfig(
@@ -198,7 +201,7 @@ class Campaign:
             max_hold=1.5 * self.ttl if self._failovers else 0.0,
             proxies=proxies,
         )
-        args = ["-W", "always::ResourceWarning", "-m", "distjob.testing.campaign.worker"]
+        args = ["-W", "always::ResourceWarning", *self.worker_args]
         with (self.folder / f"{name}.err").open("wb") as errors:
             worker = subprocess.Popen(
                 [sys.executable, *args, msgspec.json.encode(config).decode()],
@@ -206,6 +209,9 @@ class Campaign:
                 stderr=errors,
             )
         return name, worker
+
+    def _worker_settings(self, name: str) -> dict[str, Any]:
+        return {**self._settings, "controller": name}
 
     def _wait_for_workers(self) -> None:
         """Wait until every worker has connected, for at most `RECOVERY_TIMEOUT` seconds."""
@@ -219,11 +225,15 @@ class Campaign:
         file = self.folder / f"{name}.jsonl"
         return file.exists() and file.stat().st_size > 0
 
+    def _choose_worker(self, rng: random.Random) -> int:
+        """Return the index of the worker to kill or stop next."""
+        return rng.randrange(self._worker_count)
+
     def _inject_worker_faults(self) -> None:
         """Kill or stop random workers until the fault phase ends. Killed workers are replaced."""
         rng = random.Random(f"{self.seed} players")
         while not self._stop_faults.wait(self.ttl * rng.uniform(0.2, 0.8)):
-            number, roll = rng.randrange(self._worker_count), rng.random()
+            number, roll = self._choose_worker(rng), rng.random()
             name, worker = self._workers[number]
             if not self._has_started(name):
                 continue  # Otherwise, on a busy host, no worker might ever finish starting.
@@ -323,6 +333,19 @@ class Campaign:
         problems = [
             f"{vm}: no job was granted after the faults ended" for vm in sorted(pending_vms)
         ]
+        problems += self._stop_workers()
+        with distjob.connect(self._settings) as jobs:
+            for vm in self.vms:
+                self._discard_async_job(jobs, vm)
+                # Request the agent slot too: an expired holder is removed only if it blocks a
+                # request.
+                agent = distjob.AgentJob.MODIFY
+                jobs.begin(vm, distjob.Job.MODIFY, agent=agent, wait=RECOVERY_TIMEOUT).end()
+            return [*problems, *(str(status) for status in jobs.list())]
+
+    def _stop_workers(self) -> list[str]:
+        """Stop the workers, and return a description of each one that did not exit cleanly."""
+        problems = []
         for _, worker in self._workers:
             assert worker.stdin is not None
             worker.stdin.close()
@@ -332,14 +355,7 @@ class Campaign:
                     problems.append(f"{name} exited with status {worker.returncode}")
             except subprocess.TimeoutExpired:
                 problems.append(f"{name} did not exit within {RECOVERY_TIMEOUT:.0f} s")
-        with distjob.connect(self._settings) as jobs:
-            for vm in self.vms:
-                self._discard_async_job(jobs, vm)
-                # Request the agent slot too: an expired holder is removed only if it blocks a
-                # request.
-                agent = distjob.AgentJob.MODIFY
-                jobs.begin(vm, distjob.Job.MODIFY, agent=agent, wait=RECOVERY_TIMEOUT).end()
-            return [*problems, *(str(status) for status in jobs.list())]
+        return problems
 
     def _discard_async_job(self, jobs: distjob.Client, vm: str) -> None:
         """Discard the VM's async job, if any. Wait for its owner's session to expire if needed."""

@@ -290,7 +290,22 @@ def _stop_at_eof(stop: threading.Event) -> None:
     stop.set()
 
 
-def main() -> None:
+def run_threads(jobs: Any, journal: Journal, config: WorkerConfig, stop: threading.Event) -> None:
+    """Run a `Workload` in each thread until ``stop`` is set."""
+    registers = {vm: Registers(Path(config.folder), vm) for vm in config.vms}
+    workloads = [
+        Workload(jobs, journal, config, registers, index) for index in range(config.threads)
+    ]
+    threads = [threading.Thread(target=workload.run, args=(stop,)) for workload in workloads]
+    for workload_thread in threads:
+        workload_thread.start()
+    for workload_thread in threads:
+        workload_thread.join()
+    for vm_registers in registers.values():
+        vm_registers.close()
+
+
+def main(run: Callable[[Any, Journal, WorkerConfig, threading.Event], None] = run_threads) -> None:
     """Run a worker. The only command-line argument is a `WorkerConfig` as JSON."""
     config = msgspec.json.decode(sys.argv[1], type=WorkerConfig)
     redirect_connections(config.proxies)
@@ -303,18 +318,8 @@ def main() -> None:
     jobs = _connect(config, journal, loop_thread, stop)
     if jobs is None:
         return
-    registers = {vm: Registers(folder, vm) for vm in config.vms}
-    workloads = [
-        Workload(jobs, journal, config, registers, index) for index in range(config.threads)
-    ]
-    threads = [threading.Thread(target=workload.run, args=(stop,)) for workload in workloads]
-    for workload_thread in threads:
-        workload_thread.start()
-    for workload_thread in threads:
-        workload_thread.join()
+    run(jobs, journal, config, stop)
     jobs.close()
-    for vm_registers in registers.values():
-        vm_registers.close()
     if loop_thread is not None and (leaked := loop_thread.close()):
         # The campaign searches worker logs for "left in the loop".
         raise SystemExit(f"tasks left in the loop: {leaked}")

@@ -5,6 +5,7 @@ A controller is a process that uses a client. A ticket is one request for a job,
 
 from __future__ import annotations
 
+from distjob.rules.history import HistorySettings
 from distjob.testing.engine.store import SimServer
 from distjob.testing.sim.machine import Machine
 from distjob.testing.sim.profiles import Profile
@@ -25,6 +26,10 @@ class Cluster(Scheduler):
         self.checks_leases = self.rng.random() < 0.6
         """Whether holders check their lease before each write to the guarded resource."""
         self.vms = [f"vm{number}" for number in range(self.rng.randint(1, 3))]
+        self.history: HistorySettings | None = None
+        """The clients' ``history`` setting."""
+        self.wiped_at: list[float] = []
+        """The times at which the store lost its data."""
         self.server = SimServer(lambda: self.now)
         self.machines: list[Machine] = []
         self.session_hosts: dict[str, Machine] = {}

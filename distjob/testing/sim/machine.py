@@ -12,6 +12,7 @@ from typing import Any
 
 from distjob.protocol.effects import Effect, Op
 from distjob.protocol.state import ClientState
+from distjob.rules.history import HistorySettings
 from distjob.rules.ticket import Owner
 from distjob.testing.engine.host import WALL_CLOCK_START, BaseHost, BaseTask, Signal
 from distjob.testing.sim.scheduler import Scheduler
@@ -84,6 +85,7 @@ class Machine(BaseHost):
         max_queued: The client's limit on jobs per VM, or 0 for no limit.
         drift: The largest relative error in the rate of the monotonic clock.
         reports_expiry: Whether the store sends `Ended` events when sessions expire.
+        history: The client's ``history`` setting.
     """
 
     def __init__(
@@ -96,6 +98,7 @@ class Machine(BaseHost):
         max_queued: int,
         drift: float,
         reports_expiry: bool,
+        history: HistorySettings | None = None,
     ) -> None:
         self.scheduler = scheduler
         self.perform = perform
@@ -109,6 +112,7 @@ class Machine(BaseHost):
             clock=self.clock,
             signal=lambda: Signal(self._resume_soon),
             reports_ends=reports_expiry,
+            history=history,
         )
         super().__init__(name, state)
         self.tasks: list[Task] = []

@@ -43,6 +43,8 @@ class Network:
         self.server = cluster.server
         self.faults_enabled = True
         """Cleared near the end of a run. No new faults of any kind start after that."""
+        self.checks_writes = True
+        """Whether to report writes to the checker, which knows only the records of VMs."""
         self.store_down = False
         self.reports_expiry = cluster.rng.random() < 0.5
         """Whether the store sends `Ended` when a session ends, instead of exact expiry times."""
@@ -145,7 +147,8 @@ class Network:
             self.cluster.stats["rejected after settle"] += 1
         elif isinstance(reply, Committed):
             stored = self.server.read(effect.vm).value  # it includes the entries that were kept
-            self.checker.commits.committed(effect.vm, effect.author, reply.version, stored)
+            if self.checks_writes:
+                self.checker.commits.committed(effect.vm, effect.author, reply.version, stored)
             for session in sorted(effect.wake):
                 self._send_events(session)
         return reply
@@ -156,7 +159,8 @@ class Network:
             self.cluster.stats["rejected after settle"] += 1
         elif isinstance(reply, Versioned) and reply.value is not None:
             self.cluster.stats["appended"] += 1
-            self.checker.commits.appended(effect.vm, effect.author, reply.value)
+            if self.checks_writes:
+                self.checker.commits.appended(effect.vm, effect.author, reply.value)
         return reply
 
     def _close_session(self, machine: Machine, session: str) -> None:
@@ -260,6 +264,7 @@ class Network:
         self.store_down = False
         if wipe:
             self.server.lose_data()
+            self.cluster.wiped_at.append(self.cluster.now)
             self.checker.store_wiped()
 
     def _disconnect(self, machine: Machine) -> None:

@@ -10,14 +10,15 @@ from typing import Any, NoReturn
 
 from distjob.testing.engine.errors import InvariantViolation
 
-MAX_STEPS = 60_000
-"""No correct run needs this many steps. A run that exceeds it is in a busy loop."""
 TRACE_TAIL = 60
 """The number of trace entries that are kept unless a full trace is requested."""
 
 
 class Scheduler:
     """Runs callbacks in order of virtual time. The same seed always gives the same run."""
+
+    max_steps = 60_000
+    """No correct run needs this many steps. A run that exceeds it is in a busy loop."""
 
     def __init__(self, seed: str, *, full_trace: bool = False) -> None:
         self.rng = random.Random(seed)
@@ -49,8 +50,8 @@ class Scheduler:
             self.steps += 1
             self.now, _, callback, args = heapq.heappop(self._queue)
             callback(*args)
-            if self.steps > MAX_STEPS:
-                self.fail("termination", f"the run has not finished after {MAX_STEPS} steps")
+            if self.steps > self.max_steps:
+                self.fail("termination", f"the run has not finished in {self.max_steps} steps")
         if not done():
             self.now = deadline
 

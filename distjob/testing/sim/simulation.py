@@ -21,6 +21,7 @@ from distjob.protocol.effects import (
     Spawn,
     Wait,
 )
+from distjob.rules.reserved import is_reserved
 from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.engine.model import ModelRecord
 from distjob.testing.sim.checkers.invariants import Checker
@@ -79,6 +80,7 @@ class Simulation(Cluster, ABC):
             max_queued=self.max_queued,
             drift=self.profile.drift,
             reports_expiry=self.network.reports_expiry,
+            history=self.history,
         )
         machine.state.keeps_entries = self.profile.crowded and len(self.machines) % 4 != 3
         self.machines.append(machine)
@@ -124,9 +126,16 @@ class Simulation(Cluster, ABC):
 
 def _format_entry(time: float, actor: str, action: Any, result: Any) -> str:
     """Format a trace entry. Stored values in commits and replies are shown decoded."""
+    key = getattr(action, "vm", "")
     if isinstance(action, Commit):
-        record = ModelRecord(action.value)
+        record = _format_value(action.vm, action.value)
         action = f"Commit {action.vm} {action.expected} -> {record} wake={sorted(action.wake)}"
     if isinstance(value := getattr(result, "value", None), bytes):
-        result = f"{type(result).__name__} {result.version} {ModelRecord(value)}"
+        record = _format_value(key, value)
+        result = f"{type(result).__name__} {result.version} {record}"
     return f"{time:10.4f} {actor:14} {action}" + (f"  =>  {result}" if result != "" else "")
+
+
+def _format_value(key: str, value: bytes | None) -> str:
+    """Decode the record of a VM. Show other values as they are stored."""
+    return repr(value) if is_reserved(key) else str(ModelRecord(value))

@@ -15,6 +15,7 @@ from distjob.protocol import lease as lease_ops
 from distjob.protocol.begin import JobSpec
 from distjob.protocol.coalesce import SHARED_ERRORS
 from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.history import history_loop
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop, run_callbacks
 from distjob.protocol.keepalive import keepalive_loop, open_session
 from distjob.protocol.shutdown import close
@@ -55,11 +56,14 @@ def start_controller(sim: Simulation, rounds: Iterator[int], workers: int) -> No
 def start_client(sim: Simulation) -> Machine:
     """Add a machine and start its client's background loops."""
     machine = sim.add_machine(chr(ord("a") + len(sim.machines)))
-    loops = (
+    loops = [
         ("keepalive", _connect_and_keep_alive),
         ("housekeeping", housekeeping_loop),
         ("callbacks", callback_loop),
-    )
+    ]
+    if sim.history:
+        loops.append(("history", history_loop))
+    machine.background_tasks = len(loops)
     for name, loop in loops:
         machine.spawn(name, _run_background_loop(machine, loop))
     return machine

@@ -16,6 +16,7 @@ from functools import partial
 from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.sim import workload
 from distjob.testing.sim.faults import schedule_faults
+from distjob.testing.sim.limits import LimitsSimulation
 from distjob.testing.sim.profiles import FAULT_PERIOD, PROFILES
 from distjob.testing.sim.simulation import Simulation
 
@@ -82,13 +83,17 @@ def main() -> int:
     parser.add_argument(
         "--profile", choices=[*PROFILES, "all"], default="all", help="the faults to inject"
     )
+    parser.add_argument(
+        "--limits", action="store_true", help="use concurrency limits and shared locks"
+    )
     parser.add_argument("--trace", action="store_true", help="print every step")
     args = parser.parse_args()
     profiles = list(PROFILES) if args.profile == "all" else [args.profile]
+    scenario = LimitsSimulation if args.limits else RandomSimulation
     failures, stats = 0, Counter[str]()
     for profile in profiles:
         for seed in range(args.seed, args.seed + args.count):
-            sim = RandomSimulation(seed, PROFILES[profile], full_trace=args.trace)
+            sim = scenario(seed, PROFILES[profile], full_trace=args.trace)
             try:
                 sim.run()
             except InvariantViolation as violation:

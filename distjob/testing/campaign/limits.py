@@ -1,0 +1,134 @@
+"""A campaign for concurrency limits, shared locks and the history.
+
+The faults are those of `Campaign`. The workload and the checks are in `distjob.testing.limits`::
+
+    outcome = judged_limits(folder, LimitsCampaign(ground, folder, hands=3).run(600.0))
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+import distjob
+from distjob import clock
+from distjob.testing.campaign.history import read_calls
+from distjob.testing.campaign.journal import Journal
+from distjob.testing.campaign.limits_worker import IDLE, Caller
+from distjob.testing.campaign.run import RECOVERY_TIMEOUT, Campaign, Played
+from distjob.testing.limits.checks import Observations, Violation, live_tickets
+from distjob.testing.limits.histories import history_violations
+from distjob.testing.limits.workload import PATIENT, User, random_settings
+
+HISTORY = {"keep": 1000}
+
+
+class LimitsCampaign(Campaign):
+    """A `Campaign` whose workers compete for resources. With an odd seed, they keep a history."""
+
+    worker_args = ("-m", "distjob.testing.campaign.limits_worker")
+    patience = RECOVERY_TIMEOUT
+    """Seconds after the faults within which a request must be granted, or a ticket removed."""
+
+    def _worker_settings(self, name: str) -> dict[str, Any]:
+        limits = random_settings(random.Random(f"{self.seed} {name} limits"))
+        history = {"history": HISTORY} if self.seed % 2 else {}
+        return {**super()._worker_settings(name), "limits": limits, **history}
+
+    def _choose_worker(self, rng: random.Random) -> int:
+        """Prefer a worker that would leave an orphan, and wait a moment for one."""
+        fallback, deadline = super()._choose_worker(rng), clock.monotonic() + self.ttl / 3
+        while clock.monotonic() < deadline and not self._stop_faults.wait(0.05):
+            for number, (name, _) in enumerate(self._workers):
+                if self._has_started(name) and _owns_lasting_job(self.folder / f"{name}.jsonl"):
+                    return number
+        return fallback
+
+    def _recover_and_stop(self) -> list[str]:
+        """Get past the busy workers, stop them, and return the problems, such as leaked places."""
+        self.ground.heal()
+        journal = Journal(self.folder / f"{PATIENT}.jsonl")
+        user = User(PATIENT, random.Random(self.seed), {})
+        with distjob.connect({**self._settings, "controller": PATIENT}) as jobs:
+            caller = Caller(jobs, journal, f"{PATIENT}.0")
+
+            def owned() -> list[Any]:
+                statuses = caller.run(user.look_at_everything())
+                return [job for s in statuses for job in ([s] if "error" in s else live_tickets(s))]
+
+            def remaining() -> list[Any]:
+                caller.run(user.discard_ownerless())
+                jobs.sweep()
+                return [*jobs.list(), *jobs.resources()]
+
+            caller.run(user.patient_round(self.patience))
+            (self.folder / IDLE).touch()
+            problems = self._wait_until_empty("threads that do not stop", self._busy_workers)
+            problems += self._wait_until_empty("tickets that no user has", owned)
+            problems += self._stop_workers()
+            problems += self._wait_until_empty("left in the store", remaining)
+            caller.run(user.read_histories())
+        journal.close()
+        return problems
+
+    def _busy_workers(self) -> list[str]:
+        return [name for name, _ in self._workers if not (self.folder / f"{name}.{IDLE}").exists()]
+
+    def _wait_until_empty(self, problem: str, find: Callable[[], Sequence[Any]]) -> list[str]:
+        deadline = clock.monotonic() + self.patience
+        while (found := find()) and clock.monotonic() < deadline:
+            threading.Event().wait(0.2)
+        return [f"{problem}: {found}"] if found else []
+
+
+def _owns_lasting_job(journal: Path) -> bool:
+    """Return whether a worker has begun a job that outlives it, and has not started to end it."""
+    calls = read_calls(journal)
+    released = {call["of"] for call in calls if call["what"] in ("end", "detach")}
+    return any(
+        call.get("on_owner_loss") == "orphan" and "tokens" in call["result"]
+        for call in calls
+        if call.get("name") not in released
+    )
+
+
+class LimitsOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """The results of a `LimitsCampaign`."""
+
+    played: Played
+    """The record of the run."""
+    violations: Sequence[Violation]
+    """The failed checks. The campaign has passed if there is none."""
+    stats: Mapping[str, int]
+    """The number of calls by result, and of the situations that the checks have seen."""
+
+    def report(self, title: str, command: str) -> str:
+        """Return a report in Markdown. ``command`` is the command that repeats the campaign."""
+        return "\n".join(self._lines(title, command)) + "\n"
+
+    def _lines(self, title: str, command: str) -> Iterator[str]:
+        verdict = "VIOLATED" if self.violations else "HELD"
+        yield from (f"# Campaign: {title}", "", f"**{verdict}**", "", f"Repeat with `{command}`.")
+        yield from ("", "| event | count |", "|---|---|")
+        for counts in (Counter(fault.fault for fault in self.played.faults), self.stats):
+            yield from (f"| {name} | {count} |" for name, count in sorted(counts.items()) if count)
+        if self.violations:
+            yield from ("", "```text", *map(": ".join, self.violations), "```")
+
+
+def judged_limits(folder: Path, played: Played) -> LimitsOutcome:
+    """Check the journals of a finished `LimitsCampaign`. A violation raises no exception."""
+    observed = Observations([call for file in folder.glob("*.jsonl") for call in read_calls(file)])
+    violations = [
+        *observed.violations(),
+        *history_violations(observed, undisturbed=()),
+        *(Violation("no leaks", problem) for problem in played.left),
+        *(Violation("expected error", excerpt) for excerpt in played.complaints),
+    ]
+    return LimitsOutcome(played=played, violations=violations, stats=observed.stats)

@@ -1,0 +1,93 @@
+"""Simulation runs of limits and shared locks, and mutation tests for their checks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+
+from distjob.testing.engine.errors import InvariantViolation
+from distjob.testing.sim.limits import LimitsSimulation
+from distjob.testing.sim.profiles import PROFILES
+from support.mutants import resources
+
+MAX_SEEDS = 150
+Mutant = Callable[[pytest.MonkeyPatch], None]
+
+# The bug, the invariant that must fail, and the profile (the mix of faults) of the runs.
+CASES: list[tuple[Mutant, str, str]] = [
+    (resources.limit_off_by_one, "limit", "calm"),
+    (resources.limits_of_holders_ignored, "limit", "calm"),
+    (resources.writers_join_readers, "writer alone", "calm"),
+    (resources.readers_pass_writers, "queue order", "calm"),
+    (resources.tokens_repeat, "token order", "calm"),
+    (resources.ownerless_jobs_lose_places, "limit", "calm"),
+    (resources.places_end_with_session, "place kept", "crash"),
+    (resources.places_of_sync_jobs_kept, "no leaks", "calm"),
+    (resources.places_of_discarded_jobs_kept, "no leaks", "crash"),
+    (resources.places_kept_while_waiting, "liveness", "calm"),
+    (resources.requests_never_gain_priority, "served", "calm"),
+    (resources.history_keeps_first_outcome, "history", "calm"),
+    (resources.history_not_merged, "history", "calm"),
+]
+
+# How often each situation must occur in the longer runs. A rarer one would be too weakly tested.
+MIN_COUNTS = {
+    "limit reached": 500,
+    "limits differ": 500,
+    "waiter seen twice": 500,
+    "seen detached": 200,
+    "seen orphaned": 20,
+    "orphan adopted": 10,
+    "place seen without owner": 200,
+    "history entries": 1000,
+    **{f"{what}: done": 20 for what in ("adopt", "discard", "evict", "evict_resource")},
+    **{
+        f"{how}: {result}": 50
+        for how in ("acquire", "begin", "begin_async", "begin_many")
+        for result in ("done", "JobTimeout", "JobCancelled")
+    },
+}
+
+
+def run(seed: int, profile: str) -> LimitsSimulation:
+    return LimitsSimulation(seed, PROFILES[profile]).run()
+
+
+@pytest.mark.parametrize("profile", PROFILES)
+def test_invariants_hold_with_and_without_history(profile: str) -> None:
+    assert sum(run(seed, profile).stats["places"] for seed in (1000, 1001))
+
+
+@pytest.mark.second_tier
+def test_invariants_hold_and_every_situation_occurs() -> None:
+    stats = Counter[str]()
+    for profile in PROFILES:
+        for seed in range(12):
+            stats += run(seed, profile).stats
+    assert not {name: stats[name] for name, least in MIN_COUNTS.items() if stats[name] < least}
+
+
+def test_same_seed_gives_the_same_run() -> None:
+    first, second = run(7, "storm"), run(7, "storm")
+    assert (first.stats, first.steps, first.now) == (second.stats, second.steps, second.now)
+
+
+@pytest.mark.second_tier
+@pytest.mark.parametrize(
+    ("mutant", "invariant", "profile"), CASES, ids=[case[0].__name__ for case in CASES]
+)
+def test_mutant_violates_the_expected_invariant(
+    monkeypatch: pytest.MonkeyPatch, mutant: Mutant, invariant: str, profile: str
+) -> None:
+    mutant(monkeypatch)
+    others = set()
+    for seed in range(MAX_SEEDS):
+        try:
+            run(seed, profile)
+        except InvariantViolation as violation:
+            if violation.invariant == invariant and f"--limits --seed {seed}" in str(violation):
+                return
+            others.add(violation.invariant)
+    pytest.fail(f"{invariant!r} was not violated in {MAX_SEEDS} runs; other violations: {others}")
