@@ -192,11 +192,12 @@ class _Request(Generic[R]):
         places = [self.places[item] for item in sorted(self.places)]
         async_jobs = [(runner, job) for runner, job in self.jobs if job.is_async]
         names = tuple(public_name(place.vm) for _, place in places)
-        self.limited = limited = Limited(names, bound=bool(async_jobs))
+        limited = Limited(names, bound=bool(async_jobs))
         for runner, job in self.jobs:
             limited.add_job(runner.state, job)
         for runner, place in places:
             limited.add_place(runner.state, place)
+        self.limited = limited  # only now, so that `release` finds all places
         ids = tuple((job.vm, job.ticket.id) for _, job in async_jobs)
         try:
             for runner, place in places if ids else ():

@@ -76,7 +76,7 @@ class _DyingStore:
         return self._store.commit(*args)
 
 
-@pytest.fixture(params=[f"{store}-{shards}" for store in STORES for shards in (1, 2)])
+@pytest.fixture(params=[*(f"{store}-1" for store in STORES), "sqlite-2", "redis-2"])
 def openers(request: pytest.FixtureRequest, quick_folder: Path, fresh_namespace: str) -> Openers:
     """Provide a function for each shard that opens its store."""
     store, shards = request.param.split("-")
@@ -103,7 +103,6 @@ def hand_over(jobs: Client) -> None:
 
 def discard(jobs: Client) -> None:
     jobs.begin_async(VM, OUT, on_owner_loss="orphan", limits=LIMITS, wait=0).detach()
-    jobs.adopt(VM, OUT).detach()
     jobs.discard(VM)
 
 

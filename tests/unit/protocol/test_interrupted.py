@@ -163,9 +163,9 @@ def is_idle(jobs: Client | AsyncClient) -> bool:
 def wait_until_idle(jobs: Client | AsyncClient, other: Client, place: str) -> None:
     """Wait until the VM is idle and the client has finished its cleanup."""
     try:
-        until(lambda: not other.list() and is_idle(jobs), 5)
+        until(lambda: not other.list() and not other.resources() and is_idle(jobs), 5)
     except AssertionError:
-        pytest.fail(f"{place}: {other.list()}, {vars(jobs._state)}")
+        pytest.fail(f"{place}: {other.list()}, {other.resources()}, {vars(jobs._state)}")
 
 
 def begin_and_end(jobs: Client, kind: str) -> None:
@@ -173,11 +173,12 @@ def begin_and_end(jobs: Client, kind: str) -> None:
     if kind == "many":
         jobs.begin_many({"vm": Job.MODIFY, "vm2": Job.MODIFY}, wait=5).end()
     else:
-        with jobs.begin_async("vm", "backup", on_owner_loss="orphan", wait=5):
+        limits = {"a": 1, "b": 1} if kind == "limits" else None
+        with jobs.begin_async("vm", "backup", on_owner_loss="orphan", limits=limits, wait=5):
             pass
 
 
-@pytest.mark.parametrize("kind", ["orphan", "many"])
+@pytest.mark.parametrize("kind", ["orphan", "many", "limits"])
 def test_interrupted_begin_or_end_leaves_nothing_held(
     kind: str, server: MemoryServer, other: Client
 ) -> None:
@@ -366,14 +367,15 @@ async def begin_and_end_async(jobs: AsyncClient, kind: str) -> None:
         leases = await jobs.begin_many({"vm": Job.MODIFY, "vm2": Job.MODIFY}, wait=5)
         await leases.end()
     else:
-        async with jobs.begin_async("vm", "backup", on_owner_loss="orphan", wait=5):
+        limits = {"a": 1} if kind == "limits" else None
+        async with jobs.begin_async("vm", "backup", on_owner_loss="orphan", limits=limits, wait=5):
             pass
 
 
 # An interrupted coroutine may raise when it is finalized.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # coroutines that were never awaited
-@pytest.mark.parametrize("kind", ["orphan", "many"])
+@pytest.mark.parametrize("kind", ["orphan", "many", "limits"])
 def test_interrupted_asyncio_task_leaves_nothing_held(
     kind: str, server: MemoryServer, other: Client
 ) -> None:

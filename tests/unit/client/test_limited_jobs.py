@@ -1,0 +1,311 @@
+"""Tests of ``limits=`` that need no real store: arguments, fairness, shards and failures.
+
+A *place* is a holder's share of a resource. tests/contract/test_limited_jobs.py has the basics.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import msgspec
+import pytest
+
+from distjob import BackendUnavailable, BadRequest, Client, JobCancelled, JobTimeout, LeaseLost
+from distjob.hooks import Event, TimedOut
+from distjob.protocol import limits as limit_ops
+from distjob.rules.reserved import public_name
+from distjob.testing.memory import MemoryServer, MemoryStore
+from distjob.testing.replay import EVENT_TIMEOUT
+from support.shards import Shards, async_sharded_client, sharded_client
+from support.wait import until
+
+OUT = "migration out"
+
+
+@pytest.fixture
+def jobs() -> Iterator[Client]:
+    with Client(MemoryStore(MemoryServer()), ttl=60, wait=EVENT_TIMEOUT) as client:
+        yield client
+
+
+@pytest.fixture
+def shards() -> Shards:
+    return Shards(2)
+
+
+# -- arguments -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("limits", "expected"),
+    [
+        (["a/out", "b/out", "a/out"], {"a/out": 2, "b/out": 2}),
+        ({"a/out"}, {"a/out": 2}),
+        ({"a/out": None, "b/out": 1, "c/out": 9}, {"a/out": 2, "b/out": 1, "c/out": 2}),
+        ({"a/out": "shared", "template": "shared"}, {"a/out": 2, "template": None}),
+        ({}, {}),
+    ],
+)
+def test_limits_combine_with_the_settings(limits: Any, expected: dict[str, int | None]) -> None:
+    with (
+        Client(MemoryStore(MemoryServer()), limits={"*/out": 2}) as jobs,
+        jobs.begin("vm", "modify", api="resize", limits=limits),
+    ):
+        assert {status.name: status.limit for status in jobs.resources()} == expected
+        assert all(status.holders[0].api == "resize" for status in jobs.resources())
+
+
+@pytest.mark.parametrize(
+    ("limits", "message"),
+    [
+        ("a/out", "limits must be {name: limit} or a list of names, got 'a/out'"),
+        (2, "limits must be {name: limit}"),
+        (["a/out"], "resource 'a/out': no pattern under limits: in the settings matches"),
+        ({"a": "2"}, "must be an int, None, 'shared' or 'exclusive', got '2'"),
+        ({"a": 0}, "from 1 to 1000, got 0"),
+        ({"a": True}, "from 1 to 1000, got True"),
+        ({"a": 1, 5: 1}, "resource name must be a str"),
+        ([("a", 1)], "resource name must be a str"),
+    ],
+)
+def test_invalid_limits_are_refused(jobs: Client, limits: Any, message: str) -> None:
+    with pytest.raises(BadRequest) as raised:
+        jobs.begin("vm", "modify", limits=limits)
+    assert message in str(raised.value)
+    assert (jobs.list(), jobs.resources()) == ([], [])
+
+
+# -- fairness --------------------------------------------------------------------------------------
+
+
+def test_request_for_two_saturated_resources_does_not_starve(jobs: Client, pool: Any) -> None:
+    """Each resource always has a holder and another waiter, so the two are never free together."""
+    holders = {name: jobs.acquire(name) for name in "ab"}
+    both = pool.submit(jobs.begin, "vm", "modify", api="both", limits={"a": 1, "b": 1})
+
+    def queued_at() -> list[str]:
+        return [r.name for r in jobs.resources() if any(w.api == "both" for w in r.waiters)]
+
+    for _ in range(3 * round(limit_ops.SCARCE_AFTER / limit_ops.MIN_WAIT)):
+        seen: list[str] = []
+        until(lambda seen=seen: both.done() or seen.extend(queued_at()[:1]) or seen)
+        if both.done():
+            break
+        rival = pool.submit(jobs.acquire, name := seen[0])
+        until(lambda name=name: len(jobs.resource(name).waiters) == 2)
+        holders.pop(name).end()
+        until(lambda name=name, rival=rival: rival.done() or both.done() or keeps(jobs, name))
+        holders[name] = rival if not rival.done() else rival.result()
+    both.result(0).end()
+    for holder in holders.values():
+        (holder.result() if hasattr(holder, "result") else holder).end()
+
+
+def keeps(jobs: Client, name: str) -> bool:
+    """Return whether the request "both" holds ``name`` while it waits for another resource."""
+    waits = any(w.api == "both" for r in jobs.resources() if r.name != name for w in r.waiters)
+    return waits and [place.api for place in jobs.resource(name).holders] == ["both"]
+
+
+def test_request_rejoins_a_queue_ahead_of_later_requests(jobs: Client, pool: Any) -> None:
+    a, b = jobs.acquire("a"), jobs.acquire("b")
+    both = pool.submit(jobs.begin, "vm", "modify", api="both", limits={"a": 1, "b": 1})
+    until(lambda: jobs.resource("a").waiters)
+    until(lambda: jobs.resource("a").waiters[0].seconds > 0.002)  # times are stored in milliseconds
+    later = pool.submit(jobs.acquire, "b", api="later")
+    until(lambda: jobs.resource("b").waiters)
+    a.end()
+    until(lambda: len(jobs.resource("b").waiters) == 2)
+    assert [waiter.api for waiter in jobs.resource("b").waiters] == ["both", "later"]
+    b.end()
+    both.result().end()
+    later.result().end()
+
+
+def test_overlapping_requests_all_finish_within_their_limits(shards: Shards) -> None:
+    names = [shards.vm(0), shards.vm(1), "third"]
+    running = {name: threading.Lock() for name in names}
+
+    def work(number: int) -> None:
+        wanted = [name for name in names if name != names[number % 3]]
+        with sharded_client(shards.opens, wait=10 * EVENT_TIMEOUT) as jobs:
+            for turn in range(5):
+                with jobs.begin_async(f"guest-{turn % 2}", OUT, limits=dict.fromkeys(wanted, 1)):
+                    assert all(running[name].acquire(blocking=False) for name in wanted)
+                    jobs.list()
+                    for name in wanted:
+                        running[name].release()
+
+    with ThreadPoolExecutor(6) as pool:
+        list(pool.map(work, range(6)))
+    assert [list(server.scan()) for server in shards.servers] == [[], []]
+
+
+# -- cancellation and garbage collection -----------------------------------------------------------
+
+
+def test_cancel_works_after_the_short_wait_for_the_vm() -> None:
+    cancel = threading.Event()
+
+    def cancel_after_timeout(event: Event) -> None:
+        if isinstance(event, TimedOut):
+            cancel.set()
+
+    with Client(MemoryStore(MemoryServer()), hooks=[cancel_after_timeout]) as jobs:
+        with jobs.begin("vm", "modify"), pytest.raises(JobCancelled):
+            jobs.begin("vm", "modify", limits={"a": 1}, cancel=cancel, wait=EVENT_TIMEOUT)
+        until(lambda: not jobs.resources() and not jobs.list())
+
+
+def test_cancelled_task_gives_back_its_places_on_another_shard(shards: Shards) -> None:
+    vm, name = shards.vm(0), shards.vm(1)
+
+    async def main() -> None:
+        async with async_sharded_client(shards.opens_async) as jobs:
+            async with jobs.begin(vm, "modify"):
+                task = asyncio.ensure_future(jobs.begin_async(vm, OUT, limits={name: 1}))
+                while not (await jobs.status(vm)).waiters:
+                    await asyncio.sleep(0)
+                task.cancel()
+                await asyncio.wait([task])
+                assert await jobs.resources() == []
+            await (await jobs.begin_async(vm, OUT, limits={name: 1})).detach()
+            async with jobs.adopt(vm, OUT):
+                assert (await jobs.resource(name)).holders[0].left is None
+            assert await jobs.resources() == []
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("used", [False, True])
+def test_places_follow_a_garbage_collected_lease(jobs: Client, used: bool) -> None:
+    """Such a job is detached if it was used, and otherwise ended."""
+    job = jobs.begin_async("vm", OUT, on_owner_loss="orphan", limits={"a": 1})
+    if used:
+        job.set_phase("perform")
+    with pytest.warns(ResourceWarning):  # noqa: PT031
+        del job
+        gc.collect()
+    expected = ["detached"] if used else []
+    until(lambda: [place.left for place in jobs.resource("a").holders] == expected)
+    assert len(jobs.orphans()) == used
+
+
+def test_orphan_at_its_hold_limit_keeps_its_places() -> None:
+    with Client(MemoryStore(MemoryServer()), ttl=5) as jobs:
+        job = jobs.begin_async("vm", OUT, on_owner_loss="orphan", limits={"a": 1}, hold=0.1)
+        until(lambda: jobs.resource("a").holders[0].left)
+        jobs.sweep()
+        assert (job.lost, len(jobs.orphans()), len(jobs.resources())) == (True, 1, 1)
+
+
+# -- shards that fail ------------------------------------------------------------------------------
+
+
+def expire(jobs: Client, name: str, shards: Shards, shard: int) -> None:
+    """End the client's session on the shard of ``name``."""
+    shards.servers[shard].close_session(jobs._router.route(name).state.session.id)
+
+
+@pytest.mark.parametrize("policy", ["release", "orphan"])
+@pytest.mark.parametrize("failing", [0, 1], ids=["vm", "resource"])
+def test_loss_of_either_session_loses_the_lease(shards: Shards, policy: str, failing: int) -> None:
+    vm, name = names = shards.vm(0), shards.vm(1)
+    with sharded_client(shards.opens, ttl=3.0) as jobs:
+        job, lost = (
+            jobs.begin_async(vm, OUT, on_owner_loss=policy, limits={name: 1}),
+            threading.Event(),
+        )
+        job.on_lost(lost.set)
+        expire(jobs, names[failing], shards, failing)
+        assert lost.wait(EVENT_TIMEOUT)
+        with pytest.raises(LeaseLost, match="with its place in" if failing else "its session"):
+            job.check()
+        if policy == "orphan":
+            until(jobs.orphans)
+            with pytest.raises(JobTimeout):
+                jobs.acquire(name, wait=0.5)
+            jobs.adopt(vm, OUT).end()
+        jobs.acquire(name, wait=EVENT_TIMEOUT).end()
+
+
+def test_place_stays_taken_while_the_shard_of_its_job_is_unreachable(
+    shards: Shards, pool: Any
+) -> None:
+    vm, name = shards.vm(0), shards.vm(1)
+    with sharded_client(shards.opens) as first, sharded_client(shards.opens, ttl=3.0) as jobs:
+        first.begin_async(vm, OUT, limits={name: 1}).detach()
+        shards.dead = {1}
+        with pytest.raises(BackendUnavailable):
+            first.adopt(vm, OUT)
+        until(lambda: first.status(vm).long.left == "detached")
+        first.discard(vm)  # the place cannot be freed now
+        shards.dead = {0}
+        with pytest.raises(JobTimeout):
+            jobs.acquire(name, wait=0)
+        waiting = pool.submit(jobs.acquire, name, wait=EVENT_TIMEOUT)
+        until(lambda: jobs.resource(name).waiters)
+        shards.dead = set()
+        waiting.result().end()
+
+
+def test_failure_to_bind_the_second_place_leaves_nothing(
+    jobs: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The store does not confirm the end of the job, so the places only lose their owner."""
+    commit, binds = jobs._store.commit, []
+
+    def fail_after_one_bind(vm: str, expected: int, value: Any, *args: Any) -> Any:
+        if binds:
+            raise BackendUnavailable("the store is down")
+        binds.extend([vm] * (b'"bound"' in (value or b"")))
+        return commit(vm, expected, value, *args)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(jobs._store, "commit", fail_after_one_bind)
+        with pytest.raises(BackendUnavailable):
+            jobs.begin_async("vm", OUT, limits={"a": 1, "b": 1}, wait=0)
+    until(lambda: not jobs.list() and all(r.holders[0].left for r in jobs.resources()))
+    jobs.sweep()
+    assert jobs.resources() == []
+
+
+def test_adoption_takes_only_the_place_of_its_own_vm(shards: Shards) -> None:
+    """The first sessions of two stores have the same id, and so have their first tickets."""
+    vms = [shards.vm(0), shards.vm(1)]
+    with sharded_client(shards.opens) as jobs:
+        other = jobs.acquire(vms[1])  # so that both shards have issued one ticket before the job
+        leases = [jobs.begin_async(vms[0], OUT, limits={vms[0]: 2})]
+        leases.append(jobs.begin_async(vms[1], OUT, limits={vms[0]: 2}))
+        assert leases[0]._held.ticket.id == leases[1]._held.ticket.id
+        leases[1].detach()
+        jobs.adopt(vms[1], OUT).end()
+        leases[0].check(ask=True)
+        leases[0].end()
+        other.end()
+
+
+# -- stores that can lose writes -------------------------------------------------------------------
+
+
+def test_places_are_replicated_before_the_job_can_outlive_its_owner() -> None:
+    replicated = []
+
+    class Store(MemoryStore):
+        def commit(self, vm: str, expected: int, value: Any, *args: Any) -> Any:
+            if getattr(value, "replicated", False):
+                replicated.append(public_name(vm))
+            return super().commit(vm, expected, value, *args)
+
+    store = Store(MemoryServer())
+    store.guarantees = msgspec.structs.replace(store.guarantees, pauses=True)
+    with Client(store) as jobs:
+        jobs.begin("vm", "modify", limits={"a": 1}).end()
+        assert replicated == []
+        jobs.begin_async("vm", OUT, on_owner_loss="orphan", limits={"a": 1, "b": 1}).end()
+        assert replicated == ["a", "b", "vm"]
