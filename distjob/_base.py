@@ -82,6 +82,8 @@ class BaseLease:
         if not self._held.ended:
             self._held.detaches = detach
             self._drop()
+        elif self._held.limited is not None and not self._runner.forked:
+            self._held.limited.note_interrupted(self._held)
 
     def _note_failure(self, error: BaseException) -> None:
         """Make the hooks and the history report that the job's work has failed with ``error``."""
@@ -405,7 +407,7 @@ class BaseLeases(Mapping[str, L], Generic[L]):
     def _drop(self) -> None:
         """Schedule the end of all jobs that are still held, after `end` failed part-way."""
         for lease in self._leases.values():
-            lease._drop()  # noqa: SLF001
+            lease._finish_in_background(detach=lease._held.detaches)  # noqa: SLF001
 
     def _note_failure(self, error: BaseException) -> None:
         for lease in self._not_ended():

@@ -55,9 +55,11 @@ def _release(state: ClientState, limited: Limited, name: str, place: HeldJob | N
     removed = False
     if place is not None:
         state.set_deadline(state.clock.monotonic() + 2 * GRACE)
-        if state.holdings.abandon(place.vm, place.ticket.id):
+        if not place.ended and state.holdings.find(place.vm, place.ticket.id):
             place.detaches = bool(limited.unconfirmed)
+            # Schedule the cleanup first, so that it also happens if a signal handler raises here.
             state.schedule_cleanup(place.vm, place.ticket.id, detaches=place.detaches)
+            state.holdings.abandon(place.vm, place.ticket.id)
             state.holdings.emit_ended(place, state.clock.monotonic())
         if not (yield from clean_up_now(state, place)):
             return
@@ -74,7 +76,7 @@ def review(state: ClientState) -> Op[None]:
         limited, now = job.limited, state.clock.monotonic()
         if limited is None or job not in limited.running or job in finishing:
             continue
-        if holdings.find(job.vm, job.ticket.id) is None:
+        if job in limited.interrupted or holdings.find(job.vm, job.ticket.id) is None:
             finishing.add(job)
             yield from perform(Spawn(_finish_in_background(state, job, limited)))
         elif place := limited.lost_place(now):

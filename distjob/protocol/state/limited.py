@@ -17,7 +17,16 @@ class Limited:
     each change here is a single operation on an attribute or a set.
     """
 
-    __slots__ = ("_watches", "bound", "places", "resources", "running", "states", "unconfirmed")
+    __slots__ = (
+        "_watches",
+        "bound",
+        "interrupted",
+        "places",
+        "resources",
+        "running",
+        "states",
+        "unconfirmed",
+    )
 
     def __init__(self, resources: tuple[str, ...], *, bound: bool) -> None:
         self.resources = resources
@@ -31,6 +40,8 @@ class Limited:
         """The jobs that still need the places."""
         self.unconfirmed: set[HeldJob] = set()
         """The async jobs whose end the store has not confirmed."""
+        self.interrupted: set[HeldJob] = set()
+        """The jobs whose end call has raised, possibly before it could stop tracking them."""
         self._watches: tuple[_Watch, ...] = ()
 
     def add_job(self, state: ClientState, job: HeldJob) -> None:
@@ -54,6 +65,11 @@ class Limited:
         """Have the callback loops look at the jobs again."""
         for watch in self._watches:
             watch.set()
+
+    def note_interrupted(self, job: HeldJob) -> None:
+        """Have the places released in the background, after the end of ``job`` has raised."""
+        self.interrupted.add(job)
+        self.review()
 
     def lost_place(self, now: float) -> HeldJob | None:
         """Return a place that was lost before it was released, or None."""

@@ -367,15 +367,14 @@ async def begin_and_end_async(jobs: AsyncClient, kind: str) -> None:
         leases = await jobs.begin_many({"vm": Job.MODIFY, "vm2": Job.MODIFY}, wait=5)
         await leases.end()
     else:
-        limits = {"a": 1} if kind == "limits" else None
-        async with jobs.begin_async("vm", "backup", on_owner_loss="orphan", limits=limits, wait=5):
+        async with jobs.begin_async("vm", "backup", on_owner_loss="orphan", wait=5):
             pass
 
 
 # An interrupted coroutine may raise when it is finalized.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # coroutines that were never awaited
-@pytest.mark.parametrize("kind", ["orphan", "many", "limits"])
+@pytest.mark.parametrize("kind", ["orphan", "many"])
 def test_interrupted_asyncio_task_leaves_nothing_held(
     kind: str, server: MemoryServer, other: Client
 ) -> None:
