@@ -29,7 +29,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from distjob import _install_check
-from distjob.rules.reserved import RESOURCES
+from distjob._keys import RESOURCES
 
 if TYPE_CHECKING:
     from distjob.rules.delays import Delay
