@@ -21,6 +21,7 @@ from distjob.bench.context import BenchContext
 from distjob.bench.environment import machine, versions
 from distjob.bench.locks.registry import PEERS, importable
 from distjob.bench.measures import (
+    features,
     held,
     herd,
     idle,
@@ -46,6 +47,7 @@ class Measure(NamedTuple):
 
 MEASURES: Mapping[str, Measure] = {
     "pair": Measure("begin and end a job without contention", pair.comparisons),
+    "features": Measure("the cost of a history and of a limit", features.comparisons),
     "play": Measure("processes compete for one VM", play.comparisons),
     "pauses": Measure("processes compete, and pause between jobs", play.comparisons_with_pauses),
     "rate": Measure("jobs per second of one client", rate.comparisons),
