@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 import sys
@@ -91,3 +92,20 @@ def test_destination_cleans_up_after_the_source_dies(run: Run, config: Path) -> 
         [output] = finish(run("migration.py", "destination", config, "vm"))
         assert output == "the source died in phase 'perform': cleaned up"
         assert jobs.list() == []
+
+
+@pytest.mark.parametrize("config", ["sqlite", "redis"], indirect=True)
+def test_evacuation_keeps_its_limits_when_a_controller_is_killed(run: Run, config: Path) -> None:
+    settings = json.loads(config.read_text()) | {"history": True, "session": {"ttl": 6}}
+    config.write_text(json.dumps(settings))
+    moved, highest, killed, *history = finish(run("evacuation.py", config))
+    assert (moved, highest) == ("moved 20 of 20 VMs", "highest concurrency: 2")
+    assert re.fullmatch(r"ctl-3 was killed while it migrated vm-\d+:", killed)
+    # Earlier entries would be attempts that gave the job back to wait for a place.
+    orphaned, adopted = history[-2:]
+    match = re.search(r"by ctl-3, token \d+: orphaned, then adopted by (ctl-[12])", orphaned)
+    assert match
+    assert re.search(rf"by {match[1]}, token \d+: ended", adopted)
+    with distjob.connect(config) as jobs:
+        jobs.sweep()
+        assert (jobs.list(), jobs.resources()) == ([], [])

@@ -18,6 +18,7 @@ import pytest
 from distjob import BackendUnavailable, BadRequest, Client, JobCancelled, JobTimeout, LeaseLost
 from distjob.hooks import Event, TimedOut
 from distjob.protocol import limits as limit_ops
+from distjob.protocol.state import HOUSEKEEPING
 from distjob.rules.reserved import public_name
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.testing.replay import EVENT_TIMEOUT
@@ -232,6 +233,17 @@ def test_loss_of_either_session_loses_the_lease(shards: Shards, policy: str, fai
                 jobs.acquire(name, wait=0.5)
             jobs.adopt(vm, OUT).end()
         jobs.acquire(name, wait=EVENT_TIMEOUT).end()
+
+
+def test_first_waiter_frees_the_place_of_a_dead_owner_without_a_poll(pool: Any) -> None:
+    server, ttl = MemoryServer(), 10 * EVENT_TIMEOUT
+    with Client(MemoryStore(server), ttl=ttl) as dead, Client(MemoryStore(server), ttl=ttl) as jobs:
+        job = dead.begin_async("vm", OUT, limits={"a": 1})
+        waiting = pool.submit(jobs.acquire, "a", wait=EVENT_TIMEOUT)
+        until(lambda: jobs._state.waiting.receiver not in (None, HOUSEKEEPING))
+        with dead._router.first.runner.lock:  # the dead client does not clean up
+            server.close_session(job._held.session.id)
+            waiting.result().end()
 
 
 def test_place_stays_taken_while_the_shard_of_its_job_is_unreachable(
