@@ -14,7 +14,6 @@ This module does no I/O and is not thread-safe.
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
@@ -25,8 +24,6 @@ from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.call import Call
 from distjob_etcd.client.http2 import Headers
 from distjob_etcd.faults import Code, Failure
-
-log = logging.getLogger("distjob.etcd")
 
 MAX_MEMBERS = 100
 """etcd's ``--max-txn-ops``, 128 by default, limits the members plus the operations of one."""
@@ -39,7 +36,6 @@ always etcd that rejects a group as too large, and that proves that nothing was 
 SEND_ALONE = Failure(Code.UNAVAILABLE, "etcd rejected a group of transactions", before_send=True)
 """The result of a call that was not applied, and may be started again without a group key."""
 _INVALID_REPLY = Failure(Code.INTERNAL, "the reply does not match the group of transactions")
-_NO_REPLY = "a group of commits got no reply: %s"
 
 _Kind: TypeAlias = tuple[Headers, bool]
 """What the members of a group have in common: the headers, and `GroupKey.puts`.
@@ -107,8 +103,6 @@ class Group(Call):
     def leave(self, member: Call) -> bool:
         """Note that the caller of ``member`` has given up. Return whether others still wait."""
         self.members.discard(member)
-        if not self.members:
-            log.debug(_NO_REPLY, "every caller has given up")
         return bool(self.members)
 
 
@@ -142,6 +136,4 @@ class _Replies:
             self._queue.max_members = min(self._queue.max_members, len(self._members) // 2)
         if failure.rejected and failure.unchanged:
             failure = SEND_ALONE
-        elif not failure.unchanged and not failure.rejected:
-            log.debug(_NO_REPLY, failure.text)
         return [failure] * len(self._members)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -184,9 +183,8 @@ def test_large_commits_and_those_that_write_a_session_key_go_alone(batch: Batch)
 
 
 def test_lost_reply_leaves_the_outcome_of_every_member_unknown(
-    batch: Batch, connect: Connect, caplog: pytest.LogCaptureFixture
+    batch: Batch, connect: Connect
 ) -> None:
-    caplog.set_level(logging.DEBUG, "distjob.etcd")
     other = connect()
     batch.proxy.swallow_replies(to=b"/vm/vm-")
     futures = [batch.add(vm) for vm in VMS]
@@ -194,7 +192,6 @@ def test_lost_reply_leaves_the_outcome_of_every_member_unknown(
     until(lambda: other.read(VMS[0]).value is not None)
     batch.proxy.cut()
     assert all(failed(future.result).unanswered for future in futures)
-    assert "a group of commits got no reply" in caplog.text
     assert dict(other.scan()) == dict.fromkeys(VMS, other.read(VMS[0]))
 
 
@@ -332,9 +329,8 @@ def test_member_that_gives_up_does_not_affect_the_others(
 
 
 def test_jobs_begin_and_end_although_the_reply_to_their_group_is_lost(
-    proxy: Proxy, etcd_server: EtcdNode, fresh_namespace: str, caplog: pytest.LogCaptureFixture
+    proxy: Proxy, etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    caplog.set_level(logging.DEBUG, "distjob.etcd")
     etcd = {"endpoints": [proxy.address], "timeout": LONG}
     settings = {"namespace": fresh_namespace, "etcd": etcd, "session": {"ttl": 4 * LONG}}
 
@@ -353,6 +349,7 @@ def test_jobs_begin_and_end_although_the_reply_to_their_group_is_lost(
         async with aio.connect(settings) as jobs, direct as (other, _):
             begins = (jobs.begin(vm, Job.MODIFY, wait=LONG) for vm in VMS)
             leases = await losing_the_reply(other, begins)
+            assert leases[-1].token == leases[-2].token
             for vm, lease in zip(VMS, leases, strict=True):
                 status = await jobs.status(vm)
                 assert [holder.token for holder in status.holders] == [lease.token]
@@ -361,4 +358,3 @@ def test_jobs_begin_and_end_although_the_reply_to_their_group_is_lost(
             assert [entry async for entry in other.scan()] == []
 
     asyncio.run(steps())
-    assert caplog.text.count("a group of commits got no reply") == 2
