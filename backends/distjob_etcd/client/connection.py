@@ -21,9 +21,8 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 
-from distjob import clock
 from distjob_etcd.client.dial import READ_SIZE, Dialer, DialError
-from distjob_etcd.client.wire import PING_DELAY, REFUSED, Wire
+from distjob_etcd.client.wire import REFUSED, Wire
 from distjob_etcd.faults import CANCELLED, Code, Failure
 
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -213,22 +212,15 @@ class ThreadConnection(Connection):
         """Serve the socket until the connection has finished or is closed."""
         self.established = True
         self.wire.receive_data(reply)
-        answer_at = None
         with contextlib.suppress(_Closed):
             while (sock := self._socket) is not None:
                 self._run_commands()
-                seconds = None
-                if self.wire.http.pings:
-                    answer_at = answer_at or clock.monotonic() + PING_DELAY
-                    if (seconds := answer_at - clock.monotonic()) <= 0:
-                        self.wire.http.answer_pings()
-                        answer_at = seconds = None
                 if not self.wire.finished:
                     self._write(sock)
                 if self.wire.finished:
                     break
                 events = select.POLLIN | (select.POLLOUT if self._unsent else 0)
-                if self._wait(sock, events, seconds):
+                if self._wait(sock, events, None):
                     self._read(sock)
         return CANCELLED
 
@@ -250,7 +242,6 @@ class LoopConnection(Connection):
         self._pid = os.getpid()
         self._awaits_writable = False
         self._gathering = False
-        self._ping_timer: asyncio.TimerHandle | None = None
 
     def post(self, command: Callable[[], None], *, gather: bool = False) -> None:
         # A forked child that runs its parent's loop, if only to exit, must not touch the socket.
@@ -273,8 +264,6 @@ class LoopConnection(Connection):
             return
         self._closing = True
         self._wake()
-        if self._ping_timer is not None:
-            self._ping_timer.cancel()
         if self.established and self._socket is not None:
             self._loop.remove_reader(self._socket.fileno())
             self._loop.remove_writer(self._socket.fileno())
@@ -321,9 +310,3 @@ class LoopConnection(Connection):
         elif self._awaits_writable and not self._unsent:
             self._loop.remove_writer(sock.fileno())
         self._awaits_writable = bool(self._unsent)
-        if self.wire.http.pings and self._ping_timer is None:
-            self._ping_timer = self._loop.call_later(PING_DELAY, self.post, self._answer_pings)
-
-    def _answer_pings(self) -> None:
-        self._ping_timer = None
-        self.wire.http.answer_pings()

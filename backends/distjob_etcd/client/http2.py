@@ -39,6 +39,14 @@ _WINDOW = 1 << 24
 """The receive window in bytes, of the connection and of each stream."""
 _MAX_CACHED = 100
 """Header blocks in each cache. Each new auth token and each error text adds one."""
+_BANDWIDTH_PING = bytes([2, 4, 16, 16, 9, 14, 7, 7])
+"""The ping with which etcd's gRPC library measures the bandwidth, to size its receive window.
+
+It follows every request unless the last one is still unanswered, and it has no timeout. Answering
+at once makes each call a third slower, and answering from a timer wakes an idle client.
+"""
+FRAMES_PER_BANDWIDTH_PING = 32
+"""The number of DATA frames that are sent before that ping is answered."""
 
 
 class ErrorCode(IntEnum):
@@ -101,8 +109,8 @@ class Http2:
         self.stream_limit = 0
         """The server's limit of concurrent streams; 0 until its settings have arrived."""
         self.next_stream_id = 1
-        self.pings: list[bytes] = []
-        """The server's pings that `answer_pings` has yet to answer."""
+        self._frames_until_pong = 0
+        """The DATA frames to send before `_BANDWIDTH_PING` is answered; 0 if none has arrived."""
         self._has_settings = False
         self._initial_window = _DEFAULT_WINDOW
         self._connection = _Stream()
@@ -149,17 +157,15 @@ class Http2:
             connection.credit -= len(part)
             stream.sending = bool(data) or not last
             self._queue(_DATA, 0 if stream.sending else _END_STREAM, stream_id, part)
+            if self._frames_until_pong:
+                self._frames_until_pong -= 1
+                if not self._frames_until_pong:
+                    self._queue(_PING, _ACK, 0, _BANDWIDTH_PING)
 
     def reset(self, stream_id: int) -> None:
         """Cancel a stream, unless it has ended."""
         if self._streams.pop(stream_id, None) is not None:
             self._queue(_RST_STREAM, 0, stream_id, _NUMBER.pack(ErrorCode.CANCEL))
-
-    def answer_pings(self) -> None:
-        """Answer the pings that have arrived."""
-        for ping in self.pings:
-            self._queue(_PING, _ACK, 0, ping)
-        self.pings.clear()
 
     def data_to_send(self) -> bytes:
         """Remove and return the bytes to send."""
@@ -299,8 +305,10 @@ class Http2:
             raise ProtocolError(f"a frame of type {kind} has no stream")
         elif flags & _ACK:
             return
+        elif kind == _PING and payload == _BANDWIDTH_PING:
+            self._frames_until_pong = self._frames_until_pong or FRAMES_PER_BANDWIDTH_PING
         elif kind == _PING:
-            self.pings.append(payload)
+            self._queue(_PING, _ACK, 0, payload)
         else:
             settings = dict(_SETTING.iter_unpack(payload))
             limit = self.stream_limit if self._has_settings else MAX_STREAM_ID

@@ -30,10 +30,6 @@ REFUSED = Failure(Code.UNAVAILABLE, "the connection accepts no more requests", b
 """The result of a call that may be started again on a new connection."""
 BUSY = Failure(Code.UNAVAILABLE, "all streams of the connection are in use", before_send=True)
 """The result of an urgent call that would have to wait for other calls."""
-PING_DELAY = 0.05
-"""Seconds to wait before answering a ping. etcd measures the bandwidth with a ping after every
-request, unless its last ping is still unanswered. Answering at once makes each call a third slower.
-"""
 
 _IS_URGENT = attrgetter("urgent")
 _MAX_CALLS = 256

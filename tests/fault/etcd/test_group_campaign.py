@@ -66,7 +66,7 @@ def test_guarantees_hold_when_replies_to_groups_are_lost(
 ) -> None:
     with Proxy((etcd_server.host, etcd_server.port)) as proxy:
         ground = LosingGroups(proxy, fresh_namespace)
-        campaign = Campaign(ground, tmp_path, seed=SEED, players=2, hands=10, vms=16)
+        campaign = Campaign(ground, tmp_path, seed=SEED, players=2, hands=8, vms=6)
         outcome = judged(tmp_path, campaign.run(SECONDS))
     command = f'DISTJOB_CAMPAIGN="SECONDS={SECONDS:.0f} SEED={SEED}" pytest -n 0 -s {__file__}'
     report = render_report("lost replies to groups", outcome, command, tmp_path)

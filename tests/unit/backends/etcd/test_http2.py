@@ -18,7 +18,13 @@ from h2.settings import SettingCodes
 from hypothesis import given
 from hypothesis import strategies as st
 
-from distjob_etcd.client.http2 import ErrorCode, Headers, Http2, ProtocolError
+from distjob_etcd.client.http2 import (
+    FRAMES_PER_BANDWIDTH_PING,
+    ErrorCode,
+    Headers,
+    Http2,
+    ProtocolError,
+)
 
 HEADERS = ((":method", "POST"), (":scheme", "http"), (":path", "/x"), (":authority", "etcd"))
 OK = [(":status", "200")]
@@ -161,14 +167,20 @@ def test_stream_is_reset_only_if_the_request_has_not_ended() -> None:
     assert peer.client.data_to_send() == frame(DATA, END_STREAM, ended) + cancel
 
 
-def test_ping_is_answered_on_request() -> None:
-    peer = Peer()
+def test_only_the_bandwidth_ping_waits_for_further_requests() -> None:
+    peer, bandwidth = Peer(), bytes([2, 4, 16, 16, 9, 14, 7, 7])
+    stream_id = peer.open()
+    peer.server.ping(bandwidth)
     peer.server.ping(b"12345678")
-    peer.exchange()
-    assert not peer.events(events.PingAckReceived)
-    peer.client.answer_pings()
-    peer.exchange()
-    assert [event.ping_data for event in peer.events(events.PingAckReceived)] == [b"12345678"]
+
+    def answered_after(frames: int) -> list[bytes]:
+        for _ in range(frames):
+            peer.client.send(stream_id, bytearray(b"?"), last=False)
+        peer.exchange()
+        return [event.ping_data for event in peer.events(events.PingAckReceived)]
+
+    assert answered_after(0) == answered_after(FRAMES_PER_BANDWIDTH_PING - 1) == [b"12345678"]
+    assert answered_after(1) == answered_after(100) == [b"12345678", bandwidth]
 
 
 def test_stream_limit_lasts_until_the_server_changes_it() -> None:
