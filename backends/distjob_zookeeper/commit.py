@@ -96,7 +96,8 @@ class Commit:
             None if value is None or len(value) * len(self.wake) > MAX_WAKEUP_BYTES else value
         )
         self._wakeup = encode_wakeup(vm, included_value, self._new, removed=value is None)
-        self._check_size()
+        self.size = self._checked_size()
+        """An upper bound on the bytes that the commit adds to a multi."""
 
     def build(self, txn: Any) -> None:
         """Add this commit's operations to ``txn``."""
@@ -157,8 +158,8 @@ class Commit:
             msg = f"VM {self._vm!r}: the parent of the ZooKeeper node {self.path} was deleted"
             raise Fault(msg)
 
-    def _check_size(self) -> None:
-        """Raise `RecordError` if the multi is too large.
+    def _checked_size(self) -> int:
+        """Return the size of the multi in bytes. Raise `RecordError` if it is too large.
 
         A server answers an oversized request by dropping the connection, with all requests in
         flight.
@@ -175,6 +176,7 @@ class Commit:
                 f"{MAX_VALUE_BYTES} bytes per value and {MAX_PACKET_BYTES} per commit"
             )
             raise RecordError(msg, too_large=True)
+        return size
 
 
 def compaction_multi(layout: Layout, vm: str, current: Versioned) -> Callable[[Any], None] | None:

@@ -1,7 +1,8 @@
 """The store operations on ZooKeeper; implements `distjob.backend.source.Source`.
 
 This module reads and writes records. `sessions` manages this client's sessions, `expiry` ends those
-of other clients, `commit` builds the transactions (multis), and `layout` describes the nodes.
+of other clients, `commit` builds the transactions (multis), `group` combines those of concurrent
+tasks, and `layout` describes the nodes.
 
 The *author* is the session that writes. Its *settle number* is a counter that each of its writes
 checks, so that incrementing it cancels those in transit. An *incarnation* is one lifetime of a VM's
@@ -42,6 +43,7 @@ from distjob_zookeeper.client.requests import (
 from distjob_zookeeper.commit import COMPACT_EVERY, Commit, compaction_multi, trim_multi
 from distjob_zookeeper.connecting import check_request_size, check_same_data, is_ensemble
 from distjob_zookeeper.expiry import BATCH_SIZE, SessionExpirer, chunks
+from distjob_zookeeper.group import Author, Groups
 from distjob_zookeeper.layout import NO_RECORD, UNMATCHED_VERSION, Layout, Version, decode_name
 from distjob_zookeeper.migration import migrate
 from distjob_zookeeper.restore import end_restored_sessions
@@ -116,6 +118,7 @@ class ZookeeperSource:
         """
         self._sessions = Sessions(connection, layout, identity, ttl, self._name)
         self.connection.on_session_lost = self._sessions.on_zookeeper_session_lost
+        self._groups = Groups(connection) if connection.world.kind == "tasks" else None
         self._expirer = SessionExpirer(self._sessions)
         self.open, self.renew = self._sessions.open, self._sessions.renew
         self.end, self.settle = self._sessions.end, self._sessions.settle
@@ -139,7 +142,11 @@ class ZookeeperSource:
 
     async def let_go(self) -> None:
         """Close the connection. Sessions that are still alive are left to expire."""
-        await self.connection.stop(end_session=self._sessions.all_expired())
+        try:
+            await self.connection.stop(end_session=self._sessions.all_expired())
+        finally:
+            if self._groups is not None:
+                await self._groups.close()
 
     # -- Records ---------------------------------------------------------------------------------
 
@@ -252,11 +259,15 @@ class ZookeeperSource:
 
     async def _send_commit(self, commit: Commit, author: str) -> Any:
         """Send ``commit`` after the check of its author. Return the results or a `MultiFailure`."""
-        node = self.layout.session(author)
+        # The number is read now, so `settle` also covers a commit that still waits to be sent.
+        check = self.layout.session(author), self._sessions.settle_number(author)
+        if self._groups is not None and self.connection.limiter.in_flight:
+            results = await self._groups.send(commit, Author(*check))
+            if results is not None:
+                return results
 
-        # Runs at the moment of sending, so that it uses the latest settle number.
         def build(txn: Any) -> None:
-            txn.check(node, self._sessions.settle_number(author))
+            txn.check(*check)
             commit.build(txn)
 
         (results,) = await self.connection.request(multi(build), change=True)

@@ -138,7 +138,7 @@ class Requester:
         self.world = world
 
     async def request(
-        self, *requests: Request, change: bool = False, urgent: bool = False
+        self, *requests: Request, change: bool = False, urgent: bool = False, weight: int = 1
     ) -> list[Any]:
         """Send a batch of requests in order, and return their results.
 
@@ -147,6 +147,7 @@ class Requester:
             change: Whether any of them is a write.
             urgent: Whether to bypass the limit on requests in flight, so that a session's renewal,
                 for example, does not wait behind other work.
+            weight: The number of requests as which each of them counts towards that limit.
 
         Returns:
             One result per request. An error in `faults.EXPECTED_ERRORS` is returned, not raised. A
@@ -160,7 +161,7 @@ class Requester:
         deadline = self.world.monotonic() + seconds
         self._check_connected()
         limiter = self.limiter
-        if not urgent and not await limiter.acquire(len(requests), seconds):
+        if not urgent and not await limiter.acquire(len(requests) * weight, seconds):
             raise Fault(f"{self.where}: too many requests are in flight; nothing was changed")
         results: list[RequestResult] = []
         try:  # no await in this block, so a cancellation cannot leak the acquired slots
@@ -169,9 +170,9 @@ class Requester:
             results.extend(request(self.client) for request in requests)
         finally:
             if not urgent:
-                limiter.release(len(requests) - len(results))
+                limiter.release((len(requests) - len(results)) * weight)
                 for result in results:
-                    result.on_ready(limiter.release)
+                    result.on_ready(partial(limiter.release, weight))
         await self.world.answered(
             partial(_when_all_ready, results), deadline - self.world.monotonic()
         )
@@ -253,7 +254,8 @@ class InflightLimiter:
     def __init__(self, world: World, limit: int = MAX_IN_FLIGHT) -> None:
         self._world = world
         self._limit = limit
-        self._in_flight = 0
+        self.in_flight = 0
+        """The number of reserved slots."""
         self._waiting = 0
         """The number of waiting callers. The first holds `_head_lock`, and is woken when it fits.
         """
@@ -287,7 +289,7 @@ class InflightLimiter:
     def release(self, size: int = 1) -> None:
         """Free the slots of ``size`` completed requests. Can be called from any thread."""
         with self._lock:
-            self._in_flight -= size
+            self.in_flight -= size
             callback = self._wake_head if self._fits(self._head_size) else _no_op
         callback()
 
@@ -299,7 +301,7 @@ class InflightLimiter:
         """
         with self._lock:
             fits = self._fits(size) and (first or not self._waiting)
-            self._in_flight += size if fits else 0
+            self.in_flight += size if fits else 0
             self._waiting += not (fits or first)
             if first:
                 self._wake_head = _no_op
@@ -307,7 +309,7 @@ class InflightLimiter:
 
     def _fits(self, size: int) -> bool:
         """Return whether ``size`` more requests are allowed. An oversized batch may run alone."""
-        return not self._in_flight or self._in_flight + size <= self._limit
+        return not self.in_flight or self.in_flight + size <= self._limit
 
     def _register_head(self, size: int, callback: Callable[[], object]) -> None:
         """Call ``callback`` when ``size`` slots are free for the first waiting caller."""

@@ -14,6 +14,7 @@ from distjob import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.contract.faults.proxy import Proxy
+from distjob_zookeeper.group import MAX_MEMBER_BYTES
 from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import TTL, kazoo_of, source_of
 from support.backends.zookeeper_aio import (
@@ -39,9 +40,9 @@ def test_concurrent_commits_share_one_connection_and_start_no_thread(
             session = await store.open_session(60.0, "me")
             receiving = asyncio.create_task(store.receive(session, 60.0))
             before, max_threads = threading.active_count(), 0
-            pipelined = 0
+            pipelined, value = 0, bytes(MAX_MEMBER_BYTES)  # too large for a group
             commits = [
-                asyncio.create_task(store.commit(f"vm-{n}", ABSENT, b"x", session, ()))
+                asyncio.create_task(store.commit(f"vm-{n}", ABSENT, value, session, ()))
                 for n in range(500)
             ]
             while any(not commit.done() for commit in commits):

@@ -64,10 +64,11 @@ async def try_until(call: Callable[[], Awaitable[T]]) -> T:
 async def start_commits(store: OpenStore, own_session: str, vms: int) -> list[asyncio.Task[Any]]:
     """Start ``vms`` commits in ``own_session``, and return their tasks once all are in flight.
 
-    The proxy must be stalled, so that no commit gets a response.
+    The proxy must be stalled, so that no commit gets a response. Each commit wakes the session, so
+    that it is not sent in a group.
     """
     tasks = [
-        asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", own_session, ()))
+        asyncio.create_task(store.commit(f"vm-{number}", ABSENT, b"x", own_session, [own_session]))
         for number in range(vms)
     ]
     client = kazoo_of(store)
