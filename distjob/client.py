@@ -380,6 +380,8 @@ class Client(BaseClient):
             lease = leases[part.vm] = lease_class(runner, self)
             requests.append((runner, part.with_on_granted(lease._attach)))
         cancellation = None if cancel is None else Cancellation.for_many(cancel, parts)
+        if cancel is not None and places and len(parts) == 1:
+            cancellation = Cancellation.for_job(cancel, *parts[0])
         try:
             run_plan(begin_limited(places, requests, started, timeout, hold_limit), cancellation)
         except BaseException:

@@ -46,9 +46,8 @@ class Stale(NamedTuple):
 
 
 def find_stale(state: ClientState, record: JobRecord) -> Op[Stale]:
-    """Find the places that have no live owner and no job. Raises `BackendUnavailable`."""
-    # A begin that fails while it binds its places may also detach one that is not bound yet.
-    places = [place for place in as_resource(record).places if place.bound or place.owner_gone]
+    """Find the bound places that have no live owner and no job. Raises `BackendUnavailable`."""
+    places = [place for place in as_resource(record).places if place.bound]
     sessions = frozenset(place.ticket.session for place in places if not place.owner_gone)
     remaining = (yield from perform(Remaining(sessions))) if sessions else {}
     tickets, recheck = set(), inf

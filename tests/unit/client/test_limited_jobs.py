@@ -81,6 +81,27 @@ def test_invalid_limits_are_refused(jobs: Client, limits: Any, message: str) -> 
     assert (jobs.list(), jobs.resources()) == ([], [])
 
 
+@pytest.mark.parametrize(("job", "at_begin"), [("modify", 3), (OUT, 6)])
+def test_round_trips_without_contention(job: str, at_begin: int) -> None:
+    requests = []
+
+    class Store(MemoryStore):
+        def commit(self, *args: Any) -> Any:
+            requests.append("commit")
+            return super().commit(*args)
+
+        def read(self, vm: str) -> Any:
+            if threading.current_thread() is threading.main_thread():
+                requests.append("read")
+            return super().read(vm)
+
+    with Client(Store(MemoryServer()), ttl=600) as jobs:
+        leases = jobs.begin_many({"vm": job}, limits={"a": 1, "b": 1})
+        assert requests == ["commit"] * at_begin
+        leases.end()
+        assert requests.count("commit") == at_begin + 3
+
+
 # -- fairness --------------------------------------------------------------------------------------
 
 
@@ -158,7 +179,7 @@ def test_cancel_works_after_the_short_wait_for_the_vm() -> None:
             cancel.set()
 
     with Client(MemoryStore(MemoryServer()), hooks=[cancel_after_timeout]) as jobs:
-        with jobs.begin("vm", "modify"), pytest.raises(JobCancelled):
+        with jobs.begin("vm", "modify"), pytest.raises(JobCancelled, match="VM 'vm': modify"):
             jobs.begin("vm", "modify", limits={"a": 1}, cancel=cancel, wait=EVENT_TIMEOUT)
         until(lambda: not jobs.resources() and not jobs.list())
 
@@ -233,6 +254,19 @@ def test_loss_of_either_session_loses_the_lease(shards: Shards, policy: str, fai
                 jobs.acquire(name, wait=0.5)
             jobs.adopt(vm, OUT).end()
         jobs.acquire(name, wait=EVENT_TIMEOUT).end()
+
+
+@pytest.mark.parametrize("policy", ["release", "orphan"])
+@pytest.mark.parametrize("first", [0, 1], ids=["vm closes first", "resource closes first"])
+def test_close_frees_the_places_unless_the_job_stays(
+    shards: Shards, policy: str, first: int
+) -> None:
+    vm, name = shards.vm(first), shards.vm(1 - first)
+    with sharded_client(shards.opens) as jobs:
+        job = jobs.begin_async(vm, OUT, on_owner_loss=policy, limits={name: 1})
+    assert job.lost
+    with sharded_client(shards.opens) as jobs:
+        assert len(jobs.resources()) == len(jobs.orphans()) == (policy == "orphan")
 
 
 def test_first_waiter_frees_the_place_of_a_dead_owner_without_a_poll(pool: Any) -> None:
