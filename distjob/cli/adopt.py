@@ -78,6 +78,7 @@ def adopt(
     DISTJOB_ABORT, the reason of a pending abort request.
 
     If COMMAND exits with 0, the job ends. Otherwise the job is detached again, and keeps its phase.
+    The job's places in resources pass to COMMAND, and stay taken until the job ends.
 
     Exit codes: as for "distjob run"; 1 if there is no such job, --ticket names another job, or
     the job still has an owner.
@@ -138,7 +139,8 @@ def _detach(lease: AsyncJobLease, reason: str) -> None:
 def discard(vm: str, ticket: str | None, source: Source) -> None:
     """End the async job of VM if it has no owner, or release a hold.
 
-    The job's steps end, too. The job's work is not undone, so check "distjob status VM" first.
+    The job's steps end, too, and its places in resources are released. The job's work is not
+    undone, so check "distjob status VM" first.
 
     To stop a job that still has an owner, use "distjob abort". To remove any job by force, use
     "distjob evict".
