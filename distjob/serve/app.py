@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import re
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from importlib.resources import files
 from itertools import chain
@@ -17,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from starlette.applications import Starlette
-from starlette.convertors import PathConvertor, register_url_convertor
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
@@ -70,15 +70,6 @@ _ERROR_STATUS_CODES: tuple[tuple[type[DistjobError], int], ...] = (
 )
 
 
-class _NameConvertor(PathConvertor):
-    """Matches the rest of a path. Unlike Starlette's ``path``, it also matches line breaks."""
-
-    regex = "(?s:.*)"
-
-
-register_url_convertor("distjob_name", _NameConvertor())
-
-
 def create_app(
     poller: Poller,
     tokens: TokenFile | None,
@@ -99,10 +90,10 @@ def create_app(
     history = HistoryHandler(poller)
     routes = [
         Route("/v1/vms", reads.vms),
-        Route("/v1/vms/{vm:distjob_name}", reads.vm),
+        Route("/v1/vms/{vm:path}", reads.vm),
         Route("/v1/resources", reads.resources),
         Route("/v1/history", history.get),
-        Route("/v1/history/{vm:distjob_name}", history.get),
+        Route("/v1/history/{vm:path}", history.get),
         Route("/v1/events", events, methods=["GET"]),
         Route("/metrics", reads.metrics),
         Route("/healthz", reads.healthz),
@@ -113,6 +104,9 @@ def create_app(
         Route("/v1/evict", actions.evict, methods=["POST"]),
         *_static_routes(),
     ]
+    for route in routes:
+        # A VM's name can contain line breaks, which Starlette's "path" does not match.
+        route.path_regex = re.compile(route.path_regex.pattern, re.DOTALL)
     handlers: dict[Any, Callable[[Request, Any], Response]] = {
         HTTPException: lambda _, error: JSONResponse(
             {"error": error.detail}, error.status_code, headers=error.headers
