@@ -4,6 +4,7 @@
 - `members`: a member, the interface of its channel, and the methods that it serves.
 - `streams`: the reader thread or task of the watch stream.
 - `channel`: calls to one member, and the choice of their connection.
+- `results`: how a thread or a task waits for a call.
 - `connection`, `dial`: a socket's I/O, and how it is opened.
 - `group`: sends concurrent transactions in one request.
 - `call`, `wire`, `http2`: gRPC and HTTP/2, without I/O.

@@ -16,10 +16,8 @@ first, and get a separate connection if the shared one has no free stream.
 
 from __future__ import annotations
 
-import asyncio
-import queue
 import threading
-from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -34,6 +32,7 @@ from distjob_etcd.client.dial import Dialer
 from distjob_etcd.client.group import SEND_ALONE
 from distjob_etcd.client.http2 import Headers
 from distjob_etcd.client.members import KEEP_ALIVE, METHODS, TXN, WATCH, GroupKey, Metadata, Watch
+from distjob_etcd.client.results import TaskResults, ThreadResults, Timeouts
 from distjob_etcd.client.wire import BUSY, REFUSED
 from distjob_etcd.faults import CANCELLED, SILENT_ADVICE, Code, Failure
 from distjob_etcd.settings import EtcdSettings
@@ -43,56 +42,14 @@ _ATTEMPTS = 4
 _CLOSED = Failure(Code.CANCELLED, "the channel was closed", before_send=True)
 
 
-class _ThreadResults:
-    """The results of one call, for which a thread waits."""
-
-    def __init__(self) -> None:
-        self._results: queue.SimpleQueue[bytes | Failure] = queue.SimpleQueue()
-        self.put = self._results.put
-
-    async def get(self, seconds: float | None) -> bytes | Failure | None:
-        try:
-            return self._results.get(timeout=seconds)
-        except queue.Empty:
-            return None
-
-
-class _TaskResults:
-    """The results of one call, for which a task waits.
-
-    An `asyncio.Queue` has ten objects, which the garbage collector would visit for every call.
-    """
-
-    __slots__ = ("_results", "_waiter")
-
-    def __init__(self) -> None:
-        self._results: deque[bytes | Failure | None] = deque()
-        self._waiter: asyncio.Future[None] | None = None
-
-    def put(self, result: bytes | Failure | None) -> None:
-        self._results.append(result)
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
-
-    async def get(self, seconds: float | None) -> bytes | Failure | None:
-        if not self._results:
-            loop = asyncio.get_running_loop()
-            self._waiter = loop.create_future()
-            timer = None if seconds is None else loop.call_later(seconds, self.put, None)
-            try:
-                await self._waiter
-            finally:
-                if timer is not None:
-                    timer.cancel()
-        return self._results.popleft()
-
-
 class Http2Channel:
     """A `Channel` to the endpoint ``name`` that connects on first use, and again when necessary."""
 
     def __init__(self, name: str, settings: EtcdSettings, world: World) -> None:
         on_loop = world.kind == "tasks"
-        self._results_class = _TaskResults if on_loop else _ThreadResults
+        self._new_results: Callable[[], ThreadResults | TaskResults] = (
+            partial(TaskResults, Timeouts()) if on_loop else ThreadResults
+        )
         self._connection_class = LoopConnection if on_loop else ThreadConnection
         self._dialer = Dialer(name, settings)
         self._scheme = "https" if settings.secure else "http"
@@ -118,7 +75,7 @@ class Http2Channel:
             separate = result is BUSY  # a renewal must not wait for a stream
             if (connection := self._connection(separate=separate)) is None:
                 return _CLOSED
-            results = self._results_class()
+            results = self._new_results()
             call = Call(headers, results.put, message, urgent=method != TXN, group_key=group_key)
             call.stays_open = method == KEEP_ALIVE
             outcome = None
@@ -142,7 +99,7 @@ class Http2Channel:
 
     def watch(self, metadata: Metadata) -> Watch:
         """Start a watch stream, without blocking."""
-        results = self._results_class()
+        results = self._new_results()
         call = Call(self._headers(WATCH, metadata), results.put, None, urgent=True)
         return _Http2Watch(self._connection(separate=False), call, results)
 
@@ -202,7 +159,7 @@ class _Http2Watch:
     """A `Watch` on ``connection``, which is None if the channel is closed."""
 
     def __init__(
-        self, connection: Connection | None, call: Call, results: _ThreadResults | _TaskResults
+        self, connection: Connection | None, call: Call, results: ThreadResults | TaskResults
     ) -> None:
         self._connection = connection
         self._call = call
