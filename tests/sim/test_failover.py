@@ -11,8 +11,9 @@ from collections import Counter
 import pytest
 
 from distjob.protocol import keepalive, update, wait
+from distjob.testing import memory
 from distjob.testing.engine.errors import InvariantViolation
-from distjob.testing.sim.failover import FailoverSimulation
+from distjob.testing.sim.failover import FIRST_KEEPING_SEED, FailoverSimulation
 
 SEEDS_PER_PART = 25
 pytestmark = pytest.mark.long
@@ -38,6 +39,19 @@ def test_no_two_leases_are_valid_together(part):
     # "due": a waiter was ready for its grant. "survived": a lease stayed valid through a failover.
     for event in ("lost writes", "paused", "due", "survived", "not replicated"):
         assert event_counts[event] > 0, event
+
+
+def test_no_two_leases_are_valid_together_if_ends_keep_joins(monkeypatch):
+    kept, entries_kept = [], memory.entries_kept
+
+    def recorded(*args):
+        kept.append(entries_kept(*args))
+        return kept[-1]
+
+    monkeypatch.setattr(memory, "entries_kept", recorded)
+    for seed in range(FIRST_KEEPING_SEED, FIRST_KEEPING_SEED + 2 * SEEDS_PER_PART):
+        FailoverSimulation(seed).run()
+    assert any(kept)
 
 
 def test_leases_overlap_without_the_pause():
