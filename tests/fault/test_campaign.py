@@ -19,11 +19,13 @@ from random import Random
 
 import pytest
 
+from distjob.rules.shards import shard_of
 from distjob.testing.campaign.ground import Blow, Ground
 from distjob.testing.campaign.limits import LimitsCampaign, judged_limits
 from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.report import render_report, write_report
 from distjob.testing.campaign.run import Campaign
+from distjob.testing.limits.workload import LIMITS, VMS
 from support.backends.campaigns import open_ground
 from support.fixtures.stores import REAL
 
@@ -34,6 +36,7 @@ TTL = float(OPTIONS.get("TTL", "3"))
 FOLDER = OPTIONS.get("FOLDER", "")
 MANY_THREADS = 6
 """Threads in each worker when the seed is even."""
+MUTANT_WORKER = Path(__file__).parents[1] / "scripts" / "mutant_worker.py"
 LOSES_WRITES = ("redis-sentinel", "redis-cluster")
 """A fail-over of these stores can undo a call, which the checks of limits do not allow for."""
 
@@ -103,6 +106,48 @@ def test_no_leases_overlap_at_forced_failovers(kind: str, ground: Ground, tmp_pa
     print(f"\n{text}\n{file}")
     assert outcome.played.pauses
     assert outcome.verdict == "held", f"see {file}; repeat with: {command}"
+
+
+@pytest.mark.second_tier
+@pytest.mark.timeout(SECONDS * 4 + 1800)
+def test_limits_hold_with_jobs_and_resources_on_different_shards(tmp_path: Path) -> None:
+    ground = Ground()
+    ground.settings = {"shards": [{"sqlite": {"path": f"{tmp_path}/{n}.db"}} for n in range(2)]}
+    assert len({shard_of(name, 2) for name in LIMITS}) == len({shard_of(vm, 2) for vm in VMS}) == 2
+    campaign = LimitsCampaign(ground, tmp_path, seed=SEED, ttl=TTL, hands=3)
+    outcome = judged_limits(tmp_path, campaign.run(SECONDS))
+    print(outcome.report("limits on two shards", ""))
+    assert outcome.stats["places"] > 0
+    assert not outcome.violations
+
+
+@pytest.mark.second_tier
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("mutant", "invariant"),
+    [
+        ("limit_off_by_one", "limit"),
+        ("ownerless_jobs_lose_places", "place kept"),
+        ("places_of_sync_jobs_kept", "no leaks"),
+    ],
+)
+def test_limits_campaign_reports_a_bug_in_the_workers(
+    mutant: str, invariant: str, tmp_path: Path
+) -> None:
+    """A short run may miss the bug, so the campaign is repeated with other seeds."""
+    for seed in range(10):
+        folder = tmp_path / str(seed)
+        folder.mkdir()
+        ground = Ground()
+        ground.settings = {"sqlite": {"path": str(folder / "jobs.db")}}
+        campaign = LimitsCampaign(ground, folder, seed=seed, players=3, hands=4)
+        campaign.worker_args = (str(MUTANT_WORKER), mutant)
+        campaign.patience = 4.0  # A leaked place blocks requests for ever.
+        violations = judged_limits(folder, campaign.run(SECONDS)).violations
+        if found := [v for v in violations if v.invariant == invariant]:
+            print(f"\nseed {seed}: {found[0]}")
+            return
+    pytest.fail(f"{invariant!r} was not violated")
 
 
 class RecordLosingStore(Ground):

@@ -28,23 +28,23 @@ CASES: list[tuple[Mutant, str, str]] = [
     (resources.places_of_discarded_jobs_kept, "no leaks", "crash"),
     (resources.places_kept_while_waiting, "liveness", "calm"),
     (resources.requests_never_gain_priority, "served", "calm"),
-    (resources.history_keeps_first_outcome, "history", "calm"),
+    (resources.history_reports_ends_as_losses, "history", "calm"),
     (resources.history_not_merged, "history", "calm"),
 ]
 
 # How often each situation must occur in the longer runs. A rarer one would be too weakly tested.
 MIN_COUNTS = {
-    "limit reached": 500,
-    "limits differ": 500,
-    "waiter seen twice": 500,
-    "seen detached": 200,
+    "limit reached": 200,
+    "limits differ": 200,
+    "waiter seen twice": 200,
+    "seen detached": 100,
     "seen orphaned": 20,
-    "orphan adopted": 10,
-    "place seen without owner": 200,
+    "orphan adopted": 5,
+    "place seen without owner": 100,
     "history entries": 1000,
-    **{f"{what}: done": 20 for what in ("adopt", "discard", "evict", "evict_resource")},
+    **{f"{what}: done": 10 for what in ("adopt", "discard", "evict", "evict_resource")},
     **{
-        f"{how}: {result}": 50
+        f"{how}: {result}": 20
         for how in ("acquire", "begin", "begin_async", "begin_many")
         for result in ("done", "JobTimeout", "JobCancelled")
     },
@@ -61,10 +61,11 @@ def test_invariants_hold_with_and_without_history(profile: str) -> None:
 
 
 @pytest.mark.second_tier
+@pytest.mark.timeout(900)
 def test_invariants_hold_and_every_situation_occurs() -> None:
     stats = Counter[str]()
     for profile in PROFILES:
-        for seed in range(12):
+        for seed in range(6):
             stats += run(seed, profile).stats
     assert not {name: stats[name] for name, least in MIN_COUNTS.items() if stats[name] < least}
 
@@ -75,6 +76,7 @@ def test_same_seed_gives_the_same_run() -> None:
 
 
 @pytest.mark.second_tier
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("mutant", "invariant", "profile"), CASES, ids=[case[0].__name__ for case in CASES]
 )

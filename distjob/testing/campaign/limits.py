@@ -34,7 +34,7 @@ class LimitsCampaign(Campaign):
 
     worker_args = ("-m", "distjob.testing.campaign.limits_worker")
     patience = RECOVERY_TIMEOUT
-    """Seconds after the faults within which a request must be granted, or a ticket removed."""
+    """Seconds after the faults within which a request must be granted, and an unused ticket removed."""
 
     def _worker_settings(self, name: str) -> dict[str, Any]:
         limits = random_settings(random.Random(f"{self.seed} {name} limits"))
@@ -69,10 +69,13 @@ class LimitsCampaign(Campaign):
 
             caller.run(user.patient_round(self.patience))
             (self.folder / IDLE).touch()
-            problems = self._wait_until_empty("threads that do not stop", self._busy_workers)
-            problems += self._wait_until_empty("tickets that no user has", owned)
+            if busy := _wait_until_empty(self._busy_workers, RECOVERY_TIMEOUT):
+                raise TimeoutError(f"the threads of {busy} do not stop; see {self.folder}")
+            leaked = _wait_until_empty(owned, self.patience)
+            problems = [f"no user has this ticket: {ticket}" for ticket in leaked]
             problems += self._stop_workers()
-            problems += self._wait_until_empty("left in the store", remaining)
+            left = _wait_until_empty(remaining, RECOVERY_TIMEOUT)
+            problems += [f"this remains in the store: {status}" for status in left]
             caller.run(user.read_histories())
         journal.close()
         return problems
@@ -80,11 +83,13 @@ class LimitsCampaign(Campaign):
     def _busy_workers(self) -> list[str]:
         return [name for name, _ in self._workers if not (self.folder / f"{name}.{IDLE}").exists()]
 
-    def _wait_until_empty(self, problem: str, find: Callable[[], Sequence[Any]]) -> list[str]:
-        deadline = clock.monotonic() + self.patience
-        while (found := find()) and clock.monotonic() < deadline:
-            threading.Event().wait(0.2)
-        return [f"{problem}: {found}"] if found else []
+
+def _wait_until_empty(find: Callable[[], Sequence[Any]], seconds: float) -> Sequence[Any]:
+    """Call ``find`` until its result is empty, for at most ``seconds``. Return the last result."""
+    deadline = clock.monotonic() + seconds
+    while (found := find()) and clock.monotonic() < deadline:
+        threading.Event().wait(0.2)
+    return found
 
 
 def _owns_lasting_job(journal: Path) -> bool:

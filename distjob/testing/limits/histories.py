@@ -16,14 +16,15 @@ _CAUSES = {"discarded": "discard", "adopted": "adopt"}
 
 
 def history_violations(
-    observed: Observations, undisturbed: Collection[str], *, resent: bool = False
+    observed: Observations, undisturbed: Collection[str], *, false_evictions: bool = False
 ) -> Iterator[Violation]:
     """Yield the entries that are duplicated or false, and those that are missing without a cause.
 
     Args:
         observed: The calls of the run. The histories must have been read after all other calls.
         undisturbed: The users whose controller had no fault, so that none of its entries is lost.
-        resent: Whether a commit was sent twice, which can look like an eviction to its client.
+        false_evictions: Whether a commit was sent twice or the store lost its data. Either can look
+            like an eviction to a client.
     """
     begins = {call["name"]: call for call in observed.calls if "name" in call}
     acts: defaultdict[tuple[str, str], list[Entry]] = defaultdict(list)
@@ -53,7 +54,7 @@ def history_violations(
                 problem = _false_outcome(
                     entry["outcome"],
                     acts[vm, entry["api"]],
-                    evicted=resent or observed.origins[entry["api"]] in observed.evicted,
+                    evicted=false_evictions or observed.origins[entry["api"]] in observed.evicted,
                     returned=lease is not None,
                     complete=call["who"] in undisturbed,
                 )

@@ -204,7 +204,9 @@ class LimitsSimulation(Simulation):
         for violation in (
             *observed.violations(),
             *self._unexplained_errors(observed, undisturbed),
-            *history_violations(observed, undisturbed, resent=bool(self.resent_vms)),
+            *history_violations(
+                observed, undisturbed, false_evictions=bool(self.resent_vms or self.wiped_at)
+            ),
         ):
             self.fail(*violation)
         self.stats += observed.stats

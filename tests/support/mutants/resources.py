@@ -128,9 +128,16 @@ def requests_never_gain_priority(patch: Patch) -> None:
     patch.setattr(limits._Request, "place_request", place_request)
 
 
-def history_keeps_first_outcome(patch: Patch) -> None:
-    """Prefer the earliest state of a request when two reports about it are merged."""
-    patch.setattr(history, "_RANK", {outcome: -rank for outcome, rank in history._RANK.items()})
+def history_reports_ends_as_losses(patch: Patch) -> None:
+    """Show a job that its holder has ended as lost."""
+
+    def merge(entries):
+        lost = history.Outcome.LOST
+        return [
+            replace(e, outcome=lost) if e.outcome == "ended" else e for e in history.merge(entries)
+        ]
+
+    patch.setattr("distjob.protocol.history.merge", merge)
 
 
 def history_not_merged(patch: Patch) -> None:
