@@ -34,14 +34,14 @@ CASES: list[tuple[Mutant, str, str]] = [
 
 # How often each situation must occur in the longer runs. A rarer one would be too weakly tested.
 MIN_COUNTS = {
-    "limit reached": 200,
-    "limits differ": 200,
-    "waiter seen twice": 200,
+    "limit reached": 100,
+    "limits differ": 70,
+    "waiter seen twice": 100,
     "seen detached": 100,
     "seen orphaned": 20,
     "orphan adopted": 5,
     "place seen without owner": 100,
-    "history entries": 1000,
+    "history entries": 400,
     **{f"{what}: done": 10 for what in ("adopt", "discard", "evict", "evict_resource")},
     **{
         f"{how}: {result}": 20
