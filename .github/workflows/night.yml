@@ -17,6 +17,7 @@ jobs:
         with: {python-version: "3.12"}
       - run: make venv
       - run: make worlds COUNT=20000
+      - run: make limits-worlds COUNT=300
 
   campaigns:
     runs-on: ubuntu-24.04
@@ -32,6 +33,8 @@ jobs:
         with: {python-version: "3.12"}
       - run: make venv
       - run: make campaign STORE=${{ matrix.store }} SECONDS=1200 SEED=${{ github.run_number }}
+      - run: make limits-campaign STORE=${{ matrix.store }} SECONDS=600 SEED=${{ github.run_number }}
+        if: matrix.store != 'redis-sentinel' && matrix.store != 'redis-cluster'
       - uses: actions/upload-artifact@v4
         if: always()
         with: {name: "campaign-${{ matrix.store }}", path: build/campaigns}
