@@ -34,7 +34,6 @@ jobs:
       - run: make venv
       - run: make campaign STORE=${{ matrix.store }} SECONDS=1200 SEED=${{ github.run_number }}
       - run: make limits-campaign STORE=${{ matrix.store }} SECONDS=600 SEED=${{ github.run_number }}
-        if: matrix.store != 'redis-sentinel' && matrix.store != 'redis-cluster'
       - uses: actions/upload-artifact@v4
         if: always()
         with: {name: "campaign-${{ matrix.store }}", path: build/campaigns}

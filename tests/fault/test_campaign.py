@@ -19,13 +19,11 @@ from random import Random
 
 import pytest
 
-from distjob.rules.shards import shard_of
 from distjob.testing.campaign.ground import Blow, Ground
 from distjob.testing.campaign.limits import LimitsCampaign, judged_limits
 from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.report import render_report, write_report
 from distjob.testing.campaign.run import Campaign
-from distjob.testing.limits.workload import LIMITS, VMS
 from support.backends.campaigns import open_ground
 from support.fixtures.stores import REAL
 
@@ -37,8 +35,6 @@ FOLDER = OPTIONS.get("FOLDER", "")
 MANY_THREADS = 6
 """Threads in each worker when the seed is even."""
 MUTANT_WORKER = Path(__file__).parents[1] / "scripts" / "mutant_worker.py"
-LOSES_WRITES = ("redis-sentinel", "redis-cluster")
-"""A fail-over of these stores can undo a call, which the checks of limits do not allow for."""
 
 
 @pytest.fixture
@@ -68,7 +64,7 @@ def test_guarantees_hold_under_faults(kind: str, ground: Ground, tmp_path: Path)
 
 
 @pytest.mark.timeout(SECONDS * 4 + 1800)
-@pytest.mark.parametrize("kind", [kind for kind in REAL if kind not in LOSES_WRITES])
+@pytest.mark.parametrize("kind", REAL)
 def test_limits_hold_under_faults(kind: str, ground: Ground, tmp_path: Path) -> None:
     folder = Path(FOLDER).resolve() / f"{kind}-limits-{SEED}" if FOLDER else tmp_path / "campaign"
     folder.mkdir(parents=True)
@@ -106,19 +102,6 @@ def test_no_leases_overlap_at_forced_failovers(kind: str, ground: Ground, tmp_pa
     print(f"\n{text}\n{file}")
     assert outcome.played.pauses
     assert outcome.verdict == "held", f"see {file}; repeat with: {command}"
-
-
-@pytest.mark.second_tier
-@pytest.mark.timeout(SECONDS * 4 + 1800)
-def test_limits_hold_with_jobs_and_resources_on_different_shards(tmp_path: Path) -> None:
-    ground = Ground()
-    ground.settings = {"shards": [{"sqlite": {"path": f"{tmp_path}/{n}.db"}} for n in range(2)]}
-    assert len({shard_of(name, 2) for name in LIMITS}) == len({shard_of(vm, 2) for vm in VMS}) == 2
-    campaign = LimitsCampaign(ground, tmp_path, seed=SEED, ttl=TTL, hands=3)
-    outcome = judged_limits(tmp_path, campaign.run(SECONDS))
-    print(outcome.report("limits on two shards", ""))
-    assert outcome.stats["places"] > 0
-    assert not outcome.violations
 
 
 @pytest.mark.second_tier

@@ -18,6 +18,7 @@ import msgspec
 
 import distjob
 from distjob import clock
+from distjob.testing.campaign.ground import Blow
 from distjob.testing.campaign.history import read_calls
 from distjob.testing.campaign.journal import Journal
 from distjob.testing.campaign.limits_worker import IDLE, Caller
@@ -34,12 +35,16 @@ class LimitsCampaign(Campaign):
 
     worker_args = ("-m", "distjob.testing.campaign.limits_worker")
     patience = RECOVERY_TIMEOUT
-    """Seconds after the faults within which a request must be granted, and an unused ticket removed."""
+    """Seconds after the faults within which requests are granted and unused tickets removed."""
 
     def _worker_settings(self, name: str) -> dict[str, Any]:
         limits = random_settings(random.Random(f"{self.seed} {name} limits"))
         history = {"history": HISTORY} if self.seed % 2 else {}
         return {**super()._worker_settings(name), "limits": limits, **history}
+
+    def _server_faults(self) -> Sequence[Blow]:
+        """Spare the servers if a fail-over can undo a call, which the checks do not allow for."""
+        return () if self.ground.lossy else self.ground.faults()
 
     def _choose_worker(self, rng: random.Random) -> int:
         """Prefer a worker that would leave an orphan, and wait a moment for one."""

@@ -254,10 +254,13 @@ class Campaign:
 
     # -- servers -----------------------------------------------------------------------------------
 
+    def _server_faults(self) -> Sequence[Blow]:
+        return self.ground.faults()
+
     def _inject_server_faults(self) -> None:
         """Inject server and network faults, one at a time, until the fault phase ends."""
         rng = random.Random(f"{self.seed} servers")
-        faults = [*self.ground.faults(), *network(self._links, self.ground.servers)]
+        faults = [*self._server_faults(), *network(self._links, self.ground.servers)]
         remaining: list[Blow] = []
         while faults and not self._stop_faults.wait(self.ttl * rng.uniform(0.3, 1.2)):
             # Use every fault once before repeating any.

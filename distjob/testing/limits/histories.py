@@ -28,9 +28,9 @@ def history_violations(
     """
     begins = {call["name"]: call for call in observed.calls if "name" in call}
     acts: defaultdict[tuple[str, str], list[Entry]] = defaultdict(list)
-    for call in observed.calls:
-        if "of" in call:
-            acts[call["vm"], call["of"]].append(call)
+    for act in observed.calls:
+        if "of" in act:
+            acts[act["vm"], act["of"]].append(act)
     for read in observed.succeeded("history"):
         vm, entries = read["vm"], read["result"]["entries"]
         observed.stats["history entries"] += len(entries)
