@@ -212,9 +212,13 @@ def _reread(
             return snapshot
         ended = yield from find_expired(state, snapshot.record)
         # After a pause, the waiter that should grant itself the job may be stuck, too.
-        if ended or ((state.pauses or snapshot.record.is_resource) and due(snapshot.record)):
+        if ended or (state.pauses and due(snapshot.record)):
             snapshot = yield from _advance_queue(state, session, vm, ended, deadline)
-        if snapshot.record.is_resource:
+        if snapshot.record.is_resource:  # so may several here, and a commit grants one place
+            for _ in as_resource(snapshot.record).fitting():
+                if state.paused() or state.clock.monotonic() >= deadline:
+                    break
+                snapshot = yield from _advance_queue(state, session, vm, NO_SESSIONS, deadline)
             freed, _ = yield from remove_stale(state, session, vm, snapshot.record, deadline)
             snapshot = freed or snapshot
         for local_waiter in state.waiting.by_vm.get(vm, {}).values():

@@ -2,7 +2,9 @@
 
 A *ticket* is the entry of one request for a job. There are two kinds of unwanted tickets:
 
-- *Timed-out* waiters leave the queue, but keep a job that was granted at the last moment.
+- *Timed-out* waiters leave the queue, but keep a job that was granted at the last moment. A
+  commit grants only one place in a resource. So if there is room for such a waiter and all before
+  it, it stays, and further commits grant them their places.
 - *Abandoned* tickets have no caller any more, because the call was cancelled or the lease was
   garbage-collected. They are removed whether they wait or hold, and stay in `Cleanup.pending` until
   that has succeeded.
@@ -31,6 +33,10 @@ from distjob.protocol.wait import find_expired
 from distjob.rules.async_job import release_atomically
 from distjob.rules.eviction import acknowledge_eviction
 from distjob.rules.record import JobRecord
+from distjob.rules.resource import as_resource
+
+GRANT_PERIOD = GRACE / 2
+"""Seconds for which a withdrawal grants places to the waiters ahead of a timed-out one."""
 
 
 class Withdrawal(NamedTuple):
@@ -40,6 +46,8 @@ class Withdrawal(NamedTuple):
     """The record before the tickets were removed."""
     abandoned: frozenset[str]
     """The ids of the abandoned tickets that are gone after the edit, or were gone before it."""
+    spared: bool
+    """A timed-out waiter stays in the queue, because there is room for it."""
 
 
 def withdraw_tickets(
@@ -65,12 +73,16 @@ def _withdraw(
     ended = NO_SESSIONS
     if any(waiter.timed_out for waiter in state.waiting.by_vm.get(vm, {}).values()):
         ended = yield from find_expired(state, state.cache.snapshots.get(vm, IDLE).record)
+    grant_until = state.clock.monotonic() + GRANT_PERIOD
 
     def edit(record: JobRecord) -> tuple[JobRecord, Withdrawal]:
         abandoned = state.cleanup.pending_on(vm)
         waiters = state.waiting.by_vm.get(vm, {})
         leaving = {ticket_id for ticket_id, waiter in waiters.items() if waiter.timed_out}
-        leaving.update(abandoned)
+        spared = set()
+        if record.is_resource and not state.paused() and state.clock.monotonic() < grant_until:
+            spared = leaving & {ticket.id for ticket in as_resource(record).fitting()}
+        leaving = (leaving - spared).union(abandoned)
 
         def free_slots(current: JobRecord) -> JobRecord:
             for _, holder in record.holders():
@@ -83,11 +95,13 @@ def _withdraw(
         for notice in record.evicted:
             if notice.ticket in abandoned:
                 new = acknowledge_eviction(new, notice.ticket)
-        return new, Withdrawal(record, frozenset(abandoned))
+        return new, Withdrawal(record, frozenset(abandoned), bool(spared))
 
-    update = yield from update_record(state, session, vm, edit, deadline=deadline, ended=ended)
-    state.cleanup.mark_removed(vm, update.result.abandoned)
-    return update
+    while True:
+        update = yield from update_record(state, session, vm, edit, deadline=deadline, ended=ended)
+        state.cleanup.mark_removed(vm, update.result.abandoned)
+        if not update.result.spared:
+            return update
 
 
 def abandon_later(

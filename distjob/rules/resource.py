@@ -150,6 +150,15 @@ class ResourceRecord(JobRecord, frozen=True, gc=False):
         """Return the waiter to which the next commit outside a pause grants a place, if any."""
         return [ticket for ticket in self.queue[:1] if self.has_room(ticket)]
 
+    def fitting(self) -> list[Ticket]:
+        """Return the first waiters for which there is room. Each needs only its own commit."""
+        capacity = min((terms_of(p.ticket).capacity for p in self.places), default=MAX_PLACES)
+        for index, ticket in enumerate(self.queue):
+            capacity = min(capacity, terms_of(ticket).capacity)
+            if len(self.places) + index >= capacity:
+                return list(self.queue[:index])
+        return list(self.queue)
+
     def admits(self, ticket: Ticket) -> bool:
         """Return whether this ticket can start now: no other waits before it, and it fits."""
         is_first = not self.queue or self.queue[0].id == ticket.id

@@ -8,6 +8,7 @@ import logging
 import pickle
 import threading
 from collections.abc import Iterator
+from contextlib import nullcontext
 
 import msgspec
 import pytest
@@ -177,26 +178,41 @@ def test_a_cancelled_task_leaves_the_queue(server: MemoryServer) -> None:
     asyncio.run(main())
 
 
-def test_a_reader_starts_although_the_due_reader_before_it_is_frozen(server, pool) -> None:
-    """The frozen client never sends the commit that would grant its own place."""
+def queue_frozen_readers(server: MemoryServer, count: int) -> None:
+    """Add waiters whose client never sends the commits that would grant their places."""
     store = MemoryStore(server)
-    frozen = store.open_session(LONG, "frozen")
+    frozen, stored = store.open_session(LONG, "frozen"), store.read(KEY)
+    record = decode(KEY, stored.version, stored.value)
+    more, owner = encode_terms(Terms(shared=True), {}), Owner("frozen", "host", 1)
+    queue = tuple(
+        Ticket(id=f"t{number}", session=frozen, owner=owner, api="x", asked=0.0, more=more)
+        for number in range(count)
+    )
+    value = encode(msgspec.structs.replace(record, queue=queue))
+    store.commit(KEY, stored.version, value, frozen, ())
+    store.close()
+
+
+def test_one_poll_grants_the_places_of_all_frozen_readers_ahead(server, pool) -> None:
+    """With one grant for each poll, the wait would take 200 s."""
     with Client(MemoryStore(server), ttl=4.0) as jobs:
         with jobs.acquire("pool"):
-            stored = store.read(KEY)
-            record = decode(KEY, stored.version, stored.value)
-            more, owner = encode_terms(Terms(shared=True), {}), Owner("frozen", "host", 1)
-            queue = tuple(
-                Ticket(id=name, session=frozen, owner=owner, api="x", asked=0.0, more=more)
-                for name in "ab"
-            )
-            value = encode(msgspec.structs.replace(record, queue=queue))
-            store.commit(KEY, stored.version, value, frozen, ())
-            reading = pool.submit(jobs.acquire, "pool", shared=True, wait=LONG)
-            until(lambda: len(jobs.resource("pool").waiters) == 3)
+            queue_frozen_readers(server, 100)
+            reading = pool.submit(jobs.acquire, "pool", shared=True, wait=2 * TIMEOUT)
+            until(lambda: len(jobs.resource("pool").waiters) == 101)
         with reading.result(TIMEOUT):
-            assert len(jobs.resource("pool").holders) == 3
-    store.close()
+            assert len(jobs.resource("pool").holders) == 101
+
+
+@pytest.mark.parametrize(("limit", "fits"), [(7, True), (6, False)])
+def test_a_request_that_fits_behind_earlier_readers_needs_no_wait(
+    server, jobs: Client, monkeypatch, limit: int, fits: bool
+) -> None:
+    monkeypatch.setattr("distjob.protocol.withdraw.GRANT_PERIOD", LONG)
+    with jobs.acquire("pool"):
+        queue_frozen_readers(server, 6)
+    with nullcontext() if fits else pytest.raises(JobTimeout):
+        jobs.acquire("pool", limit=limit, wait=0).end()
 
 
 def test_a_timeout_can_be_pickled(jobs: Client) -> None:
