@@ -36,7 +36,7 @@ from distjob.drivers.common import (
     translate_error,
     unregister_for_exit,
 )
-from distjob.errors import BackendUnavailable, BadRequest, DistjobError, JobCancelled, JobTimeout
+from distjob.errors import BackendUnavailable, BadRequest, DistjobError, JobCancelled
 from distjob.hooks import Hook
 from distjob.protocol import shutdown
 from distjob.protocol.begin import JobSpec
@@ -308,7 +308,7 @@ class Runner:
 def run_plan(plan: Plan[Runner, T], cancellation: Cancellation | None = None) -> T:
     """Run a plan: a generator of ``(runner, operation)`` pairs that may span several stores.
 
-    ``cancellation`` interrupts waits, but not the cleanup that follows an error.
+    ``cancellation`` interrupts the plan at most once, and not the cleanup that follows Ctrl-C.
     """
     reply: Any = None
     error: BaseException | None = None
@@ -324,7 +324,7 @@ def run_plan(plan: Plan[Runner, T], cancellation: Cancellation | None = None) ->
                 reply = runner.run(op, cancellation)
             except BaseException as raised:  # noqa: BLE001  thrown into the plan
                 error = raised
-                if not isinstance(raised, JobTimeout):  # after a timeout, a plan may wait again
+                if not isinstance(raised, DistjobError):  # after those, a plan may wait again
                     cancellation = None
     finally:
         plan.close()  # after a signal handler has raised between two operations

@@ -149,19 +149,17 @@ class _Request(Generic[R]):
 
     def try_take(self, item: int) -> Plan[R, bool]:
         """Take a place if it is free, or the jobs after a short wait. Return whether it worked."""
-        with suppress(*_RETRIED):
+        try:
             if item != self.jobs_item:
                 runner, key, spec = self.place_request(item)
                 return (yield runner, begin.begin_now(runner.state, key, spec)) is not None
             wait, self.job_wait = min(self.job_wait, self.time_left()), 2 * self.job_wait
-            try:
-                self.jobs = yield from begin_many(self.parts, self.clock.monotonic(), wait)
-            except JobTimeout:
-                if not self.time_left():
-                    raise
-            else:
-                return True
-        return False
+            self.jobs = yield from begin_many(self.parts, self.clock.monotonic(), wait)
+        except _RETRIED:
+            if not self.time_left():
+                raise
+            return False
+        return True
 
     def place_request(self, item: int) -> tuple[R, str, JobSpec]:
         """Return the runner, the key and the specification for a request for a place."""
@@ -192,7 +190,7 @@ class _Request(Generic[R]):
         places = [self.places[item] for item in sorted(self.places)]
         async_jobs = [(runner, job) for runner, job in self.jobs if job.is_async]
         names = tuple(public_name(place.vm) for _, place in places)
-        limited = Limited(names, bound=bool(async_jobs))
+        limited = Limited(names, bound=bool(async_jobs), binding=True)
         for runner, job in self.jobs:
             limited.add_job(runner.state, job)
         for runner, place in places:
@@ -217,12 +215,15 @@ class _Request(Generic[R]):
             for runner, job in self.jobs:
                 lease.require_held(runner.state, job)
             raise
+        limited.binding = False
         return True
 
     def release(self) -> Plan[R, None]:
         """End the jobs, and then release the places."""
         if self.limited is not None:
             self.limited.running.clear()  # so that the callback loop leaves the places alone
+            for runner, job in self.jobs:
+                yield runner, _remove_if_orphaned(runner.state, job)
         jobs_ended = yield from roll_back(self.jobs)
         if self.limited is None:
             yield from roll_back([self.places[item] for item in sorted(self.places)])
@@ -251,6 +252,14 @@ class _Request(Generic[R]):
             f"the request for VM {vms} with places in {names} failed after {elapsed:.1f} s;"
             " none of them is held"
         )
+
+
+def _remove_if_orphaned(state: ClientState, job: HeldJob) -> Op[None]:
+    """End a job that its caller never got, even if the loss of its session makes it an orphan."""
+    yield from ()  # a generator without effects, which the driver runs atomically
+    if job.may_orphan:
+        lease.end_later(state, job)
+        state.schedule_cleanup(job.vm, job.ticket.id, may_orphan=True)
 
 
 def _is_oldest(state: ClientState, key: str, asked: float) -> Op[bool]:
@@ -310,5 +319,9 @@ def adopt(state: ClientState, vm: str, spec: JobSpec) -> Op[HeldJob]:
         lease.require_held(state, job)
     except BaseException:
         lease.end_later(state, job)
+        # If the job was lost, the callback loop may have released the places before the last one
+        # was added. Have it do so again.
+        limited.running.add(job)
+        limited.review()
         raise
     return job

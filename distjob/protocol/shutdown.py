@@ -96,8 +96,9 @@ def _unfinished_tickets(state: ClientState) -> dict[str, dict[str, bool]]:
     detaches.update(state.cleanup.in_flight)  # the tickets of begin calls in progress
     for held in state.holdings.being_ended():  # the session may close before the end is committed
         detaches[held.vm, held.ticket.id] = held.detaches
-    for held in state.holdings.jobs():  # a bound place would otherwise outlive the session
-        if held.place_of is not None and not may_remain(held.place_of):
+    for held in state.holdings.jobs():  # with limits, these would otherwise outlive the session
+        is_unneeded_place = held.place_of is not None and not may_remain(held.place_of)
+        if is_unneeded_place or (held.limited is not None and held.limited.binding):
             detaches[held.vm, held.ticket.id] = False
     by_vm: dict[str, dict[str, bool]] = {}
     for (vm, ticket_id), detach in detaches.items():

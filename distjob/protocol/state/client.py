@@ -255,7 +255,8 @@ class ClientState:
             return
         for ticket in record.tickets_of(session.id):
             if not (self.cleanup.is_tracked(vm, ticket.id) or self.holdings.find(vm, ticket.id)):
-                detaches = ticket.id in session.detached_tickets
+                # The job of a bound place may still exist. Detaching an unbound place removes it.
+                detaches = record.is_resource or ticket.id in session.detached_tickets
                 # `stays`: the ticket's async job outlives its owner's session.
                 self.schedule_cleanup(vm, ticket.id, detaches=detaches, may_orphan=ticket.stays)
                 self.cleanup.request_interrupt()

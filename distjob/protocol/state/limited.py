@@ -19,6 +19,7 @@ class Limited:
 
     __slots__ = (
         "_watches",
+        "binding",
         "bound",
         "interrupted",
         "places",
@@ -28,11 +29,13 @@ class Limited:
         "unconfirmed",
     )
 
-    def __init__(self, resources: tuple[str, ...], *, bound: bool) -> None:
+    def __init__(self, resources: tuple[str, ...], *, bound: bool, binding: bool = False) -> None:
         self.resources = resources
         """The names of the resources. After an adoption, some may have no entry in `places`."""
         self.bound = bound
         """The places are bound to an async job, and stay taken while that job exists."""
+        self.binding = binding
+        """The begin call is still running, so its jobs must not become orphans."""
         self.places: tuple[HeldJob, ...] = ()
         self.states: tuple[ClientState, ...] = ()
         """For each place, the state of its shard."""

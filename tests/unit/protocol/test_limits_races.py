@@ -1,13 +1,20 @@
-"""Races of a request with ``limits=`` that the simulation has found."""
+"""Failures in the middle of a begin or an adoption with ``limits=``."""
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
 from typing import Any
 
-from distjob import Client
+import pytest
+
+from distjob import Client, ClientClosed, JobCancelled, JobTimeout, LeaseLost
+from distjob.hooks import Event, StoreFailed, TimedOut, Waiting
 from distjob.rules.reserved import RESOURCES
+from distjob.store import ABSENT
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.testing.replay import EVENT_TIMEOUT
+from support.shards import Shards, sharded_client
 from support.wait import until
 
 
@@ -32,3 +39,115 @@ def test_request_starts_again_if_its_job_is_evicted_while_it_binds_the_places() 
     ):
         assert lease.token > evicted[0].token
         assert [[place.vms for place in r.holders] for r in jobs.resources()] == [[("vm",)]] * 2
+
+
+def after_commit(
+    monkeypatch: pytest.MonkeyPatch, store: Any, text: bytes, action: Callable[[], object]
+) -> None:
+    """Run ``action`` once, before the reply to the first commit whose value contains ``text``."""
+    commit, actions = store.commit, [action]
+
+    def commit_and_act(vm: str, expected: int, value: bytes | None, *args: Any) -> Any:
+        reply = commit(vm, expected, value, *args)
+        if text in (value or b"") and actions:
+            actions.pop()()
+        return reply
+
+    monkeypatch.setattr(store, "commit", commit_and_act)
+
+
+def test_session_that_ends_after_the_binding_leaves_no_orphan(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The caller never had the first job. As an orphan, it would block the second attempt."""
+    server = MemoryServer()
+    with Client(store := MemoryStore(server), ttl=4.0) as jobs:
+        first = jobs._state.session
+
+        def expire() -> None:
+            server.close_session(first.id)
+            until(lambda: not first.alive)
+
+        after_commit(monkeypatch, store, b'"limits"', expire)
+        jobs.begin_async("vm", "backup", on_owner_loss="orphan", limits={"a": 1}, wait=15).end()
+        assert (jobs.list(), jobs.resources()) == ([], [])
+
+
+def test_close_after_the_binding_leaves_no_orphan(
+    monkeypatch: pytest.MonkeyPatch, pool: Any
+) -> None:
+    server = MemoryServer()
+    with Client(store := MemoryStore(server), ttl=2.0) as jobs:
+        after_commit(monkeypatch, store, b'"limits"', lambda: pool.submit(jobs.close).result())
+        with pytest.raises(ClientClosed):
+            jobs.begin_async("vm", "backup", on_owner_loss="orphan", limits={"a": 1})
+    with Client(MemoryStore(server)) as other:
+        assert other.list() == []
+        other.acquire("a", wait=0).end()
+
+
+def test_job_that_is_lost_during_its_adoption_leaves_its_place_without_owner(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The job's places are released in the background before the place is adopted."""
+    shards = Shards(2)
+    vm, name = shards.vm(0), shards.vm(1)
+    with sharded_client(shards.opens) as other, sharded_client(shards.opens, ttl=3.0) as jobs:
+        other.begin_async(vm, "backup", on_owner_loss="orphan", limits={name: 1}).detach()
+        connection, store = jobs._router.route(vm), jobs._router.route(name).store
+        read = store.read
+
+        def lose_job_and_read(key: str) -> Any:
+            monkeypatch.undo()
+            [job] = connection.state.holdings.by_vm[vm]
+            shards.servers[0].close_session(job.session.id)
+            until(lambda: not job.limited.running and not connection.runner._io.spawned)
+            return before
+
+        before = read(RESOURCES.key_of(name))
+        monkeypatch.setattr(store, "read", lose_job_and_read)
+        with pytest.raises(LeaseLost):
+            jobs.adopt(vm, "backup")
+        until(lambda: other.resource(name).holders[0].left)
+
+
+def test_place_that_reappears_stays_taken_while_its_job_exists() -> None:
+    """The store loses the write that took the place from its owner, such as an adoption."""
+    server, key = MemoryServer(), RESOURCES.key_of("a")
+    with (
+        Client(MemoryStore(server), ttl=3.0) as jobs,
+        Client(store := MemoryStore(server)) as other,
+    ):
+        job = jobs.begin_async("vm", "backup", on_owner_loss="orphan", limits={"a": 1})
+        before = store.read(key)
+        other.evict_resource("a", [other.resource("a").holders[0].ticket])
+        until(lambda: other.orphans() and not job._held.limited.running)
+        store.commit(key, ABSENT, before.value, other._state.session.id, [job._held.session.id])
+        until(lambda: all(place.left for place in other.resource("a").holders))
+        assert other.resource("a").holders
+
+
+def test_cancel_works_after_a_shard_has_failed_briefly() -> None:
+    shards, cancel, failures = Shards(2), threading.Event(), []
+    first, second = sorted((shards.vm(0), shards.vm(1)))
+
+    def hook(event: Event) -> None:
+        if isinstance(event, StoreFailed):
+            failures.append(event)
+        elif isinstance(event, Waiting):
+            cancel.set()
+        elif failures and getattr(event, "vm", "") == first:  # the request gives its place back
+            shards.dead = set()
+
+    with sharded_client(shards.opens, hooks=[hook], ttl=60.0) as jobs, jobs.acquire(second):
+        shards.dead = {int(second == shards.vm(1))}
+        with pytest.raises(JobCancelled):
+            jobs.begin(first, "modify", limits={first: 1, second: 1}, cancel=cancel, wait=15)
+
+
+def test_short_wait_for_the_vm_times_out_once() -> None:
+    events: list[Event] = []
+    with Client(MemoryStore(MemoryServer()), hooks=[events.append]) as jobs:
+        with jobs.begin("vm", "modify"), pytest.raises(JobTimeout):
+            jobs.begin("vm", "modify", limits={"a": 1}, wait=0.3)
+        assert sum(isinstance(event, TimedOut) for event in events) == 1
