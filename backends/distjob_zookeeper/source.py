@@ -261,7 +261,8 @@ class ZookeeperSource:
         """Send ``commit`` after the check of its author. Return the results or a `MultiFailure`."""
         # The number is read now, so `settle` also covers a commit that still waits to be sent.
         check = self.layout.session(author), self._sessions.settle_number(author)
-        if self._groups is not None and self.connection.limiter.in_flight:
+        limiter = self.connection.limiter
+        if self._groups is not None and (limiter.in_flight or limiter.waiting):
             results = await self._groups.send(commit, Author(*check))
             if results is not None:
                 return results

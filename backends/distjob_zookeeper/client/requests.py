@@ -256,7 +256,7 @@ class InflightLimiter:
         self._limit = limit
         self.in_flight = 0
         """The number of reserved slots."""
-        self._waiting = 0
+        self.waiting = 0
         """The number of waiting callers. The first holds `_head_lock`, and is woken when it fits.
         """
         self._head_lock = world.lock()
@@ -284,7 +284,7 @@ class InflightLimiter:
                 self._head_lock.leave()
         finally:
             with self._lock:
-                self._waiting -= 1
+                self.waiting -= 1
 
     def release(self, size: int = 1) -> None:
         """Free the slots of ``size`` completed requests. Can be called from any thread."""
@@ -300,9 +300,9 @@ class InflightLimiter:
         the queue is empty, and is counted as waiting if it fails.
         """
         with self._lock:
-            fits = self._fits(size) and (first or not self._waiting)
+            fits = self._fits(size) and (first or not self.waiting)
             self.in_flight += size if fits else 0
-            self._waiting += not (fits or first)
+            self.waiting += not (fits or first)
             if first:
                 self._wake_head = _no_op
             return fits

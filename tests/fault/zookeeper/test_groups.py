@@ -107,6 +107,26 @@ def test_records_are_created_changed_and_deleted_in_groups(
     run_scenario(steps())
 
 
+def test_commits_form_a_group_while_requests_wait_for_the_limit(
+    proxy: Proxy, fresh_namespace: str
+) -> None:
+    """Under load, the requests in flight often finish before the next waiting one has started."""
+
+    async def steps() -> None:
+        async with batch_through(proxy, fresh_namespace) as batch:
+            await batch.replies()
+            limiter = source_of(batch.store).connection.limiter
+            assert await limiter.acquire(MAX_IN_FLIGHT, LONG)
+            read = asyncio.create_task(batch.store.read("other"))
+            await asyncio.sleep(0)
+            tasks = [batch.add(vm) for vm in VMS]
+            limiter.release(MAX_IN_FLIGHT)
+            assert sizes(await asyncio.gather(*tasks)) == [len(VMS)]
+            await read
+
+    run_scenario(steps())
+
+
 def test_stale_member_gets_its_own_reply_and_makes_the_next_groups_smaller(
     proxy: Proxy, fresh_namespace: str
 ) -> None:
