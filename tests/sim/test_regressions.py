@@ -39,11 +39,8 @@ class Regression(NamedTuple):
 
 LATE_POLLING = (
     ("state/client.py", "self.pushed = pushed\n", "self.pushed, self.unread = pushed, False\n"),
-    (
-        "state/holdings.py",
-        "held)\n        self._housekeeping_wakeup.set()",
-        "held)\n        held.is_async and self._housekeeping_wakeup.set()",
-    ),
+    ("state/holdings.py", "if not self._pushed:", "if held.is_async:"),
+    ("state/waiters.py", "self.receive_until if quiet else -inf", "-inf"),
     (
         "keepalive.py",
         "session.clear_failures()\n",
@@ -72,7 +69,8 @@ LATE_POLLING = (
         'eviction", delay + ttl * (not (machine.state.pushed or lease.held.is_async)))',
     ),
 )
-"""Every seed is replayed with a client that starts to poll at its first renewal after a grant.
+"""Every seed is replayed with a client that starts to poll at its first renewal after a grant,
+and whose housekeeping wakes regularly during a wait.
 
 A seed fixes the order of all steps, and these seeds were found with that client.
 """
@@ -164,7 +162,7 @@ REGRESSIONS = (
         "client closes after a cancelled end",
         "storm",
         226,
-        (("shutdown.py", "if running and running.ticket.id in unfinished:", "if False:"),),
+        (("shutdown.py", "if record.lasting(ticket_id):", "if False:"),),
     ),
     Regression(
         "late commit of a cancelled adoption leads to the end of the job",
