@@ -23,11 +23,11 @@ from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.report import render_report
 from distjob.testing.campaign.run import Campaign
 from distjob.testing.contract.faults.proxy import Proxy
-from support.wait import until
 
 OPTIONS = dict(option.split("=", 1) for option in os.environ.get("DISTJOB_CAMPAIGN", "").split())
 SECONDS = float(OPTIONS.get("SECONDS", "6"))
 SEED = int(OPTIONS.get("SEED", "1"))
+ATTEMPTS = 50
 
 
 def has_etcd_group(data: bytes) -> bool:
@@ -72,22 +72,22 @@ class LosingGroups(Ground):
         """Lose a reply. The members time out, or learn of the loss when the fault ends."""
         self._proxy.dropped.clear()
         self._proxy.armed = True
-        until(self._provoke_group, 300.0)
+        # The pauses grow, because on a busy host a worker needs seconds to connect again.
+        for attempt in range(1, ATTEMPTS + 1):
+            if self._proxy.dropped.wait(min(0.5 * attempt, 10.0)):
+                break
+            self._interrupt_workers()
+        assert self._proxy.dropped.is_set(), "no worker has sent a group"
         yield "one worker"
         self._proxy.cut()
 
-    def _provoke_group(self) -> bool:
-        """Interrupt all workers, so that their threads retry together. Return whether a group has
-        lost its reply.
-        """
-        if self._proxy.dropped.wait(1.0):
-            return True
+    def _interrupt_workers(self) -> None:
+        """Cut all connections, so that the threads of each worker retry together."""
         self._proxy.stall()  # requests pile up
         threading.Event().wait(0.2)
         self._proxy.cut()  # requests wait for the new connections
         threading.Event().wait(0.2)
         self._proxy.flow()
-        return False
 
 
 @pytest.mark.timeout(SECONDS * 4 + 900)
