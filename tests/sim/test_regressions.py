@@ -117,7 +117,7 @@ REGRESSIONS = (
     Regression(
         "renewal is answered after the local deadline",
         "sleep",
-        603,
+        489,
         (("keepalive.py", "elif state.clock.monotonic() < session.deadline:", "elif True:"),),
     ),
     Regression(
