@@ -141,6 +141,9 @@ class AsyncShardRouter:
         Otherwise each would retry in turn, and their timeouts would add up.
         """
         check_fork(self._pid)
+        # Avoid the lock, which stays taken if a signal handler raises just before its release.
+        if shard in self._connections and not self._closed:
+            return self._connections[shard]
         arrived_at = clock.monotonic()
         async with self._locks[shard]:
             if self._closed:

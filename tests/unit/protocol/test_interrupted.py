@@ -34,6 +34,7 @@ from distjob.hooks import Event, Waiting
 from distjob.protocol.state import HOUSEKEEPING
 from distjob.store import ABSENT, Missed
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
+from support.shards import Shards, async_sharded_client
 from support.wait import until
 
 pytestmark = pytest.mark.long
@@ -391,6 +392,26 @@ def test_interrupted_asyncio_task_leaves_nothing_held(
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
         assert asyncio.run(main()) > 300
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+def test_interrupted_asyncio_task_does_not_block_an_open_shard() -> None:
+    router = PACKAGE / "aio" / "sharded.py"
+    skipped = tuple(str(file) for file in PACKAGE.rglob("*.py") if file != router)
+
+    async def main() -> int:
+        places = Places()
+        async with async_sharded_client(Shards(2).opens_async) as jobs:
+            await jobs.list()  # opens both shards
+            while True:
+                tracer = Tracer(places, skipped)
+                await asyncio.gather(traced(tracer, jobs.status("vm")))
+                assert not any(lock.locked() for lock in jobs._router._locks), tracer.place
+                if not tracer.place:
+                    return len(places)
+
+    assert asyncio.run(main()) > 5
 
 
 async def traced(tracer: Tracer, steps: Awaitable[None]) -> None:
