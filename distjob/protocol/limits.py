@@ -190,7 +190,7 @@ class _Request(Generic[R]):
         places = [self.places[item] for item in sorted(self.places)]
         async_jobs = [(runner, job) for runner, job in self.jobs if job.is_async]
         names = tuple(public_name(place.vm) for _, place in places)
-        limited = Limited(names, bound=bool(async_jobs), binding=True)
+        limited = Limited(names, bound=bool(async_jobs), beginning=True)
         for runner, job in self.jobs:
             limited.add_job(runner.state, job)
         for runner, place in places:
@@ -215,7 +215,7 @@ class _Request(Generic[R]):
             for runner, job in self.jobs:
                 lease.require_held(runner.state, job)
             raise
-        limited.binding = False
+        limited.beginning = False
         return True
 
     def release(self) -> Plan[R, None]:

@@ -98,7 +98,7 @@ def _unfinished_tickets(state: ClientState) -> dict[str, dict[str, bool]]:
         detaches[held.vm, held.ticket.id] = held.detaches
     for held in state.holdings.jobs():  # with limits, these would otherwise outlive the session
         is_unneeded_place = held.place_of is not None and not may_remain(held.place_of)
-        if is_unneeded_place or (held.limited is not None and held.limited.binding):
+        if is_unneeded_place or (held.limited is not None and held.limited.beginning):
             detaches[held.vm, held.ticket.id] = False
     by_vm: dict[str, dict[str, bool]] = {}
     for (vm, ticket_id), detach in detaches.items():

@@ -19,7 +19,7 @@ class Limited:
 
     __slots__ = (
         "_watches",
-        "binding",
+        "beginning",
         "bound",
         "interrupted",
         "places",
@@ -29,12 +29,12 @@ class Limited:
         "unconfirmed",
     )
 
-    def __init__(self, resources: tuple[str, ...], *, bound: bool, binding: bool = False) -> None:
+    def __init__(self, resources: tuple[str, ...], *, bound: bool, beginning: bool = False) -> None:
         self.resources = resources
         """The names of the resources. After an adoption, some may have no entry in `places`."""
         self.bound = bound
         """The places are bound to an async job, and stay taken while that job exists."""
-        self.binding = binding
+        self.beginning = beginning
         """The begin call is still running, so its jobs must not become orphans."""
         self.places: tuple[HeldJob, ...] = ()
         self.states: tuple[ClientState, ...] = ()
