@@ -269,6 +269,7 @@ class Holdings:
         else:
             held.evicted = True
             self.mark_lost(held, "the job was taken away by force", "force")
+        held.wake_watchers()  # also if the loss was reported earlier: the places are released now
 
     def lose_all(self, reason: str, cause: How) -> None:
         """Report all jobs as lost, except those being ended: their end call reports the outcome."""
@@ -277,7 +278,7 @@ class Holdings:
         self.needs_read.clear()
         self.with_pending_progress.clear()
         for held in lost:
-            if held.ended:
+            if held.ended or held.loss_cause is not None:
                 held.wake_watchers()
             else:
                 self.mark_lost(held, reason, cause)

@@ -151,3 +151,19 @@ def test_short_wait_for_the_vm_times_out_once() -> None:
         with jobs.begin("vm", "modify"), pytest.raises(JobTimeout):
             jobs.begin("vm", "modify", limits={"a": 1}, wait=0.3)
         assert sum(isinstance(event, TimedOut) for event in events) == 1
+
+
+def test_places_are_released_if_a_job_is_evicted_after_it_was_lost_with_a_place() -> None:
+    """The job stays in its record for a tenth of the TTL after the loss, and is evicted then."""
+    server = MemoryServer()
+    with (
+        Client(MemoryStore(server)) as operator,
+        Client(MemoryStore(server), ttl=100 * EVENT_TIMEOUT) as jobs,
+    ):
+        lease = jobs.begin("vm", "modify", limits={"a": 1, "b": 1})
+        reported = threading.Event()
+        lease.on_lost(reported.set)
+        operator.evict_resource("a", [operator.resource("a").holders[0].ticket])
+        assert reported.wait(EVENT_TIMEOUT)
+        operator.evict("vm", [operator.status("vm").holders[0].ticket])
+        until(lambda: operator.resource("b").idle)
