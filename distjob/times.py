@@ -23,6 +23,18 @@ _MAX_EPOCH = 1e11
 """A larger number is probably in milliseconds."""
 _EPOCH = re.compile(r"@?(\d{9,}(\.\d+)?|0)", re.ASCII)
 _AGO = re.compile(r"-?\s*(?P<duration>[\d.].*?[a-z])(\s+ago)?")
+_MONTHS = (
+    *("january", "february", "march", "april", "may", "june"),
+    *("july", "august", "september", "october", "november", "december"),
+)
+_NAMED_DAY = re.compile(
+    r"""
+    (?: (?P<month>[a-z]{3,}) \.? \s+ (?P<day>\d\d?)
+      | (?P<day2>\d\d?) \.? \s+ (?P<month2>[a-z]{3,}) )
+    (?: ,? \s+ (?P<year>\d{4}) )? (?P<rest> ,? \s .* )?
+    """,
+    re.VERBOSE | re.ASCII,
+)
 _CALENDAR = re.compile(
     r"""
     (?: (?P<word>today|yesterday) | (?P<year>\d{4}) [-/] (?P<month>\d\d?) [-/] (?P<day>\d\d?) )?
@@ -54,7 +66,7 @@ def parse_time(
             - A time of day, with an optional date and zone: ``03:12``, ``3:12pm``,
               ``yesterday 03:12``, ``2026-12-25 03:12``, ``2026-12-25T03:12:00+01:00``. Without a
               date, it is the last time that the clock showed it.
-            - A day: ``today``, ``yesterday``, ``2026-12-25``, or a `datetime.date`.
+            - A day: ``today``, ``yesterday``, ``2026-12-25``, ``Dec 25``, or a `datetime.date`.
             - The time before now: ``2h``, ``1h30m ago``, ``now``, or a `datetime.timedelta`.
             - Seconds since the epoch, as a number or as text.
             - A `datetime.datetime`.
@@ -123,7 +135,7 @@ def _parse_text(text: str, now: float, zone: tzinfo | None) -> Period:
     if ago := _AGO.fullmatch(text):
         with suppress(ValueError):  # "3pm" also ends with letters
             return _parse(timedelta(seconds=parse_duration(ago["duration"])), now)
-    parts = _CALENDAR.fullmatch(text)
+    parts = _CALENDAR.fullmatch(_with_numeric_day(text, datetime.fromtimestamp(now, zone).date()))
     if parts is None or not (parts["word"] or parts["year"] or parts["hour"]):
         raise ValueError
     zone = _zone(parts) or zone
@@ -137,8 +149,23 @@ def _parse_text(text: str, now: float, zone: tzinfo | None) -> Period:
     if not (parts["word"] or parts["year"]) and start.timestamp() > now:
         start -= timedelta(days=1)
     # A day is not always 24 hours long, so only days are added on the calendar.
-    end = (start + length).timestamp() if length.days else start.timestamp() + length.seconds
+    # When daylight saving time ends, the clock shows a time twice. The period then covers both.
+    last = max(start.timestamp(), start.replace(fold=1).timestamp())
+    end = (start + length).timestamp() if length.days else last + length.seconds
     return Period(start.timestamp(), max(start.timestamp(), end - 0.001))
+
+
+def _with_numeric_day(text: str, today: date) -> str:
+    """Rewrite a leading ``dec 25`` or ``25 december 2026``. The default is the last such day."""
+    if parts := _NAMED_DAY.fullmatch(text):
+        name, day = parts["month"] or parts["month2"], int(parts["day"] or parts["day2"])
+        for month, full_name in enumerate(_MONTHS, 1):
+            if full_name.startswith(name):
+                # Allow for a typed zone in which it is already tomorrow.
+                latest = today + timedelta(days=1)
+                year = parts["year"] or latest.year - ((month, day) > (latest.month, latest.day))
+                return f"{year}-{month}-{day}{parts['rest'] or ''}"
+    return text
 
 
 def _zone(parts: re.Match[str]) -> tzinfo | None:
