@@ -106,6 +106,8 @@ class BaseLease:
             return
         if held.may_orphan and held.used and held not in self._runner.state.holdings.dropped:
             held.detaches = True
+        if held not in self._runner.state.holdings.dropped:
+            held.end_note = "its lease was garbage-collected"
         if self._drop():
             lease = f"{type(self).__name__} {self.job} of {subject(held.vm)}, token {self.token},"
             outcome = "detached" if held.detaches else "ended"

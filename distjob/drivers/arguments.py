@@ -154,13 +154,13 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str | None) -> Op[Jo
 
 def discard(state: ClientState, vm: str, ticket: str | None) -> Op[JobStatus]:
     """Build the operation that ends an async job without an owner."""
-    return admin.discard(state, check_vm(vm), _optional_ticket(vm, ticket))
+    return admin.discard(state, check_vm(vm), _optional_ticket(vm, ticket), always_report=True)
 
 
 def evict(state: ClientState, vm: str, tickets: Iterable[str], reason: str) -> Op[list[JobStatus]]:
     """Build the operation that removes jobs and requests by force."""
     tickets, reason = check_tickets(vm, tickets), check_label("reason", reason)
-    return admin.evict(state, check_vm(vm), tickets, reason)
+    return admin.evict(state, check_vm(vm), tickets, reason, always_report=True)
 
 
 def _with_hold(spec: JobSpec, hold: Seconds | None) -> JobSpec:

@@ -17,6 +17,7 @@ import msgspec
 from distjob.errors import JobTimeout, NotOwner, WrongJob
 from distjob.protocol.bound import free_places_of
 from distjob.protocol.effects import Op
+from distjob.protocol.history import report_removal
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import JobStatus, job_status, waiter_status
 from distjob.protocol.update import NO_SESSIONS, UpdateResult, update_with_any_session
@@ -77,10 +78,13 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
     return job_status(running, Slot.ASYNC, wall, alive=not running.owner_gone)
 
 
-def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
+def discard(
+    state: ClientState, vm: str, ticket: str = "", *, always_report: bool = False
+) -> Op[JobStatus]:
     """End an async job that has no owner, and its nested jobs. Return its last status.
 
-    ``ticket`` selects the job; empty means the one that is running.
+    ``ticket`` selects the job; empty means the one that is running. With ``always_report``, even
+    a client without the ``history`` setting reports to the VM's history; see `report_removal`.
 
     Raises:
         WrongJob: No async job is running, or a different one.
@@ -102,7 +106,8 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
         running, wall = update.result, state.clock.wall()
         if removed := _discarded_job(update):
             state.outbox.emit_evicted(vm, removed.ticket, removed.since, removed.token, "force")
-            _add_to_history(state, vm, removed, Outcome.DISCARDED)
+            if always_report or state.outbox.history:
+                yield from report_removal(state, vm, [removed], Outcome.DISCARDED)
         if removed := removed or expired_job:
             yield from free_places_of(state, vm, removed)
             return job_status(removed, Slot.ASYNC, wall, alive=False)
@@ -118,13 +123,6 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
             )
         if not running.outlives:  # the job does not survive its owner's session
             expired_job = running  # the next update removes it together with its session
-
-
-def _add_to_history(
-    state: ClientState, vm: str, holder: Holder, outcome: Outcome, reason: str = ""
-) -> None:
-    if state.outbox.history is not None:
-        state.outbox.history.add(vm, holder, outcome, by=state.owner, reason=reason or None)
 
 
 def _discarded_job(update: UpdateResult[AsyncHolder | None]) -> AsyncHolder | None:
@@ -144,11 +142,17 @@ def _discarded_job(update: UpdateResult[AsyncHolder | None]) -> AsyncHolder | No
 
 
 def evict(
-    state: ClientState, vm: str, tickets: Collection[str], reason: str = ""
+    state: ClientState,
+    vm: str,
+    tickets: Collection[str],
+    reason: str = "",
+    *,
+    always_report: bool = False,
 ) -> Op[list[JobStatus]]:
     """Remove holders and waiters by force, and return the status of each removed job.
 
-    An evicted waiter learns which client has evicted it, and the ``reason``.
+    An evicted waiter learns which client has evicted it, and the ``reason``. For
+    ``always_report``, see `discard`.
 
     Raises:
         BackendUnavailable: The store is unreachable. Nothing was changed.
@@ -179,7 +183,9 @@ def evict(
         evicted |= result
     for holder, _ in evicted.values():
         state.outbox.emit_evicted(vm, holder.ticket, holder.since, holder.token, "force")
-        _add_to_history(state, vm, holder, Outcome.EVICTED, reason)
+    if always_report or state.outbox.history:
+        holders = [holder for holder, _ in evicted.values()]
+        yield from report_removal(state, vm, holders, Outcome.EVICTED, reason)
     for holder, _ in evicted.values():
         yield from free_places_of(state, vm, holder)
     return [status for _, status in evicted.values()]

@@ -60,7 +60,7 @@ from distjob.protocol.wait import probe, wait_in_queue
 from distjob.protocol.withdraw import abandon_later, abandon_now, withdraw_tickets
 from distjob.rules import async_job
 from distjob.rules.eviction import eviction_of
-from distjob.rules.history import HistoryBlocker, Outcome, blocker_of
+from distjob.rules.history import Outcome, blocker_of
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss
 from distjob.rules.messages import (
     delays_text,
@@ -104,6 +104,8 @@ class JobSpec(msgspec.Struct, frozen=True, gc=False):
     """Let an async job outlive its owner, if it asks for that, as soon as it is granted."""
     asked: float | None = None
     """For a place that the caller has waited for before, the wall-clock time of its call."""
+    brief: bool = False
+    """The call's deadline is later than this request's, so a timeout is not its outcome."""
     limited: Limited | None = None
     """For a step, the places of its async job."""
     hold: float = math.inf
@@ -513,6 +515,8 @@ class _Attempt:
         name, wall = job_name(ticket), state.clock.wall()
         if notice := eviction_of(record, ticket.id, self.previous_id):
             state.schedule_cleanup(vm, notice.ticket)  # remove the notice from the record
+            if notice.ticket == ticket.id:
+                self.add_to_history(Outcome.EVICTED, by=notice.by, reason=notice.reason or None)
             text = evicted_text(vm, ticket, notice, wall)
             raise JobEvicted(text, vm=vm, job=name, by=notice.by, reason=notice.reason)
         if self.spec.adopts:
@@ -543,7 +547,10 @@ class _Attempt:
         waited, blockers = self.waited(), self.event_blockers(record)
         state.outbox.emit(TimedOut(**self.event_fields(), waited=waited, blockers=blockers))
         behind = tuple(blocker_of(holder) for _, holder in record.blockers(ticket))
-        self.add_to_history(Outcome.TIMED_OUT, behind)
+        if self.spec.brief:
+            self.add_to_history(Outcome.GAVE_UP, behind=behind, reason="the call tries again")
+        else:
+            self.add_to_history(Outcome.TIMED_OUT, behind=behind)
         was_paused = state.paused_until > state.clock.monotonic() - waited
         pause = _pause_text(state) if was_paused else ""
         wall, log = state.clock.wall(), state.waiting.register(self.vm, ticket.id).delays
@@ -592,9 +599,9 @@ class _Attempt:
             self.state.outbox.emit(GaveUp(**self.event_fields(), waited=self.waited()))
             self.add_to_history(Outcome.GAVE_UP)
 
-    def add_to_history(self, outcome: Outcome, behind: tuple[HistoryBlocker, ...] = ()) -> None:
+    def add_to_history(self, outcome: Outcome, **fields: Any) -> None:
         if (history := self.state.outbox.history) is not None:
-            history.add(self.vm, self.ticket, outcome, behind=behind, self_reported=True)
+            history.add(self.vm, self.ticket, outcome, self_reported=True, **fields)
 
     def event_fields(self) -> dict[str, Any]:
         """Return the fields that all events of this attempt share."""

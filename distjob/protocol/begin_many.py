@@ -18,6 +18,8 @@ import math
 from collections.abc import Callable, Collection, Generator, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from msgspec.structs import replace
+
 from distjob.errors import BackendUnavailable, DistjobError, JobTimeout, LeaseLost, OutcomeUnknown
 from distjob.protocol import begin, lease
 from distjob.protocol.begin import JobSpec
@@ -111,7 +113,7 @@ def _begin_next(
     """
     runner, (vm, spec) = part
 
-    def begin_by(limit: float) -> Plan[R, None]:
+    def begin_by(limit: float, spec: JobSpec) -> Plan[R, None]:
         timeout = max(0.0, limit - runner.state.clock.monotonic())
         held[index] = runner, (yield runner, begin.begin(runner.state, vm, spec, timeout))
 
@@ -124,11 +126,11 @@ def _begin_next(
     release_at = min(keep_until.values(), default=deadline)
     if max(release_at, runner.state.clock.monotonic()) < deadline:
         try:
-            return (yield from begin_by(release_at))
+            return (yield from begin_by(release_at, replace(spec, brief=True)))
         except (JobTimeout, BackendUnavailable, OutcomeUnknown):
             pass  # the caller's deadline has not passed: the request below waits until then
         yield from _release(held, keep_until)
-    return (yield from begin_by(deadline))
+    return (yield from begin_by(deadline, spec))
 
 
 def _blocks_steps(state: ClientState, job: HeldJob) -> bool:
@@ -182,7 +184,7 @@ def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
     except GeneratorExit:  # no more operations can run; the leases' finalizers end the jobs
         raise
     except BaseException:  # a cancelled call still ends the jobs
-        yield from roll_back(remaining)
+        yield from roll_back(remaining, note="")
         raise
     if errors:
         main_error = min(errors, key=lambda error: not isinstance(error, LeaseLost))
@@ -192,11 +194,13 @@ def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
         raise main_error
 
 
-def roll_back(held: Sequence[Held[R]]) -> Plan[R, bool]:
+def roll_back(
+    held: Sequence[Held[R]], note: str = "it was given back before the call returned"
+) -> Plan[R, bool]:
     """End the jobs. Return False if a store did not answer; background cleanup then ends them."""
     # Schedule all cleanups first, so that they still happen if a commit below is interrupted.
     for runner, job in held:
-        yield runner, _end_later(runner.state, job)
+        yield runner, _end_later(runner.state, job, note)
     unreachable: set[int] = set()
     for runner, job in reversed(held):
         if id(runner) not in unreachable and not (yield runner, clean_up_now(runner.state, job)):
@@ -210,8 +214,9 @@ def set_hold_limit(state: ClientState, job: HeldJob, hold: float) -> Op[None]:
     state.holdings.set_hold_limit(job, state.clock.monotonic() + hold)
 
 
-def _end_later(state: ClientState, job: HeldJob) -> Op[None]:
+def _end_later(state: ClientState, job: HeldJob, note: str) -> Op[None]:
     yield from ()  # a generator without effects, which the driver runs atomically
+    job.end_note = note
     lease.end_later(state, job)
 
 

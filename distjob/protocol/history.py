@@ -45,7 +45,7 @@ from distjob.rules.history import (
     select,
 )
 from distjob.rules.history_codec import ALL_VMS, StoredHistory
-from distjob.rules.reserved import HISTORIES
+from distjob.rules.reserved import HISTORIES, is_reserved
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
 from distjob.store import Entry, Versioned
 
@@ -143,13 +143,12 @@ def _write(state: ClientState, buffer: HistoryBuffer, session: Session, vm: str)
     """Add the buffered entries of ``vm`` to its history, and remove them from the buffer."""
     pending, entries = tuple(buffer.by_vm.get(vm, ())), buffer.entries(vm)
     gap = buffer.gap if vm == ALL_VMS else None
-    keep, max_age = buffer.settings.keep, buffer.settings.max_age
+    settings = buffer.settings
+    new = StoredHistory(settings.keep, settings.max_age).add(entries, [gap] if gap else [])
 
     def edit(stored: Versioned) -> bytes | None:
-        old = history_codec.decode(vm, stored.value) if stored.value else StoredHistory(0, 0)
-        new = msgspec.structs.replace(old, keep=keep, max_age=max_age)
-        new = new.add(entries, [gap] if gap else [])
-        return history_codec.encode(new, state.clock.wall(), state.max_record_size)
+        wall = state.clock.wall()
+        return history_codec.extend(vm, stored.value, new, wall, state.max_record_size)
 
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     try:
@@ -159,6 +158,35 @@ def _write(state: ClientState, buffer: HistoryBuffer, session: Session, vm: str)
     buffer.remove(vm, pending)
     if buffer.gap is gap:
         buffer.gap = None
+
+
+def report_removal(
+    state: ClientState, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str = ""
+) -> Op[None]:
+    """Record that this client has evicted or discarded ``jobs``. A failure of the store is ignored.
+
+    An operator's client often lacks the setting. It then adds its report at once, but only to a
+    history that exists, and within the limits of that history.
+    """
+    if (buffer := state.outbox.history) is not None:
+        for job in jobs:
+            buffer.add(vm, job, outcome, by=state.owner, reason=reason or None)
+        return
+    if not jobs or is_reserved(vm) or (session := state.session) is None:
+        return
+    wall = round(state.clock.wall(), 3)
+    fields = {"ended": wall, "by": state.owner, "reason": reason or None}
+    entries = [entry_in_record(job, outcome, **fields) for job in jobs]
+
+    def edit(stored: Versioned) -> bytes | None:
+        if stored.value is None:
+            return None
+        history = history_codec.decode(vm, stored.value).add(entries, ())
+        return history_codec.encode(history, wall, state.max_record_size)
+
+    state.set_deadline(state.clock.monotonic() + GRACE)
+    with suppress(RecordError, *_STORE_ERRORS):
+        yield from rewrite(session, HISTORIES.key_of(vm), edit)
 
 
 def remove_old_entries(state: ClientState, scanned: Sequence[Entry]) -> Op[None]:

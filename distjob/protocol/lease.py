@@ -197,6 +197,7 @@ def release(state: ClientState, held: HeldJob, edit: Edit[bool], *, detaches: bo
         raise not_held_error(held) from None
     except (BackendUnavailable, OutcomeUnknown) as error:
         state.schedule_cleanup(held.vm, ticket.id, detaches=detaches, may_orphan=held.may_orphan)
+        held.end_note = "the store did not confirm it"
         raise _unconfirmed_end_error(state, held, error) from error
     except BaseException:  # the job was evicted, or the call was cancelled before its commit
         state.schedule_cleanup(held.vm, ticket.id, detaches=detaches, may_orphan=held.may_orphan)

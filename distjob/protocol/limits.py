@@ -154,7 +154,9 @@ class _Request(Generic[R]):
                 runner, key, spec = self.place_request(item)
                 return (yield runner, begin.begin_now(runner.state, key, spec)) is not None
             wait, self.job_wait = min(self.job_wait, self.time_left()), 2 * self.job_wait
-            self.jobs = yield from begin_many(self.parts, self.clock.monotonic(), wait)
+            brief = wait < self.time_left()
+            parts = [(r, Part(vm, replace(spec, brief=brief))) for r, (vm, spec) in self.parts]
+            self.jobs = yield from begin_many(parts, self.clock.monotonic(), wait)
         except _RETRIED:
             if not self.time_left():
                 raise

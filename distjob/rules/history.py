@@ -57,7 +57,7 @@ class Outcome(StrEnum):
     DETACHED = "detached"
     """The owner gave up the async job without ending it."""
     GAVE_UP = "gave up"
-    """The request left the queue because it was cancelled or failed."""
+    """The request left the queue because it was cancelled, failed, or was to be repeated."""
     LOST = "lost"
     """The session ended, the client was closed, or the job reached its hold limit."""
     TIMED_OUT = "timed out"
@@ -120,11 +120,11 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     error: str | None = None
     """For a failed job, the type of the exception."""
     reason: str | None = None
-    """Why the job was lost, orphaned or evicted."""
+    """Why the job was lost, orphaned or evicted, or what was unusual about its end."""
     by: Owner | None = None
-    """The controller that evicted, adopted or discarded the job, if it keeps a history."""
+    """The controller that evicted, adopted or discarded the job, if that was recorded."""
     behind: tuple[HistoryBlocker, ...] = ()
-    """For a request that timed out, the jobs that blocked it at that moment."""
+    """For a request that timed out or was repeated, the jobs that blocked it at that moment."""
     left: Left | None = None
     """How an async job lost its owner. This stays set after it is adopted or discarded."""
     left_at: float | None = None
@@ -143,7 +143,7 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         if self.behind:
             jobs = (f"{job.job} ({job.api}) of {job.controller}" for job in self.behind)
             text += f" behind {' and '.join(jobs)}"
-        cause = self.error or self.reason
+        cause = "; ".join(filter(None, (self.error, self.reason)))
         return shown(f"{text}: {cause}" if cause else text)
 
     @property
@@ -256,26 +256,27 @@ def _combine(*reports: HistoryEntry) -> HistoryEntry:
 
 
 def crash_gaps(entries: Sequence[HistoryEntry], now: float) -> list[HistoryGap]:
-    """Return a gap for each controller whose session ended without a report of its requests."""
-    last_report: dict[tuple[str, str, int], float] = {}
-    unreported: dict[tuple[str, str, int], list[HistoryEntry]] = {}
+    """Return a gap for each session that ended without a report of its requests."""
+    last_report: dict[str, float] = {}
+    unreported: dict[str, list[HistoryEntry]] = {}
     for entry in entries:
-        owner = entry.controller, entry.host, entry.pid
+        # The name, host and pid would not do: a restarted container has the same ones.
+        session = entry.ticket.rpartition(".")[0]
         if not entry.self_reported and (
             entry.outcome is Outcome.LOST or entry.left is Left.ORPHANED
         ):
-            unreported.setdefault(owner, []).append(entry)
+            unreported.setdefault(session, []).append(entry)
         elif entry.self_reported and not entry.left:
-            last_report[owner] = max(entry.updated, last_report.get(owner, 0.0))
+            last_report[session] = max(entry.updated, last_report.get(session, 0.0))
     gaps = []
-    for owner, lost in unreported.items():
+    for session, lost in unreported.items():
         end = max(entry.left_at or entry.ended or now for entry in lost)
         # A controller writes the entries of a VM in order, so only later ones can be missing.
-        start = last_report.get(owner, inf)
+        start = last_report.get(session, inf)
         if start > end:
             start = min(entry.requested for entry in lost) - MAX_WRITE_DELAY
         reason = "its session ended before it wrote its last entries"
-        gaps.append(HistoryGap(start=start, end=end, controller=owner[0], reason=reason))
+        gaps.append(HistoryGap(start=start, end=end, controller=lost[0].controller, reason=reason))
     return gaps
 
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from distjob import JobTimeout, LeaseLost, Slot, clock
+from distjob import JobEvicted, JobTimeout, LeaseLost, Slot, clock
 from distjob.config import HistorySettings
 from distjob.protocol import history as history_ops
 from distjob.rules.reserved import HISTORIES
@@ -67,6 +67,35 @@ def test_every_outcome_is_recorded_and_read_without_the_setting(clients) -> None
     assert entries["fails"].summary == "failed: KeyError"
     assert entries["hangs"].reason == "stuck"
     assert (history.gaps, history.removed_until, history.enabled) == ((), None, True)
+
+
+def test_an_operator_without_the_setting_reports_to_an_existing_history(clients) -> None:
+    jobs, operator = clients("a", history=True, ttl=60), clients("operator", ttl=60)
+    jobs.begin_async("vm", "backup", api="detaches").detach()
+    until(lambda: operator.history("vm").enabled)
+    operator.discard("vm")
+    for vm in "vm", "new":
+        lease = clients("unrecorded", ttl=60).begin(vm, "modify", api="hangs")
+        operator.evict(vm, [operator.status(vm).holders[0].ticket], reason="stuck")
+        with pytest.raises(LeaseLost):
+            lease.end()
+    entries = operator.history("vm").entries
+    assert [(e.api, e.outcome, e.by.controller, e.reason) for e in entries] == [
+        ("detaches", "discarded", "operator", None),
+        ("hangs", "evicted", "operator", "stuck"),
+    ]
+    assert not operator.history("new").enabled
+
+
+def test_an_evicted_waiter_records_who_evicted_it(clients, pool) -> None:
+    jobs, operator = clients("a", history=True, ttl=60), clients("operator", ttl=60)
+    with operator.begin("vm", "modify"):
+        call = pool.submit(jobs.begin, "vm", "modify", wait=600)
+        until(lambda: operator.status("vm").waiters)
+        operator.evict("vm", [operator.status("vm").waiters[0].ticket], reason="not now")
+        assert isinstance(call.exception(), JobEvicted)
+    [entry] = jobs.history("vm").entries
+    assert (entry.outcome, entry.by.controller, entry.reason) == ("evicted", "operator", "not now")
 
 
 def test_concurrent_writers_lose_and_repeat_no_entry(clients, pool) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import distjob
-from distjob import BackendUnavailable, Client
+from distjob import BackendUnavailable, Client, OutcomeUnknown
 from distjob.config import load, open_backend
 from distjob.hooks import HistoryDropped, StoreFailed
 from distjob.protocol import history as history_ops
@@ -111,6 +111,15 @@ def test_entries_outlast_an_outage_and_those_without_room_leave_a_gap(
             "more than 3 entries were waiting to be written",
         )
         assert len(listener.of_type(HistoryDropped)) == 1
+
+
+def test_an_end_that_the_store_did_not_confirm_says_so(settings, store, proxy, reader) -> None:
+    with Client(store, ttl=8, history=True) as jobs:
+        lease = jobs.begin("vm", "modify")
+        with outage(settings, proxy), pytest.raises(OutcomeUnknown):
+            lease.end()
+        until(lambda: any(entry.self_reported for entry in reader.history("vm").entries))
+    assert reader.history("vm").entries[0].summary == "ended: the store did not confirm it"
 
 
 def test_a_close_during_an_outage_warns_of_the_unwritten_entries(

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 MAX_PENDING = 20_000
 """The most entries in the buffer. Further ones are dropped, and leave a gap."""
 
-_Ended: TypeAlias = tuple[Ticket, int, float, float, bool, str]
-"""The ticket, token, grant time and end time of a job, whether it was detached, and its error."""
+_Ended: TypeAlias = tuple[Ticket, int, float, float, bool, str, str]
+"""A job's ticket, token, grant time, end time, whether it was detached, its error and its note."""
 Pending: TypeAlias = HistoryEntry | _Ended
 """An entry, or an ended job whose entry is built only if it is written or read."""
 
@@ -65,7 +65,8 @@ class HistoryBuffer:
     def add_ended(self, held: HeldJob, now: float) -> None:
         """Record a job that was ended or detached at ``now``, on the local clock."""
         offset, ticket = self._clock.wall() - self._clock.monotonic(), held.ticket
-        item = ticket, held.token, held.granted_at + offset, now + offset, held.detaches, held.error
+        granted, ended = held.granted_at + offset, now + offset
+        item = ticket, held.token, granted, ended, held.detaches, held.error, held.end_note
         self._add(held.vm, ticket, item)
 
     def add_lost(self, held: HeldJob, reason: str, cause: How) -> None:
@@ -73,10 +74,11 @@ class HistoryBuffer:
         now = self._clock.monotonic()
         offset = self._clock.wall() - now
         outcome = Outcome.LOST
-        if cause == "force":
+        if held.evicted:  # not by ``cause``, which is the same after the eviction of a place
             outcome, reason = Outcome.EVICTED, ""
         elif held.may_orphan:
-            outcome = Outcome.DETACHED if cause == "hold" else Outcome.ORPHANED
+            detaches = cause == "hold" or held.session.is_valid(now)
+            outcome = Outcome.DETACHED if detaches else Outcome.ORPHANED
         period = held.granted_at + offset, min(now, held.deadline) + offset
         entry = _held_entry(held.ticket, held.token, period, outcome, reason=reason or None)
         self._add(held.vm, held.ticket, entry)
@@ -159,9 +161,10 @@ def _is_query(ticket: Ticket) -> bool:
 def _entry(item: Pending) -> HistoryEntry:
     if isinstance(item, HistoryEntry):
         return item
-    ticket, token, granted, ended, detached, error = item
+    ticket, token, granted, ended, detached, error, note = item
     outcome = Outcome.DETACHED if detached else Outcome.FAILED if error else Outcome.ENDED
-    return _held_entry(ticket, token, (granted, ended), outcome, error=error or None)
+    period = granted, ended
+    return _held_entry(ticket, token, period, outcome, error=error or None, reason=note or None)
 
 
 def _held_entry(

@@ -34,6 +34,7 @@ class HeldJob:
         "abort_callbacks",
         "binding",
         "detaches",
+        "end_note",
         "ended",
         "error",
         "evicted",
@@ -75,6 +76,8 @@ class HeldJob:
         """The holder has started to end or detach the job."""
         self.error = ""
         """How the holder's work has failed, such as the type of an exception, or empty."""
+        self.end_note = ""
+        """For the history: what was unusual about the job's end, or empty."""
         self.detaches = adopted
         """Background cleanup detaches the job instead of ending it."""
         self.hold_until = math.inf

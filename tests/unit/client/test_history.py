@@ -20,6 +20,7 @@ from distjob import (
     ConfigError,
     HistoryEntry,
     JobCancelled,
+    JobTimeout,
     Left,
     Outcome,
     Owner,
@@ -71,6 +72,10 @@ def no_background_writes(monkeypatch) -> None:
 
 def outcomes(jobs: Client, vm: str = "vm", **period: Any) -> list[tuple[str, str]]:
     return [(entry.api, entry.outcome) for entry in jobs.history(vm, **period).entries]
+
+
+def summaries(jobs: Client) -> list[str]:
+    return [entry.summary for entry in jobs.history("vm").entries]
 
 
 def test_without_the_setting_nothing_is_stored_and_only_present_jobs_are_shown(server) -> None:
@@ -156,7 +161,7 @@ def test_an_unexpected_error_in_the_loop_costs_no_lease(server, monkeypatch, cap
     monkeypatch.setattr(history_ops, "WRITE_DELAY", 0.1)
     with Client(MemoryStore(server), history=True) as jobs, jobs.begin("other", "modify") as lease:
         with monkeypatch.context() as patch:
-            patch.setattr(history_codec, "encode", None)
+            patch.setattr(history_codec, "extend", None)
             jobs.begin("vm", "modify").end()
             until(lambda: "writing the history failed" in caplog.text)
         until(lambda: server.read(HISTORIES.key_of("vm")).value)
@@ -194,6 +199,43 @@ def test_a_hold_limit_loses_a_job_or_detaches_it(server) -> None:
             "lost: the job reached its hold limit",
             "detached: the job reached its hold limit",
         ]
+
+
+@pytest.mark.parametrize(("policy", "outcome"), [("release", "lost"), ("orphan", "detached")])
+def test_a_job_whose_place_is_evicted_is_not_itself_evicted(server, policy, outcome) -> None:
+    with Client(MemoryStore(server), history=True) as jobs:
+        job = jobs.begin_async("vm", "backup", on_owner_loss=policy, limits={"out": 1})
+        jobs.evict_resource("out", [jobs.resource("out").holders[0].ticket])
+        until(lambda: job.lost and "vm" not in jobs._state.holdings.by_vm)
+        assert summaries(jobs) == [f"{outcome}: its place in resource 'out' was lost"]
+
+
+def test_a_job_that_a_failed_begin_many_gave_back_says_so(server) -> None:
+    with Client(MemoryStore(server), history=True) as jobs, jobs.begin("z", "modify"):
+        with pytest.raises(JobTimeout):
+            jobs.begin_many({"vm": "modify", "z": "modify"}, wait=0)
+        assert summaries(jobs) == ["ended: it was given back before the call returned"]
+        assert outcomes(jobs, "z")[-1] == ("modify", "timed out")
+
+
+@pytest.mark.parametrize("call", ["limits", "begin_many"])
+def test_a_call_that_succeeds_after_brief_attempts_has_not_timed_out(server, pool, call) -> None:
+    with Client(MemoryStore(server), history=True) as jobs, jobs.begin_async("a", "backup"):
+        with jobs.begin("vm", "modify"):
+            if call == "limits":
+                future = pool.submit(jobs.begin, "vm", "modify", limits={"out": 1}, wait=600)
+            else:  # the query would block the steps of the backup
+                future = pool.submit(jobs.begin_many, {"a": "query", "vm": "modify"}, wait=600)
+            until(lambda: any(entry.behind for entry in jobs.history("vm").entries))
+        future.result().end()
+        assert {entry.outcome for entry in jobs.history("vm").entries} == {"ended", "gave up"}
+
+
+def test_a_garbage_collected_lease_says_so(server) -> None:
+    with Client(MemoryStore(server), history=True) as jobs:
+        with pytest.warns(ResourceWarning):
+            jobs.begin("vm", "modify")
+        until(lambda: summaries(jobs) == ["ended: its lease was garbage-collected"])
 
 
 def test_a_controller_that_reports_its_own_loss_leaves_no_gap(server) -> None:
@@ -242,10 +284,16 @@ def test_entries_of_many_vms_are_collected_for_longer(server, monkeypatch, vms, 
 
 
 def test_an_orphan_that_was_discarded_without_a_report_is_no_longer_present(server, now) -> None:
+    class FailingHistory(MemoryStore):
+        def commit(self, vm: str, *args: Any) -> Any:
+            if HISTORIES.name_of(vm):
+                raise BackendUnavailable("down")
+            return super().commit(vm, *args)
+
     with Client(MemoryStore(server), history=True) as jobs:
         jobs.begin_async("vm", "backup").detach()
     now[0] += 600
-    with Client(MemoryStore(server)) as operator:
+    with Client(FailingHistory(server)) as operator:
         assert outcomes(operator, at="now") == [("backup", "detached")]
         operator.discard("vm")
         assert (outcomes(operator, at="now"), outcomes(operator)) == ([], [("backup", "detached")])
@@ -385,6 +433,36 @@ def test_the_gap_of_a_crash_starts_at_the_controllers_last_report() -> None:
     for entries, start in ([lost], NOON - 5), ([reported, lost], NOON + 880):
         [gap] = crash_gaps(entries, NOON + 1000)
         assert (gap.start, gap.end) == (start, NOON + 900)
+
+
+def test_a_restart_with_the_same_name_and_pid_does_not_shorten_the_gap() -> None:
+    lost = entry(1, Outcome.LOST, "ctl-a-old", ended=NOON + 900)
+    restarted = entry(1, Outcome.ENDED, "ctl-a-new", ended=NOON + 895, self_reported=True)
+    assert [gap.start for gap in crash_gaps([restarted, lost], NOON + 1000)] == [NOON - 5]
+
+
+@pytest.mark.parametrize(("size", "merges"), [(1, 3), (10, 4), (130, 59)])
+def test_most_writes_append_without_decoding_the_history(monkeypatch, size, merges) -> None:
+    decode, decoded, value, entries = history_codec.decode, [], None, []
+    monkeypatch.setattr(history_codec, "decode", lambda *a: decoded.append(a) or decode(*a))
+    for first in range(0, 60 * size, size):
+        new = [entry(n, Outcome.ENDED, ended=NOON + n) for n in range(first, first + size)]
+        entries += new
+        batch = StoredHistory(130, 1e6, new)
+        value = history_codec.extend("vm", value, batch, NOON, 1e6)
+        stored = decode("vm", value)
+        assert len(stored.entries) < 2 * batch.keep
+        assert stored.trim(NOON, batch.keep).entries == entries[-batch.keep :]
+    assert len(decoded) == merges
+
+
+def test_an_append_respects_the_size_limit_and_a_shorter_max_age() -> None:
+    old, new = (entry(n, Outcome.ENDED, ended=NOON + n) for n in (0, 100))
+    value = history_codec.encode(StoredHistory(9, 1e6, [old]), NOON, 1e6)
+    small = history_codec.extend("vm", value, StoredHistory(9, 1e6, [new]), NOON, len(value) + 50)
+    assert len(small) <= len(value) + 50
+    value = history_codec.extend("vm", value, StoredHistory(9, 200, [new]), NOON + 100, 1e6)
+    assert [history_codec.has_expired_entries(value, NOON + t) for t in (199, 200)] == [False, True]
 
 
 def test_200_entries_take_less_than_6_kb_and_fewer_are_kept_if_the_store_has_no_room() -> None:
