@@ -49,7 +49,7 @@ def entry(
     if holds is not None:
         fields |= {"granted": granted, "token": 4_100 + number}
     return HistoryEntry(
-        ticket=f"t{number}",
+        ticket=f"session-{owner}.{number}",
         job=job,
         slots=(slot,),
         api=api,
