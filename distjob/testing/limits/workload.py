@@ -92,7 +92,13 @@ class User:
         elif roll < 0.97:
             for vm in rng.sample(VMS, 4):
                 yield from self._take_over(vm)
-        elif rng.random() < 0.5:
+        else:
+            yield from self.evict_something()
+
+    def evict_something(self) -> Script[None]:
+        """Evict a holder or a waiter of a random VM or resource."""
+        rng = self._rng
+        if rng.random() < 0.5:
             yield from self._evict("status", "evict", rng.choice(VMS))
         else:
             yield from self._evict("resource", "evict_resource", rng.choice(list(LIMITS)))

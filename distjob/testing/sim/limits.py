@@ -133,6 +133,8 @@ class LimitsSimulation(Simulation):
 
     def _work(self, user: User) -> Script[None]:
         while self._working:
+            if self.seed % 3 == 2:  # Some races need several evictions in a short time.
+                yield from user.evict_something()
             yield from user.random_round()
 
     def _discard_while_working(self, user: User) -> Script[None]:
