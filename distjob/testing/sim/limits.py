@@ -222,7 +222,7 @@ class LimitsSimulation(Simulation):
             if error in ("LeaseLost", "JobEvicted"):
                 request = observed.requests[origins[name]]
                 explained = (
-                    origins[name] in observed.evicted or "hold" in request or self.resent_vms
+                    origins[name] in observed.evicted or "hold" in request or bool(self.resent_vms)
                 )
             else:
                 explained = error not in ("BackendUnavailable", "OutcomeUnknown", "ClientClosed")
