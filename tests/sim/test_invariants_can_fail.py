@@ -35,7 +35,7 @@ CASES: list[tuple[Callable[[Patch], None], str, str]] = [
     (jobs.guard_comparison_inverted, "fencing", "calm"),
     (jobs.guard_updates_only_own_slots, "fencing", "sleep"),
     (jobs.guard_merges_slots, "fencing", "calm"),
-    (jobs.fence_accepts_former_owner, "fencing", "storm"),
+    (jobs.fence_accepts_former_owner, "fencing", "sleep"),
     (jobs.slots_ignored, "grant order", "calm"),
     (jobs.mask_ignored, "grant order", "calm"),
     (jobs.queue_served_newest_first, "grant order", "calm"),
