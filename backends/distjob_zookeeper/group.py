@@ -103,6 +103,8 @@ class Groups:
             await asyncio.wait(self._senders)
 
     async def _send_group(self, group: _Group) -> None:
+        if not group.members:  # `asyncio.eager_task_factory` starts a task inside `create_task`
+            await asyncio.sleep(0)
         if self._newest is group:
             self._newest = None
         results: Any

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -123,6 +124,22 @@ def test_commits_form_a_group_while_requests_wait_for_the_limit(
             limiter.release(MAX_IN_FLIGHT)
             assert sizes(await asyncio.gather(*tasks)) == [len(VMS)]
             await read
+
+    run_scenario(steps())
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
+def test_commits_form_a_group_if_tasks_start_eagerly(proxy: Proxy, fresh_namespace: str) -> None:
+    """An eager task runs inside `create_task`, before the first member has joined the group."""
+
+    async def steps() -> None:
+        if sys.version_info >= (3, 12):  # for mypy
+            asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+        async with batch_through(proxy, fresh_namespace) as batch:
+            for vm in VMS:
+                batch.add(vm)
+            assert sizes(await batch.replies()) == [len(VMS)]
+            assert sorted([vm async for vm, _ in batch.store.scan()]) == VMS
 
     run_scenario(steps())
 
