@@ -220,8 +220,8 @@ class RedisSource:
             await self._epoch.replicate(script_reply[2], script_reply[3])
         reply = parse_commit_reply(script_reply, vm, sessions)
         if isinstance(reply, Paused):
-            left = reply.seconds
-            log.debug("VM %r: grants are paused for %.1f s", vm, left, extra={"paused_for": left})
+            left, text = reply.seconds, "%s: refused a grant; grants are paused for another %.1f s"
+            log.debug(text, self.router.name, left, extra={"paused_for": left})
         return reply
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:

@@ -8,6 +8,7 @@ never ends from garbage collection.
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -157,6 +158,16 @@ def test_a_lost_place_is_not_given_again_while_its_lease_is_valid(client, server
         second.acquire("pool", limit=1, wait=0.2)
     assert not lease.lost
     assert second.resource("pool").idle
+
+
+def test_log_of_a_refused_grant_shows_no_store_key(client, server, replica, caplog):
+    client(server.url)
+    second = client(replica.promote())
+    with caplog.at_level(logging.DEBUG, "distjob"), pytest.raises(JobTimeout):
+        second.acquire("pool", limit=1, wait=0)
+    refusals = [record.getMessage() for record in caplog.records if hasattr(record, "paused_for")]
+    assert refusals
+    assert not any("pool" in text or "VM" in text for text in refusals)
 
 
 @pytest.mark.long
