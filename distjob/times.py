@@ -21,6 +21,8 @@ TimeLike: TypeAlias = str | float | datetime | date | timedelta
 _EXAMPLES = "03:12, yesterday 03:12, 2026-12-25 03:12, 2026-12-25T03:12:00Z, 2h ago or 1798168320"
 _MAX_EPOCH = 1e11
 """A larger number is probably in milliseconds."""
+_MIN_EPOCH = 1e8
+"""A smaller number, except 0, is probably a duration."""
 _EPOCH = re.compile(r"@?(\d{9,}(\.\d+)?|0)", re.ASCII)
 _AGO = re.compile(r"-?\s*(?P<duration>[\d.].*?[a-z])(\s+ago)?")
 _MONTHS = (
@@ -121,6 +123,8 @@ def _parse(value: object, now: float, zone: tzinfo | None = None) -> Period:
         case int() | float() if not isinstance(value, bool):
             if not 0 <= value < _MAX_EPOCH:  # also rejects NaN
                 raise ValueError("not in the range of seconds since 1970")
+            if 0 < value < _MIN_EPOCH:
+                raise ValueError(f"for the time before now, pass '{value:.0f}s' or a timedelta")
             moment = float(value)
         case _:
             raise ValueError

@@ -46,9 +46,12 @@ class Opening(Coroutine[Any, Any, C], Generic[C]):
             """Do nothing. Python only calls `__enter__` if this method exists."""
 
     def _usage(self) -> str:
-        if getattr(self._coroutine, "__name__", "") == "connect":
+        method = getattr(self._coroutine, "__name__", "begin")
+        if method == "connect":
             return _USAGE.format(name="jobs", call="distjob.aio.connect")
-        return _USAGE.format(name="lease", call="jobs.begin")
+        return _USAGE.format(
+            name="lease", call="jobs.acquire" if method == "acquire" else "jobs.begin"
+        )
 
     def send(self, value: Any) -> Any:
         """Resume the wrapped coroutine."""

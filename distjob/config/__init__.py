@@ -23,7 +23,7 @@ from distjob.backend.identity import Identity, Write
 from distjob.config import backends
 from distjob.config.build import FILE_SUFFIX, Builder
 from distjob.config.hints import client_hint, missing_file_hint, sqlite_file_hint, suggest_key_path
-from distjob.config.tree import Node, Source, read_python
+from distjob.config.tree import Node, Source, child_path, read_python
 from distjob.errors import ConfigError
 from distjob.redact import redacted_repr
 from distjob.rules.history import HistorySettings
@@ -154,6 +154,7 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ] = "sqlite"
 
 
+_QUOTES = "\"'`\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb"
 _COMMON_SECTIONS: Mapping[str, type[msgspec.Struct]] = {
     "job": JobSettings,
     "session": SessionSettings,
@@ -259,6 +260,7 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
     common: Common = builder.build_struct(
         Node(common_nodes, root.line), Common, "", extra_keys=installed
     )
+    _check_patterns(common.limits, root, origin)
     if sections and not common_nodes.keys() & {"backend", f"backend{FILE_SUFFIX}"}:
         common = msgspec.structs.replace(common, backend=_infer_backend(sections, root, origin))
     if common.backend not in installed:
@@ -290,6 +292,19 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
         section=section,
         templates=builder.templates,
     )
+
+
+def _check_patterns(limits: Mapping[str, int], root: Node, origin: Source) -> None:
+    """Refuse a pattern with stray characters, which would leave its resources without a limit."""
+    for pattern in limits:
+        if pattern != pattern.strip().strip(_QUOTES):
+            path = child_path("limits", pattern)
+            raise origin.error(
+                path,
+                root.line_of(f"limits.{pattern}") or root.line_of("limits"),
+                "the pattern begins or ends with white space or a quotation mark;"
+                ' write it with straight quotes, as in "*/out"',
+            )
 
 
 def _fit_to_ttl(common: Common, section: Any, node: Node | None) -> tuple[Common, Any]:

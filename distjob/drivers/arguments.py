@@ -314,7 +314,7 @@ def check_tickets(vm: str, tickets: Iterable[str]) -> tuple[str, ...]:
     """Return the ticket ids to evict. ``vm`` may also be the store key of a resource."""
     if isinstance(tickets, str) or not (tickets := tuple(tickets)):
         raise BadRequest(
-            f"{subject(vm)}: tickets must be a non-empty list of tickets from status()"
+            f"{subject(vm)}: tickets must be a non-empty list, such as [holder.ticket]"
         )
     return tuple(_check_ticket(vm, ticket) for ticket in tickets)
 
@@ -328,7 +328,8 @@ def _check_ticket(vm: str, ticket: object) -> str:
     if isinstance(ticket, str) and ticket:
         return ticket
     raise BadRequest(
-        f"{subject(vm)}: a ticket must be a non-empty str from status(), got {ticket!r}"
+        f"{subject(vm)}: a ticket must be a non-empty str, got {ticket!r:.60};"
+        " pass the .ticket of a holder or waiter in its status"
     )
 
 

@@ -6,8 +6,10 @@ the shard.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from operator import attrgetter
 from typing import cast
 
@@ -24,6 +26,8 @@ from distjob.rules.labels import decode_labels
 from distjob.rules.reserved import RESOURCES
 from distjob.rules.resource import MAX_PLACES, Terms, configured_limit, encode_terms
 from distjob.validation import Seconds, check_hold, check_label, check_vm, check_wait
+
+log = logging.getLogger("distjob")
 
 
 def check_resource(name: object) -> str:
@@ -76,10 +80,22 @@ def resource_spec(
         own = None if limit is None else check_limit(name, limit)
         given = filter(None, (own, configured_limit(limits, name)))
         terms = Terms(shared=True, limit=min(given, default=0))
+        if terms.limit and "*" in name:
+            warn_about_pattern(name)
     return JobSpec(
         check_label("api", api or "acquire"),
         more=encode_terms(terms, decode_labels(parse_labels(key, labels))),
         hold=math.inf if hold is None else check_hold(hold),
+    )
+
+
+@lru_cache  # warn once for each name
+def warn_about_pattern(name: str) -> None:
+    """Warn that a request with a limit has a pattern in place of a name."""
+    log.warning(
+        "resource name %r looks like a pattern, but names one resource: patterns work only under"
+        " limits: in the settings. Pass the full name",
+        name,
     )
 
 

@@ -6,7 +6,7 @@ The snapshot has only the busy VMs and their present jobs, so each request reads
 from __future__ import annotations
 
 import asyncio
-from datetime import tzinfo
+from datetime import UTC, datetime, tzinfo
 from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -44,11 +44,13 @@ class HistoryHandler:
         vm = check_vm(request.path_params.get("vm") or query.get("vm", ""))
         since, at = (query.get(name, "").strip() or None for name in ("since", "at"))
         start, end = parse_period(since, at, _zone(query.get("tz", "")))
+        # Not every date is valid as a number, or as a datetime in UTC. `select` applies the rest.
+        first = datetime.fromtimestamp(min(max(start, 0), clock.wall()), UTC) if start else None
         async with self._reads:
             snapshot, client = await self._poller.fresh_snapshot(), self._poller.client
             if snapshot.error or client is None:
                 raise HTTPException(503, snapshot.error)
-            history = select(await client.history(vm, since=start), start, end)
+            history = select(await client.history(vm, since=first), start, end)
         return JSONResponse(msgspec.to_builtins(history_data(history)) | {"now": clock.wall()})
 
 

@@ -158,6 +158,8 @@ def test_at_and_since_select_entries_in_the_given_zone(server: ServeProcess) -> 
     assert apis(server, "/web-1", at="2025-12-24T21:42Z", tz=ZONE) == at_0312
     assert apis(server, "/web-1", at="2025-12-25 03:12", tz="UTC") == []
     assert apis(server, "/web-1", since=str(NIGHT + 3050), at="") == ["detach-disk", "nightly"]
+    for long_ago in ("1970-06-01", "1900-01-01"):
+        assert apis(server, "/web-1", since=long_ago) == apis(server, "/web-1")
 
 
 @pytest.mark.parametrize("zone", ["Pacific/Kiritimati", "Pacific/Pago_Pago"])

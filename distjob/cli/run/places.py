@@ -13,7 +13,7 @@ from distjob import clock
 from distjob.cli.options import complete_resources
 from distjob.client import Client
 from distjob.config import Settings
-from distjob.drivers.resources import check_limit, check_resource
+from distjob.drivers.resources import check_limit, check_resource, warn_about_pattern
 from distjob.errors import BadRequest, DistjobError
 from distjob.lease import Lease, Leases
 from distjob.rules.resource import configured_limit
@@ -86,6 +86,8 @@ def _parse_name(option: str, name: str) -> str:
         raise BadRequest(f"{option}: the name {name!r} contains a limit: {advice}")
     if "," in name:
         log.warning("%r is one resource. For several, repeat %s", name, option)
+    if option == "--limit" and "*" in name:
+        warn_about_pattern(name)  # now, because a successful run hides later warnings
     return check_resource(name)
 
 

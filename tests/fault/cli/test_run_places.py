@@ -107,6 +107,11 @@ def test_name_with_a_comma_gets_a_warning(harness: RunHarness) -> None:
     assert (code, err) == (0, "distjob: 'a,b' is one resource. For several, repeat --shared\n")
 
 
+def test_pattern_in_place_of_a_name_gets_a_warning(harness: RunHarness) -> None:
+    code, _, err = wait_for_exit(start(harness, "run", "--limit", "*/out=2", "--", "true"))
+    assert (code, err.count("'*/out' looks like a pattern")) == (0, 1)
+
+
 def test_first_word_of_the_command_is_never_taken_for_a_vm(harness: RunHarness) -> None:
     run = start(harness, "run", "--shared", "b", "--", "no-such-command", "true")
     assert wait_for_exit(run)[0] == 127

@@ -200,6 +200,9 @@ def test_begin_without_await_raises_with_a_hint() -> None:
                 pass
             async with jobs.begin("vm", Job.MODIFY) as lease:
                 assert lease.token
+            opening = jobs.acquire("pool")
+            with pytest.raises(TypeError, match=r"async with jobs\.acquire\("), opening:
+                pass
 
     asyncio.run(main())
 

@@ -87,6 +87,8 @@ def test_evict_resource_needs_a_list_of_tickets(jobs: Client) -> None:
     with pytest.raises(BadRequest, match=r"^resource 'pool': tickets must be a non-empty list"):
         jobs.evict_resource("pool", "ticket")
     assert jobs.evict_resource("pool", ["unknown"]) == []
+    with jobs.acquire("pool"), pytest.raises(BadRequest, match=r"got .{60}; pass the \.ticket"):
+        jobs.evict_resource("pool", jobs.resource("pool").holders)
 
 
 @pytest.mark.parametrize("limits", [["a"], {"a": 0}, {1: 1}])
@@ -115,6 +117,21 @@ def test_the_limits_setting_may_be_empty_but_not_zero() -> None:
     assert load({"limits": None}).limits == {}
     with pytest.raises(ConfigError, match=r"limits\.pool: must be a whole number from 1 to 1000"):
         load({"limits": {"pool": 0}})
+
+
+@pytest.mark.parametrize("key", ["\u201c*/out\u201d", '"*/out "', "a/out\u00a0", "\"'*/out'\""])
+def test_a_pattern_with_stray_characters_is_refused(tmp_path, key: str) -> None:
+    file = tmp_path / "distjob.yaml"
+    file.write_text(f"limits:\n  pool: 1\n  {key}: 2\n", encoding="utf-8")
+    with pytest.raises(ConfigError, match=r"yaml:3: limits\..*with straight quotes"):
+        load(file)
+
+
+def test_a_pattern_in_place_of_a_name_is_reported_once(jobs: Client, caplog) -> None:
+    for _ in range(2):
+        jobs.begin("vm", "modify", limits={"*/typed": 2, "pool": 2}).end()
+    [message] = caplog.messages
+    assert message.startswith("resource name '*/typed' looks like a pattern")
 
 
 # -- the lease and the wait ------------------------------------------------------------------------

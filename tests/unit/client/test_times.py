@@ -90,6 +90,7 @@ def test_a_time_covers_its_last_digit(typed: Any, start: str, seconds: float) ->
         ("Dez 25", ""),
         ("Feb 30", "day"),
         ("5", "needs a unit"),
+        (3600, "pass '3600s'"),
         ("25:00", "hour must be"),
         ("13pm", "hour must be"),
         ("2026-02-30", "day"),
