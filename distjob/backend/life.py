@@ -42,7 +42,7 @@ class Life:
             BackendUnavailable: The store is closed, it belongs to another process or event loop,
                 or the deadline of the current call has passed.
         """
-        if os.getpid() != self._pid:
+        if self.forked:
             raise BackendUnavailable(FORKED)
         self._world.check()
         if self._closed:
