@@ -153,7 +153,8 @@ def _or_null(schema: Schema, defs: dict[str, Schema]) -> Schema:
 
     The description and default move next to ``anyOf``, because editors ignore them inside it.
     """
-    text = defs.get(schema.get("$ref", "").rpartition("/")[2], {}).get("description")
+    target = defs.get(schema.get("$ref", "").rpartition("/")[2], {})
+    text = schema.pop("description", None) or target.get("description")
     description = {"description": text} if text else {}
     default = {"default": schema.pop("default")} if "default" in schema else {}
     return {**description, "anyOf": [schema, {"type": "null"}], **default}
