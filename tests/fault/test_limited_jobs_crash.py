@@ -47,12 +47,13 @@ class Victim:
     def expire(self) -> None:
         """Crash now at the latest, and end the sessions as the stores would after the TTL."""
         self.commits_left = 0
-        for store, session in self.sessions:
-            store.close_session(session)
+        # First stop the client, or it could notice the end of its session and open another.
         for connection in self.jobs._router.opened():
             with connection.runner.lock:
                 connection.state.lose_session(connection.state.session, "crashed")
                 connection.state.close()
+        for store, session in self.sessions:
+            store.close_session(session)
         with suppress(DistjobError):
             self.jobs.close()
 
