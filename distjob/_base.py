@@ -241,7 +241,7 @@ class BaseResourceLease(BaseLease):
 
     @property
     def vm(self) -> str:
-        """The same as `name`."""
+        """The name of the resource; an alias of `name`."""
         return self.name
 
     @property

@@ -22,7 +22,7 @@ from distjob.rules.ticket import AsyncHolder, Holder
 
 
 class Binding(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What an async job records about its places."""
+    """The link from an async job to its places."""
 
     job: str
     """The job's id."""
@@ -45,7 +45,7 @@ def binding_of(holder: Holder) -> Binding | None:
 
 
 def find_job(record: JobRecord, job_id: str) -> AsyncHolder | None:
-    """Return the VM's async job if it has this id, whoever owns it now."""
+    """Return the VM's async job if it has this id, even if its owner has changed."""
     running = record.async_
     if running is None:
         return None

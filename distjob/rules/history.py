@@ -28,7 +28,7 @@ MAX_KEEP = 5000
 
 
 class HistorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the store keeps of each VM's past jobs."""
+    """The limits on the stored history of each VM."""
 
     keep: Annotated[
         int, msgspec.Meta(ge=1, le=MAX_KEEP, description="Number of entries to keep per VM.")

@@ -39,7 +39,7 @@ MAX_PLACES = 1000
 
 
 class Terms(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True):
-    """What a ticket requests of a resource. It is stored in the ticket's extension data."""
+    """The mode and the limit of a request for a resource, stored in its ticket's extension data."""
 
     shared: bool = False
     limit: int = 0

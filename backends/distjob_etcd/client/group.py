@@ -38,7 +38,7 @@ SEND_ALONE = Failure(Code.UNAVAILABLE, "etcd rejected a group of transactions", 
 _INVALID_REPLY = Failure(Code.INTERNAL, "the reply does not match the group of transactions")
 
 _Kind: TypeAlias = tuple[Headers, bool]
-"""What the members of a group have in common: the headers, and `GroupKey.puts`.
+"""The properties that the members of a group share: the headers, and `GroupKey.puts`.
 
 An etcd that is out of space still accepts deletions, unless the request also has a put.
 """
