@@ -23,7 +23,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 DOTTED_NAME = r"\bdistjob(?:_[a-z]+)?(?:\.[A-Za-z_]\w*)"
 CODE_BLOCK = re.compile(r"^( *)```(\w+)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
-PRIVATE_PACKAGES = ("distjob.protocol", "distjob.rules", "distjob.drive", "distjob.files")
+PRIVATE_NAME = re.compile(r"distjob\.(_[a-z]|protocol|rules|drive|files|sqlitefile)")
 """The docs declare these private."""
 
 
@@ -125,7 +125,7 @@ def documented_names(root: Path, text: str) -> set[str]:
             module = name
         elif directive.startswith("auto"):
             names.add(name if name.startswith("distjob") else f"{module}.{name}")
-    return {name for name in names if not name.startswith(PRIVATE_PACKAGES)}
+    return {name for name in names if not PRIVATE_NAME.match(name)}
 
 
 def documented_surface(root: Path) -> str:

@@ -40,7 +40,7 @@ import prometheus_client
 from click.testing import CliRunner
 
 MISSING = object()
-CREATED_BY_CLIENTS = frozenset({"Lease", "AsyncJobLease", "Leases", "Opening"})
+CREATED_BY_CLIENTS = frozenset({"Lease", "AsyncJobLease", "ResourceLease", "Leases", "Opening"})
 """Programs receive instances of these classes and never call their constructors."""
 SPECIAL_METHODS = frozenset(
     f"__{name}__"
@@ -65,12 +65,16 @@ def is_from_distjob(value: Any) -> bool:
 
 def public_names(module: Any) -> Iterator[str]:
     """Yield the names in a module's ``__all__``, or else the public names that it defines."""
-    if hasattr(module, "__all__"):
+    if "__all__" in vars(module):
         yield from module.__all__
+        return
+    if hasattr(module, "__all__"):  # a deprecated path, which also lists its target's imports
+        target = inspect.getclosurevars(module.__getattr__).nonlocals["target"]
+        yield from public_names(resolve(target))
         return
     for node in ast.parse(inspect.getsource(module)).body:
         targets = getattr(node, "targets", [getattr(node, "target", node)])
-        for target in targets:
+        for target in (item for each in targets for item in getattr(each, "elts", [each])):
             name = getattr(target, "name", None) or getattr(target, "id", "_")
             if not name.startswith("_") and type(getattr(module, name)).__name__ not in {
                 *("TypeVar", "ParamSpec", "Logger"),
@@ -302,7 +306,7 @@ def record_fields() -> Iterator[str]:
     if codec is MISSING:
         return  # format 1 is no longer written; test_stored_data.py checks that it is read
     for name, module in list(sys.modules.items()):
-        if name.startswith("distjob.rules."):
+        if re.match(r"distjob\.(rules|limits|history|placement)\.", name):
             for decoder in vars(module).values():
                 if isinstance(decoder, msgspec.json.Decoder):
                     info = msgspec.inspect.type_info(decoder.type)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import ast
 import re
-import shutil
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -119,9 +118,10 @@ def test_recordings_match_the_released_commit(release):
 
 @pytest.mark.second_tier
 def test_removed_name_parameter_flag_and_record_field_are_reported(tmp_path):
-    for folder in ("distjob", "backends"):
-        shutil.copytree(ROOT / folder, tmp_path / folder)
-    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    release = RELEASES[2]  # the edits need a source text that does not change
+    if not release.is_in_clone():
+        pytest.skip(f"this checkout lacks commit {release.commit}")
+    release.check_out(tmp_path)
     edits = [
         ("fencing.py", r"def exclusively\(", "def renamed("),
         ("hooks/metrics.py", r"\bregistry\b(?!=)", "renamed"),
@@ -133,7 +133,7 @@ def test_removed_name_parameter_flag_and_record_field_are_reported(tmp_path):
         text, count = re.subn(pattern, replacement, file.read_text())
         assert count, f"{name} no longer contains {pattern}"
         file.write_text(text)
-    assert set(unaccepted(RELEASES[-1], surface_of(tmp_path))) >= {
+    assert set(unaccepted(release, surface_of(tmp_path))) >= {
         "distjob.fencing.Guard.exclusively: Public object was removed",
         "distjob.hooks.metrics.Metrics.__init__(registry): Parameter was removed",
         "missing: option distjob evict --slot VALUE",
