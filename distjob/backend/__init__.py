@@ -11,6 +11,7 @@ What a backend implements or uses:
 - ``identity``: detection of a store that was replaced or has lost its data.
 - ``migration``: migration of a namespace from distjob 0.1.0.
 - ``findings``: results for ``distjob doctor``.
+- ``interrupts``: an event and a thread start that survive an exception from a signal handler.
 - ``greenlets``: detection of eventlet and gevent.
 
 What distjob uses to turn a source into a store:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection
 from typing import Literal, TypeVar
 
 from distjob import clock
+from distjob.backend.interrupts import ThreadEvent
 from distjob.backend.world import Bell, Lock
 
 T = TypeVar("T")
@@ -40,9 +41,9 @@ class Threads:
         return call()
 
     async def answered(self, start: Callable[[Callable[[], None]], object], seconds: float) -> bool:
-        done = threading.Event()
+        done = ThreadEvent()
         start(done.set)
-        return done.wait(max(0.0, seconds))
+        return done.wait(seconds)
 
     def close(self) -> None:
         self.bell.close()
@@ -99,7 +100,7 @@ class ThreadBell:
     """
 
     def __init__(self) -> None:
-        self._rung = threading.Event()
+        self._rung = ThreadEvent()
         self._selector: selectors.BaseSelector | None = None
         self._writer: socket.socket | None = None
         self._reader: socket.socket | None = None
@@ -118,7 +119,7 @@ class ThreadBell:
         if files and not self._closed:
             self._select(max(0.0, seconds), files)
         else:
-            self._rung.wait(max(0.0, seconds))
+            self._rung.wait(seconds)
         self._rung.clear()
 
     def close(self) -> None:

@@ -280,7 +280,6 @@ class AsyncConnection:
         self.state = arguments.client_state(
             store.guarantees,
             AsyncEvent,
-            AsyncEvent,
             controller=controller,
             ttl=ttl,
             wait=wait,

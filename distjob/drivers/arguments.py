@@ -54,7 +54,6 @@ MAX_LABEL_KEY = 63
 def client_state(
     guarantees: Guarantees,
     new_event: Callable[[], Signal],
-    new_reentrant_event: Callable[[], Signal],
     *,
     controller: str,
     ttl: float,
@@ -65,9 +64,7 @@ def client_state(
 ) -> ClientState:
     """Validate a client's options and create its protocol state.
 
-    ``new_event`` and ``new_reentrant_event`` create the driver's event objects. The second kind
-    signals that callbacks are due. It must be reentrant because a finalizer (``__del__``) may set
-    it in the middle of any other code. The other options are described in `Client`.
+    ``new_event`` creates the driver's event objects. The other options are described in `Client`.
     """
     if max_queued < 0:
         raise BadRequest(f"max_queued must be 0 (no limit) or more, got {max_queued}")
@@ -85,7 +82,6 @@ def client_state(
         keeps_entries=guarantees.keeps_entries,
         clock=clock,
         signal=new_event,
-        callback_signal=new_reentrant_event,
         has_hooks=has_hooks,
         history=HistorySettings() if history is True else history or None,
         reports_ends=guarantees.ends == "told",  # the store notifies clients of ended sessions

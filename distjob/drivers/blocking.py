@@ -17,13 +17,12 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from math import inf
-from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any, TypeVar
 
 from distjob import clock, deadline
+from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.drivers import arguments
 from distjob.drivers.common import (
     background_loops,
@@ -55,31 +54,6 @@ T = TypeVar("T")
 CANCEL_POLL_INTERVAL = 0.1
 """Seconds between two checks of a ``cancel`` event."""
 _CANCELLED = "was cancelled by its caller; it is not held, and is withdrawn when the store responds"
-
-
-class ReentrantEvent:
-    """An event that a finalizer can set even if it interrupts another call of `set`.
-
-    `threading.Event` would deadlock on its own lock in that case. `queue.SimpleQueue.put` is
-    documented as reentrant.
-    """
-
-    def __init__(self) -> None:
-        self._queue: SimpleQueue[None] = SimpleQueue()
-
-    def set(self) -> None:
-        self._queue.put(None)
-
-    def clear(self) -> None:
-        with suppress(Empty):
-            while True:
-                self._queue.get_nowait()
-
-    def wait(self, seconds: float) -> None:
-        """Block until the event is set, for at most ``seconds``. The event stays set."""
-        with suppress(Empty):
-            self._queue.get(timeout=max(0.0, seconds))
-            self._queue.put(None)
 
 
 class Cancellation:
@@ -145,7 +119,7 @@ class BlockingIO:
     def scan(self) -> Sequence[Entry]:
         return list(self.store.scan())
 
-    def wait(self, signal: threading.Event | ReentrantEvent | None, seconds: float) -> None:
+    def wait(self, signal: ThreadEvent | None, seconds: float) -> None:
         if signal is None:
             time.sleep(seconds)
         else:
@@ -157,7 +131,7 @@ class BlockingIO:
         )
         self.spawned.add(thread)
         try:
-            thread.start()
+            start_thread(thread)
         except RuntimeError:  # too many threads, or the interpreter is exiting: run it inline
             self._run_spawned(op)
             self.spawned.discard(thread)
@@ -238,7 +212,8 @@ class Runner:
             with self.lock:
                 self._current_op = op
                 op.close()
-            if self.state.cleanup.pending:
+            if self.state.cleanup.pending:  # the exception may have interrupted a wake-up
+                self.state.cleanup.housekeeping_wakeup.set()
                 self.state.outbox.callback_wakeup.set()
             self.flush_events()
             raise
@@ -285,7 +260,8 @@ class Runner:
     def join(self) -> None:
         """Wait for all spawned operations to finish."""
         for thread in self._io.spawned - {threading.current_thread()}:
-            thread.join()
+            if thread.is_alive():  # a signal handler may have prevented its start
+                thread.join()
 
     def drop(self, held: HeldJob) -> bool:
         """Schedule the end of a job in the background. Return whether the job was still held.
@@ -361,8 +337,7 @@ class Connection:
             hooks = arguments.check_hooks(hooks)
             self.state = arguments.client_state(
                 store.guarantees,
-                threading.Event,
-                ReentrantEvent,
+                ThreadEvent,
                 controller=controller,
                 ttl=ttl,
                 wait=wait,
@@ -380,7 +355,7 @@ class Connection:
             for name in background_loops(self.state)
         ]
         for thread in self.threads:
-            thread.start()
+            start_thread(thread)
         register_for_exit(self.state, self._close_at_exit)
 
     def check_open(self) -> None:
@@ -421,7 +396,7 @@ class Connection:
             except DistjobError as error:
                 log.warning("distjob: closing a client failed: %s", error)
 
-        threading.Thread(target=close_and_log, name="distjob-close").start()
+        start_thread(threading.Thread(target=close_and_log, name="distjob-close"))
         self._closing_in_thread = True
 
     def drop(self) -> bool:

@@ -42,7 +42,6 @@ class ClientState:
         pushed: The store pushes wake-ups, so receiving costs no requests.
         clock: The source of monotonic and wall-clock time.
         signal: Creates an event of the driver's kind.
-        callback_signal: Creates the event that wakes the callback loop; defaults to ``signal``.
         has_hooks: The user has installed hooks, so all events must be queued.
         history: The limits of the history; None to record none.
         reports_ends: The store reports the end of every session that this client has asked about.
@@ -64,7 +63,6 @@ class ClientState:
         pushed: bool,
         clock: Clock,
         signal: Callable[[], Signal],
-        callback_signal: Callable[[], Signal] | None = None,
         has_hooks: bool = False,
         history: HistorySettings | None = None,
         reports_ends: bool = False,
@@ -99,7 +97,7 @@ class ClientState:
 
         self.sessions = Sessions(ready=signal(), keepalive_wakeup=signal())
         self.cleanup = Cleanup(housekeeping_wakeup=signal())
-        self.outbox = Outbox(clock, (callback_signal or signal)(), has_hooks=has_hooks)
+        self.outbox = Outbox(clock, signal(), has_hooks=has_hooks)
         if history is not None:
             self.outbox.history = HistoryBuffer(
                 history, owner.controller, clock, signal(), self.outbox.emit
