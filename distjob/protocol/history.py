@@ -44,7 +44,7 @@ from distjob.rules.history import (
     merge,
     select,
 )
-from distjob.rules.history_codec import ALL_VMS, StoredHistory
+from distjob.rules.history_codec import ALL_VMS, Stamp, StoredHistory
 from distjob.rules.reserved import HISTORIES, is_reserved
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
 from distjob.store import Entry, Versioned
@@ -147,8 +147,7 @@ def _write(state: ClientState, buffer: HistoryBuffer, session: Session, vm: str)
     new = StoredHistory(settings.keep, settings.max_age).add(entries, [gap] if gap else [])
 
     def edit(stored: Versioned) -> bytes | None:
-        wall = state.clock.wall()
-        return history_codec.extend(vm, stored.value, new, wall, state.max_record_size)
+        return history_codec.extend(vm, stored.value, new, _now(state), state.max_record_size)
 
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     try:
@@ -181,8 +180,9 @@ def report_removal(
     def edit(stored: Versioned) -> bytes | None:
         if stored.value is None:
             return None
-        history = history_codec.decode(vm, stored.value).add(entries, ())
-        return history_codec.encode(history, wall, state.max_record_size)
+        old = history_codec.decode(vm, stored.value)
+        new = StoredHistory(old.keep, old.max_age).add(entries, ())
+        return history_codec.extend(vm, stored.value, new, _now(state), state.max_record_size)
 
     state.set_deadline(state.clock.monotonic() + GRACE)
     with suppress(RecordError, *_STORE_ERRORS):
@@ -194,24 +194,30 @@ def remove_old_entries(state: ClientState, scanned: Sequence[Entry]) -> Op[None]
 
     Raises `BackendUnavailable` or `ClientClosed`.
     """
+    histories = {
+        key: stored.value
+        for key, stored in scanned
+        if HISTORIES.name_of(key) is not None and isinstance(stored, Versioned) and stored.value
+    }
+    confirmed = history_codec.confirm_by_others(_now(state), histories.values()).confirmed
 
-    def trim(stored: Versioned) -> bytes | None:
-        wall = state.clock.wall()
-        if not (stored.value and history_codec.has_expired_entries(stored.value, wall)):
-            return stored.value
-        history = history_codec.decode(ALL_VMS, stored.value)
-        return history_codec.encode(history, wall, state.max_record_size)
+    def expire(value: bytes | None) -> bytes | None:
+        now = _now(state).confirm(confirmed)
+        return value and history_codec.expire(value, now, state.max_record_size)
 
-    histories = [entry for entry in scanned if HISTORIES.name_of(entry[0]) is not None]
-    for index, (key, stored) in enumerate(histories):
+    for index, (key, value) in enumerate(histories.items()):
         if index % PAGE == PAGE - 1:
             yield from perform(Wait(PAGE_PAUSE))
-        value = stored.value if isinstance(stored, Versioned) else None
-        if value and history_codec.has_expired_entries(value, state.clock.wall()):
-            deadline = state.clock.monotonic() + GRACE
-            state.set_deadline(deadline + GRACE)
-            with suppress(RecordError, SessionEnded):  # the next sweep tries again
-                yield from rewrite((yield from live_session(state, deadline)), key, trim)
+        with suppress(RecordError, SessionEnded):  # the next sweep tries again
+            if expire(value) is not value:
+                deadline = state.clock.monotonic() + GRACE
+                state.set_deadline(deadline + GRACE)
+                session = yield from live_session(state, deadline)
+                yield from rewrite(session, key, lambda stored: expire(stored.value))
+
+
+def _now(state: ClientState) -> Stamp:
+    return Stamp(state.owner.host, state.clock.wall(), state.clock.monotonic())
 
 
 # -- reading -----------------------------------------------------------------------------------

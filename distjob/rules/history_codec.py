@@ -10,12 +10,17 @@ stored too, because a client that reads or sweeps may not have the setting.
 
 Encoding a full history takes several times as long as a job. So a write usually appends a *batch*
 with only its own entries. Every few writes, one of them merges the batches and applies the limits.
+
+One wrong wall clock must not delete the entries of other hosts. So ``keep`` removes the entries
+that were written first, and ``max_age`` is measured against a time that a second clock confirms
+(see `Stamp`).
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from itertools import accumulate, pairwise
 from math import inf
 from typing import Any
@@ -24,7 +29,7 @@ import msgspec
 
 from distjob.errors import RecordError
 from distjob.rules import codec
-from distjob.rules.history import HistoryEntry, HistoryGap, merge
+from distjob.rules.history import MAX_WRITE_DELAY, HistoryEntry, HistoryGap, merge
 from distjob.rules.record import JobRecord
 from distjob.rules.reserved import HISTORIES
 
@@ -33,6 +38,8 @@ ALL_VMS = ""
 MAX_BYTES = 256 * 1024
 """The largest value. A larger history loses its oldest entries, whatever ``keep`` is."""
 MAX_BATCHES = 16
+_STAMP_INTERVAL = 3600.0
+"""Seconds between a sweeper's stamps on a history whose age is not confirmed yet."""
 _LATER_TIMES = ("granted", "ended", "left_at")
 _DICTIONARY = (
     b'{"gaps":[],"removed_until":null,"columns":{"ticket":[""],"job":["modify"],"slots":[["sync"]],'
@@ -43,13 +50,39 @@ _DICTIONARY = (
 """The preset dictionary of zlib, which halves a small batch. Stored data depends on every byte."""
 
 
+class Stamp(msgspec.Struct, frozen=True, array_like=True):
+    """The clocks of the client that last wrote a history. Version 0.3.0 ignores and drops it."""
+
+    host: str
+    wall: float
+    monotonic: float
+    confirmed: float = -inf
+    """The time against which age is measured. It is never later than `wall`.
+
+    It advances to a time that the wall clocks of two hosts have reached, or by the time that has
+    passed on one host's monotonic clock. A reboot can only make the latter too short.
+    """
+
+    def after(self, last: Stamp) -> Stamp:
+        """Return this stamp with the time that it confirms together with an earlier one."""
+        if last.host == self.host:
+            reached = last.confirmed + max(0.0, self.monotonic - last.monotonic)
+        else:
+            reached = last.wall
+        return self.confirm(reached)
+
+    def confirm(self, time: float) -> Stamp:
+        """Return this stamp after a second clock has been seen at ``time``."""
+        return msgspec.structs.replace(self, confirmed=min(self.wall, max(self.confirmed, time)))
+
+
 class StoredHistory(msgspec.Struct, frozen=True):
     """The content of a history record."""
 
     keep: int
     max_age: float
     entries: Sequence[HistoryEntry] = ()
-    """The least recently updated first."""
+    """In the order of their last writes; those of concurrent writes by time."""
     gaps: Sequence[HistoryGap] = ()
     removed_until: float | None = None
     """See `History.removed_until`."""
@@ -57,23 +90,31 @@ class StoredHistory(msgspec.Struct, frozen=True):
     @property
     def oldest(self) -> float:
         """The time from which the age of the oldest entry or gap is counted."""
-        times = [entry.updated for entry in self.entries[:1]] + [gap.end for gap in self.gaps]
+        times = [entry.updated for entry in self.entries] + [gap.end for gap in self.gaps]
         return min(times, default=inf)
 
     def add(self, entries: Sequence[HistoryEntry], gaps: Sequence[HistoryGap]) -> StoredHistory:
         """Return this history with more entries and gaps. A gap replaces its shorter self."""
         by_start = {(gap.start, gap.controller): gap for gap in (*self.gaps, *gaps)}
-        merged = merge((*self.entries, *entries))
+        tickets = {entry.ticket for entry in entries}
+        old = [entry for entry in self.entries if entry.ticket not in tickets]
+        new = merge((*(entry for entry in self.entries if entry.ticket in tickets), *entries))
+        # Controllers collect entries before they write them, so their batches overlap. An entry
+        # that is later than this delay explains is from a clock that is ahead, and stays in front.
+        start, latest = len(old), new[-1].updated + 2 * MAX_WRITE_DELAY if new else -inf
+        while start and new and new[0].updated <= old[start - 1].updated <= latest:
+            start -= 1
+        merged = old[:start] + merge((*old[start:], *new))
         return msgspec.structs.replace(self, entries=merged, gaps=list(by_start.values()))
 
     def trim(self, wall: float, keep: int) -> StoredHistory:
-        """Return the newest ``keep`` entries and gaps that are not too old at the time ``wall``."""
+        """Return the last ``keep`` entries and gaps that are not too old at the time ``wall``."""
         oldest = wall - self.max_age
         entries = [entry for entry in self.entries[-keep:] if entry.updated > oldest]
         gaps = [gap for gap in self.gaps[-keep:] if gap.end > oldest]
-        removed_until = self.removed_until
-        if removed := len(self.entries) - len(entries):
-            removed_until = max(self.entries[removed - 1].updated, removed_until or 0.0)
+        removed = [entry.updated for entry in self.entries[:-keep]]
+        removed += (entry.updated for entry in self.entries[-keep:] if entry.updated <= oldest)
+        removed_until = max([*removed, self.removed_until or 0.0]) or None
         return StoredHistory(self.keep, self.max_age, entries, gaps, removed_until)
 
 
@@ -95,6 +136,11 @@ class _Packed(msgspec.Struct, frozen=True):
     """JSON strings: each is a `_Batch` as JSON, compressed with zlib, in base64."""
     appended: int = 0
     """The number of entries in all batches but the first."""
+    stamp: Stamp | None = None
+
+    def next_stamp(self, now: Stamp) -> Stamp:
+        """Return the stamp of a write at ``now``."""
+        return now.after(self.stamp) if self.stamp else now.confirm(self.oldest)
 
 
 class _Extension(msgspec.Struct, frozen=True):
@@ -103,14 +149,14 @@ class _Extension(msgspec.Struct, frozen=True):
     history: _Packed
 
 
-def encode(history: StoredHistory, wall: float, max_bytes: float) -> bytes | None:
+def encode(history: StoredHistory, stamp: Stamp, max_bytes: float) -> bytes | None:
     """Apply the limits, and return the bytes to store; None if nothing is left to store."""
     keep = history.keep
     while keep:
-        kept = history.trim(wall, keep)
+        kept = history.trim(stamp.confirmed, keep)
         if not (kept.entries or kept.gaps):
             break
-        value = _frame(_Packed(kept.keep, kept.max_age, kept.oldest, [_compress(kept)]))
+        value = _frame(_Packed(kept.keep, kept.max_age, kept.oldest, [_compress(kept)], 0, stamp))
         if len(value) <= min(max_bytes, MAX_BYTES):
             return value
         keep = max(len(kept.entries), len(kept.gaps)) * 3 // 4
@@ -118,23 +164,25 @@ def encode(history: StoredHistory, wall: float, max_bytes: float) -> bytes | Non
 
 
 def extend(
-    vm: str, value: bytes | None, new: StoredHistory, wall: float, max_bytes: float
+    vm: str, value: bytes | None, new: StoredHistory, now: Stamp, max_bytes: float
 ) -> bytes | None:
     """Return the stored history ``value`` with the content and the limits of ``new``.
 
     Raises `RecordError` as `decode` does.
     """
     if value is None:
-        return encode(new, wall, max_bytes)
+        return encode(new, now.confirm(now.wall), max_bytes)
     old = _unpack(vm, value)
+    stamp = old.next_stamp(now)
     appended, oldest = old.appended + len(new.entries), min(old.oldest, new.oldest)
-    if len(old.batches) < MAX_BATCHES and appended < new.keep and oldest + new.max_age > wall:
+    expired = oldest + new.max_age <= stamp.confirmed
+    if len(old.batches) < MAX_BATCHES and appended < new.keep and not expired:
         batches = [*old.batches, _compress(new)]
-        longer = _frame(_Packed(new.keep, new.max_age, oldest, batches, appended))
+        longer = _frame(_Packed(new.keep, new.max_age, oldest, batches, appended, stamp))
         if len(longer) <= min(max_bytes, MAX_BYTES):
             return longer
     history = msgspec.structs.replace(decode(vm, value), keep=new.keep, max_age=new.max_age)
-    return encode(history.add(new.entries, new.gaps), wall, max_bytes)
+    return encode(history.add(new.entries, new.gaps), stamp, max_bytes)
 
 
 def decode(vm: str, value: bytes) -> StoredHistory:
@@ -145,21 +193,44 @@ def decode(vm: str, value: bytes) -> StoredHistory:
     packed = _unpack(vm, value)
     try:
         batches = [_decompress(data) for data in packed.batches]
-        entries = [entry for batch in batches for entry in _from_columns(batch.columns)]
+        first, *appended = (_from_columns(batch.columns) for batch in batches)
     except (KeyError, TypeError, ValueError, msgspec.DecodeError, zlib.error) as error:
         raise _unreadable(vm) from error
     removed = max((batch.removed_until for batch in batches if batch.removed_until), default=None)
-    history = StoredHistory(packed.keep, packed.max_age, removed_until=removed)
-    return history.add(entries, [gap for batch in batches for gap in batch.gaps])
+    history = StoredHistory(packed.keep, packed.max_age, first, removed_until=removed)
+    for entries in appended:
+        history = history.add(entries, ())
+    return history.add((), [gap for batch in batches for gap in batch.gaps])
 
 
-def has_expired_entries(value: bytes, wall: float) -> bool:
-    """Return whether a stored history has something to remove; False if it is unreadable."""
-    try:
-        packed = _unpack(ALL_VMS, value)
-    except RecordError:
-        return False
-    return packed.oldest + packed.max_age <= wall
+def confirm_by_others(now: Stamp, values: Iterable[bytes]) -> Stamp:
+    """Return ``now`` with the time that other hosts have confirmed by writing any of ``values``."""
+    for value in values:
+        with suppress(RecordError):
+            if (last := _unpack(ALL_VMS, value).stamp) and last.host != now.host:
+                now = now.after(last)
+    return now
+
+
+def expire(value: bytes, now: Stamp, max_bytes: float) -> bytes | None:
+    """Return a stored history without its old entries; ``value`` itself if it needs no write.
+
+    If only this client's wall clock finds an entry too old, the history just gets its stamp, which
+    another host or a later sweep can confirm. Raises `RecordError` as `decode` does.
+    """
+    packed = _unpack(ALL_VMS, value)
+    expiry, last, stamp = packed.oldest + packed.max_age, packed.stamp, packed.next_stamp(now)
+    if expiry <= stamp.confirmed:
+        return encode(decode(ALL_VMS, value), stamp, max_bytes)
+    is_recent = (
+        last and last.host == now.host and 0 <= now.monotonic - last.monotonic < _STAMP_INTERVAL
+    )
+    if now.wall < expiry or is_recent:
+        return value
+    stamped = _frame(msgspec.structs.replace(packed, stamp=stamp))
+    return (
+        stamped if len(stamped) <= max_bytes else encode(decode(ALL_VMS, value), stamp, max_bytes)
+    )
 
 
 def _frame(packed: _Packed) -> bytes:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import socket
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -12,11 +13,28 @@ from distjob.protocol import history as history_ops
 from distjob.rules.reserved import HISTORIES
 from support.wait import until
 
+DAY = 86_400
+
 
 @pytest.fixture(autouse=True)
 def short_write_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history_ops, "WRITE_DELAY", 0.01)
     monkeypatch.setattr(history_ops, "WRITES_PER_SECOND", 1000)
+
+
+@pytest.fixture
+def on_host():
+    """Return a context manager in which new clients have another host name and wall clock."""
+
+    @contextmanager
+    def on_host(name: str, ahead: float = 0.0):
+        wall = clock.wall
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(socket, "gethostname", lambda: name)
+            patch.setattr(clock, "wall", lambda: wall() + ahead)
+            yield
+
+    return on_host
 
 
 def test_every_outcome_is_recorded_and_read_without_the_setting(clients) -> None:
@@ -115,8 +133,8 @@ def test_concurrent_writers_lose_and_repeat_no_entry(clients, pool) -> None:
     assert sorted(entry.token for entry in reader.history("vm").entries) == tokens
 
 
-def test_the_newest_entries_stay_until_a_sweep_finds_them_too_old(
-    clients, open_store, monkeypatch
+def test_the_newest_entries_stay_until_two_hosts_find_them_too_old(
+    clients, open_store, on_host
 ) -> None:
     vm = "é" * 127 + "\n"  # the longest name
     writer = clients("writer", history=HistorySettings(keep=3, max_age=3600))
@@ -129,11 +147,50 @@ def test_the_newest_entries_stay_until_a_sweep_finds_them_too_old(
         history = reader.history(vm)
         assert [entry.api for entry in history.entries] == ["3", "4", "5"]
         assert history.removed_until <= history.entries[0].ended
-        later = clock.wall() + 3601
-        monkeypatch.setattr(clock, "wall", lambda: later)
-        assert reader.history(vm).entries == ()
-        assert store.read(HISTORIES.key_of(vm)).value
-        reader.sweep()
+        for host in "first", "second":
+            assert store.read(HISTORIES.key_of(vm)).value
+            with on_host(host, ahead=3601), clients(host) as jobs:
+                assert jobs.history(vm).entries == ()
+                jobs.sweep()
         assert list(store.scan()) == []
     finally:
         store.close()
+
+
+@pytest.mark.parametrize("host", ["other", "right"], ids=["another host", "the same host"])
+@pytest.mark.parametrize("actions", [["write", "write"], ["sweep", "sweep"], ["evict", "sweep"]])
+def test_a_clock_that_is_ahead_deletes_no_entry(clients, on_host, host, actions) -> None:
+    with on_host("right"), clients("right", history=True, ttl=60) as jobs:
+        jobs.begin("vm", "modify", api="stays").end()
+        jobs.begin_async("vm", "backup").detach()
+    with on_host(host, ahead=60 * DAY):
+        for action in actions:
+            with clients("wrong", history=action == "write", ttl=60) as jobs:
+                if action == "write":
+                    jobs.begin("vm", "query").end()
+                elif action == "evict":
+                    jobs.discard("vm")
+                else:
+                    jobs.sweep()
+    assert "stays" in [entry.api for entry in clients("reader").history("vm").entries]
+
+
+def test_entries_from_the_future_do_not_displace_later_ones(clients, on_host) -> None:
+    for api, ahead in ("future", DAY), ("a", 0), ("b", 0):
+        settings = HistorySettings(keep=3)
+        with on_host(api, ahead=ahead), clients(api, history=settings, ttl=60) as jobs:
+            for _ in range(3 if ahead else 1):
+                jobs.begin("vm", "modify", api=api).end()
+    assert [entry.api for entry in clients("reader").history("vm").entries] == ["a", "b", "future"]
+
+
+@pytest.mark.parametrize("policy", ["release", "orphan"])
+def test_a_job_whose_permit_is_evicted_lasts_until_the_eviction(clients, policy) -> None:
+    jobs = clients("a", history=True, ttl=60)
+    job = jobs.begin_async("vm", "backup", on_owner_loss=policy, limits={"out": 1})
+    held_at = clock.wall() + 0.02
+    until(lambda: clock.wall() > held_at + 0.02)
+    jobs.evict_resource("out", [jobs.resource("out").holders[0].ticket])
+    until(lambda: job.lost and jobs.history("vm").entries[0].outcome != "running")
+    [entry] = jobs.history("vm").entries
+    assert (entry.ended or entry.left_at) > held_at

@@ -22,7 +22,7 @@ from distjob import Client, JobTimeout, clock, connect
 from distjob.config import load, open_backend
 from distjob.history_json import history_data
 from distjob.rules.history import HistoryBlocker, HistoryEntry, HistoryGap, Outcome
-from distjob.rules.history_codec import MAX_BYTES, StoredHistory, encode
+from distjob.rules.history_codec import MAX_BYTES, Stamp, StoredHistory, encode
 from distjob.rules.jobs import Slot
 from distjob.rules.reserved import HISTORIES
 from distjob.rules.ticket import Left, Owner
@@ -91,7 +91,7 @@ def store_history(settings: Any, vm: str, entries: list[HistoryEntry], *gaps: Hi
     history = StoredHistory(200, 1e10).add(entries, gaps)
     store = open_backend(load(settings))
     session = store.open_session(60.0, "test")
-    value = encode(history, clock.wall(), MAX_BYTES)
+    value = encode(history, Stamp("test", clock.wall(), 0.0, 0.0), MAX_BYTES)
     assert isinstance(store.commit(HISTORIES.key_of(vm), ABSENT, value, session, ()), Committed)
     store.close_session(session)
     store.close()

@@ -79,7 +79,11 @@ class HistoryBuffer:
         elif held.may_orphan:
             detaches = cause == "hold" or held.session.is_valid(now)
             outcome = Outcome.DETACHED if detaches else Outcome.ORPHANED
-        period = held.granted_at + offset, min(now, held.deadline) + offset
+        # `held.deadline` would not do: it is minus infinity after the eviction of a permit.
+        permits = held.limited.places if held.limited else ()
+        deadlines = [permit.deadline for permit in permits if not permit.ended]
+        end = min(now, held.session.deadline, held.hold_until, *deadlines)
+        period = held.granted_at + offset, end + offset
         entry = _held_entry(held.ticket, held.token, period, outcome, reason=reason or None)
         self._add(held.vm, held.ticket, entry)
 

@@ -37,7 +37,7 @@ from distjob.protocol import sweep
 from distjob.protocol.effects import Wait
 from distjob.rules import history_codec
 from distjob.rules.history import crash_gaps, entry_of, merge
-from distjob.rules.history_codec import StoredHistory
+from distjob.rules.history_codec import Stamp, StoredHistory
 from distjob.rules.jobs import Job
 from distjob.rules.reserved import HISTORIES
 from distjob.rules.shards import shard_of
@@ -299,19 +299,31 @@ def test_an_orphan_that_was_discarded_without_a_report_is_no_longer_present(serv
         assert (outcomes(operator, at="now"), outcomes(operator)) == ([], [("backup", "detached")])
 
 
-def test_a_client_without_the_setting_expires_entries_unasked(server, now, monkeypatch) -> None:
-    with Client(MemoryStore(server), history=HistorySettings(max_age=100)) as jobs:
-        jobs.begin("vm", "modify", api="old").end()
-        now[0] += 60
-        jobs.begin("vm", "modify", api="new").end()
+def test_a_client_without_the_setting_expires_entries_unasked(server, monkeypatch) -> None:
+    with Client(MemoryStore(server), history=HistorySettings(max_age=1)) as jobs:
+        jobs.begin("vm", "modify").end()
     monkeypatch.setattr(sweep, "PERIOD", 0.05)
     monkeypatch.setattr(sweep, "PERIOD_IN_TTLS", 0)
-    key = HISTORIES.key_of("vm")
     with Client(MemoryStore(server)):
+        until(lambda: server.read(HISTORIES.key_of("vm")).value is None)
+
+
+def test_a_sweep_deletes_the_entries_whose_age_another_host_confirms(
+    server, now, monkeypatch
+) -> None:
+    def stored() -> list[str]:
+        value = server.read(HISTORIES.key_of("vm")).value
+        return [entry.api for entry in history_codec.decode("vm", value).entries]
+
+    for vm, api in ("vm", "old"), ("vm", "new"), ("other", "latest"):
+        with Client(MemoryStore(server), history=HistorySettings(max_age=100)) as jobs:
+            jobs.begin(vm, "modify", api=api).end()
         now[0] += 60
-        until(lambda: len(history_codec.decode("vm", server.read(key).value).entries) == 1)
-        now[0] += 60
-        until(lambda: server.read(key).value is None)
+    assert stored() == ["old", "new"]
+    monkeypatch.setattr("socket.gethostname", lambda: "sweeper")
+    with Client(MemoryStore(server)) as jobs:
+        jobs.sweep()
+    assert stored() == ["new"]
 
 
 def test_an_unreadable_history_is_left_alone_and_blocks_no_job(server) -> None:
@@ -412,6 +424,26 @@ def entry(number: int, outcome: Outcome, session: str = "s", **fields: Any) -> H
     return msgspec.structs.replace(entry_of(ticket, outcome), **fields)
 
 
+def at(time: float) -> Stamp:
+    return Stamp("host-1", time, time, time)
+
+
+def test_concurrent_writers_keep_the_newest_entries_of_both() -> None:
+    entries, value = [entry(n, Outcome.ENDED, ended=NOON + n) for n in range(8)], None
+    for batch in entries[1::2], entries[::2]:
+        value = history_codec.extend("vm", value, StoredHistory(4, 1e6, batch), at(NOON + 8), 1e6)
+    assert history_codec.decode("vm", value).entries == entries[4:]
+
+
+def test_one_host_expires_a_history_across_reboots_but_never_early() -> None:
+    history = StoredHistory(9, 20_000, [entry(1, Outcome.ENDED, ended=NOON)])
+    value = history_codec.encode(history, at(NOON), 1e6)
+    for uptime in 100, 15_000, 100, 5000:
+        value = history_codec.expire(value, Stamp("host-1", NOON + 1e6, uptime), 1e6)
+        assert value is not None
+    assert history_codec.expire(value, Stamp("host-1", NOON + 1e6, 5300), 1e6) is None
+
+
 def test_merging_depends_neither_on_order_nor_on_repetition() -> None:
     heir, orphaned = Owner("heir", "host-2", 1), Left.ORPHANED
     reports = [
@@ -449,7 +481,7 @@ def test_most_writes_append_without_decoding_the_history(monkeypatch, size, merg
         new = [entry(n, Outcome.ENDED, ended=NOON + n) for n in range(first, first + size)]
         entries += new
         batch = StoredHistory(130, 1e6, new)
-        value = history_codec.extend("vm", value, batch, NOON, 1e6)
+        value = history_codec.extend("vm", value, batch, at(NOON), 1e6)
         stored = decode("vm", value)
         assert len(stored.entries) < 2 * batch.keep
         assert stored.trim(NOON, batch.keep).entries == entries[-batch.keep :]
@@ -458,11 +490,16 @@ def test_most_writes_append_without_decoding_the_history(monkeypatch, size, merg
 
 def test_an_append_respects_the_size_limit_and_a_shorter_max_age() -> None:
     old, new = (entry(n, Outcome.ENDED, ended=NOON + n) for n in (0, 100))
-    value = history_codec.encode(StoredHistory(9, 1e6, [old]), NOON, 1e6)
-    small = history_codec.extend("vm", value, StoredHistory(9, 1e6, [new]), NOON, len(value) + 50)
+    value = history_codec.encode(StoredHistory(9, 1e6, [old]), at(NOON), 1e6)
+    small = history_codec.extend(
+        "vm", value, StoredHistory(9, 1e6, [new]), at(NOON), len(value) + 50
+    )
     assert len(small) <= len(value) + 50
-    value = history_codec.extend("vm", value, StoredHistory(9, 200, [new]), NOON + 100, 1e6)
-    assert [history_codec.has_expired_entries(value, NOON + t) for t in (199, 200)] == [False, True]
+    value = history_codec.extend("vm", value, StoredHistory(9, 200, [new]), at(NOON + 100), 1e6)
+    assert [history_codec.expire(value, at(NOON + t), 1e6) != value for t in (199, 200)] == [
+        False,
+        True,
+    ]
 
 
 def test_200_entries_take_less_than_6_kb_and_fewer_are_kept_if_the_store_has_no_room() -> None:
@@ -477,10 +514,10 @@ def test_200_entries_take_less_than_6_kb_and_fewer_are_kept_if_the_store_has_no_
         fields |= {"token": int(time * 1e6), "api": api}
         entries.append(entry(37 * number, Outcome.ENDED, rng.choice(sessions), **fields))
     history = StoredHistory(200, 1e6, entries, [])
-    value = history_codec.encode(history, time, 1e6)
+    value = history_codec.encode(history, at(time), 1e6)
     assert (len(value) < 6000, b"\n" in value) == (True, False)
     assert history_codec.decode("vm", value) == history
-    small = history_codec.encode(history, time, 2000)
+    small = history_codec.encode(history, at(time), 2000)
     kept = history_codec.decode("vm", small)
     count = len(kept.entries)
     assert (len(small) <= 2000, kept.entries) == (True, entries[-count:])
