@@ -184,9 +184,7 @@ def release(state: ClientState, held: HeldJob, edit: Edit[bool], *, detaches: bo
         if detaches:
             session.detached_tickets.append(ticket.id)
         held.loss_callbacks = ()  # from here on, this call reports a loss by raising
-        update = yield from update_record(
-            state, session, held.vm, edit, deadline=deadline, keeps_joins=True
-        )
+        update = yield from update_record(state, session, held.vm, edit, deadline=deadline)
         if not (update.committed and update.result):
             yield from _confirm_release(state, held, update)
     except SessionEnded:

@@ -15,8 +15,7 @@ its commits.
 other changes continue; see rules/pause.py.
 
 **Contention.** After repeated conflicts, a change that only joins or leaves the queue is appended
-to the record as a log entry, which needs no version check. If the store can keep such
-entries, a newcomer appends at once, and an end does not conflict with it; see rules/tail.py.
+to the record as a log entry, which needs no version check; see rules/tail.py.
 
 **Size limit.** A record that is too large for the store must not block its VM. So the commit is
 repeated without the newest waiters, which then request their jobs again. Only a change that adds a
@@ -45,7 +44,6 @@ from distjob.protocol.effects import (
     perform,
 )
 from distjob.protocol.state import HOUSEKEEPING, IDLE, ClientState, Session, Snapshot
-from distjob.protocol.state.cache import MAX_RECORD_AGE
 from distjob.protocol.state.locks import LockTimeout, LockToken
 from distjob.rules.async_job import clear, detach, same_job
 from distjob.rules.codec import decode, encode, sessions_to_notify
@@ -53,7 +51,7 @@ from distjob.rules.pause import due, grants, needs_replicas, pause, resume
 from distjob.rules.record import JobRecord
 from distjob.rules.reserved import subject
 from distjob.rules.resource import place_to_replicate
-from distjob.rules.tail import joins_by_append, joins_to_keep, log_entry_for
+from distjob.rules.tail import count_entries, log_entry_for
 from distjob.rules.ticket import AsyncHolder, Ticket
 from distjob.rules.wakeups import woken
 from distjob.store import Committed, Marked, Paused, Reply, Settled, Stale, Versioned
@@ -74,6 +72,8 @@ RETRY_PERIOD = 2.0
 """Seconds for which `with_retries` retries: about the time that a cluster needs for an election."""
 LONG_QUEUE = 4
 """The number of waiters from which the heuristics for contention treat a queue as long."""
+PACK_INTERVAL = 16
+"""Of this many waiters that join a long queue, one tries a commit, which packs the log entries."""
 MAX_DROPPED_WAKEUPS = 32
 """A commit that drops waiters for lack of room wakes at most this many of their sessions.
 
@@ -115,7 +115,6 @@ def update_record(
     deadline: float,
     ended: frozenset[str] = NO_SESSIONS,
     require_lock: bool = False,
-    keeps_joins: bool = False,
 ) -> Op[UpdateResult[R]]:
     """Apply ``edit`` to the record of ``vm`` atomically, and wake the affected sessions.
 
@@ -129,8 +128,6 @@ def update_record(
         ended: Sessions that are known to have ended. The same commit removes their tickets.
         require_lock: Fail if the VM's local lock is not free by the deadline. By default the update
             then goes on without the lock.
-        keeps_joins: The edit only gives up a held job. It adds no ticket, and its result does not
-            depend on the queue, so the commit need not see the newest waiters.
 
     Raises:
         SessionEnded: ``session`` has ended.
@@ -150,11 +147,7 @@ def update_record(
                 raise LockTimeout
         else:
             state.cache.pop_early_wakeup(vm)  # left over from an earlier update
-        return (
-            yield from _update_loop(
-                state, session, vm, edit, deadline=deadline, ended=ended, keeps_joins=keeps_joins
-            )
-        )
+        return (yield from _update_loop(state, session, vm, edit, deadline=deadline, ended=ended))
     finally:
         try:
             state.locks.release(vm, token)
@@ -171,7 +164,6 @@ def _update_loop(  # noqa: C901, PLR0912, PLR0915  one branch for each reply of 
     *,
     deadline: float,
     ended: frozenset[str],
-    keeps_joins: bool,
 ) -> Op[UpdateResult[R]]:
     """Run the loop of `update_record`: edit, commit, and retry according to the store's reply."""
     snapshot = state.cache.snapshots.get(vm) or state.cache.pop_recent(vm)
@@ -200,7 +192,7 @@ def _update_loop(  # noqa: C901, PLR0912, PLR0915  one branch for each reply of 
                 continue
             new = resume(new) if paused else new
             new = retry.fit(snapshot.record, new) if retry.excess else new
-            request = retry.build_request(snapshot, new, ended, keeps_joins=keeps_joins)
+            request = retry.build_request(snapshot, new, ended)
             try:
                 reply: Reply | Versioned = yield request
             except BaseException as error:
@@ -227,7 +219,7 @@ def _update_loop(  # noqa: C901, PLR0912, PLR0915  one branch for each reply of 
             snapshot, from_store = _decode_reply(vm, reply), True
             state.observe(vm, snapshot)
             yield from interrupt_if_needed(state)
-            retry.note_conflict(snapshot.record, wall)
+            retry.conflicts += 1
         elif isinstance(reply, Paused):  # the next attempt makes the same change without a grant
             state.note_pause(reply.seconds, reply.why)
         elif isinstance(reply, Settled):
@@ -276,7 +268,6 @@ class RetryState(Generic[R]):
         self.unreplicated: AsyncHolder | None = None
         """The async job of the last commit that must reach the replicas; see `must_rewrite`."""
         self.conflicts = 0
-        """The weighted number of conflicts; see `note_conflict`."""
         self.appended = False
         """This update has sent an append, and no commit has found a later write."""
         self.excess = 0
@@ -285,36 +276,18 @@ class RetryState(Generic[R]):
         self._sent_size = self._sent_waiters = 0
         """The bytes and the waiters in the last commit. The size is 0 once it is answered."""
 
-    def note_conflict(self, record: JobRecord, sent_at: float) -> None:
-        """Count a conflict. ``record`` is the winner's; ``sent_at`` is our wall-clock send time.
-
-        One conflict is normal, because the first attempt assumes an idle VM. A conflict counts
-        twice if the next attempt would probably fail, too:
-
-        - Another request arrived at the same moment, so more are likely to be in flight.
-        - The queue is long and moving, so recent holders know the record and would always win.
-
-        Clock skew can mislead this estimate, which costs one round trip.
-        """
-        window = 2 * (self.state.clock.wall() - sent_at)  # two round trips
-        grant_window = max(window, MAX_RECORD_AGE) if len(record.queue) >= LONG_QUEUE else window
-        if not record.queue:  # a request that arrives just after a grant may be the only one
-            grant_window = window / 8
-        just_joined = any(abs(ticket.asked - sent_at) < window for ticket in record.queue[-1:])
-        just_granted = any(abs(holder.since - sent_at) < grant_window for holder in record.owners())
-        self.conflicts += 2 if just_joined or just_granted else 1
-
-    def is_contended(self, old: JobRecord, new: JobRecord) -> bool:
+    def is_contended(self, snapshot: Snapshot) -> bool:
         """Return whether contention is so high that an append is better than compare-and-set.
 
         A commit is otherwise preferable. It notifies the holder of the new waiter, so that the
-        holder's end does not conflict, and it compacts the queue.
+        holder's end does not conflict, and it packs the log entries into the queue.
 
-        A client that leaves a long queue appends after one conflict, because it also has to send
-        the commit that notifies the next waiter.
+        One conflict is normal, because the first attempt assumes an idle VM. At a long queue, the
+        second attempt would probably fail too, so it is made only if it is time to pack.
         """
-        leaves_long_queue = LONG_QUEUE <= len(new.queue) < len(old.queue)
-        return self.conflicts > (0 if leaves_long_queue else 1)
+        if self.conflicts == 1 and len(snapshot.record.queue) >= LONG_QUEUE:
+            return (count_entries(snapshot.value) + 1) % PACK_INTERVAL != 0
+        return self.conflicts > 1
 
     def must_notify(self, snapshot: Snapshot) -> bool:
         """Return whether this update must commit the appended log entries to wake waiters."""
@@ -365,7 +338,7 @@ class RetryState(Generic[R]):
         return new.dequeue(ids)
 
     def build_request(
-        self, snapshot: Snapshot, new: JobRecord, ended: frozenset[str], *, keeps_joins: bool
+        self, snapshot: Snapshot, new: JobRecord, ended: frozenset[str]
     ) -> Append | Commit:
         """Return the request that turns ``snapshot`` into ``new``. It wakes none of ``ended``."""
         author = self.session.id
@@ -373,8 +346,8 @@ class RetryState(Generic[R]):
         # So must the next waiter of a resource, because a commit grants only one place.
         delayed = due(new) if new.queue and (self.state.pauses or new.is_resource) else ()
         if (
-            (self.conflicts or new.queue)
-            and not delayed
+            not delayed
+            and self.is_contended(snapshot)
             and self._may_append(snapshot, new)
             and (log_entry := log_entry_for(snapshot.record, new, author))
         ):
@@ -389,10 +362,6 @@ class RetryState(Generic[R]):
             dropped_sessions = {ticket.session for ticket in self._dropped} - new.sessions()
             wake -= frozenset(sorted(dropped_sessions)[MAX_DROPPED_WAKEUPS:])
         value = self._encode(snapshot.record, new)
-        may_keep = keeps_joins and self.state.keeps_entries
-        if value and may_keep and (keep := joins_to_keep(snapshot.record, new, snapshot.value)):
-            value = value if isinstance(value, Marked) else Marked(value)
-            value.keep = keep
         self._sent_size, self._sent_waiters = len(value or b""), len(new.queue)
         return Commit(self.vm, snapshot.version, value, author, wake - ended if ended else wake)
 
@@ -404,9 +373,6 @@ class RetryState(Generic[R]):
         """
         state, old = self.state, snapshot.record
         if self._dropped or state.max_queued:  # only a commit can enforce ``max_queued``
-            return False
-        will_be_kept = state.keeps_entries and joins_by_append(old, new, snapshot.value)
-        if not (will_be_kept or self.is_contended(old, new)):
             return False
         joins = len(new.queue) > len(old.queue)
         return not joins or len(snapshot.value or b"") < state.max_record_size / 2

@@ -15,7 +15,6 @@ client that reads the store's messages.
 
 from __future__ import annotations
 
-from itertools import pairwise
 from math import inf
 
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError
@@ -43,9 +42,10 @@ RETRY_DELAY = 0.25
 """Seconds after which a waiter repeats a request that the store did not answer."""
 PROBE_DELAY = 0.005
 """Seconds after a session's expected expiry at which it is probed, so that it has expired."""
-TRUST_PERIOD = 0.5
-"""Seconds for which a session that has just joined the queue is assumed to be alive.
+FIRST_PROBE_DELAY = 0.5
+"""Seconds for which a waiter at the end of a long queue postpones its first probe.
 
+Under contention these probes would be a third of all requests, and would delay the holder's end.
 A dead client's jobs may outlast its session by one second; this delay uses half of that time.
 """
 
@@ -68,8 +68,9 @@ def wait_in_queue(  # noqa: C901  one branch for each reason to wake up
         OutcomeUnknown: A commit that removes an expired session got no reply.
     """
     waiter = state.waiting.register(vm, ticket_id)
-    probed = _trusted_sessions(state, snapshot.record, ticket_id)
-    probe_at = state.clock.monotonic() + TRUST_PERIOD if probed else 0.0
+    is_far_back = len(snapshot.record.queue) > LONG_QUEUE
+    probed = watched(snapshot.record, ticket_id) if is_far_back else NO_SESSIONS
+    probe_at = state.clock.monotonic() + FIRST_PROBE_DELAY if probed else 0.0
     waiter.poll_at = state.clock.monotonic() + state.ttl / 2
     unowned = _UnownedPlaces()
     while snapshot.record.waits(ticket_id):
@@ -154,19 +155,6 @@ def _claim_at(state: ClientState, record: JobRecord, ticket_id: str) -> float:
     ):
         return state.paused_until
     return inf
-
-
-def _trusted_sessions(state: ClientState, record: JobRecord, ticket_id: str) -> frozenset[str]:
-    """Return the watched sessions if a new waiter can postpone its first probe, else none.
-
-    It can if its predecessor has only just joined, because the store saw that session alive then.
-    Under contention these probes would be a third of all requests, and would delay the holder's
-    end. The first few waiters always probe, because the next grant depends on them.
-    """
-    for predecessor, ticket in pairwise(record.queue[LONG_QUEUE - 1 :]):
-        if ticket.id == ticket_id and abs(state.clock.wall() - predecessor.asked) < TRUST_PERIOD:
-            return watched(record, ticket_id)
-    return NO_SESSIONS
 
 
 def _wait_for_wakeup(

@@ -9,11 +9,6 @@ An append wakes no client. So if a ticket (a waiter's entry) leaves this way, th
 still watches that ticket's session for expiry. The next commit wakes these waiters (`unnotified`).
 A client that appends and finds any of them sends that commit itself; if that commit conflicts,
 the later writer has the same duty.
-
-**Kept joins.** On a busy VM, a waiter often joins between a job's grant and its end, and the end
-would conflict. If the store offers `distjob.store.Keep`, newcomers append (`joins_by_append`), and
-the end keeps the joins that it has not seen as the tail of its record. Their waiters are not woken,
-so the end may do this only if it changes nothing for them (`joins_to_keep`).
 """
 
 from __future__ import annotations
@@ -24,16 +19,11 @@ from itertools import pairwise
 
 import msgspec
 
-from distjob.rules.jobs import Job
 from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
 from distjob.rules.ticket import Ticket
-from distjob.rules.wakeups import watched_by_newcomer
-from distjob.store import Keep
 
-SHORT_TAIL = 16
-"""From this number of entries on, a newcomer tries a commit first, which packs them."""
-_LEAVE, _ASYNC = b'"leave"', b'"async"'
-"""Text in each entry that leaves, or that requests an async job. Other entries may have it, too."""
+_LEAVE = b'"leave"'
+"""Text in each entry that leaves. Other entries may have it, too."""
 
 
 class _Entry(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True):
@@ -74,44 +64,9 @@ def log_entry_for(old: JobRecord, new: JobRecord, author: str) -> bytes | None:
     return _encode_entry(_Entry(leave=tuple(ticket.id for ticket in leaving)))
 
 
-def joins_by_append(old: JobRecord, new: JobRecord, value: bytes | None) -> bool:
-    """Return whether ``new`` adds a waiter to ``old`` whose join the next end will probably keep.
-
-    ``value`` is the stored form of ``old``. The first waiter commits instead, which notifies the
-    holder: an end that knows of no waiter frees its slot, and can keep no join.
-    """
-    if len(new.queue) <= len(old.queue) or not (old.sync or old.agent):
-        return False
-    tail = _tail_of(value)
-    return (
-        tail.count(b"\n") < min(len(old.queue), SHORT_TAIL)
-        and new.queue[-1].job is not Job.ASYNC
-        and not has_leaves(tail)
-    )
-
-
-def joins_to_keep(old: JobRecord, new: JobRecord, value: bytes | None) -> Keep | None:
-    """Return the unseen entries that the end from ``old`` to ``new`` may keep; None if none.
-
-    ``value`` is the stored form of ``old``. A waiter that was blocked in ``old`` must still be
-    blocked, and must watch the same sessions. One that was not blocked commits its own grant.
-
-    An unseen leave is not kept, because the end may have granted that ticket its job. Nor is a
-    request for an async job, which can start together with a sync job; see `JobRecord.promote`.
-    """
-    frees_slot = (old.sync and not new.sync) or (old.agent and not new.agent)
-    if frees_slot or (old.async_ and old.async_ != new.async_):
-        return None
-    if watched_by_newcomer(old) != watched_by_newcomer(new):
-        return None
-    # `fold` ignores a join beyond the limit, whose caller is refused. It must not be revived.
-    return Keep(_tail_of(value), (_LEAVE, _ASYNC), MAX_QUEUE_LENGTH - len(old.queue))
-
-
-def _tail_of(value: bytes | None) -> bytes:
-    """Return the log entries of a stored value, each with the line feed that precedes it."""
-    _, newline, entries = (value or b"").partition(b"\n")
-    return newline + entries
+def count_entries(value: bytes | None) -> int:
+    """Return the number of log entries in a stored value."""
+    return value.count(b"\n") if value else 0
 
 
 def committed_at(tail: bytes) -> int:

@@ -43,11 +43,6 @@ def watched(record: JobRecord, ticket_id: str) -> frozenset[str]:
     return frozenset()
 
 
-def watched_by_newcomer(record: JobRecord) -> frozenset[str]:
-    """Return the sessions that a waiter must watch if it joins the queue now."""
-    return _targets(record, record.queue[-1] if record.queue else None)
-
-
 def affected_waiters(old: JobRecord, new: JobRecord) -> Iterator[Ticket]:
     """Yield the waiters of ``old`` that are granted in ``new``, or must watch other sessions."""
     if not old.queue:

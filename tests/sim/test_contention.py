@@ -17,7 +17,6 @@ from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Append, Commit, Effect, Op, Read, Wait, perform
 from distjob.rules.codec import decode
 from distjob.rules.jobs import Job
-from distjob.store import Reply, Stale
 from distjob.testing.sim import workload
 from distjob.testing.sim.machine import Machine, Task
 from distjob.testing.sim.network import Network, Request
@@ -148,34 +147,6 @@ def test_no_client_starves_under_contention(
     grants = start_contenders(world, client_count, rounds, hold)
     world.run_until(1000.0, lambda: workload.all_workers_done(world))
     assert len(grants) == client_count * rounds
-    round_time = (grants[-1].granted_at - grants[0].granted_at) / (len(grants) - 1) * client_count
-    assert max(grant.granted_at - grant.requested_at for grant in grants) <= 1.5 * round_time
-
-
-@pytest.mark.parametrize(("speed", "seed"), [("near", 1)])
-@pytest.mark.parametrize("keeps_entries", [True, False])
-def test_newcomers_refuse_few_ends_only_if_the_store_keeps_entries(
-    world: RandomSimulation, monkeypatch: pytest.MonkeyPatch, keeps_entries: bool
-) -> None:
-    """Clients pause between jobs, so they join the queue while another one holds the job."""
-    client_count, rounds = 20, 10
-    grants = start_contenders(world, client_count, rounds, hold=0.002, max_pause=0.02)
-    for machine in world.machines:
-        machine.state.keeps_entries = keeps_entries
-    refused, commit = set[str](), world.server.commit
-
-    def counted(vm: str, expected: int, value: bytes | None, author: str, wake: Any) -> Reply:
-        reply = commit(vm, expected, value, author, wake)
-        holder = isinstance(reply, Stale) and decode(vm, reply.version, reply.value).sync
-        if holder and holder.ticket.session == author:
-            refused.add(holder.ticket.id)
-        return reply
-
-    monkeypatch.setattr(world.server, "commit", counted)
-    world.run_until(1000.0, lambda: workload.all_workers_done(world))
-    assert len(grants) == client_count * rounds
-    share = len(refused) / len(grants)
-    assert share < 0.05 if keeps_entries else share > 0.25
     round_time = (grants[-1].granted_at - grants[0].granted_at) / (len(grants) - 1) * client_count
     assert max(grant.granted_at - grant.requested_at for grant in grants) <= 1.5 * round_time
 

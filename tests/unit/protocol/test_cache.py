@@ -15,7 +15,7 @@ from distjob.protocol.effects import Commit, Receive, Remaining
 from distjob.protocol.state import IDLE, ClientState, Session, Snapshot
 from distjob.protocol.state.cache import MAX_ENTRIES, MAX_RECORD_AGE, LivenessCache, RecordCache
 from distjob.protocol.update import LONG_QUEUE, update_record
-from distjob.protocol.wait import TRUST_PERIOD, dispatch, wait_in_queue
+from distjob.protocol.wait import FIRST_PROBE_DELAY, dispatch, wait_in_queue
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 from distjob.store import ABSENT, Ended, Event, Missed
@@ -130,18 +130,17 @@ def test_ended_or_missed_event_invalidates_cached_liveness(clock: Clock, event: 
 
 
 @pytest.mark.parametrize(
-    ("waiters_ahead", "joined_ago", "probes_at_once"),
-    [(LONG_QUEUE, 0.1, False), (LONG_QUEUE - 1, 0.1, True), (LONG_QUEUE, 1.0, True)],
+    ("waiters_ahead", "probes_at_once"),
+    [(LONG_QUEUE, False), (LONG_QUEUE - 1, True)],
 )
-def test_waiter_in_a_long_queue_delays_probing_a_predecessor_that_just_joined(
-    clock: Clock, waiters_ahead: int, joined_ago: float, probes_at_once: bool
+def test_waiter_in_a_long_queue_delays_its_first_probe(
+    clock: Clock, waiters_ahead: int, probes_at_once: bool
 ) -> None:
     state, session, busy = client_with_busy_vm(clock)
     record, own_ticket = busy.record, new_ticket(state, session, MODIFY)
     other_session = Session("before", state.ttl, clock.now)
     for ticket in (
-        # The last argument is the wall time of the request; the wall clock is now at 0.
-        *(MODIFY.ticket(other_session, state.owner, -joined_ago) for _ in range(waiters_ahead)),
+        *(MODIFY.ticket(other_session, state.owner, 0.0) for _ in range(waiters_ahead)),
         own_ticket,
     ):
         record = record.request(ticket, wall=0.0)[1]
@@ -149,8 +148,8 @@ def test_waiter_in_a_long_queue_delays_probing_a_predecessor_that_just_joined(
     waiting = wait_in_queue(state, session, "vm", own_ticket.id, snapshot, deadline=clock.now + 30)
     effect = next(waiting)
     if not probes_at_once:
-        assert effect == Receive("mine", TRUST_PERIOD)
-        clock.now += TRUST_PERIOD
+        assert effect == Receive("mine", FIRST_PROBE_DELAY)
+        clock.now += FIRST_PROBE_DELAY
         effect = waiting.send([])
     assert effect == Remaining(frozenset({"before"}))
 

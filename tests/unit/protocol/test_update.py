@@ -19,10 +19,17 @@ from distjob.errors import BackendUnavailable, OutcomeUnknown, RecordError
 from distjob.protocol.begin import JobSpec, begin, new_ticket
 from distjob.protocol.effects import Append, Commit, Op, Read, Settle, Wait
 from distjob.protocol.state import ClientState, Session, Snapshot
-from distjob.protocol.update import MAX_DROPPED_WAKEUPS, UpdateResult, update_record
+from distjob.protocol.update import (
+    LONG_QUEUE,
+    MAX_DROPPED_WAKEUPS,
+    PACK_INTERVAL,
+    UpdateResult,
+    update_record,
+)
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
 from distjob.rules.record import JobRecord
+from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import Verdict
 from distjob.store import ABSENT, Committed, Gone, Stale, Versioned
 from support.state import client_state
@@ -106,47 +113,26 @@ def test_request_is_appended_after_two_conflicts(state: ClientState, clock: Cloc
 
 
 @pytest.mark.parametrize(
-    ("seconds_earlier", "expected_effect"), [(0.001, Append), (1.0, Commit), (-1.0, Commit)]
+    ("waiters", "entries", "expected_effect"),
+    [
+        (LONG_QUEUE - 1, 0, Commit),
+        (LONG_QUEUE, 0, Append),
+        (LONG_QUEUE, PACK_INTERVAL - 1, Commit),
+        (LONG_QUEUE, PACK_INTERVAL, Append),
+    ],
 )
-def test_request_is_appended_after_one_conflict_with_a_simultaneous_request(
-    state: ClientState, clock: Clock, seconds_earlier: float, expected_effect: type
+def test_long_queue_is_joined_by_append_after_one_conflict_unless_it_is_time_to_pack(
+    state: ClientState, clock: Clock, waiters: int, entries: int, expected_effect: type
 ) -> None:
-    """If the other request is older, or the clocks differ, a commit is used, which notifies the
-    holder.
-    """
-    clock.wall_time = 50.0
     store = ContendedStore(state, clock)
-    clock.wall_time -= seconds_earlier
-    store.join()
-    clock.wall_time = 50.002
-    assert isinstance(store.op.send(Stale(store.version, store.value)), expected_effect)
-
-
-@pytest.mark.parametrize(("held_for", "expected_effect"), [(0.01, Append), (5.0, Commit)])
-def test_long_queue_is_joined_by_append_only_while_it_moves(
-    state: ClientState, clock: Clock, held_for: float, expected_effect: type
-) -> None:
-    """A commit compacts the queue: a log entry takes three times as many bytes."""
-    clock.wall_time = held_for
-    store = ContendedStore(state, clock)
-    for _ in range(10):
+    for _ in range(waiters):
         store.join()
-    store.conflict()
-    assert isinstance(store.effect, expected_effect)
-
-
-@pytest.mark.parametrize(("held_for", "expected_effect"), [(0.0001, Append), (0.002, Commit)])
-def test_only_waiter_commits_if_the_grant_is_a_round_trip_old(
-    state: ClientState, clock: Clock, held_for: float, expected_effect: type
-) -> None:
-    """The commit notifies the holder, whose end would otherwise conflict.
-
-    That conflict would nearly double the time of the handover.
-    """
-    clock.wall_time = held_for
-    store = ContendedStore(state, clock)
-    clock.wall_time += 0.002
-    assert isinstance(store.op.send(Stale(store.version, store.value)), expected_effect)
+    record, value = decode("vm", store.version, store.value), store.value
+    for _ in range(entries):
+        ticket = new_ticket(state, store.other_session, JobSpec("x", job=Job.MODIFY))
+        entry = log_entry_for(record, record.request(ticket, wall=0.0)[1], "others")
+        value = appended(value, store.version, entry)
+    assert isinstance(store.op.send(Stale(store.version + entries, value)), expected_effect)
 
 
 def test_request_is_never_appended_if_max_queued_is_set(state: ClientState, clock: Clock) -> None:
