@@ -3,8 +3,8 @@
 distjob speaks gRPC itself instead of through grpcio, whose C threads make child processes abort or
 hang after a fork. `distjob_etcd.client.supplied` adapts the grpcio channels that a user supplies.
 
-A request is sent again only if it was certainly not processed: on a new connection if the old one
-refused it, or alone if etcd rejected its group.
+A request is started again only if it has not left this client, or if etcd itself has rejected its
+group.
 
 After a request has timed out, all connections to the member are retired, so that the next request
 resolves the name, reads the TLS files and connects again. Other requests in flight keep their own

@@ -161,6 +161,7 @@ class Cluster:
         deadline = deadline or self.deadline()
         untried, token_renewed, retried = len(self.members), False, False
         failures: list[tuple[Member, Failure]] = []
+        in_doubt = False  # whether any attempt may have been applied
         while True:
             member, token, known = self.members[self._index], self._token, self.revision
             remaining = max(deadline - self.world.monotonic(), _MIN_TIMEOUT)
@@ -182,6 +183,7 @@ class Cluster:
                     return response
                 continue
             failure = response
+            in_doubt |= change and sent and not failure.unchanged
             if (
                 sent
                 and failure.stale_token
@@ -196,7 +198,7 @@ class Cluster:
                 self.fail_over(member)
                 failures.append((member, failure))
                 untried -= 1
-                safe_to_resend = not sent or idempotent or failure.unchanged
+                safe_to_resend = idempotent or not in_doubt
                 if (
                     safe_to_resend
                     and untried > 0
@@ -209,7 +211,9 @@ class Cluster:
                     continue
             if failure.before_send:
                 member, failure = _most_specific(failures)
-            raise failure.fault(member.name, change=change and sent, prefix=self.prefix)
+            fault = failure.fault(member.name, change=change, prefix=self.prefix)
+            fault.made = "unknown" if in_doubt else "no"
+            raise fault
 
     def current(self) -> tuple[Member, Metadata]:
         """Return the current member and the metadata for opening a stream to it."""

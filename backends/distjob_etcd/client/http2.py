@@ -85,7 +85,7 @@ class Listener(Protocol):
         """Handle the end of a stream: the response is complete, or the server has ``reset`` it."""
 
     def on_goaway(self, last_stream_id: int) -> None:
-        """Handle a shutdown of the server, which processes no stream after ``last_stream_id``."""
+        """Handle a shutdown of the server, which answers no stream after ``last_stream_id``."""
 
 
 class _Stream:

@@ -1,12 +1,9 @@
 """gRPC calls on one HTTP/2 connection, without I/O: bytes go in, bytes and results come out.
 
 `distjob_etcd.client.http2` implements HTTP/2. This module adds gRPC's status, a queue for calls
-that wait for a stream, and the rule that decides whether a failed call was sent. A call is reported
-as unsent in exactly three cases (RFC 9113, section 8.7):
-
-- No stream was opened for it.
-- The server reset its stream with REFUSED_STREAM.
-- The server's GOAWAY frame names an earlier stream as the last one that it may have processed.
+that wait for a stream, and the rule that decides whether a failed call was sent: **a call is unsent
+only if no stream was opened for it.** By RFC 9113, REFUSED_STREAM and GOAWAY also prove that a
+request was not processed. But HAProxy refuses streams whose requests it has already forwarded.
 
 No PING is ever sent, so etcd's limit on keep-alive pings does not apply. Renewals keep the
 connection in use, and their timeouts detect a dead one.
@@ -171,8 +168,6 @@ class Wire:
         self._sending.pop(stream_id, None)
         if reset is None:
             call.deliver(_result(call))
-        elif reset is ErrorCode.REFUSED_STREAM and not call.response_headers:
-            call.deliver(BUSY)
         else:
             call.deliver(Failure(Code.UNAVAILABLE, f"the server reset the stream ({reset.name})"))
 
@@ -181,7 +176,7 @@ class Wire:
         for call in list(self._active.values()):
             if call.stream_id > last_stream_id and not call.response_headers:
                 self.cancel(call)
-                call.deliver(REFUSED)
+                call.deliver(Failure(Code.UNAVAILABLE, "the server is closing the connection"))
 
 
 def _result(call: Call) -> bytes | Failure:

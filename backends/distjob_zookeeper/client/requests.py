@@ -178,20 +178,15 @@ class Requester:
         )
         if not all(result.ready() for result in results) and transport.last_read_at < sent_at:
             transport.abort()
-        values: list[Any] = []
         try:
-            for result in results:
-                # the results before an error are needed below
-                values.append(_value_of(result))  # noqa: PERF401
+            return [_value_of(result) for result in results]
         except faults.ERRORS as error:
             fault = faults.to_fault(
                 error, self.where, self._last_warning(), self.timeout, change=change
             )
-            if change and values:  # the earlier requests may have been applied
-                # `made` says whether the write was applied: "no", or "unknown" if it may have been.
+            if change and len(results) > 1:  # the other requests may have been applied
                 fault.made = "unknown"
             raise fault from error
-        return values
 
     def send(self, request: Request, on_ready: Callable[[RequestResult], object]) -> RequestResult:
         """Send a request without waiting. ``on_ready`` gets its result, in kazoo's thread."""

@@ -82,7 +82,7 @@ def test_call_that_its_caller_has_claimed_is_never_sent() -> None:
     assert peer.streams(events.RequestReceived) == [first.stream_id, last.stream_id]
 
 
-def test_goaway_refuses_later_streams_and_lets_earlier_ones_finish() -> None:
+def test_goaway_leaves_later_streams_in_doubt_and_lets_earlier_ones_finish() -> None:
     peer = Peer()
     peer.start("watch", None)
     early = peer.start("early")
@@ -93,18 +93,21 @@ def test_goaway_refuses_later_streams_and_lets_earlier_ones_finish() -> None:
     peer.start("new")
     assert not peer.wire.finished
     peer.reply(early, framed(b"!"))
-    assert peer.results == {"watch": [ENDED], "early": [b"!"], "late": [REFUSED], "new": [REFUSED]}
+    [late] = peer.results.pop("late")
+    assert isinstance(late, Failure)
+    assert late.disconnected
+    assert peer.results == {"watch": [ENDED], "early": [b"!"], "new": [REFUSED]}
     assert peer.wire.finished
 
 
 @pytest.mark.parametrize("code", list(ErrorCodes))
-def test_reset_means_unsent_only_with_refused_stream(code: ErrorCodes) -> None:
+def test_reset_leaves_the_call_in_doubt(code: ErrorCodes) -> None:
     peer = Peer()
     peer.server.reset_stream(peer.start("call").stream_id, code)
     peer.exchange()
     [failure] = peer.results["call"]
     assert isinstance(failure, Failure)
-    assert failure.unchanged == (code is ErrorCodes.REFUSED_STREAM)
+    assert not failure.unchanged
 
 
 @pytest.mark.parametrize(
@@ -218,11 +221,12 @@ def test_stream_of_a_group_is_reset_when_its_last_member_is_cancelled() -> None:
     assert (peer.streams(events.StreamReset), peer.wire.finished) == ([last.stream_id], True)
 
 
-def test_goaway_refuses_all_members_of_a_later_group() -> None:
+def test_goaway_leaves_all_members_of_a_later_group_in_doubt() -> None:
     peer = Peer()
     start_group(peer, "first", "last")
     peer.wire.receive_data(goaway(0))
-    assert peer.results == {"first": [REFUSED], "last": [REFUSED]}
+    [first], [last] = peer.results.values()
+    assert all(isinstance(failure, Failure) and failure.disconnected for failure in (first, last))
     assert peer.wire.finished
 
 

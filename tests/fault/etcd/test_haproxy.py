@@ -1,0 +1,103 @@
+"""Jobs behind HAProxy in ``mode http``, whose connection to etcd breaks during a write.
+
+HAProxy then resets the client's stream with REFUSED_STREAM, although it has forwarded the request.
+"""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from distjob import Client, Job
+from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.sync_adapter import ProxyClient
+from distjob_etcd import EtcdRecipe
+from support.backends.etcd import open_async_etcd, open_etcd
+from support.servers import EtcdNode
+from support.servers.machine import free_port
+from support.servers.plan import skip_missing
+from support.wait import until
+
+pytestmark = pytest.mark.second_tier
+
+TTL = 60.0
+VM = "vm-1"
+WRITE = b"/vm/vm-1/value"
+"""A read does not contain this key, because it names only the range of the VM's keys."""
+CONFIG = """\
+defaults
+  mode http
+  timeout connect 5s
+  timeout client 60s
+  timeout server 60s
+listen etcd
+  bind 127.0.0.1:{port} proto h2
+  server member {server} proto h2
+"""
+
+
+def listens(port: int) -> bool:
+    with socket.socket() as sock:
+        return sock.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.fixture
+def haproxy(proxy: Proxy, tmp_path: Path) -> Iterator[str]:
+    """Yield the address of a HAProxy that reaches etcd through ``proxy``."""
+    program = shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")
+    port, config = free_port(), tmp_path / "haproxy.cfg"
+    config.write_text(CONFIG.format(port=port, server=proxy.address))
+    command = [program or skip_missing("haproxy is not installed"), "-db", "-f", str(config)]
+    with subprocess.Popen(command) as process:
+        try:
+            until(lambda: listens(port))
+            yield f"127.0.0.1:{port}"
+        finally:
+            process.kill()
+
+
+def channel_without_retries(module: Any, name: str) -> Any:
+    return module.insecure_channel(name, [("grpc.enable_retries", 0)])
+
+
+@pytest.fixture(params=["blocking", "asyncio", "grpcio"])
+def client(request: pytest.FixtureRequest, haproxy: str, fresh_namespace: str) -> Iterator[Any]:
+    make = channel_without_retries if request.param == "grpcio" else None
+    arguments = EtcdRecipe(endpoints=(haproxy,), make=make), fresh_namespace, TTL
+    if request.param == "asyncio":
+        client: Any = ProxyClient(partial(open_async_etcd, *arguments), ttl=TTL)
+    else:
+        client = Client(open_etcd(*arguments), ttl=TTL)
+    with client:
+        yield client
+
+
+def test_end_succeeds_if_its_reply_is_lost(client: Any, proxy: Proxy) -> None:
+    lease = client.begin(VM, Job.MODIFY)
+    proxy.drop_next_reply(to=WRITE)
+    lease.end()
+    assert proxy.dropped.is_set()
+    assert client.status(VM).idle
+
+
+def test_delayed_begin_is_not_applied_after_the_job_has_ended(
+    client: Any, proxy: Proxy, etcd_server: EtcdNode
+) -> None:
+    proxy.hold_next_request(holding=WRITE)
+    with ThreadPoolExecutor(1) as pool:
+        begin = pool.submit(client.begin, VM, Job.MODIFY)
+        assert proxy.holding.wait(TTL)
+        proxy.cut()
+        begin.result().end()
+    before = int(etcd_server.status()["raftAppliedIndex"])
+    proxy.release()
+    until(lambda: int(etcd_server.status()["raftAppliedIndex"]) > before)
+    assert client.status(VM).idle
