@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeAlias
 
 from distjob import clock
 from distjob.errors import BadRequest
-from distjob.validation import parse_duration
+from distjob.validation import check_not_months, parse_duration
 
 TimeLike: TypeAlias = str | float | datetime | date | timedelta
 """A time as text, as seconds since the epoch, as a datetime or date, or as the time before now."""
@@ -113,6 +113,7 @@ def parse_period(
 def _parse(value: object, now: float, zone: tzinfo | None = None) -> Period:
     match value:
         case str():
+            check_not_months(value)
             return _parse_text(value.strip().lower(), now, zone)
         case datetime():
             moment = value.timestamp()

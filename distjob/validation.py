@@ -157,6 +157,16 @@ def parse_duration(text: str) -> float:
     return sum(float(number) * _UNITS[unit] for number, unit in re.findall(_NUMBER_WITH_UNIT, text))
 
 
+def check_not_months(text: str) -> None:
+    """Refuse a duration such as ``6M``, in a place where months are as plausible as minutes.
+
+    Raises:
+        ValueError: The unit is ambiguous. The message does not include ``text``.
+    """
+    if re.search(r"\d\s*M(?![A-Za-z])", text) and "h" not in text.lower():
+        raise ValueError("the unit M could mean minutes or months; write for example 6min or 180d")
+
+
 def check_wait(seconds: object) -> float:
     """Return a timeout in seconds. Raise BadRequest unless it is between 0 and one year."""
     return _check_duration("wait", seconds, 0.0, MAX_WAIT)

@@ -27,6 +27,7 @@ from distjob.config.field_types import (
     find_struct,
     is_duration,
     is_relative_to_settings,
+    is_retention,
     is_text_list,
     item_type,
     list_separator,
@@ -36,7 +37,7 @@ from distjob.config.field_types import (
 from distjob.config.tree import Node, Source, child_path
 from distjob.errors import ConfigError
 from distjob.redact import HIDDEN, is_secret, redacted
-from distjob.validation import parse_duration, suggestion
+from distjob.validation import check_not_months, parse_duration, suggestion
 
 log = logging.getLogger("distjob")
 FILE_SUFFIX = "_file"
@@ -106,6 +107,8 @@ class Builder:
             return self._convert(node, text, annotation, path)
         if is_text_list(annotation):
             value = self._split_at_commas(node, item_type(allowed, list, 0), path)
+        elif is_retention(annotation):
+            value = self._retention(node, path)
         elif is_duration(annotation):
             value = _seconds(value)
         if (struct := find_struct(allowed)) and (
@@ -164,6 +167,18 @@ class Builder:
         except (ValueError, TypeError, ConfigError) as error:
             message = self._scrub(str(error))
         raise self._source.error(path, line, message)
+
+    def _retention(self, node: Node, path: str) -> Any:
+        """Return a retention time in seconds. A misread unit would delete data for good."""
+        try:
+            check_not_months(node.value if isinstance(node.value, str) else "")
+        except ValueError as error:
+            raise self._source.error(path, node.line, str(error)) from None
+        seconds = _seconds(node.value)
+        if type(seconds) in (int, float) and 1 <= seconds < 3600:
+            message = "is less than an hour: a plain number is seconds, m is minutes, and d is days"
+            log.warning("%s", self._source.error(path, node.line, message))
+        return seconds
 
     def _split_at_commas(self, node: Node, item: Any, path: str) -> Any:
         """Return the value of a list of text, with ``a,b`` read as two items.

@@ -71,6 +71,14 @@ def is_duration(annotation: Any) -> bool:
     return float in union_members(annotation) and not accepts_text(annotation)
 
 
+def is_retention(annotation: Any) -> bool:
+    """Return whether the field is the time after which data is deleted, usually days or months.
+
+    A field declares this with ``Meta(extra={"retention": True})``.
+    """
+    return bool(_meta_extra(annotation, "retention"))
+
+
 def is_text_list(annotation: Any) -> bool:
     """Return whether the type is a list of text, which may also be written with commas."""
     item = item_type(union_members(annotation), list, 0)

@@ -34,7 +34,13 @@ class HistorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         int, msgspec.Meta(ge=1, le=MAX_KEEP, description="Number of entries to keep per VM.")
     ] = 200
     max_age: Annotated[
-        float, msgspec.Meta(ge=1, le=1e9, description="Seconds after which an entry is removed.")
+        float,
+        msgspec.Meta(
+            ge=1,
+            le=1e9,
+            description="Seconds after which an entry is removed.",
+            extra={"retention": True},
+        ),
     ] = 30 * 86_400.0
     queries: Annotated[bool, msgspec.Meta(description="Whether to record query jobs.")] = True
 

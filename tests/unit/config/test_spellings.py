@@ -6,9 +6,10 @@ import jsonschema
 import pytest
 import yaml
 
-from distjob import ConfigError
+from distjob import BadRequest, ConfigError
 from distjob.config import json_schema, load
 from distjob.config.dump import as_yaml
+from distjob.times import parse_time
 
 
 def nested(path, value):
@@ -115,3 +116,26 @@ def test_password_file_that_is_probably_wrong_causes_a_warning(tmp_path, caplog,
 def test_no_break_space_after_a_key_is_named_in_the_error(write):
     with pytest.raises(ConfigError, match=r"U\+00A0: replace it"):
         load(write("namespace:\xa0prod\ncontroller: a\n"))
+
+
+@pytest.mark.parametrize("text", ["6M", "6 M", "1.5M", "6M 2d", "1d6M"])
+def test_an_age_that_could_be_in_months_is_refused(text):
+    with pytest.raises(ConfigError, match=r"history\.max_age: .*minutes or months.*180d"):
+        load({"history": {"max_age": text}})
+    with pytest.raises(BadRequest, match="minutes or months"):
+        parse_time(f"{text} ago")
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("1H30M", 5400), ("90MIN", 5400), ("180D", 180 * 86_400), ("90m", 5400)]
+)
+def test_an_unambiguous_age_is_accepted(text, seconds, caplog):
+    assert load({"history": {"max_age": text}}).history.max_age == seconds
+    assert parse_time(text, now=1e9).start == 1e9 - seconds
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("age", [30, "6m"])
+def test_a_very_short_age_is_warned_about(age, caplog):
+    load({"history": {"max_age": age}})
+    assert "history.max_age: is less than an hour" in caplog.text
