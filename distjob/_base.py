@@ -14,9 +14,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 from distjob.drivers.arguments import check_callback
-from distjob.errors import BadRequest
+from distjob.errors import BadRequest, JobCancelled, LeaseLost
 from distjob.protocol import async_job as async_job_ops
 from distjob.protocol import lease as lease_ops
+from distjob.protocol.bound import STORE_ERRORS
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.protocol.status import VMStatus
@@ -32,6 +33,18 @@ from distjob.store import Guarantees
 
 T = TypeVar("T")
 log = logging.getLogger("distjob")
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Return whether ``error`` means that the owner is being stopped, or that the store has failed.
+
+    Such an error does not show that the work of a job is over.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_interruption, error.exceptions))
+    if not isinstance(error, Exception):  # SystemExit, KeyboardInterrupt, CancelledError
+        return True
+    return isinstance(error, (JobCancelled, LeaseLost, *STORE_ERRORS))
 
 
 class RunnerLike(Protocol):
@@ -86,8 +99,25 @@ class BaseLease:
             self._held.limited.note_interrupted(self._held)
 
     def _note_failure(self, error: BaseException) -> None:
-        """Make the hooks and the history report that the job's work has failed with ``error``."""
-        self._held.error = type(error).__name__
+        """Record that ``error`` leaves the job's block, and decide whether to detach the job.
+
+        The hooks and the history report the error. `HeldJob.detaches` is the decision.
+        """
+        held = self._held
+        held.error = type(error).__name__
+        if held.detaches_on_error is not None:
+            held.detaches = held.detaches_on_error
+        else:  # until now, `detaches` is true for an adopted job
+            held.detaches = (held.may_orphan or held.detaches) and is_interruption(error)
+        if held.detaches and not self.lost:
+            log.warning(
+                "%s: detaching %s (token %d) after %s, because its work may continue."
+                " Adopt or discard it",
+                subject(held.vm),
+                self.job,
+                self.token,
+                held.error,
+            )
 
     def _renew_every(self, seconds: float) -> None:
         """Renew the session more often, for a holder that must stop well before its deadline."""
@@ -410,10 +440,6 @@ class BaseLeases(Mapping[str, L], Generic[L]):
         """Schedule the end of all jobs that are still held, after `end` failed part-way."""
         for lease in self._leases.values():
             lease._finish_in_background(detach=lease._held.detaches)  # noqa: SLF001
-
-    def _note_failure(self, error: BaseException) -> None:
-        for lease in self._not_ended():
-            lease._note_failure(error)  # noqa: SLF001
 
     def _not_ended(self) -> list[L]:
         return [lease for lease in self._leases.values() if not lease.ended]

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from os import PathLike
 from types import TracebackType
-from typing import Any, Never, Self, cast
+from typing import Any, Literal, Never, Self, cast
 
 from distjob import clock
 from distjob._base import BaseClient, drop_unreturned, merge_placements, merge_statuses
@@ -267,6 +267,7 @@ class Client(BaseClient):
         *,
         mask: Iterable[JobLike] | None = None,
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
+        on_error: Literal["end", "detach"] = "end",
         api: str = "",
         labels: Mapping[str, str] | None = None,
         limits: Limits | None = None,
@@ -289,7 +290,9 @@ class Client(BaseClient):
                 later with `AsyncJobLease.allow`.
             on_owner_loss: What happens if this client dies or closes, or if ``hold`` expires.
                 "release" ends the job. "orphan" keeps the job and its mask until a controller calls
-                `adopt` or `discard`.
+                `adopt` or `discard`. It also does so if the ``with`` block is left because the
+                owner is being stopped or the store has failed; see `AsyncJobLease`.
+            on_error: "detach" detaches the job if any exception leaves the ``with`` block.
             api: A description of your operation, as for `begin`.
             labels: Texts that describe the job, as for `begin`.
             limits: The resources in which the job needs a place, as for `begin`. The places stay
@@ -305,7 +308,9 @@ class Client(BaseClient):
             DistjobError: Any error of `begin`. The job is not held.
         """
         lease = AsyncJobLease(self._router.route(vm).runner, self)
-        spec = arguments.async_spec(vm, kind, mask, on_owner_loss, api, labels=labels)
+        spec = arguments.async_spec(
+            vm, kind, mask, on_owner_loss, api, labels=labels, on_error=on_error
+        )
         if limits is not None:
             leases = self._begin_parts([Part(check_vm(vm), spec)], wait, hold, cancel, limits)
             return cast("AsyncJobLease", leases[vm])
@@ -392,7 +397,13 @@ class Client(BaseClient):
     # -- jobs of other controllers -----------------------------------------------------------------
 
     def adopt(
-        self, vm: str, kind: AsyncJobLike, *, ticket: str | None = None, api: str = ""
+        self,
+        vm: str,
+        kind: AsyncJobLike,
+        *,
+        ticket: str | None = None,
+        on_error: Literal["end", "detach"] = "end",
+        api: str = "",
     ) -> AsyncJobLease:
         """Take over an async job that was detached or whose owner has died.
 
@@ -406,6 +417,8 @@ class Client(BaseClient):
             vm: The VM's name.
             kind: The expected type of the job, an `AsyncJob` or its string value.
             ticket: The expected `JobStatus.ticket` of the job. None accepts any ticket.
+            on_error: "detach" detaches the job if any exception leaves the ``with`` block. By
+                default, only the exceptions that `AsyncJobLease` lists do so.
             api: A description of your operation, as for `begin`.
 
         Returns:
@@ -418,7 +431,7 @@ class Client(BaseClient):
         """
         connection = self._router.route(vm)
         lease = AsyncJobLease(connection.runner, self)
-        spec = arguments.adopt_spec(vm, kind, ticket, api).with_on_granted(lease._attach)
+        spec = arguments.adopt_spec(vm, kind, ticket, api, on_error).with_on_granted(lease._attach)
         return lease._acquire(arguments.adopt(connection.state, vm, spec))
 
     def abort(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Mapping
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease
 from distjob.drivers import arguments
@@ -113,17 +113,19 @@ class Lease(BaseLease):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """End the job unless it was ended. An exception from the block is never replaced."""
+        """End the job, or detach it as `AsyncJobLease` describes. Never replace an exception."""
         if self.ended:
             return
         if error is None:
             self.end()
             return
         self._note_failure(error)
+        detaches = self._held.detaches
         try:
-            self.end()
+            (cast("AsyncJobLease", self).detach if detaches else self.end)()
         except DistjobError as end_error:
-            error.add_note(f"ending the job also failed: {end_error}")
+            action = "detaching" if detaches else "ending"
+            error.add_note(f"{action} the job also failed: {end_error}")
 
 
 class ResourceLease(Lease, BaseResourceLease):
@@ -141,6 +143,10 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
 
     `Client.begin_async` and `Client.adopt` return it. Do the work in steps with `nested`. Between
     steps, other callers can begin the sync jobs that the mask allows.
+
+    Leaving the block ends the job. But a job that was adopted or has ``on_owner_loss="orphan"`` is
+    detached if the exception is SystemExit, KeyboardInterrupt, a cancellation, LeaseLost or an
+    error of the store. With ``on_error="detach"``, every exception detaches the job.
     """
 
     __slots__ = ()
@@ -232,7 +238,8 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
 
         You can call this as often as you like. At most once a second, it writes to the store and
         waits for the reply. Otherwise it returns immediately, and the client writes the latest
-        value in the background. The libvirt counterpart is ``virDomainGetJobStats``.
+        value in the background. It does the same if the store fails, so an outage raises no error
+        while the job is held. The libvirt counterpart is ``virDomainGetJobStats``.
 
         Args:
             done: The amount of work completed, a finite number of 0 or more.
@@ -241,7 +248,9 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
 
         Raises:
             BadRequest: An argument is invalid.
-            DistjobError: Any other error of `allow`, with the same meaning.
+            LeaseLost: The job was lost.
+            NotOwner: The job was ended.
+            ClientClosed: The client is closed.
         """
         progress, state = arguments.parse_progress(self.vm, done, total, unit), self._runner.state
         self._runner.run(async_job_ops.set_progress(state, self._held, progress, timeout=GRACE))
@@ -298,9 +307,12 @@ class Leases(BaseLeases[Lease]):
             DistjobError: Any error of `Lease.end`. If there are several, LeaseLost takes priority
                 and the others are attached as notes.
         """
-        leases = [self._leases[vm] for vm in sorted(self._leases)]
+        self._release(may_detach=False)
+
+    def _release(self, *, may_detach: bool) -> None:
+        held = [(lease._runner, lease._held) for _, lease in sorted(self._leases.items())]
         try:
-            run_plan(end_many([(lease._runner, lease._held) for lease in leases]))
+            run_plan(end_many(held, may_detach=may_detach))
         except BaseException:
             self._drop()
             raise
@@ -316,13 +328,14 @@ class Leases(BaseLeases[Lease]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """End the remaining jobs. An exception from the block is never replaced."""
+        """End or detach each remaining job, as its own block would. Never replace an exception."""
         if self.ended:
             return
         if error is not None:
-            self._note_failure(error)
+            for lease in self._not_ended():
+                lease._note_failure(error)
         try:
-            self.end()
+            self._release(may_detach=error is not None)
         except DistjobError as end_error:
             if error is None:
                 raise

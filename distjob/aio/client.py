@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, S
 from functools import partial
 from os import PathLike
 from types import TracebackType
-from typing import Any, Never, Self, cast
+from typing import Any, Literal, Never, Self, cast
 
 from distjob import client as blocking
 from distjob import clock
@@ -197,6 +197,7 @@ class AsyncClient(BaseClient):
         *,
         mask: Iterable[JobLike] | None = None,
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
+        on_error: Literal["end", "detach"] = "end",
         api: str = "",
         labels: Mapping[str, str] | None = None,
         limits: Limits | None = None,
@@ -205,7 +206,9 @@ class AsyncClient(BaseClient):
     ) -> AsyncJobLease:
         """Begin an async job, such as a migration, waiting until it is granted."""
         connection = await self._router.route(vm)
-        spec = arguments.async_spec(vm, kind, mask, on_owner_loss, api, labels=labels)
+        spec = arguments.async_spec(
+            vm, kind, mask, on_owner_loss, api, labels=labels, on_error=on_error
+        )
         if limits is not None:
             leases = await self._begin_parts([Part(check_vm(vm), spec)], wait, hold, limits)
             return cast("AsyncJobLease", leases[vm])
@@ -260,12 +263,18 @@ class AsyncClient(BaseClient):
     @returns_opening
     @copy_doc(blocking.Client.adopt)
     async def adopt(
-        self, vm: str, kind: AsyncJobLike, *, ticket: str | None = None, api: str = ""
+        self,
+        vm: str,
+        kind: AsyncJobLike,
+        *,
+        ticket: str | None = None,
+        on_error: Literal["end", "detach"] = "end",
+        api: str = "",
     ) -> AsyncJobLease:
         """Take over an async job that was detached or whose owner has died."""
         connection = await self._router.route(vm)
         lease = AsyncJobLease(connection.runner, self)
-        spec = arguments.adopt_spec(vm, kind, ticket, api).with_on_granted(lease._attach)
+        spec = arguments.adopt_spec(vm, kind, ticket, api, on_error).with_on_granted(lease._attach)
         return await lease._acquire(arguments.adopt(connection.state, vm, spec))
 
     @copy_doc(blocking.Client.abort)

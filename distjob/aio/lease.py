@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Any, Generic, Literal, Protocol, Self, TypeVar, overload
+from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from distjob import lease as blocking
 from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease
@@ -112,17 +112,19 @@ class Lease(BaseLease):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """End the job unless it was ended. An exception from the block is never replaced."""
+        """End the job, or detach it as `AsyncJobLease` describes. Never replace an exception."""
         if self.ended:
             return
         if error is None:
             await self.end()
             return
         self._note_failure(error)
+        detaches = self._held.detaches
         try:
-            await self.end()
+            await (cast("AsyncJobLease", self).detach() if detaches else self.end())
         except DistjobError as end_error:
-            error.add_note(f"ending the job also failed: {end_error}")
+            action = "detaching" if detaches else "ending"
+            error.add_note(f"{action} the job also failed: {end_error}")
 
 
 class ResourceLease(Lease, BaseResourceLease):
@@ -140,6 +142,10 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
 
     `AsyncClient.begin_async` and `AsyncClient.adopt` return it. Do the work in steps with `nested`.
     Between steps, other callers can begin the sync jobs that the mask allows.
+
+    Leaving the block ends the job. But a job that was adopted or has ``on_owner_loss="orphan"`` is
+    detached if the exception is SystemExit, KeyboardInterrupt, a cancellation, LeaseLost or an
+    error of the store. With ``on_error="detach"``, every exception detaches the job.
     """
 
     __slots__ = ()
@@ -215,9 +221,12 @@ class Leases(BaseLeases[Lease]):
     @copy_doc(blocking.Leases.end)
     async def end(self) -> None:
         """End all of the jobs that have not been ended yet."""
-        leases = [self._leases[vm] for vm in sorted(self._leases)]
+        await self._release(may_detach=False)
+
+    async def _release(self, *, may_detach: bool) -> None:
+        held = [(lease._runner, lease._held) for _, lease in sorted(self._leases.items())]
         try:
-            await run_plan(end_many([(lease._runner, lease._held) for lease in leases]))
+            await run_plan(end_many(held, may_detach=may_detach))
         except BaseException:
             self._drop()
             raise
@@ -245,13 +254,14 @@ class Leases(BaseLeases[Lease]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """End the remaining jobs. An exception from the block is never replaced."""
+        """End or detach each remaining job, as its own block would. Never replace an exception."""
         if self.ended:
             return
         if error is not None:
-            self._note_failure(error)
+            for lease in self._not_ended():
+                lease._note_failure(error)
         try:
-            await self.end()
+            await self._release(may_detach=error is not None)
         except DistjobError as end_error:
             if error is None:
                 raise

@@ -198,6 +198,7 @@ def async_spec(
     api: str,
     *,
     labels: object = None,
+    on_error: object = "end",
 ) -> JobSpec:
     """Describe an async job. If ``mask`` is None, the job gets the default mask."""
     kind = parse_enum(AsyncJob, kind, vm)
@@ -209,19 +210,33 @@ def async_spec(
         kind=kind,
         mask=allowed,
         on_owner_loss=policy,
+        detaches_on_error=_detaches_on_error(vm, on_error),
         more=parse_labels(vm, labels),
     )
 
 
-def adopt_spec(vm: str, kind: object, ticket: str | None, api: str) -> JobSpec:
+def adopt_spec(
+    vm: str, kind: object, ticket: str | None, api: str, on_error: object = "end"
+) -> JobSpec:
     """Describe the adoption of an async job.
 
     ``ticket`` becomes ``last_ticket``: adopt only the job whose last owner had this ticket id.
     """
     kind, ticket = parse_enum(AsyncJob, kind, vm), _optional_ticket(vm, ticket)
     return JobSpec(
-        check_label("api", api or kind), job=Job.ASYNC, kind=kind, adopts=True, last_ticket=ticket
+        check_label("api", api or kind),
+        job=Job.ASYNC,
+        kind=kind,
+        adopts=True,
+        last_ticket=ticket,
+        detaches_on_error=_detaches_on_error(vm, on_error),
     )
+
+
+def _detaches_on_error(vm: str, on_error: object) -> bool | None:
+    if on_error not in ("end", "detach"):
+        raise BadRequest(f"VM {vm!r}: on_error must be 'end' or 'detach', got {on_error!r:.60}")
+    return True if on_error == "detach" else None
 
 
 def nested_spec(parent: HeldJob, api: str) -> JobSpec:
@@ -233,8 +248,7 @@ def nested_spec(parent: HeldJob, api: str) -> JobSpec:
         job=Job.ASYNC_NESTED,
         kind=kind,
         parent=parent.ticket.id,
-        hold_until=parent.hold_until,
-        limited=parent.limited,
+        for_job=parent,
     )
 
 

@@ -328,6 +328,9 @@ class _CallRunner:
                 raise
             if await self._await_background(held):
                 await _run_in_thread(held.watch.raise_if_failed)
+        except BaseException as error:
+            tracking.note_error(held, error)
+            raise
         finally:
             if orphans:
                 await _run_steps(tracking.detach_if_unfinished(held))

@@ -481,6 +481,9 @@ class _CallRunner:
                 raise
             if self._await_background(held):
                 held.watch.raise_if_failed()
+        except BaseException as error:
+            tracking.note_error(held, error)
+            raise
         finally:
             if orphans:
                 steps.run(tracking.detach_if_unfinished(held))

@@ -14,6 +14,7 @@ from typing import Any
 
 import libvirt
 
+from distjob._base import is_interruption
 from distjob.errors import DistjobError, WrongHost
 from distjob.libvirt.evidence import State, is_migration, unfinished
 from distjob.libvirt.hosts import LEFT_BY_MIGRATION, host_in_uri, host_of, state_of
@@ -195,6 +196,14 @@ def check_adopted(jobs: Any, held: Held) -> Steps[None]:
         if unfinished(lease.kind, lease.labels, seen, placed):
             return
     monitor.outcome_unknown = False
+
+
+def note_error(held: Held, error: BaseException) -> None:
+    """Note that ``error`` leaves the block or the single call that has begun an orphaning job."""
+    if not held.watch.in_block:  # all work is libvirt's, so only `detach_if_unfinished` decides
+        held.long._held.detaches_on_error = False  # noqa: SLF001
+    elif is_interruption(error):
+        held.watch.outcome_unknown = True
 
 
 def detach_if_unfinished(held: Held) -> Steps[None]:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from distjob.errors import LeaseLost, NotOwner, RecordError
+from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnknown, RecordError
 from distjob.protocol.effects import KeepAlive, Op, Wait, perform
 from distjob.protocol.lease import check, not_held_error, release, require_held
 from distjob.protocol.state import ClientState, HeldJob
@@ -89,15 +89,20 @@ def update_job(
 def set_progress(
     state: ClientState, held: HeldJob, progress: Progress, *, timeout: float
 ) -> Op[None]:
-    """Set the job's progress. Raises as `update_job`.
+    """Set the job's progress. Raises only as `require_held`.
 
-    Within `PROGRESS_INTERVAL` of the last write, the value is left for housekeeping to write.
+    Within `PROGRESS_INTERVAL` of the last write, or if the store fails, the value is left for
+    housekeeping to write.
     """
     require_held(state, held)
     state.holdings.queue_progress(held, progress)
     if state.clock.monotonic() >= held.progress_due:
         held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
-        yield from update_job(state, held, timeout=timeout)
+        try:
+            yield from update_job(state, held, timeout=timeout)
+        except (BackendUnavailable, OutcomeUnknown, RecordError):
+            held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
+            require_held(state, held)
 
 
 def flush_progress(state: ClientState) -> Op[None]:

@@ -45,7 +45,7 @@ from distjob.hooks import Begun, Blocker, GaveUp, Refused, TimedOut, Waiting
 from distjob.protocol.bound import remove_stale
 from distjob.protocol.coalesce import CoalesceTimeout
 from distjob.protocol.effects import Op
-from distjob.protocol.state import IDLE, ClientState, HeldJob, Limited, Session, Snapshot
+from distjob.protocol.state import IDLE, ClientState, HeldJob, Session, Snapshot
 from distjob.protocol.state.locks import LockTimeout
 from distjob.protocol.update import (
     GRACE,
@@ -106,12 +106,12 @@ class JobSpec(msgspec.Struct, frozen=True, gc=False):
     """For a place that the caller has waited for before, the wall-clock time of its call."""
     brief: bool = False
     """The call's deadline is later than this request's, so a timeout is not its outcome."""
-    limited: Limited | None = None
-    """For a step, the places of its async job."""
+    for_job: HeldJob | None = None
+    """The async job that this step, or this adoption of a permit, is for."""
+    detaches_on_error: bool | None = None
+    """See `HeldJob.detaches_on_error`."""
     hold: float = math.inf
     """Seconds after the grant at which the job is lost even though its session is alive."""
-    hold_until: float = math.inf
-    """The same limit as a time on the local clock. A step inherits it from its async job."""
     on_granted: Callable[[HeldJob], None] = lambda _: None
     """Hands the job to its lease as soon as it is held, with no yield in between."""
 
@@ -313,10 +313,24 @@ class _Attempt:
                 return (yield from self.acquire())  # the store has lost the grant
             if not self.session.is_valid(state.clock.monotonic()):
                 raise SessionEnded  # the session's deadline has passed, so the job is already lost
-        if state.clock.monotonic() >= self.spec.hold_until:  # this overrides any verdict
-            msg = f"cannot begin a step: the async {self.spec.kind} has reached its hold limit"
-            raise LeaseLost(f"VM {self.vm!r}: {msg}", vm=self.vm)
+        if self.spec.parent and self.spec.for_job is not None:
+            self.check_parent(self.spec.for_job)
         return snapshot
+
+    def check_parent(self, parent: HeldJob) -> None:
+        """Raise `LeaseLost`, whatever the verdict, if the step's async job was lost in the wait.
+
+        Such a job stays in the record a little longer, so the store can still grant its step.
+        """
+        now = self.state.clock.monotonic()
+        if parent.limited is not None and (permit := parent.limited.lost_place(now)):
+            problem = f"has lost its permit in {subject(permit.vm)}"
+        elif now >= parent.hold_until:
+            problem = "has reached its hold limit"
+        else:
+            return
+        msg = f"VM {self.vm!r}: cannot begin a step: the async {self.spec.kind} {problem}"
+        raise LeaseLost(msg, vm=self.vm)
 
     def request(self, *, require_lock: bool = False) -> Op[Snapshot]:
         """Add the ticket to the record and set `verdict`.
@@ -368,6 +382,11 @@ class _Attempt:
         is_place = ticket.job is None and ticket.agent is None
         if self.spec.adopts:
             if self.spec.bound_to is not None:
+                # Another client can adopt the job only after this one has lost it. That client's
+                # adoption of the permit then follows this commit, or makes it stale.
+                job, now = self.spec.for_job, self.state.clock.monotonic()
+                if job is not None and not job.is_valid(now) and not record.owned(ticket.id):
+                    return record, Verdict.WRONG_JOB
                 return adopt_place(record, ticket, self.spec.bound_to)[::-1]
             verdict, new = async_job.adopt(record, ticket, self.spec.last_ticket)
             if new is not record:
@@ -458,9 +477,11 @@ class _Attempt:
         state, spec = self.state, self.spec
         now = state.clock.monotonic()
         held = HeldJob(self.vm, holder, snapshot.record, self.session, now, spec.adopts)
-        held.limited = spec.limited
+        held.detaches_on_error, hold_until = spec.detaches_on_error, now + spec.hold
+        if spec.parent and (parent := spec.for_job) is not None:
+            held.limited, hold_until = parent.limited, min(hold_until, parent.hold_until)
         state.holdings.add(held)
-        if (hold_until := min(spec.hold_until, now + spec.hold)) < math.inf:
+        if hold_until < math.inf:
             state.holdings.set_hold_limit(held, hold_until)
         spec.on_granted(held)
         missed_wakeup = state.cache.pop_early_wakeup(self.vm) > snapshot.version

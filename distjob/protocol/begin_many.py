@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from distjob.errors import BackendUnavailable, DistjobError, JobTimeout, LeaseLost, OutcomeUnknown
 from distjob.protocol import begin, lease
+from distjob.protocol.async_job import detach_job
 from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState, HeldJob
@@ -163,8 +164,10 @@ def _first_lost(held: dict[int, Held[R]]) -> int | None:
     return None
 
 
-def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
+def end_many(held: Sequence[Held[R]], *, may_detach: bool = False) -> Plan[R, None]:
     """End all jobs that have not been ended yet, in reverse order.
+
+    With ``may_detach``, the jobs with `HeldJob.detaches` are detached instead.
 
     An error or a cancellation does not stop the other jobs from ending. Of several errors, the
     first `LeaseLost` is raised, or else the first error, with the others as notes.
@@ -176,8 +179,9 @@ def end_many(held: Sequence[Held[R]]) -> Plan[R, None]:
     try:
         while remaining:
             runner, job = remaining[-1]
+            release = detach_job if may_detach and job.detaches else lease.end
             try:
-                yield runner, lease.end(runner.state, job)
+                yield runner, release(runner.state, job)
             except DistjobError as error:
                 errors.append(error)
             remaining.pop()

@@ -306,7 +306,7 @@ def adopt(state: ClientState, vm: str, spec: JobSpec) -> Op[HeldJob]:
     limited = Limited(binding.resources, bound=True)
     # The place keeps its terms. Those given here only name the request in messages.
     terms = encode_terms(Terms(shared=True), {})
-    place_spec = JobSpec(spec.api, more=terms, adopts=True, bound_to=(vm, binding.job))
+    place_spec = JobSpec(spec.api, more=terms, adopts=True, bound_to=(vm, binding.job), for_job=job)
 
     def adopt_place(shard: ClientState, name: str) -> Op[None]:
         on_granted = partial(limited.add_place, shard)

@@ -74,18 +74,20 @@ def review(state: ClientState) -> Op[None]:
     while holdings.to_review:
         job = holdings.to_review.popleft()
         limited, now = job.limited, state.clock.monotonic()
-        if limited is None or job not in limited.running or job in finishing:
+        if limited is None:
             continue
-        if job in limited.interrupted or holdings.find(job.vm, job.ticket.id) is None:
-            finishing.add(job)
-            yield from perform(Spawn(_finish_in_background(state, job, limited)))
-        elif place := limited.lost_place(now):
-            for held in holdings.by_vm[job.vm]:  # the job and its step
+        if place := limited.lost_place(now):
+            # The job and its step. A step can still run after its job was detached.
+            for held in holdings.by_vm.get(job.vm, ()):
                 if held.limited is limited and not held.ended:
                     # As at a hold limit, the job ends a little later, so that its holder can stop.
                     holdings.set_hold_limit(held, now)
                     reason = f"its place in {subject(place.vm)} was lost"
                     holdings.mark_lost(held, reason, place.loss_cause or "session")
+        is_over = job in limited.interrupted or holdings.find(job.vm, job.ticket.id) is None
+        if is_over and job in limited.running and job not in finishing:
+            finishing.add(job)
+            yield from perform(Spawn(_finish_in_background(state, job, limited)))
 
 
 def _finish_in_background(state: ClientState, job: HeldJob, limited: Limited) -> Op[None]:

@@ -34,6 +34,7 @@ class HeldJob:
         "abort_callbacks",
         "binding",
         "detaches",
+        "detaches_on_error",
         "end_note",
         "ended",
         "error",
@@ -80,6 +81,8 @@ class HeldJob:
         """For the history: what was unusual about the job's end, or empty."""
         self.detaches = adopted
         """Background cleanup detaches the job instead of ending it."""
+        self.detaches_on_error: bool | None = None
+        """Whether an exception in the lease's block detaches the job; None if its type decides."""
         self.hold_until = math.inf
         """The hold limit: when the job is lost even though its session is alive."""
         self.loss_cause: How | None = None

@@ -18,6 +18,7 @@ class Limited:
     """
 
     __slots__ = (
+        "_lost",
         "_watches",
         "beginning",
         "bound",
@@ -46,6 +47,7 @@ class Limited:
         self.interrupted: set[HeldJob] = set()
         """The jobs whose end call has raised, possibly before it could stop tracking them."""
         self._watches: tuple[_Watch, ...] = ()
+        self._lost: HeldJob | None = None
 
     def add_job(self, state: ClientState, job: HeldJob) -> None:
         """Make the lease of ``job`` depend on the places, which are added afterwards."""
@@ -75,8 +77,12 @@ class Limited:
         self.review()
 
     def lost_place(self, now: float) -> HeldJob | None:
-        """Return a place that was lost before it was released, or None."""
-        return next((p for p in self.places if not p.ended and not p.is_valid(now)), None)
+        """Return a place that was lost before it was released, or None. A loss is final."""
+        for place in self.places if self._lost is None else ():
+            if not place.is_valid(now) and not place.ended:  # another thread may set `ended`
+                self._lost = place
+                break
+        return self._lost
 
     @property
     def deadline(self) -> float:

@@ -139,7 +139,7 @@ class AsyncJobWorker(Worker):
             job=Job.ASYNC_NESTED,
             kind=ticket.kind,
             parent=ticket.id,
-            hold_until=parent.held.hold_until,
+            for_job=parent.held,
         )
         wait = self.rng.uniform(0.5, 10.0)
         if self.rng.random() < 0.5:
