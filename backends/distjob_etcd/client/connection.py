@@ -21,6 +21,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 
+from distjob.backend.interrupts import start_thread
 from distjob_etcd.client.dial import READ_SIZE, Dialer, DialError
 from distjob_etcd.client.wire import REFUSED, Wire
 from distjob_etcd.faults import CANCELLED, Code, Failure
@@ -87,7 +88,7 @@ class Connection(ABC):
         """Start dialing. Never raises: a failure becomes the result of the calls."""
         try:
             self._wakeup = _Wakeup()
-            self._thread.start()
+            start_thread(self._thread)
         except (OSError, RuntimeError) as error:
             advice = "raise this process's limits of open files and threads"
             self._end(DialError(f"cannot open a connection ({error})", advice).failure)

@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import TypeAlias
 
+from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.source import Fault
 from distjob.backend.world import now
 from distjob_etcd import rpc_pb2 as rpc
@@ -30,7 +31,7 @@ class Stream(ABC):
         """The reason why the stream ended; None while it is open."""
         self._watch = member.channel.watch(metadata)
         self._on_response = on_response
-        self._finished = threading.Event()
+        self._finished = ThreadEvent()
         self._on_finished: Callable[[], object] = self._finished.is_set  # a no-op by default
 
     @abstractmethod
@@ -71,7 +72,7 @@ class ThreadStream(Stream):
 
     def start(self) -> None:
         try:
-            threading.Thread(target=self._run, name=_READER_NAME, daemon=True).start()
+            start_thread(threading.Thread(target=self._run, name=_READER_NAME, daemon=True))
         except RuntimeError as error:
             self._end(Fault(f"etcd at {self.member.name}: cannot start the watch thread: {error}"))
 
