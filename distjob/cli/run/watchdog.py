@@ -15,6 +15,9 @@ not start (``late``, ``failed``), why it is being stopped (``lease``, ``hold``, 
 ``left`` for leftover background processes), that background processes remain (``waiting``), and how
 it ended (``overdue``, ``exited``).
 
+A signal that the watchdog itself receives is a *broadcast*: it was sent to every process, as
+systemd does to stop a unit. The command has received it too, so the parent's copy is not forwarded.
+
 The TTL is the time after its last renewal at which the parent's session in the store expires. The
 lease is the parent's right to its job; the deadline is when it ends unless the session is renewed.
 """
@@ -29,7 +32,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import MutableMapping
+from collections.abc import Container, MutableMapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, NoReturn
@@ -62,6 +65,10 @@ _RESCAN_INTERVAL = 0.02
 """Seconds between rounds of SIGKILL. One round can miss a process that has just been forked."""
 _REPORT_DELAY = 1.0
 """Seconds for which the watchdog waits for background processes before it reports them."""
+_FORWARD_DELAY = 0.2
+"""Seconds for which a signal from the parent waits for a broadcast to reach the watchdog."""
+_BROADCAST_WINDOW = 1.0
+"""Seconds after a broadcast in which the same signal from the parent is taken to be part of it."""
 _NEVER = float("inf")
 
 
@@ -110,12 +117,12 @@ def descendants() -> list[int]:
     return pids[1:]
 
 
-def signal_descendants(number: int) -> int:
-    """Send a signal to all descendants of this process, and return how many there are."""
+def signal_descendants(number: int, skip: Container[int] = ()) -> int:
+    """Send a signal to all descendants but those in ``skip``. Return the number of descendants."""
     pids = descendants()
     for pid in pids:
         with suppress(OSError):  # already exited, or permission denied
-            os.kill(pid, number)
+            os.kill(pid, 0 if pid in skip else number)
     return len(pids)
 
 
@@ -158,6 +165,12 @@ class Watchdog:
         """Why the command is being stopped; empty while it may run."""
         self.interrupted = False
         """Whether the parent has forwarded a signal that requests termination."""
+        self.to_forward: list[tuple[float, int]] = []
+        """The signals from the parent, each with the time at which it is due, oldest first."""
+        self.broadcast_at: dict[int, float] = {}
+        """When each signal was last broadcast."""
+        self.terminated: set[int] = set()
+        """The processes that have received a broadcast or forwarded SIGTERM."""
         self.child = 0
         self.status: int | None = None
         """The command's wait status, when it has ended."""
@@ -191,6 +204,8 @@ class Watchdog:
             self.report("late", 0)
             return
         if self.start(command):
+            with suppress(BlockingIOError):  # an earlier broadcast has not reached the command
+                os.read(self.signals, 4096)
             self.watch()
         if self.status is not None:
             if self.reasons and now() >= self.deadline:
@@ -259,6 +274,8 @@ class Watchdog:
         hold_until = now() + self.policy.hold
         while self.reap():
             current = now()
+            self.note_broadcasts(current)  # after `reap`: a broadcast may have ended the command
+            forward_at = self.forward_signals(current)
             if not self.parent_alive or current >= self.stop_at:
                 self.stop("lease", self.grace)
             elif current >= hold_until:
@@ -270,12 +287,34 @@ class Watchdog:
                 signal_descendants(signal.SIGKILL)
                 self.receive(_RESCAN_INTERVAL)
             else:
-                deadlines = (kill_time, self.stop_at, hold_until, self.report_at)
+                deadlines = (kill_time, self.stop_at, hold_until, self.report_at, forward_at)
                 # Sleep in short intervals, because poll's timeout does not advance while the host
                 # is suspended.
                 self.receive(
                     min(self.poll_interval, *(at - current for at in deadlines if at > current))
                 )
+
+    def note_broadcasts(self, current: float) -> None:
+        """Record the signals that the watchdog has received since the last call."""
+        with suppress(BlockingIOError):
+            numbers = os.read(self.signals, 4096)
+            self.broadcast_at |= dict.fromkeys(numbers, current)
+            if signal.SIGTERM in numbers:
+                self.terminated.update(descendants())
+
+    def forward_signals(self, current: float) -> float:
+        """Forward the signals that are due, except broadcasts. Return when the next one is due."""
+        while self.to_forward and self.to_forward[0][0] <= current:
+            due, number = self.to_forward.pop(0)
+            if self.broadcast_at.get(number, -_NEVER) < due - _FORWARD_DELAY - _BROADCAST_WINDOW:
+                for pid in descendants() if number == signal.SIGTERM else ():
+                    with suppress(OSError):  # the process has exited
+                        if self.status is None and os.getpgid(pid) == self.child:
+                            self.terminated.add(pid)
+                self.signal_group(number)
+            if number in (signal.SIGTERM, signal.SIGHUP):
+                self.signal_group(signal.SIGCONT)  # a stopped process would not handle the signal
+        return self.to_forward[0][0] if self.to_forward else _NEVER
 
     def await_background(self, status: int) -> bool:
         """Handle the processes that remain after the command; return False to leave them running.
@@ -310,7 +349,9 @@ class Watchdog:
         if reason in self.reasons:
             return
         # If SIGTERM was already sent for another reason, signal 0 only counts the processes.
-        count = signal_descendants(0 if self.reasons else signal.SIGTERM)
+        # Background processes that are already cleaning up after a SIGTERM get no second one.
+        skip = self.terminated if reason == "left" else ()
+        count = signal_descendants(0 if self.reasons else signal.SIGTERM, skip)
         signal_descendants(signal.SIGCONT)
         self.reasons.add(reason)
         self.kill_at = min(self.kill_at, now() + grace)
@@ -375,8 +416,6 @@ class Watchdog:
         """Wait up to ``timeout`` seconds for a signal or a message, and handle the message."""
         sources = [self.signals, *([self.control.fileno()] if self.parent_alive else [])]
         readable = wait_readable(sources, timeout)
-        if self.signals in readable:
-            os.read(self.signals, 4096)
         if self.control.fileno() not in readable:
             return
         try:
@@ -390,10 +429,7 @@ class Watchdog:
                 self.stop("abort", self.policy.kill_after or _NEVER)
             case "signal":
                 self.interrupted |= int(value) in _TERMINATING_SIGNALS
-                self.signal_group(int(value))
-                if int(value) in (signal.SIGTERM, signal.SIGHUP):
-                    # a stopped process would not handle the signal
-                    self.signal_group(signal.SIGCONT)
+                self.to_forward.append((now() + _FORWARD_DELAY, int(value)))
             case "resume":
                 self.resume()
             case _:

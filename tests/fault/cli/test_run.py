@@ -223,6 +223,46 @@ def test_sigterm_reaches_the_command_and_then_the_job_is_ended(harness: RunHarne
         assert client.list() == []
 
 
+COUNT_SIGTERMS = """
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print(os.getpid(), flush=True)
+count = 0
+while signal.sigtimedwait([signal.SIGTERM], 0.7 if count else 60):
+    count += 1
+    print("SIGTERM", flush=True)
+"""
+
+
+def _family(pid: int) -> list[int]:
+    """Return ``pid`` and its descendants, each parent before its children."""
+    files = Path(f"/proc/{pid}/task").glob("*/children")
+    children = [int(child) for file in files for child in file.read_text().split()]
+    return [pid, *(member for child in children for member in _family(child))]
+
+
+@pytest.mark.parametrize("in_shell", [False, True], ids=["command", "child of a shell"])
+@pytest.mark.parametrize("receivers", ["run", "run first", "run last"])
+def test_one_stop_sends_one_sigterm(harness: RunHarness, receivers: str, in_shell: bool) -> None:
+    """systemd sends SIGTERM to every process of a unit. A second one would cut a cleanup short."""
+    shell = ("sh", "-c", '"$@"; true', "sh") if in_shell else ()
+    command = (*shell, sys.executable, "-I", "-S", "-c", COUNT_SIGTERMS)
+    run = harness.run(*command, options=("--job", "modify", "--kill-after", "30"))
+    assert run.stdout is not None
+    assert run.stdout.readline()
+    harness.pause.wait(0.1)  # a signal just after the start may not have reached the command
+    _, *others = _family(run.pid)
+    if receivers != "run last":
+        run.terminate()
+    for pid in others if receivers != "run" else ():
+        os.kill(pid, signal.SIGTERM)
+    assert run.stdout.readline() == "SIGTERM\n"
+    if receivers == "run last":
+        run.terminate()
+    assert run.stdout.read() == ""
+    assert wait_for_exit(run)[0] == (143 if in_shell else 0)
+
+
 def test_sigterm_ends_a_command_that_was_stopped(harness: RunHarness) -> None:
     """Otherwise the stopped command would hold the job forever."""
     run = harness.run("sh", "-c", "echo $$; kill -STOP $$")
