@@ -12,14 +12,16 @@ No request is ever sent twice.
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 from kazoo.client import KazooClient
 from kazoo.exceptions import KazooException, RolledBackError, RuntimeInconsistency
-from kazoo.handlers.threading import AsyncResult
+from kazoo.handlers.threading import AsyncResult, KazooTimeoutError
 
 from distjob.backend.source import Fault
 from distjob.backend.world import World
@@ -32,6 +34,7 @@ MAX_IN_FLIGHT = 200
 kazoo notifies its I/O thread of each request by writing one byte to a pipe. At about 270 unread
 bytes, as when a server is silent, that write blocks the caller, which may be an event loop.
 """
+_QUEUE_REQUEST = KazooClient._call.__code__  # noqa: SLF001
 
 
 class RequestResult(AsyncResult):  # type: ignore[misc]
@@ -49,6 +52,20 @@ class RequestResult(AsyncResult):  # type: ignore[misc]
     def set_exception(self, exception: BaseException) -> None:
         super().set_exception(exception)
         self._run_callbacks()
+        # kazoo calls this from a bare ``except:`` around a send, which would swallow Ctrl-C.
+        caught = sys.exception()
+        if caught and (trace := caught.__traceback__) and trace.tb_frame.f_code is _QUEUE_REQUEST:
+            socket_failed = isinstance(caught, AttributeError) or getattr(caught, "errno", None)
+            if not socket_failed:
+                raise caught
+
+    def get_nowait(self) -> Any:
+        """Return the value or raise the error, without a lock that Ctrl-C could leave held."""
+        if not self.ready():
+            raise KazooTimeoutError
+        if self.exception is not None:
+            raise self.exception
+        return self.value
 
     def on_ready(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` once when the result is ready, or now if it already is.
@@ -167,7 +184,7 @@ class Requester:
         try:  # no await in this block, so a cancellation cannot leak the acquired slots
             self._check_connected()
             transport, sent_at = self.client.handler.transport, self.world.monotonic()
-            results.extend(request(self.client) for request in requests)
+            results.extend(map(self._queue, requests))
         finally:
             if not urgent:
                 limiter.release((len(requests) - len(results)) * weight)
@@ -190,9 +207,20 @@ class Requester:
 
     def send(self, request: Request, on_ready: Callable[[RequestResult], object]) -> RequestResult:
         """Send a request without waiting. ``on_ready`` gets its result, in kazoo's thread."""
-        result = request(self.client)
+        result = self._queue(request)
         result.on_ready(lambda: on_ready(result))
         return result
+
+    def _queue(self, request: Request) -> RequestResult:
+        """Pass a request to kazoo's thread, which sends one request for each byte in its pipe."""
+        try:
+            return request(self.client)
+        except BaseException:
+            # A signal handler may have raised before kazoo wrote the byte. Every later request
+            # would then wait for the next one. kazoo ignores a spare byte.
+            with suppress(OSError, AttributeError):  # the client was stopped
+                self.client._connection._write_sock.send(b"\0")  # noqa: SLF001
+            raise
 
     @property
     def connected(self) -> bool:
