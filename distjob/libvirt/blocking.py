@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
 import libvirt
 
+from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.client import Client
 from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown
 from distjob.libvirt import proxy, steps, tracking
@@ -456,7 +456,7 @@ class _CallRunner:
 
     def _attach_monitor(self, held: Held) -> Held:
         admit = partial(proxy.admit, self._settings, self._vm, held)
-        monitor = JobMonitor(self._domain, threading.Event(), held, admit)
+        monitor = JobMonitor(self._domain, ThreadEvent(), held, admit)
         held.long.on_abort(monitor.stop)
         held.long.on_lost(monitor.wakeup.set)
         return held._replace(watch=monitor)
@@ -515,14 +515,14 @@ class _CallRunner:
     @contextmanager
     def _polling(self, held: Held) -> Iterator[None]:
         """Monitor libvirt's current job in another thread, until it ends or the context exits."""
-        exited = threading.Event()
+        exited = ThreadEvent()
 
         def poll() -> None:
             with suppress(libvirt.libvirtError):  # the block's exit reports a lost connection
                 self._monitor_until_done(held, lambda: exited.is_set() or held.watch.has_ended())
 
         thread = threading.Thread(target=poll, name="distjob-libvirt", daemon=True)
-        thread.start()
+        start_thread(thread)
         try:
             yield
         finally:
@@ -555,21 +555,17 @@ class _CallRunner:
             return invoke()
         labels = held.long.labels
         steps.run(tracking.before_call(self._settings.jobs, self._vm, call, held))
-        future: Future[Any] = Future()
-        future.add_done_callback(lambda _: held.watch.wakeup.set())
-        worker = threading.Thread(
-            target=_run_in_worker,
-            args=(future, held.watch.follow(self._domain, call, invoke)),
-            name="distjob-libvirt",
-        )
+        worker = _Worker(held.watch.follow(self._domain, call, invoke), held.watch.wakeup.set)
         try:
-            self._monitor_until_done(held, future.done, worker.start, future.cancel)
+            self._monitor_until_done(held, worker.is_done, worker.start, worker.cancel)
         finally:
-            if not future.done():
+            if worker.returned:
+                steps.run(tracking.after_call(held, labels, worker.error))
+            elif not worker.is_done():
                 held.watch.outcome_unknown = True
-            elif not future.cancelled():
-                steps.run(tracking.after_call(held, labels, future.exception()))
-        return future.result()
+        if worker.error is not None:
+            raise worker.error
+        return worker.result
 
     def _monitor_until_done(
         self,
@@ -601,18 +597,45 @@ class _CallRunner:
 
     def _poll_once(self, held: Held, is_done: Callable[[], bool]) -> None:
         """Wait for a wake-up or one poll interval, then forward an abort or report progress."""
-        monitor: JobMonitor[threading.Event] = held.watch
+        monitor: JobMonitor[ThreadEvent] = held.watch
         monitor.wakeup.wait(monitor.interval)
         monitor.wakeup.clear()
         if not is_done() and (progress := monitor.poll()):
             steps.run(tracking.report_progress(self._settings.jobs, held, progress))
 
 
-def _run_in_worker(future: Future[Any], invoke: Callable[[], Any]) -> None:
-    """Run ``invoke`` and store its outcome in ``future``, unless that was cancelled."""
-    if not future.set_running_or_notify_cancel():
-        return
-    try:
-        future.set_result(invoke())
-    except BaseException as error:  # noqa: BLE001  re-raised in the caller's thread
-        future.set_exception(error)
+class _Worker:
+    """Runs one call in a thread. A `Future` has a lock that Ctrl-C could leave held."""
+
+    def __init__(self, invoke: Callable[[], Any], on_return: Callable[[], None]) -> None:
+        self.returned = False
+        """The call has run, and `result` or `error` is its outcome."""
+        self.result: Any = None
+        self.error: BaseException | None = None
+        self._invoke = invoke
+        self._on_return = on_return
+        self._claims: list[str] = []
+        """The first entry decides whether the call runs or is cancelled."""
+
+    def start(self) -> None:
+        start_thread(threading.Thread(target=self._run, name="distjob-libvirt"))
+
+    def cancel(self) -> bool:
+        """Prevent the call unless it has started, and return whether it is cancelled."""
+        self._claims.append("cancel")
+        return self._claims[0] == "cancel"
+
+    def is_done(self) -> bool:
+        """Return whether the call has returned or was cancelled."""
+        return self.returned or self._claims[:1] == ["cancel"]
+
+    def _run(self) -> None:
+        self._claims.append("run")
+        if self._claims[0] != "run":
+            return
+        try:
+            self.result = self._invoke()
+        except BaseException as error:  # noqa: BLE001  re-raised in the caller's thread
+            self.error = error
+        self.returned = True
+        self._on_return()

@@ -16,6 +16,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import libvirt
 
+from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.errors import DistjobError
 from distjob.libvirt.evidence import State
 from distjob.libvirt.hosts import state_of
@@ -33,7 +34,7 @@ WAKE_DELAYS = (1.0, 2.0, 4.0, 8.0, 16.0)
 
 
 class WakeupEvent(Protocol):
-    """A `threading.Event` or an `asyncio.Event`."""
+    """A `ThreadEvent` or an `asyncio.Event`."""
 
     def set(self) -> None: ...
 
@@ -57,7 +58,7 @@ def _waking(conn: Any) -> Iterator[None]:
     has queued a call on the same connection. That call is then sent only with the next one, so an
     abort would wait for the end of the migration.
     """
-    done = threading.Event()
+    done = ThreadEvent()
 
     def call() -> None:
         with suppress(libvirt.libvirtError):
@@ -70,7 +71,7 @@ def _waking(conn: Any) -> Iterator[None]:
             # This call can be missed too, so it gets its own thread.
             threading.Thread(target=call, name="distjob-libvirt", daemon=True).start()
 
-    threading.Thread(target=wake, name="distjob-libvirt", daemon=True).start()
+    start_thread(threading.Thread(target=wake, name="distjob-libvirt", daemon=True))
     try:
         yield
     finally:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from importlib import import_module
 
@@ -208,14 +208,14 @@ def test_job_is_detached_if_its_monitoring_fails_during_the_call(env, me, monkey
     entered, release = threading.Event(), threading.Event()
     env.raw.managedSave = lambda: entered.set() or release.wait(TIMEOUT)
 
-    class InterruptedOnce(Future):
-        def done(self):
-            self.done = super().done
+    class InterruptedOnce(import_module("distjob.libvirt.blocking")._Worker):
+        def is_done(self):
+            self.is_done = super().is_done
             entered.wait(TIMEOUT)
             raise ZeroDivisionError
 
     if isinstance(me.jobs, distjob.Client):
-        monkeypatch.setattr("distjob.libvirt.blocking.Future", InterruptedOnce)
+        monkeypatch.setattr("distjob.libvirt.blocking._Worker", InterruptedOnce)
     else:
         env.raw.jobStats = raises(ZeroDivisionError)
     try:
