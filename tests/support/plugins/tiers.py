@@ -30,6 +30,7 @@ FIRST_TIER_FAULT_TESTS = (
     "test_outages.py",
     "test_fences.py",
     "test_identity.py",
+    "test_real_signals.py",
     "test_servers.py",
 )
 """The other files in tests/fault belong to the second tier."""

@@ -1,0 +1,75 @@
+"""A client keeps working after a signal handler has raised at a random moment of a begin or an end.
+
+A timer sends real signals. Unlike the trace function of test_interrupted.py, they also reach the
+standard library, the stores' client libraries and C code. The client runs in a child process,
+because the possible failures are a hang and a crash.
+"""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from support.fixtures.stores import settings_of
+
+STORES = ("sqlite", "redis", "etcd", "zookeeper")
+
+PROGRAM = """
+import faulthandler, itertools, json, random, signal, sys, time
+import distjob
+from distjob.config import load
+
+settings, wanted = json.loads(sys.argv[1]), int(sys.argv[2])
+armed, sent, caught = False, 0, 0
+
+def interrupt(*_):
+    global armed, sent
+    if armed:
+        armed, sent = False, sent + 1
+        raise KeyboardInterrupt
+
+def in_finalizer(unraisable):  # Python cannot raise there
+    global caught
+    caught += unraisable.exc_type is KeyboardInterrupt
+
+def pair(vm, limited):
+    with jobs.begin(vm, "modify", limits={f"host-of-{vm}": 1} if limited else None):
+        pass
+
+signal.signal(signal.SIGALRM, interrupt)
+sys.unraisablehook = in_finalizer
+with distjob.connect(load(settings | {"session": {"ttl": 20}})) as jobs:
+    for number in itertools.count():
+        faulthandler.dump_traceback_later(60, exit=True)
+        vm, limited = f"vm-{number}", number // 20 % 2
+        if number % 20 == 0:
+            started = time.monotonic()
+            pair(vm, limited)
+            duration = min(time.monotonic() - started, 0.02)
+            if sent >= wanted:
+                break
+        try:
+            try:
+                armed = True
+                signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-5, duration))
+                pair(vm, limited)
+            finally:
+                armed = False
+        except KeyboardInterrupt:
+            caught += 1
+    while jobs.list() or jobs.resources():
+        time.sleep(0.05)
+assert caught == sent, f"{sent - caught} exceptions did not reach the caller"
+"""
+
+
+@pytest.mark.parametrize("signals", [200, pytest.param(5000, marks=pytest.mark.second_tier)])
+@pytest.mark.parametrize("store", STORES)
+def test_client_works_and_holds_nothing_after_real_signals(
+    store, signals, request, quick_folder, fresh_namespace
+):
+    settings = json.dumps(settings_of(store, request, quick_folder, fresh_namespace))
+    command = [sys.executable, "-W", "ignore", "-c", PROGRAM, settings, str(signals)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
