@@ -68,6 +68,8 @@ class Release:
 RELEASES = [
     Release(**entry) for entry in tomllib.loads((HERE / "releases.toml").read_text())["release"]
 ]
+WITH_FEATURES = RELEASES[2:]
+"""The releases that have resources, histories, placements and the identity of a namespace."""
 ACCEPTED = tomllib.loads((HERE / "accepted.toml").read_text())["difference"]
 
 

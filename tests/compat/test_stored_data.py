@@ -2,30 +2,132 @@
 
 from __future__ import annotations
 
+import uuid
 from functools import partial
+from typing import Any
 
+import msgspec
 import pytest
 
 import distjob
-from compat.data.stores import STORES
-from compat.data.support import check_jobs, load_recording
-from compat.releases import RELEASES
+from compat.data.stores import STORES, Settings
+from compat.data.support import HISTORY, check_jobs, load_recording
+from compat.releases import RELEASES, WITH_FEATURES
 from distjob.config import load, open_backend_async
+from distjob.fencing import Fence, Guard
 from distjob.testing.sync_adapter import ProxyClient
 from support.fixtures.stores import settings_of
 
+each_api = pytest.mark.parametrize("api", ["blocking", "asyncio"])
+each_store = pytest.mark.parametrize("store", STORES)
+with_features = pytest.mark.parametrize("release", WITH_FEATURES, ids=lambda r: r.version)
+CHANGING = frozenset({"version", "seconds", "alive", "left", "needs_owner"})
+"""The fields of a status that change with the time, or when the recorded session ends."""
 
-@pytest.mark.parametrize("api", ["blocking", "asyncio"])
-@pytest.mark.parametrize("store", STORES)
+
+def connect(settings: Settings, api: str) -> Any:
+    if api == "asyncio":
+        return ProxyClient(partial(open_backend_async, load(settings)))
+    return distjob.connect(settings)
+
+
+def differences(old: Any, new: Any, ignored: frozenset[str], path: str = "") -> list[str]:
+    """Compare two JSON values. ``new`` may have additional keys."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        items = [(key, old[key], new.get(key, "missing")) for key in old.keys() - ignored]
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        items = [(index, item, new[index]) for index, item in enumerate(old)]
+    else:
+        return [] if old == new else [f"{path}: {old!r} is now {new!r}"]
+    return [line for key, *pair in items for line in differences(*pair, ignored, f"{path}/{key}")]
+
+
+def assert_same(recorded: Any, found: Any, ignored: frozenset[str] = frozenset()) -> None:
+    assert differences(recorded, msgspec.json.decode(msgspec.json.encode(found)), ignored) == []
+
+
+@each_api
+@each_store
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
 def test_recorded_jobs_are_listed_and_can_be_adopted(
     release, store, api, request, tmp_path, fresh_namespace
 ):
     settings, guard = settings_of(store, request, tmp_path, fresh_namespace), tmp_path / "guard.db"
     recording = load_recording(release.version, settings, guard)
-    if api == "asyncio":
-        client = ProxyClient(partial(open_backend_async, load(settings)))
-    else:
-        client = distjob.connect(settings)
-    with client:
+    with connect(settings, api) as client:
         check_jobs(client, recording, guard, tokens=store in ("sqlite", "redis"))
+
+
+@pytest.fixture
+def features(release, store, request, tmp_path, fresh_namespace) -> tuple[Settings, Any]:
+    """Load what `Controller.write_features` left. Return the settings and the recording."""
+    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    return settings, load_recording(release.version, settings, tmp_path / "guard.db", "features")
+
+
+@each_api
+@each_store
+@with_features
+def test_recorded_resources_histories_and_placements_are_read_whole(features, store, api):
+    settings, recorded = features
+    # etcd and ZooKeeper give a loaded record a new version, which is the token of its last grant.
+    ignored = CHANGING | ({"token"} if store in ("etcd", "zookeeper") else set())
+    with connect(settings, api) as client:
+        assert_same(recorded["vms"], client.list(), ignored)
+        assert_same(recorded["resources"], client.resources(), ignored)
+        assert_same(recorded["placements"], client.placements(), CHANGING)
+        assert_same(recorded["history"], client.history("past"), frozenset({"enabled", "until"}))
+
+
+@each_store
+@with_features
+def test_recorded_permits_are_freed_unless_an_orphan_has_them(features, tmp_path):
+    settings, recorded = features
+    highest = max(held["token"] for one in recorded["resources"] for held in one["holders"])
+    with distjob.connect(settings) as client, Guard(tmp_path / "guard.db", volatile=True) as guard:
+        with pytest.raises(distjob.StaleToken):
+            guard.admit("exclusive", Fence.parse(recorded["fences"]["stale"]))
+        guard.admit("exclusive", Fence.parse(recorded["fences"]["held"]))
+        for name in ("pool", "shared", "many", "exclusive"):
+            with client.acquire(name) as lease:
+                assert lease.token > highest
+                guard.admit(name, lease.fence)
+        with pytest.raises(distjob.StaleToken):
+            guard.admit("exclusive", Fence.parse(recorded["fences"]["held"]))
+
+        client.sweep()
+        for name, left in (("backups", "detached"), ("host-a/out", "orphaned")):
+            assert [held.left for held in client.resource(name).holders] == [left]
+            with pytest.raises(distjob.JobTimeout):
+                client.acquire(name, limit=1, wait=0)
+        client.discard("detached")
+        with client.adopt("orphan", "migration out") as lease:
+            assert lease.labels == {"target": "host-b"}
+            holders = [held for one in client.resources() for held in one.holders]
+            assert [(held.vms, held.alive) for held in holders] == [(("orphan",), True)] * 2
+        assert (client.resources(), client.list()) == ([], [])
+
+
+@each_store
+@with_features
+def test_recorded_histories_and_placements_can_be_changed(features):
+    settings, recorded = features
+    with distjob.connect(settings | {"history": HISTORY}) as client:
+        client.begin("past", "modify", api="new").end()
+        client.release_claims("host-a", powered_off=True)
+    with distjob.connect(settings) as client:
+        *old, new = client.history("past").entries
+        assert_same(recorded["history"]["entries"], old)
+        assert (new.api, new.outcome) == ("new", "ended")
+        hosts = {placement.name: placement.hosts for placement in client.placements()}
+        assert hosts == {"web-2": ("host-b",), "web-3": ("host-b",)}
+
+
+@each_store
+@with_features
+def test_recorded_identity_is_kept(features):
+    settings, recorded = features
+    with distjob.connect(settings | {"store_id": recorded["identity"]}) as client:
+        client.begin("vm", "modify").end()
+    with pytest.raises(distjob.ConfigError, match=recorded["identity"]):
+        distjob.connect(settings | {"store_id": str(uuid.uuid4())})

@@ -21,7 +21,7 @@ import msgspec
 import pytest
 
 import distjob
-from compat.releases import RELEASES, environment_for
+from compat.releases import RELEASES, WITH_FEATURES, environment_for
 from distjob import Job, clock
 from distjob.host import Host
 from distjob.rules import codec
@@ -54,6 +54,14 @@ def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     folder = tmp_path_factory.mktemp("release")
     request.param.check_out(folder)
     return folder
+
+
+without_features = pytest.mark.parametrize(
+    "released",
+    [release for release in SAME_FORMAT if release not in WITH_FEATURES],
+    ids=lambda release: release.version,
+    indirect=True,
+)
 
 
 def start_contender(
@@ -104,6 +112,7 @@ def test_release_and_tree_contend_without_overlap(
         assert client.list() == []
 
 
+@without_features
 @pytest.mark.parametrize("kind", STORES)
 def test_release_neither_shows_nor_changes_a_placement(
     kind, released, request, tmp_path, fresh_namespace
@@ -125,6 +134,7 @@ def test_release_neither_shows_nor_changes_a_placement(
         assert client.placements() == before
 
 
+@without_features
 @pytest.mark.parametrize("kind", STORES)
 def test_release_neither_shows_nor_changes_a_history(
     kind, released, request, tmp_path, fresh_namespace
@@ -150,6 +160,7 @@ def test_release_neither_shows_nor_changes_a_history(
     assert entries == [("tree", "ended"), ("release", "discarded"), ("tree", "ended")]
 
 
+@without_features
 @pytest.mark.parametrize("kind", STORES)
 def test_release_neither_shows_nor_changes_a_resource(
     kind, released, request, tmp_path, fresh_namespace, pool

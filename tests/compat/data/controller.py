@@ -8,6 +8,7 @@ are the methods of `Controller`. An error is printed as {"error": "TYPE: MESSAGE
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
 import threading
@@ -79,6 +80,80 @@ class Controller:
         while not (client.status("held").waiters and client.status("orphan").holders[0].progress):
             time.sleep(0.01)
         return {"vms": msgspec.to_builtins(client.list()), "fences": fences}
+
+    def write_features(self):
+        """Write the histories, placements and resources of 0.3.0. Return them, as it reads them."""
+        from distjob.host import Host
+
+        for _ in range(2):  # each client writes one batch when it is closed
+            with distjob.connect(self.settings) as client:
+                write_history(client)
+
+        client = self.client
+        Host(client, "host-a").start("active", "web-1")
+        Host(client, "host-a").start("migrating", "web-2")
+        Host(client, "host-b").start("migrating", "web-2", incoming=True)
+        Host(client, "host-a").start("duplicated", "web-3")
+        Host(client, "host-b").confirm("duplicated", "web-3")
+
+        exclusive = client.acquire("exclusive")
+        stale = exclusive.fence
+        exclusive.end()
+        exclusive = client.acquire("exclusive", api="update")
+        with Guard(self.guard_path, volatile=True) as guard:
+            guard.admit("exclusive", exclusive.fence)
+        self.leases += [
+            exclusive,
+            client.acquire("pool", limit=2, api="build", labels={"tenant": "blue"}),
+            client.acquire("pool", limit=3),
+            client.acquire("shared", shared=True),
+            client.begin_many({"one": "modify", "two": "query"}, limits={"many": 1}),
+            client.begin_async(
+                "orphan",
+                "migration out",
+                on_owner_loss="orphan",
+                labels={"target": "host-b"},
+                limits={"host-a/out": 1, "host-b/in": 2},
+            ),
+        ]
+        client.begin_async("detached", "backup", limits={"backups": "exclusive"}).detach()
+        for name, limit in (("pool", 2), ("shared", None)):
+            options = {"limit": limit, "wait": 600}
+            threading.Thread(
+                target=client.acquire, args=[name], kwargs=options, daemon=True
+            ).start()
+            while not client.resource(name).waiters:
+                time.sleep(0.01)
+        return msgspec.to_builtins(
+            {
+                "vms": client.list(),
+                "resources": client.resources(),
+                "placements": client.placements(),
+                "history": client.history("past"),
+                "fences": {"stale": str(stale), "held": str(exclusive.fence)},
+            }
+        )
+
+
+def write_history(client):
+    """Finish requests on the VM "past" with each outcome that a live controller can cause."""
+    with client.begin("past", "modify", agent="query", api="resize"):
+        with contextlib.suppress(distjob.JobTimeout):
+            client.begin("past", "modify", wait=0.05)
+        cancel = threading.Event()
+        threading.Timer(0.05, cancel.set).start()
+        with contextlib.suppress(distjob.JobCancelled):
+            client.begin("past", "query", cancel=cancel)
+    with contextlib.suppress(OSError), client.begin("past", "modify"):
+        raise FileNotFoundError
+    with contextlib.suppress(distjob.LeaseLost), client.begin("past", "suspend"):
+        client.evict("past", [client.status("past").holders[0].ticket], reason="it hangs")
+    with contextlib.suppress(distjob.LeaseLost), client.begin("past", "query", hold=0.2) as lease:
+        while not lease.lost:
+            time.sleep(0.01)
+    client.begin_async("past", "backup").detach()
+    client.adopt("past", "backup").detach()
+    client.discard("past")
 
 
 def fence_of(lease, slot):

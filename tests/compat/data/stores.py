@@ -66,6 +66,9 @@ def _restore_redis(section: Settings, namespace: str, data: dict[str, str]) -> N
     with redis.Redis.from_url(section["url"], encoding="latin-1") as client:
         for key, value in data.items():
             client.set(f"distjob:{{{namespace}}}:{key}", value)
+        if "epoch" in data:  # it starts with the server's id, and another id means a fail-over
+            server = client.info("replication")["master_replid"]
+            client.setrange(f"distjob:{{{namespace}}}:epoch", 0, server)
 
 
 def etcd_request(section: Settings, method: str, **fields: str) -> Any:

@@ -18,6 +18,8 @@ from compat.releases import environment_for
 from distjob.fencing import Fence, Guard
 
 HERE = Path(__file__).parent
+HISTORY = {"max_age": 1e9}
+"""The longest age that is allowed, 31 years, so that recorded entries do not expire."""
 JOB_FIELDS = (
     *("job", "slot", "api", "controller", "host", "pid", "session", "ticket"),
     *("phase", "progress", "abort", "on_owner_loss"),
@@ -52,13 +54,22 @@ class OldController:
         self.process.wait()
 
 
-def recording_path(version: str, store: str) -> Path:
-    return HERE / version / f"{store}.json"
+def identity_of(settings: Settings, root: Path, folder: Path) -> str:
+    """Return the namespace's identity, as ``distjob init`` of the tree ``root`` prints it."""
+    (folder / "init.yaml").write_text(json.dumps(settings))
+    command = [sys.executable, "-P", "-m", "distjob", "init", "--config", folder / "init.yaml"]
+    return subprocess.check_output(command, env=environment_for(root), text=True).strip()
 
 
-def load_recording(version: str, settings: Settings, guard: Path) -> dict[str, Any]:
+def recording_path(version: str, store: str, part: str = "jobs") -> Path:
+    return HERE / version / (f"{store}.json" if part == "jobs" else f"{store}-{part}.json")
+
+
+def load_recording(
+    version: str, settings: Settings, guard: Path, part: str = "jobs"
+) -> dict[str, Any]:
     """Load what a release stored into the store and the guard file, and return the recording."""
-    recording = json.loads(recording_path(version, settings["backend"]).read_text())
+    recording = json.loads(recording_path(version, settings["backend"], part).read_text())
     restore(settings, recording["store"])
     restore_file(guard, recording["guard"])
     return recording
