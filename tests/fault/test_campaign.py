@@ -10,17 +10,20 @@ in the environment variable DISTJOB_CAMPAIGN.
 from __future__ import annotations
 
 import os
+import re
 import sqlite3
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 
+from compat.releases import RELEASES
 from distjob.testing.campaign.ground import Blow, Ground
-from distjob.testing.campaign.limits import LimitsCampaign, judged_limits
+from distjob.testing.campaign.limits import HISTORY, LimitsCampaign, judged_limits
 from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.report import render_report, write_report
 from distjob.testing.campaign.run import Campaign
@@ -35,6 +38,7 @@ FOLDER = OPTIONS.get("FOLDER", "")
 MANY_THREADS = 6
 """Threads in each worker when the seed is even."""
 MUTANT_WORKER = Path(__file__).parents[1] / "scripts" / "mutant_worker.py"
+RELEASE_WORKER = MUTANT_WORKER.with_name("release_worker.py")
 
 
 @pytest.fixture
@@ -77,6 +81,71 @@ def test_limits_hold_under_faults(kind: str, ground: Ground, tmp_path: Path) -> 
     assert outcome.played.faults
     assert outcome.stats["places"] > 0
     assert not outcome.violations, f"see {file}; repeat with: {command}"
+
+
+class BesideRelease(Campaign):
+    """A campaign in which the first two of the four workers run a release's worker module."""
+
+    release: Path
+    """The source tree of the release."""
+    release_module = "distjob.testing.campaign.worker"
+
+    def _worker_args(self, number: int) -> Sequence[str]:
+        if number >= 2:
+            return self.worker_args
+        return ("-P", str(RELEASE_WORKER), str(self.release), self.release_module)
+
+    def workers_with_grants(self) -> set[str]:
+        """Return "release", "tree" or both: the versions whose workers were granted something."""
+        return {
+            "release" if str(self.release) in file.read_text() else "tree"
+            for file in self.folder.glob("*.err")
+            if (journal := file.with_suffix(".jsonl")).exists()
+            and re.search(r'"token": [1-9]|"tokens": {"', journal.read_text())
+        }
+
+
+class LimitsBesideRelease(BesideRelease, LimitsCampaign):
+    release_module = "distjob.testing.campaign.limits_worker"
+
+    def _worker_settings(self, name: str) -> dict[str, Any]:
+        return {**super()._worker_settings(name), "history": HISTORY}
+
+
+@pytest.mark.timeout(SECONDS * 4 + 1800)
+@pytest.mark.parametrize("workload", ["jobs", "limits"])
+@pytest.mark.parametrize("kind", ["sqlite", "redis", "etcd", "zookeeper"])
+def test_guarantees_hold_beside_the_last_release(
+    kind: str, workload: str, ground: Ground, tmp_path: Path
+) -> None:
+    release = RELEASES[-1]
+    if not release.is_in_clone():
+        pytest.skip(f"this checkout lacks commit {release.commit}")
+    name = f"{kind}-{workload}-beside-{release.version}-{SEED}"
+    folder = Path(FOLDER).resolve() / name if FOLDER else tmp_path / "campaign"
+    folder.mkdir(parents=True)
+    campaign_class = BesideRelease if workload == "jobs" else LimitsBesideRelease
+    campaign = campaign_class(ground, folder, seed=SEED, ttl=TTL, hands=3)
+    campaign.release = tmp_path / "release"
+    campaign.release.mkdir()
+    release.check_out(campaign.release)
+    played = campaign.run(SECONDS)
+    title = f"{name}, {SECONDS:.0f} s"
+    command = (
+        f'DISTJOB_CAMPAIGN="SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}" python -m pytest -n 0 -s'
+        f" tests/fault/test_campaign.py -k 'beside_the_last_release and {kind}-{workload}'"
+    )
+    if workload == "jobs":
+        outcome = judged(folder, played)
+        held, text = outcome.verdict == "held", render_report(title, outcome, command, folder)
+    else:
+        limits = judged_limits(folder, played)
+        held, text = not limits.violations, limits.report(title, command)
+    file = write_report(folder, text, played)
+    print(f"\n{text}\n{file}")
+    assert played.faults
+    assert campaign.workers_with_grants() == {"release", "tree"}
+    assert held, f"see {file}; repeat with: {command}"
 
 
 @pytest.mark.long

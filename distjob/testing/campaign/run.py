@@ -140,7 +140,7 @@ class Campaign:
         poll_leader = partial(self._poll_leader, reigns, recovered)
         poller = threading.Thread(target=self._run_thread, args=(poll_leader,))
         injectors = [threading.Thread(target=self._run_thread, args=(loop,)) for loop in loops]
-        self._workers = [self._start_worker() for _ in range(self._worker_count)]
+        self._workers = [self._start_worker(number) for number in range(self._worker_count)]
         try:
             poller.start()
             self._wait_for_workers()
@@ -182,7 +182,7 @@ class Campaign:
 
     # -- workers -----------------------------------------------------------------------------------
 
-    def _start_worker(self) -> tuple[str, subprocess.Popen[bytes]]:
+    def _start_worker(self, number: int) -> tuple[str, subprocess.Popen[bytes]]:
         """Start a worker process behind its own fault proxies. Return its name and the process."""
         self._workers_started += 1
         name = f"p{self._workers_started}"
@@ -201,7 +201,7 @@ class Campaign:
             max_hold=1.5 * self.ttl if self._failovers else 0.0,
             proxies=proxies,
         )
-        args = ["-W", "always::ResourceWarning", *self.worker_args]
+        args = ["-W", "always::ResourceWarning", *self._worker_args(number)]
         with (self.folder / f"{name}.err").open("wb") as errors:
             worker = subprocess.Popen(
                 [sys.executable, *args, msgspec.json.encode(config).decode()],
@@ -209,6 +209,10 @@ class Campaign:
                 stderr=errors,
             )
         return name, worker
+
+    def _worker_args(self, number: int) -> Sequence[str]:
+        """Return the arguments for the worker with this index, and for its replacements."""
+        return self.worker_args
 
     def _worker_settings(self, name: str) -> dict[str, Any]:
         return {**self._settings, "controller": name}
@@ -242,7 +246,7 @@ class Campaign:
                     _kill(worker)
                 (self.folder / f"{name}.killed").write_text(str(clock.monotonic()))
                 self._links.remove_worker(name)
-                self._workers[number] = self._start_worker()
+                self._workers[number] = self._start_worker(number)
             else:
                 beyond_ttl = roll < 0.8
                 fault = f"a worker is stopped for {'more' if beyond_ttl else 'less'} than a TTL"
