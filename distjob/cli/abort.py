@@ -1,9 +1,4 @@
-"""``distjob abort``: ask the owner of an async job to stop it.
-
-An async job is a long job, such as a migration. Its steps are the short jobs nested in it, and its
-mask lists the job types that it allows meanwhile. A ticket is the unique id of one job. A
-controller is a process that runs jobs.
-"""
+"""``distjob abort``: ask the owner of an async job to stop it."""
 
 from __future__ import annotations
 

@@ -1,10 +1,7 @@
-"""``distjob adopt`` and ``distjob discard``: take over or end an async job that has no owner.
+"""``distjob adopt``: take over an async job that has no owner.
 
 An adopted job ends only if the command succeeds. In every other case it is detached again, so that
 it can be adopted later.
-
-An async job is a long job, such as a migration. To detach it is to give it up without ending it. A
-ticket is the unique id of one job.
 """
 
 from __future__ import annotations
@@ -25,15 +22,7 @@ from distjob.cli.options import (
     ticket_option,
     vm_argument,
 )
-from distjob.cli.output import (
-    exit_on_signals,
-    mute_controller_warnings,
-    mute_evictions,
-    print_message,
-    printable,
-    quiet_on_success,
-)
-from distjob.cli.rows import describe_job
+from distjob.cli.output import exit_on_signals, print_message, quiet_on_success
 from distjob.cli.run.execute import (
     inherited_descriptors,
     open_client,
@@ -41,13 +30,10 @@ from distjob.cli.run.execute import (
     run_under_lease,
 )
 from distjob.cli.run.watchdog import Policy
-from distjob.client import Client, connect
 from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease
-from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import TWIN, as_label
 
 
 @click.command(cls=WrapperCommand)
@@ -130,40 +116,3 @@ def _detach(lease: AsyncJobLease, reason: str) -> None:
     lease.detach()
     text = f"VM {lease.vm!r}: {lease.job} (token {lease.token}) is detached again: {reason}"
     print_message(f"{text}. Adopt or discard it")
-
-
-@click.command()
-@vm_argument()
-@ticket_option
-@store_options
-def discard(vm: str, ticket: str | None, source: Source) -> None:
-    """End the async job of VM if it has no owner, or release a hold.
-
-    The job's steps end, too, and its places in resources are released. The job's work is not
-    undone, so check "distjob status VM" first.
-
-    To stop a job that still has an owner, use "distjob abort". To remove any job by force, use
-    "distjob evict".
-
-    Exit codes: 0 on success; 1 if no async job is running, it still has an owner, or --ticket
-    names another job.
-    """
-    mute_evictions()
-    mute_controller_warnings()
-    with exit_on_signals(), connect(source) as client:
-        vm = resolve(client, vm)
-        discarded = client.discard(vm, ticket=ticket)
-        _report_discarded(vm, discarded)
-        if twin := discarded.labels.get(TWIN):
-            _discard_twin(client, twin, vm)
-
-
-def _discard_twin(client: Client, twin: str, vm: str) -> None:
-    """Discard the job on ``twin`` if it has no owner and was begun together with that on ``vm``."""
-    job = client.status(twin).long
-    if job is not None and job.left and job.labels.get(TWIN) == as_label(vm):
-        _report_discarded(twin, client.discard(twin, ticket=job.ticket))
-
-
-def _report_discarded(vm: str, job: JobStatus) -> None:
-    click.echo(printable(f"VM {vm!r}: discarded: {describe_job(job)}"))

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+from typing import Any
+
 import click
+from click.shell_completion import CompletionItem
 
 from distjob.cli.options import group_options
-from distjob.cli.output import Group, log_to_stderr
+from distjob.cli.output import exit_code, fail, log_to_stderr
+from distjob.errors import DistjobError
+from distjob.validation import suggestion
 
 _COMMANDS = {
     name: (f"distjob.cli.{module}", summary)
@@ -17,7 +23,7 @@ _COMMANDS = {
         ("hold", "hold", "Put a VM on hold for manual work."),
         ("abort", "abort", "Ask an async job to stop."),
         ("adopt", "adopt", "Take over an async job that has no owner."),
-        ("discard", "adopt", "Release a hold, or end an ownerless async job."),
+        ("discard", "discard", "Release a hold, or end an ownerless async job."),
         ("evict", "evict", "Remove jobs by force."),
         ("sweep", "sweep", "Remove the jobs of dead controllers."),
         ("placement", "placement", "Show on which host each guest runs."),
@@ -36,7 +42,59 @@ _COMMANDS = {
 }
 
 
-@click.group(cls=Group, table=_COMMANDS, context_settings={"help_option_names": ["-h", "--help"]})
+class _Group(click.Group):
+    """A command group that imports each subcommand only when it is used.
+
+    Reports a `DistjobError` as one line on stderr with a matching exit code. Ctrl-C exits with 130.
+    """
+
+    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  click's signature
+        """Return the subcommand names in the order of the table."""
+        return list(_COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
+        """Import and return the subcommand, or return None if the name is unknown."""
+        if cmd_name not in _COMMANDS:
+            return None
+        command = getattr(import_module(_COMMANDS[cmd_name][0]), cmd_name.replace("-", "_"))
+        if not isinstance(command, click.Command):
+            raise AssertionError(f"{cmd_name} is not a click command")
+        return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Resolve the subcommand, and suggest a similar name if it is unknown."""
+        if args and args[0] not in _COMMANDS and not args[0].startswith("-"):
+            ctx.fail(f"no such command: {args[0]!r}{suggestion(args[0], _COMMANDS)}")
+        return super().resolve_command(ctx, args)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
+        """List the subcommands in the help text without importing them."""
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, summary) for name, (_, summary) in _COMMANDS.items()])
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Complete subcommand names without importing them, then the group's options."""
+        items = [
+            CompletionItem(name, help=summary)
+            for name, (_, summary) in _COMMANDS.items()
+            if name.startswith(incomplete)
+        ]
+        return [*items, *click.Command.shell_complete(self, ctx, incomplete)]
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except DistjobError as error:
+            # e.g. which VM failed, and which jobs were released
+            notes = getattr(error, "__notes__", ())
+            fail("; ".join((str(error), *notes)), exit_code(error))
+        except KeyboardInterrupt:
+            fail("interrupted", 130)  # 128 + SIGINT, as shells report it
+
+
+@click.group(cls=_Group, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="distjob-vm", prog_name="distjob")
 @group_options
 def cli() -> None:

@@ -97,7 +97,7 @@ def backends(short: bool, markdown: bool) -> None:
     if markdown or not sys.stdout.isatty():
         click.echo(table(short=short))
         return
-    from distjob.cli.table import print_transposed
+    from distjob.cli.output.tables import print_transposed
 
     print_transposed(cells(short=short))
 

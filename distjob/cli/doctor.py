@@ -17,7 +17,6 @@ import click
 
 from distjob import clock
 from distjob.backend.findings import Finding
-from distjob.cli.json_output import doctor_json
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import (
     EX_CONFIG,
@@ -26,6 +25,7 @@ from distjob.cli.output import (
     mute_controller_warnings,
     printable,
 )
+from distjob.cli.output.json_format import doctor_json
 from distjob.client import Client
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find

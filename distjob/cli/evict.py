@@ -1,9 +1,6 @@
 """``distjob evict``: remove jobs by force.
 
 Only the jobs that the user has confirmed are evicted, plus the steps of an evicted async job.
-
-A step is a short job nested in an async (long) job. A slot is a place for one job on the VM; a
-waiter has none. A ticket is the unique id of one job or request.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ from distjob.cli.output import (
     print_message,
     printable,
 )
-from distjob.cli.rows import Status, describe_job, describe_subject
+from distjob.cli.output.rows import Status, describe_job, describe_subject
 from distjob.client import Client, connect
 from distjob.protocol.status import JobStatus, VMStatus
 from distjob.rules.jobs import Slot

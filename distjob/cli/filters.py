@@ -16,7 +16,7 @@ import click
 from distjob._base import merge_statuses
 from distjob.cli.names import resolve
 from distjob.cli.options import Seconds
-from distjob.cli.rows import COLUMNS, EXTRA_COLUMNS, Status, domain_name, name_of
+from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, Status, domain_name, name_of
 from distjob.client import Client
 from distjob.drivers.resources import merge
 from distjob.errors import RecordError

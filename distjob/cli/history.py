@@ -12,7 +12,6 @@ from datetime import datetime
 import click
 
 from distjob import clock
-from distjob.cli.json_output import history_json
 from distjob.cli.names import resolve
 from distjob.cli.options import (
     Source,
@@ -22,7 +21,8 @@ from distjob.cli.options import (
     store_options,
 )
 from distjob.cli.output import fail, mute_controller_warnings, print_note, printable
-from distjob.cli.rows import Row
+from distjob.cli.output.json_format import history_json
+from distjob.cli.output.rows import Row
 from distjob.client import connect
 from distjob.config import load
 from distjob.rules.history import History, HistoryEntry, HistoryGap
@@ -106,7 +106,7 @@ def _print_history(result: History, location: str) -> None:
         )
     rows = history_rows(result)
     if rows and sys.stdout.isatty():
-        from distjob.cli.history_table import print_history_table  # rich is slow to import
+        from distjob.cli.output.tables import print_history_table  # rich is slow to import
 
         print_history_table(rows)
     elif rows:

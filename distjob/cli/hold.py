@@ -2,10 +2,7 @@
 
 A hold is a detached async job of type maintenance whose mask allows queries. Only ``distjob
 discard`` releases it. It never expires, so that an operator whose work takes longer than planned
-stays protected.
-
-"Detached" means that the job has no owner but has not ended. The mask lists the job types that may
-begin meanwhile. The reason for the hold is stored as the job's phase.
+stays protected. The reason for the hold is stored as the job's phase.
 """
 
 from __future__ import annotations

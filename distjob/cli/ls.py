@@ -1,8 +1,6 @@
 """``distjob ls``: list the busy VMs and resources, once or repeatedly.
 
 With ``--watch``, a store outage is reported and polling continues.
-
-A VM is busy while it has a holder, a waiter or an async job without an owner; otherwise it is idle.
 """
 
 from __future__ import annotations
@@ -17,7 +15,6 @@ from typing import Any
 import click
 
 from distjob.cli.filters import column_options, filter_and_sort, filter_options, read_statuses
-from distjob.cli.json_output import status_json
 from distjob.cli.options import (
     Seconds,
     Source,
@@ -34,7 +31,9 @@ from distjob.cli.output import (
     print_note,
     printable,
 )
-from distjob.cli.rows import Status, exit_if_unreadable, job_rows, print_jobs, shows_table
+from distjob.cli.output.jobs import exit_if_unreadable, print_jobs, shows_table
+from distjob.cli.output.json_format import status_json
+from distjob.cli.output.rows import Status, job_rows
 from distjob.cli.run.execute import open_client
 from distjob.config import load
 from distjob.errors import BackendUnavailable, DistjobError
@@ -173,7 +172,7 @@ def _watch_display(
         return
     from rich.live import Live
 
-    from distjob.cli.table import WatchScreen
+    from distjob.cli.output.tables import WatchScreen
 
     screen = WatchScreen()
     with Live(screen, screen=True, auto_refresh=False) as live:

@@ -1,7 +1,4 @@
-"""``distjob placement``: show the hosts on which guests run, and release a dead host's claims.
-
-A placement is the stored record of one guest's claims. The code calls a guest a VM.
-"""
+"""``distjob placement``: show the hosts on which guests run, and release a dead host's claims."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ def schema(what: str) -> None:
 
         document = json_schema()
     else:
-        from distjob.cli.json_output import output_schema
+        from distjob.cli.output.json_format import output_schema
 
         document = output_schema(what)
     click.echo(json.dumps(document, indent=2))

@@ -16,7 +16,8 @@ from distjob.cli.options import (
     store_options,
 )
 from distjob.cli.output import mute_controller_warnings, print_note
-from distjob.cli.rows import describe_subject, exit_if_unreadable, name_of, print_jobs
+from distjob.cli.output.jobs import exit_if_unreadable, print_jobs
+from distjob.cli.output.rows import describe_subject, name_of
 from distjob.client import connect
 from distjob.config import load
 
@@ -57,7 +58,7 @@ def status(
     with connect(settings) as client:
         statuses = read_statuses(client, vms, resource=resource, columns=columns)
     if json_:
-        from distjob.cli.json_output import status_json
+        from distjob.cli.output.json_format import status_json
 
         click.echo(status_json(statuses))
     else:

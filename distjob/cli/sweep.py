@@ -1,7 +1,4 @@
-"""``distjob sweep``: remove the jobs that dead controllers have left in the store.
-
-A controller is a process that uses a distjob client. It counts as dead once its session has ended.
-"""
+"""``distjob sweep``: remove the jobs that dead controllers have left in the store."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from distjob.cli.output import (
     print_note,
     printable,
 )
-from distjob.cli.rows import describe_job
+from distjob.cli.output.rows import describe_job
 from distjob.client import connect
 from distjob.hooks import Event, Evicted
 from distjob.rules.messages import owner_name

@@ -2,9 +2,6 @@
 
 The demo has four scenarios. Each step waits for an event of the previous step instead of sleeping,
 so only the expiry of a session takes a fixed time. Every statement in the final summary is checked.
-
-A token is the number of a grant. The guard protects the disk: it refuses a write with an outdated
-token. A migration's mask lists the job types that may begin while it runs.
 """
 
 from __future__ import annotations

@@ -3,11 +3,6 @@
 It reads commands from stdin and writes events to stdout, one JSON object per line, and exits at the
 end of its input. `ControllerProcess` in processes.py is the other end. The VM's "disk" is a journal
 file, which is written only through a guard.
-
-A slot is a place for one job on the VM: sync for short jobs, async for long ones. A step is a short
-job nested in an async job. Each job gets a fencing token, which is higher than the earlier tokens
-of its slot. A write presents it in ``lease.fence``, and the guard refuses the write if a newer
-job's fence has shown that the token is outdated.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ export function ageElement(timestamp) {
   return element("time", { "data-since": timestamp, title: timeOfDay(timestamp) }, formatDuration(now() - timestamp));
 }
 
-const STALE_SECONDS = 10; // must match STALE_PROGRESS in cli/rows.py
+const STALE_SECONDS = 10; // must match STALE_PROGRESS in cli/output/rows.py
 
 // Create a note with the time since the progress changed. It is hidden until the progress is stale.
 export function staleElement(timestamp) {

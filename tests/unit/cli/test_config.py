@@ -114,14 +114,14 @@ def test_check_without_a_file_uses_distjob_config(
 
 
 def test_guarantees_table_fits_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    from distjob.cli import table
+    from distjob.cli.output import tables
     from distjob.config.guarantees_table import cells
 
     rows = cells()
     for width in (80, 140, 300):
         console = Console(width=width, record=True, file=io.StringIO())
-        monkeypatch.setattr(table, "Console", lambda console=console: console)
-        table.print_transposed(rows)
+        monkeypatch.setattr(tables, "Console", lambda console=console: console)
+        tables.print_transposed(rows)
         text = console.export_text()
         assert max(map(len, text.splitlines())) <= width
         assert "…" not in text

@@ -14,7 +14,7 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from distjob.cli.history import COLUMNS, history_rows
-from distjob.cli.history_table import HistoryTable
+from distjob.cli.output.tables import HistoryTable
 from distjob.client import Client, connect
 from distjob.host import Host
 from distjob.rules.history import History, HistoryEntry, HistoryGap, Outcome

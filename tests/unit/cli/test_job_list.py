@@ -14,8 +14,8 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from distjob import clock
-from distjob.cli.job_list import JobList, distinct_jobs
-from distjob.cli.rows import job_rows, row_color
+from distjob.cli.output.rows import job_rows, row_color
+from distjob.cli.output.tables import JobList, distinct_jobs
 from distjob.client import Client
 from distjob.errors import RecordError
 from distjob.protocol.status import JobStatus, VMStatus, unreadable_status
@@ -144,7 +144,7 @@ def test_ls_on_a_terminal_sorts_by_the_names_that_it_shows(
         client.begin("id-2", "modify", labels={"name": "db"}),
     ):
         piped = invoke("ls", "--config", config).stdout
-        for module in ("ls", "rows"):
+        for module in ("ls", "output.jobs"):
             monkeypatch.setattr(f"distjob.cli.{module}.shows_table", lambda *_, **__: True)
         table = invoke("ls", "--config", config).stdout
     assert [line.split()[0] for line in piped.splitlines()] == ["vm", "id-1", "id-2"]

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from distjob.cli.filters import SORT_ORDERS
-from distjob.cli.rows import COLUMNS, print_jobs
+from distjob.cli.output.jobs import print_jobs
+from distjob.cli.output.rows import COLUMNS
 from distjob.client import Client, connect
 from distjob.config import load, open_backend
 from distjob.store import ABSENT

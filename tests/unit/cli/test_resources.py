@@ -15,8 +15,8 @@ import jsonschema
 import pytest
 
 from distjob import errors
-from distjob.cli.rows import job_rows
-from distjob.cli.table import print_table
+from distjob.cli.output.rows import job_rows
+from distjob.cli.output.tables import print_table
 from distjob.client import Client
 from distjob.config import load
 from distjob.rules.reserved import RESOURCES

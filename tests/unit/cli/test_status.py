@@ -14,9 +14,9 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from distjob.cli.json_output import DoctorData, StatusData, output_schema
-from distjob.cli.rows import COLUMNS, job_rows
-from distjob.cli.table import JobTable
+from distjob.cli.output.json_format import DoctorData, StatusData, output_schema
+from distjob.cli.output.rows import COLUMNS, job_rows
+from distjob.cli.output.tables import JobTable
 from distjob.client import Client, connect
 from support.cli import invoke
 

@@ -11,8 +11,8 @@ from rich.console import Console
 from rich.text import Text
 
 from distjob.cli.demo.processes import wrap_after
-from distjob.cli.rows import COLUMNS, EXTRA_COLUMNS, job_rows
-from distjob.cli.table import JobTable, WatchScreen
+from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, job_rows
+from distjob.cli.output.tables import JobTable, WatchScreen
 from distjob.errors import RecordError
 from distjob.protocol.status import unreadable_status
 

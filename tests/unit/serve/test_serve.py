@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from starlette.requests import Request
 
 from distjob.aio import AsyncClient
-from distjob.cli.json_output import status_json
+from distjob.cli.output.json_format import status_json
 from distjob.config import load
 from distjob.errors import ConfigError, RecordError
 from distjob.protocol.status import (

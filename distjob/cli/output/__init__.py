@@ -1,5 +1,7 @@
 """Error reporting, exit codes, logging and output escaping for all subcommands.
 
+The modules of this package format jobs and histories as rows, tables and JSON.
+
 VM, controller and API names are written by other processes. Pass them through `printable`, so that
 control characters never reach a terminal.
 """
@@ -12,15 +14,13 @@ import os
 import signal
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from importlib import import_module
 from io import BufferedWriter, FileIO, TextIOWrapper
 from types import FrameType
-from typing import TYPE_CHECKING, Any, NoReturn, TextIO
+from typing import TYPE_CHECKING, NoReturn, TextIO
 
 import click
-from click.shell_completion import CompletionItem
 
 from distjob.errors import (
     BackendUnavailable,
@@ -33,7 +33,6 @@ from distjob.errors import (
     QueueFull,
     RecordError,
 )
-from distjob.validation import suggestion
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -64,63 +63,6 @@ _EXIT_CODES: tuple[tuple[type[DistjobError], int], ...] = (
     (OutcomeUnknown, EX_TEMPFAIL),
     (ConfigError, EX_CONFIG),
 )
-
-
-class Group(click.Group):
-    """A command group that imports each subcommand only when it is used.
-
-    Reports a `DistjobError` as one line on stderr with a matching exit code. Ctrl-C exits with 130.
-    """
-
-    def __init__(self, *args: Any, table: Mapping[str, tuple[str, str]], **kwargs: Any) -> None:
-        """Create the group. ``table`` maps each subcommand name to its module and its summary."""
-        super().__init__(*args, **kwargs)
-        self._table = table
-
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  click's signature
-        """Return the subcommand names in the order of the table."""
-        return list(self._table)
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
-        """Import and return the subcommand, or return None if the name is unknown."""
-        if cmd_name not in self._table:
-            return None
-        command = getattr(import_module(self._table[cmd_name][0]), cmd_name.replace("-", "_"))
-        if not isinstance(command, click.Command):
-            raise AssertionError(f"{cmd_name} is not a click command")
-        return command
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Resolve the subcommand, and suggest a similar name if it is unknown."""
-        if args and args[0] not in self._table and not args[0].startswith("-"):
-            ctx.fail(f"no such command: {args[0]!r}{suggestion(args[0], self._table)}")
-        return super().resolve_command(ctx, args)
-
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
-        """List the subcommands in the help text without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, summary) for name, (_, summary) in self._table.items()])
-
-    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Complete subcommand names without importing them, then the group's options."""
-        items = [
-            CompletionItem(name, help=summary)
-            for name, (_, summary) in self._table.items()
-            if name.startswith(incomplete)
-        ]
-        return [*items, *click.Command.shell_complete(self, ctx, incomplete)]
-
-    def invoke(self, ctx: click.Context) -> Any:
-        try:
-            return super().invoke(ctx)
-        except DistjobError as error:
-            # e.g. which VM failed, and which jobs were released
-            notes = getattr(error, "__notes__", ())
-            fail("; ".join((str(error), *notes)), exit_code(error))
-        except KeyboardInterrupt:
-            fail("interrupted", 130)  # 128 + SIGINT, as shells report it
 
 
 def exit_code(error: DistjobError) -> int:

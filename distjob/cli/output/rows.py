@@ -1,4 +1,4 @@
-"""Convert statuses to rows of text, and print them as a table or as tab-separated lines.
+"""Convert statuses to rows of text.
 
 Scripts parse the tab-separated lines: the default columns and their values must not change.
 All values are escaped here, because other processes wrote them.
@@ -11,15 +11,12 @@ The rows of a resource have its name in ``vm`` and ``resource``, and "resource" 
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import groupby
 
-import click
-
 from distjob import clock
-from distjob.cli.output import EX_DATAERR, fail, printable
+from distjob.cli.output import printable
 from distjob.protocol.status import JobStatus, PlaceStatus, ResourceStatus, VMStatus
 from distjob.rules.jobs import Slot
 from distjob.rules.messages import MAX_NAMED_HOLDERS, owner_name
@@ -74,42 +71,6 @@ STALE_PROGRESS = 10.0
 _EMPTY_ROW = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, "amount", "percent"), "-")
 _SIZE_UNITS = (("TiB", 2**40), ("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10))
 _TIME_UNITS = (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1))
-
-
-def shows_table(columns: Sequence[str], *, header: bool) -> bool:
-    """Return whether the output is a table: on a terminal, with the default columns and header."""
-    return sys.stdout.isatty() and header and columns is COLUMNS
-
-
-def print_jobs(
-    statuses: Sequence[Status],
-    columns: Sequence[str] = COLUMNS,
-    *,
-    header: bool = True,
-    brief: bool = False,
-) -> bool:
-    """Print all jobs on stdout. If there are none, print nothing and return False.
-
-    With ``brief``, a table has one line for each job.
-    """
-    rows = job_rows(statuses)
-    if rows and shows_table(columns, header=header):
-        from distjob.cli.table import print_table  # rich is slow to import
-
-        print_table(rows, brief=brief)
-    elif rows:
-        lines = [[row[name] for name in columns] for row in rows]
-        # The slice drops the first line, the column names, if ``header`` is false.
-        click.echo("\n".join("\t".join(line) for line in [columns, *lines][not header :]))
-    return bool(rows)
-
-
-def exit_if_unreadable(statuses: Iterable[Status]) -> None:
-    """Exit with `EX_DATAERR` if any record is unreadable. Call this after printing the jobs."""
-    if unreadable := [status for status in statuses if status.unreadable]:
-        only_vms = all(isinstance(status, VMStatus) for status in unreadable)
-        effect = "no job can begin on these VMs" if only_vms else "every request for them fails"
-        fail(f"{len(unreadable)} record(s) cannot be read; {effect}", EX_DATAERR)
 
 
 def job_rows(statuses: Iterable[Status]) -> list[Row]:

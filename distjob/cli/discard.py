@@ -1,0 +1,50 @@
+"""``distjob discard``: end an async job that has no owner, or release a hold."""
+
+from __future__ import annotations
+
+import click
+
+from distjob.cli.names import resolve
+from distjob.cli.options import Source, store_options, ticket_option, vm_argument
+from distjob.cli.output import exit_on_signals, mute_controller_warnings, mute_evictions, printable
+from distjob.cli.output.rows import describe_job
+from distjob.client import Client, connect
+from distjob.protocol.status import JobStatus
+from distjob.rules.labels import TWIN, as_label
+
+
+@click.command()
+@vm_argument()
+@ticket_option
+@store_options
+def discard(vm: str, ticket: str | None, source: Source) -> None:
+    """End the async job of VM if it has no owner, or release a hold.
+
+    The job's steps end, too, and its places in resources are released. The job's work is not
+    undone, so check "distjob status VM" first.
+
+    To stop a job that still has an owner, use "distjob abort". To remove any job by force, use
+    "distjob evict".
+
+    Exit codes: 0 on success; 1 if no async job is running, it still has an owner, or --ticket
+    names another job.
+    """
+    mute_evictions()
+    mute_controller_warnings()
+    with exit_on_signals(), connect(source) as client:
+        vm = resolve(client, vm)
+        discarded = client.discard(vm, ticket=ticket)
+        _report_discarded(vm, discarded)
+        if twin := discarded.labels.get(TWIN):
+            _discard_twin(client, twin, vm)
+
+
+def _discard_twin(client: Client, twin: str, vm: str) -> None:
+    """Discard the job on ``twin`` if it has no owner and was begun together with that on ``vm``."""
+    job = client.status(twin).long
+    if job is not None and job.left and job.labels.get(TWIN) == as_label(vm):
+        _report_discarded(twin, client.discard(twin, ticket=job.ticket))
+
+
+def _report_discarded(vm: str, job: JobStatus) -> None:
+    click.echo(printable(f"VM {vm!r}: discarded: {describe_job(job)}"))

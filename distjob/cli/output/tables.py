@@ -1,0 +1,419 @@
+"""Render tables that fit the width of the terminal.
+
+rows.py and the command ``history`` build the rows, in which ``-`` is an empty value. Import this
+module only to print a table, because rich is slow to import.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from itertools import groupby
+
+from rich.cells import cell_len, set_cell_size
+from rich.console import Console, ConsoleOptions, RenderResult
+from rich.padding import Padding
+from rich.segment import Segment
+from rich.style import Style
+from rich.table import Table
+from rich.text import Text
+
+from distjob import clock
+from distjob.cli.output.rows import ON_HOLD, Row, row_color, sections
+from distjob.rules.history import Outcome
+from distjob.rules.jobs import OnOwnerLoss, Slot
+
+_GAP = 2
+_RIGHT_ALIGNED = ("token", "seconds", "pid", "waited", "held")
+
+
+def _measure(rows: Sequence[Row], names: Iterable[str]) -> dict[str, int]:
+    """Return the width of each named column, with its name as the heading."""
+    return {name: max([len(name), *(cell_len(row[name]) for row in rows)]) for name in names}
+
+
+def _fit_columns(
+    widths: Mapping[str, int], optional: Sequence[str], available: int, *, skip: bool = False
+) -> dict[str, int]:
+    """Return the widths of the columns to show, each of which is followed by a gap.
+
+    The ``optional`` columns are added in turn until one does not fit. With ``skip``, the remaining
+    ones are tried too. All other columns are always shown.
+    """
+    shown = [name for name in widths if name not in optional]
+    for name in optional:
+        if sum(widths[each] + _GAP for each in (*shown, name)) <= available:
+            shown.append(name)
+        elif not skip:
+            break
+    return {name: width for name, width in widths.items() if name in shown}
+
+
+def _align(row: Row, widths: Mapping[str, int], gap: int = _GAP) -> str:
+    """Return the cells of the columns in ``widths``, each padded and followed by a gap."""
+    return "".join(_pad(row[name], name, width) + " " * gap for name, width in widths.items())
+
+
+def _pad(text: str, column: str, width: int) -> str:
+    if column in _RIGHT_ALIGNED:
+        return text.rjust(width)
+    return set_cell_size(_truncate(text, width), width)
+
+
+def _truncate(text: str, width: int) -> str:
+    # The mark is ASCII, because the terminal's encoding may have no ellipsis.
+    return text if cell_len(text) <= width else set_cell_size(text, max(0, width - 2)) + ".."
+
+
+def _join_lines(lines: list[list[Segment]]) -> Iterator[Segment]:
+    for line in lines:
+        yield from line
+        yield Segment.line()
+
+
+def print_table(rows: Sequence[Row], *, brief: bool) -> None:
+    """Print all rows as a table. With ``brief``, it has one line for each job."""
+    console = Console()
+    if brief:
+        console.print(JobList(distinct_jobs(rows)))
+        return
+    for index, (heading, section) in enumerate(sections(rows)):
+        if index:
+            console.print()
+        console.print(JobTable(section, heading))
+
+
+def print_transposed(rows: Sequence[Sequence[str]]) -> None:
+    """Print a table transposed, split into as many tables as the terminal's width requires.
+
+    The first row has the titles. Each following row describes one store and becomes a column.
+    """
+    console = Console()
+    titles, *stores = rows
+    title_width = max(map(len, titles))
+    # The titles get at most 30 characters, and each store about 16.
+    stores_per_table = max(1, (console.width - min(title_width, 30)) // 16)
+    for start in range(0, len(stores), stores_per_table):
+        part = stores[start : start + stores_per_table]
+        table = Table(box=None, pad_edge=False)
+        table.add_column(max_width=30)
+        for name, *_ in part:
+            table.add_column(Text(name.replace("`", "")), overflow="fold")
+        for column, title in enumerate(titles[1:], 1):
+            table.add_row(Text(title), *(Text(store[column]) for store in part))
+        console.print(table, "")
+
+
+# -- distjob status -------------------------------------------------------------------------------
+
+_NOTES = (  # the label and the column of each note
+    ("name ", "name"),
+    ("source ", "source"),
+    ("target ", "target"),
+    ("api ", "api"),
+    ("for VM ", "vms"),
+    ("waits for ", "waits_for"),
+    ("allows ", "lets_in"),
+    ("phase ", "phase"),
+    ("progress ", "amount"),
+    ("asked to abort ", "abort"),
+    ("on owner loss: ", "on_owner_loss"),
+    ("ticket ", "ticket"),
+)
+_WIDE_TERMINAL = 110
+
+
+class JobTable:
+    """A table of jobs, with the values that have no column as notes below each job.
+
+    A narrow terminal gets no token, host and pid. Text that is too wide is wrapped, not truncated.
+    """
+
+    def __init__(self, rows: Sequence[Row], heading: str = "vm") -> None:
+        self._rows = rows
+        self._heading = heading
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        """Render the table, with each job's notes below its row (rich's console protocol)."""
+        width, heading = options.max_width, self._heading
+        wide, slot = width >= _WIDE_TERMINAL, "slot" if heading == "vm" else "place"
+        lines = [_status_cells(row, wide=wide) for row in self._rows]
+        names = ("vm", "slot", "job", *["token"] * wide, "seconds", "controller", "api")
+        widths = _measure(lines, names)
+        longest = max((len(row["vm"]) for row in lines), default=0)
+        widths["vm"] = max(len(heading), min(longest, width // 2))
+        widths["slot"] = max(widths["slot"], 5)
+        shown = _fit_columns(widths, ["api"], width + _GAP)
+        table = Table(box=None, pad_edge=False)
+        # A fixed width: rich applies min_width too late, and would truncate the other columns.
+        table.add_column(heading, overflow="fold", width=shown["vm"])
+        table.add_column(slot, no_wrap=True, min_width=5)
+        for name in list(shown)[2:]:
+            if name in _RIGHT_ALIGNED:
+                table.add_column(name, no_wrap=True, justify="right")
+            else:
+                table.add_column(name, overflow="fold")
+        for number, cells in enumerate(lines):
+            texts = (Text(cells[name], row_color(cells), overflow="fold") for name in shown)
+            table.add_row(*texts, style=Style(meta={"row": number}))
+        for index, group in groupby(console.render_lines(table, options, pad=False), _row_index):
+            yield from _join_lines(list(group))
+            row = None if index is None else self._rows[index]
+            if row and (notes := "; ".join(_notes(row, api="api" not in shown))):
+                yield Padding(Text(notes, row_color(row)), (0, 0, 0, 4))
+
+
+def _row_index(line: list[Segment]) -> int | None:
+    """Return the index of the row that a rendered line belongs to, or None for the header."""
+    metas = (segment.style.meta for segment in line if segment.style)
+    return next((meta["row"] for meta in metas if "row" in meta), None)
+
+
+def _status_cells(row: Row, *, wide: bool) -> Row:
+    if row["unreadable"] != "-":
+        blank = dict.fromkeys(("token", "seconds", "controller", "api"), "")
+        return {**row, **blank, "slot": "?", "job": "unreadable"}
+    controller = row["controller"] + (f" ({row['host']}, pid {row['pid']})" if wide else "")
+    held = row["slot"] if row["taken"] == "-" else row["taken"]
+    slot = f"waits {row['place']}" if row["place"] != "-" else held
+    return {**row, "slot": slot, "controller": controller}
+
+
+def _notes(row: Row, *, api: bool) -> Iterator[str]:
+    """Yield the notes to print below a job: the values that have no column."""
+    if row["unreadable"] != "-":
+        yield row["unreadable"]
+        return
+    is_hold = row["left"] == ON_HOLD
+    if row["left"] != "-":
+        yield row["left"] if is_hold else f"{row['left']}: last owned by {row['controller']}"
+    if row["session"] == "ended":
+        yield "session ended"
+    # The API name defaults to the job's name, and then adds nothing.
+    hidden = set() if api and not row["job"].endswith(row["api"]) else {"api"}
+    if is_hold or row["on_owner_loss"] == OnOwnerLoss.RELEASE:  # omit the default
+        hidden.add("on_owner_loss")
+    # abort, adopt and discard need only the async job's ticket, and evict that of a permit.
+    if row["slot"] not in (Slot.ASYNC, "resource"):
+        hidden.add("ticket")
+    for label, name in _NOTES:
+        if row[name] != "-" and name not in hidden:
+            percent = f", {row['percent']}" if name == "amount" and row["percent"] != "-" else ""
+            yield f"{label}{row[name]}{percent}"
+
+
+# -- distjob ls -----------------------------------------------------------------------------------
+
+_LIST = ("vm", "id", "job", "token", "started", "seconds", "controller", "host", "pid", "api")
+_LIST_OPTIONAL = ("seconds", "controller", "api", "token", "pid", "id")
+"""The columns that are added while they fit, the most useful first."""
+_NARROW_LIMITS = {"vm": 36, "job": 20, "host": 12}
+"""The maximum widths on a terminal that is too narrow. A UUID has 36 characters."""
+_LONG_DETAILS = 90
+"""The most characters reserved for the details before optional columns get the rest."""
+
+
+class JobList:
+    """A table with one line for each job. The reason for an unreadable record is wrapped.
+
+    On a narrow terminal, host names lose their domain, and the details are cut off at the end.
+    """
+
+    def __init__(self, rows: Sequence[Row]) -> None:
+        self._rows = rows
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        """Render the table (rich's console protocol)."""
+        for index, (heading, rows) in enumerate(sections(self._rows)):
+            if index:
+                yield Text()
+            yield from self._render(heading, rows, options.max_width)
+
+    @staticmethod
+    def _render(heading: str, rows: Sequence[Row], width: int) -> Iterator[Text]:
+        lines, gap = [_list_cells(row, short=False) for row in rows], _GAP
+        optional = [name for name in _LIST_OPTIONAL if any(line[name] for line in lines)]
+        required = [name for name in _LIST if name not in _LIST_OPTIONAL]
+        titles = {name: name for name in (*_LIST, "details")} | {"vm": heading}
+        widths = _measure([titles, *lines], [n for n in _LIST if n in (*required, *optional)])
+        available = width - min(_measure(lines, ["details"])["details"], _LONG_DETAILS)
+        shown = _fit_columns(widths, optional, available, skip=True)
+        if cell_len(_align(titles, shown)) > available:
+            lines, gap = [_list_cells(row, short=True) for row in rows], 1
+            widths = _measure([titles, *lines], required)
+            shown = {name: min(widths[name], _NARROW_LIMITS.get(name, width)) for name in required}
+
+        def format_line(cells: Row) -> str:
+            return _truncate((_align(cells, shown, gap) + cells["details"]).rstrip(), width)
+
+        yield Text(format_line(titles), "bold")
+        for row, cells in zip(rows, lines, strict=True):
+            if row["unreadable"] == "-":
+                yield Text(format_line(cells), row_color(row))
+            else:
+                yield Text(f"{row['vm']}  unreadable: {row['unreadable']}", row_color(row))
+
+
+def distinct_jobs(rows: Sequence[Row]) -> list[Row]:
+    """Return one row for each job. A combined sync and agent job has two adjacent rows."""
+    return [next(group) for _, group in groupby(rows, lambda row: (row["vm"], row["ticket"]))]
+
+
+def _list_cells(row: Row, *, short: bool) -> Row:
+    named = row["name"] != "-"
+    return {
+        **row,
+        "vm": row["name"] if named else row["vm"],
+        "id": row["vm"] if named else "",
+        "job": row["job"].removeprefix("async "),
+        "started": _format_start(row["started"], short=short),
+        "host": _format_host(row["host"], short=short),
+        "details": ", ".join(_details(row, short=short)),
+    }
+
+
+def _format_start(started: str, *, short: bool) -> str:
+    """Return the time of day for the last 24 hours, and the date for an earlier start."""
+    if started == "-":
+        return started
+    moment = datetime.fromisoformat(started)
+    if clock.wall() - moment.timestamp() < 86_400:
+        return f"{moment:%H:%M:%S}"
+    return f"{moment:%b %d}" if short else f"{moment:%b %d %H:%M}"
+
+
+def _format_host(host: str, *, short: bool) -> str:
+    is_address = ":" in host or host.replace(".", "").isdigit()
+    return host.partition(".")[0] if short and not is_address else host
+
+
+def _details(row: Row, *, short: bool) -> Iterator[str]:
+    """Yield the job's state and progress, the most important part first."""
+    if row["left"] == ON_HOLD:
+        yield f"on hold: {row['phase']}" if row["phase"] != "-" else "on hold"
+        return
+    if row["taken"] not in ("-", "all"):
+        yield f"place {row['taken']}"
+    if row["vms"] != "-":
+        yield f"for {row['vms']}"
+    if row["left"] != "-":
+        yield row["left"]
+    if row["session"] == "ended":
+        yield "session ended"
+    if row["abort"] != "-":
+        yield "abort requested"
+    if row["place"] != "-":
+        yield f"waits #{row['place']}" + (f" for {row['waits_for']}" * (row["waits_for"] != "-"))
+    if row["target"] != "-":
+        hosts = (_format_host(row[end], short=short) for end in ("source", "target"))
+        yield ("->" if short else " -> ").join(hosts)
+    elif row["source"] != "-":
+        yield f"on {_format_host(row['source'], short=short)}"
+    yield from (row[name] for name in ("amount", "percent", "phase") if row[name] != "-")
+
+
+class WatchScreen:
+    """The screen of ``ls --watch``: the current error, if any, and as many jobs as fit.
+
+    The last line gives the number of omitted jobs.
+    """
+
+    def __init__(self) -> None:
+        self.empty_message = ""
+        self.rows: Sequence[Row] = ()
+        self.error = ""
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        """Render the screen (rich's console protocol)."""
+        unlimited = options.update(height=None)
+        height = options.height or console.height
+        if self.error:
+            error_lines = console.render_lines(Text(self.error, "red"), unlimited, pad=False)
+            yield from _join_lines(error_lines)
+            height -= len(error_lines)
+        if not self.rows:
+            yield Text(self.empty_message)
+            return
+
+        rows = distinct_jobs(self.rows)
+
+        def render(count: int) -> list[list[Segment]]:
+            return console.render_lines(JobList(rows[:count]), unlimited, pad=False)
+
+        # The header and each job take at least one line. The height grows with the number of jobs,
+        # so a binary search finds the largest number that fits.
+        limit = min(len(rows), max(0, height - 1))
+        visible = bisect_right(
+            range(1, limit + 1), height, key=lambda n: len(render(n)) + (n < len(rows))
+        )
+        yield from _join_lines(render(visible))
+        if omitted := len(rows) - visible:
+            footer = f"{omitted} more: filter with --controller, --older-than or --waiting"
+            yield Text(footer, "bold", no_wrap=True, overflow="ellipsis")
+
+
+# -- distjob history ------------------------------------------------------------------------------
+
+_HISTORY = ("time", "waited", "held", "job", "api", "controller", "host", "pid", "token")
+_HISTORY_OPTIONAL = ("controller", "api", "host", "pid", "token")
+"""The columns that are added while they fit. The first two otherwise follow on the next line."""
+_OUTCOME_COLORS: dict[str, str] = {
+    Outcome.ENDED: "",
+    Outcome.RUNNING: "green",
+    Outcome.WAITING: "dim",
+    Outcome.GAVE_UP: "dim",
+    Outcome.DETACHED: "yellow",
+    Outcome.ADOPTED: "yellow",
+    Outcome.DISCARDED: "yellow",
+}
+"""All other outcomes are red."""
+
+
+def print_history_table(rows: Sequence[Row]) -> None:
+    """Print the rows of a history as a table."""
+    Console().print(HistoryTable(rows))
+
+
+class HistoryTable:
+    """A table of the entries and gaps of a history, with a heading for each day.
+
+    No text is truncated: the details of an outcome follow on the next line if they do not fit.
+    """
+
+    def __init__(self, rows: Sequence[Row]) -> None:
+        self._rows = [{**row, "time": _format_time(row["requested"], "%H:%M:%S")} for row in rows]
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        """Render the table (rich's console protocol)."""
+        available = options.max_width - _measure(self._rows, ["outcome"])["outcome"]
+        widths = _fit_columns(_measure(self._rows, _HISTORY), _HISTORY_OPTIONAL, available)
+        yield Text(_align({name: name for name in widths}, widths) + "outcome", "bold")
+        for day, rows in groupby(
+            self._rows, lambda row: _format_time(row["requested"], "%F %A, %Z")
+        ):
+            yield Text(day, "bold")
+            for row in rows:
+                yield from _history_lines(row, widths, options.max_width)
+
+
+def _history_lines(row: Row, widths: dict[str, int], available: int) -> Iterator[Text | Padding]:
+    if row["outcome"] == "gap":
+        same_day = _format_time(row["ended"], "%F") == _format_time(row["requested"], "%F")
+        end = _format_time(row["ended"], "%H:%M:%S" if same_day else "%F %H:%M:%S")
+        yield Text(f"{row['time']}  GAP until {end}: {row['summary']}", "bold yellow")
+        return
+    color, start = _OUTCOME_COLORS.get(row["outcome"], "red"), _align(row, widths)
+    notes = [f"{name} {row[name]}" for name in _HISTORY_OPTIONAL[:2] if name not in widths]
+    if "api" not in widths and row["job"].endswith(row["api"]):
+        notes.pop()  # the default, which adds nothing
+    fits = cell_len(start + row["summary"]) <= available
+    yield Text(start + row["summary" if fits else "outcome"], color)
+    if not fits and row["summary"] != row["outcome"]:
+        notes.append(row["summary"])
+    if notes:
+        yield Padding(Text("; ".join(notes), color), (0, 0, 0, 4), expand=False)
+
+
+def _format_time(iso_time: str, pattern: str) -> str:
+    return datetime.fromisoformat(iso_time).astimezone().strftime(pattern)
