@@ -8,7 +8,7 @@ import sys
 
 from distjob._compat import warn_deprecated
 
-MEASURES = ("pair", "play", "held", "rate")
+MEASURES = ("pair", "contention", "held", "rate")
 """The measures that correspond to those of 0.1.0."""
 
 

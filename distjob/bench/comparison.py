@@ -15,7 +15,7 @@ from distjob.bench.results import ResultRow, Spread
 
 Sampler = Callable[[], Mapping[str, float]]
 """A function that measures one subject once, and returns values by metric name."""
-BASELINE_RATIO = "/ yardstick"
+BASELINE_RATIO = "/ baseline"
 """The name of the metric that is a subject's first metric divided by the baseline's."""
 
 

@@ -3,19 +3,57 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
-from typing import TypeVar
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    contextmanager,
+)
+from typing import Any, Self, TypeVar
 
 import msgspec
 
 from distjob.bench.baselines import Baseline
 from distjob.bench.locks.lock import AsyncLock, Lock
 from distjob.bench.locks.registry import DISTJOB_LOCKS, PEERS, LockSpec, find_lock
-from distjob.bench.loops import BackgroundLoop
 from distjob.config import SessionSettings, Settings
+from distjob.testing.sync_adapter import LoopThread
 
 T = TypeVar("T")
+
+
+class BackgroundLoop:
+    """An event loop that keeps asyncio clients alive while the main thread measures other locks."""
+
+    def __init__(self) -> None:
+        self._thread = LoopThread()
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run ``coroutine`` on the loop, wait for it, and return its result."""
+        return self._thread.run(coroutine)
+
+    @contextmanager
+    def enter(self, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
+        """Use an async context manager from blocking code, by running it on the loop."""
+
+        async def aenter() -> T:
+            return await manager.__aenter__()
+
+        async def aexit() -> None:
+            await manager.__aexit__(None, None, None)
+
+        value = self.run(aenter())
+        try:
+            yield value
+        finally:
+            self.run(aexit())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *raised: object) -> None:
+        self._thread.close()
 
 
 class BenchContext:

@@ -10,6 +10,9 @@ import msgspec
 
 FORMAT = 1
 """The version of the JSON format. Increase it when an older reader would misread a new file."""
+JSON_NAMES = {"contention": "play", "burst": "herd", "/ baseline": "/ yardstick"}
+"""The measures and metrics for which the JSON format keeps the names of earlier releases."""
+OLD_NAMES = {old: name for name, old in JSON_NAMES.items()}
 
 
 def quantile(values: Iterable[float], fraction: float) -> float:
@@ -63,3 +66,15 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     versions: Mapping[str, str]
     """The versions of distjob and of the measured libraries, by distribution name."""
     lines: Sequence[ResultRow]
+
+    def renamed(self, names: Mapping[str, str]) -> Self:
+        """Return the report with its measures and metrics renamed, as for `JSON_NAMES`."""
+        lines = [
+            msgspec.structs.replace(
+                row,
+                measure=names.get(row.measure, row.measure),
+                figures={names.get(key, key): value for key, value in row.figures.items()},
+            )
+            for row in self.lines
+        ]
+        return msgspec.structs.replace(self, lines=lines)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import platform
+import re
 import secrets
 import signal
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
+from importlib import metadata
 from math import inf
+from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
@@ -18,16 +23,15 @@ from distjob.bench import workers
 from distjob.bench.baselines import open_baseline
 from distjob.bench.comparison import Comparison, run_comparison
 from distjob.bench.context import BenchContext
-from distjob.bench.environment import machine, versions
 from distjob.bench.locks.registry import PEERS, importable
 from distjob.bench.measures import (
+    burst,
+    contention,
     features,
     held,
-    herd,
     idle,
     kill,
     pair,
-    play,
     rate,
     together,
     waiters,
@@ -48,10 +52,12 @@ class Measure(NamedTuple):
 MEASURES: Mapping[str, Measure] = {
     "pair": Measure("begin and end a job without contention", pair.comparisons),
     "features": Measure("the cost of a history and of a limit", features.comparisons),
-    "play": Measure("processes compete for one VM", play.comparisons),
-    "pauses": Measure("processes compete, and pause between jobs", play.comparisons_with_pauses),
+    "contention": Measure("processes compete for one VM", contention.comparisons),
+    "pauses": Measure(
+        "processes compete, and pause between jobs", contention.comparisons_with_pauses
+    ),
     "rate": Measure("jobs per second of one client", rate.comparisons),
-    "herd": Measure("many sessions request one VM at the same time", herd.comparisons),
+    "burst": Measure("many sessions request one VM at the same time", burst.comparisons),
     "waiters": Measure("queued sessions get the job one after another", waiters.comparisons),
     "together": Measure("many calls time out or are cancelled at once", together.comparisons),
     "held": Measure("one client holds many jobs", held.comparisons),
@@ -112,8 +118,8 @@ def run(
             made=datetime.fromtimestamp(clock.wall(), UTC).date().isoformat(),
             quick=quick,
             server=baseline.server,
-            machine=machine(),
-            versions=versions(baseline.library, *(spec.module for spec in peer_locks)),
+            machine=_machine(),
+            versions=_versions(baseline.library, *(spec.module for spec in peer_locks)),
             lines=rows,
         )
     finally:
@@ -174,3 +180,22 @@ def _signals_ignored() -> Iterator[None]:
     finally:
         for number, handler in zip(signals, previous_handlers, strict=True):
             signal.signal(number, handler)
+
+
+def _machine() -> str:
+    """Return one line with the CPU, the kernel version and the Python version."""
+    cpuinfo = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
+    model = re.search(r"^model name\s*: (.+)$", cpuinfo, re.MULTILINE)
+    cores = len(os.sched_getaffinity(0))
+    return (
+        f"{cores} cores of {model[1] if model else platform.machine()}, Linux {platform.release()},"
+        f" Python {platform.python_version()}"
+    )
+
+
+def _versions(*modules: str) -> dict[str, str]:
+    """Return the versions of distjob and of the distributions that provide ``modules``."""
+    packages = metadata.packages_distributions()
+    top_level_modules = {module.partition(".")[0] for module in modules}
+    names = {name for top in top_level_modules for name in packages.get(top, ())}
+    return {name: metadata.version(name) for name in ("distjob-vm", *sorted(names))}

@@ -14,11 +14,11 @@ import msgspec
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
+from distjob._compat.cli import print_deprecated
 from distjob.bench.locks.registry import DISTJOB_LOCKS
-from distjob.bench.plot import plot
-from distjob.bench.results import FORMAT, Report, ResultRow
+from distjob.bench.output import markdown, plot, terminal_table
+from distjob.bench.results import FORMAT, JSON_NAMES, OLD_NAMES, Report, ResultRow
 from distjob.bench.run import MEASURES, Observer, run
-from distjob.bench.tables import markdown, terminal_table
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import (
     EX_DATAERR,
@@ -33,6 +33,7 @@ from distjob.extras import missing_extra
 
 _File = click.Path(path_type=Path)
 _TITLES = {name: measure.description for name, measure in MEASURES.items()}
+_ALIASES = {old: name for old, name in OLD_NAMES.items() if name in MEASURES}
 
 
 def _read_report(file: Path) -> Report:
@@ -45,14 +46,16 @@ def _read_report(file: Path) -> Report:
         fail(f"{file} was not written by distjob bench --json: {error}", EX_DATAERR)
     if report.format != FORMAT:
         fail(f"{file} has format {report.format}; this version reads format {FORMAT}", EX_DATAERR)
-    return report
+    return report.renamed(OLD_NAMES)
 
 
-_EPILOG = "\b\nMeasures:\n" + "\n".join(f"  {name:<10}{title}" for name, title in _TITLES.items())
+_EPILOG = "\b\nMeasures:\n" + "\n".join(f"  {name:<12}{title}" for name, title in _TITLES.items())
 
 
 @click.command(epilog=_EPILOG)
-@click.argument("measures", nargs=-1, type=click.Choice(list(MEASURES)), metavar="[MEASURE]...")
+@click.argument(
+    "measures", nargs=-1, type=click.Choice([*MEASURES, *_ALIASES]), metavar="[MEASURE]..."
+)
 @click.option("--peers", is_flag=True, help="Also measure the locks of other libraries.")
 @click.option(
     "--rounds",
@@ -96,7 +99,7 @@ def bench(
     """Measure the cost of jobs on the store, compared with plain writes.
 
     \b
-        distjob bench --store redis://localhost pair play
+        distjob bench --store redis://localhost pair contention
         distjob bench --config distjob.yaml --peers --json redis.json --plot plots
         distjob bench --markdown redis.json
 
@@ -113,15 +116,18 @@ def bench(
         fail(missing_extra("--plot", "bench"), 1)
     if json_file is not None and not json_file.parent.is_dir():
         fail(f"--json: directory {json_file.parent} does not exist; create it first", EX_USAGE)
+    for old in filter(_ALIASES.get, measures):
+        print_deprecated(f"the measure {old}", f"use {_ALIASES[old]}")
+    names = [_ALIASES.get(name, name) for name in measures or MEASURES]
     mute_controller_warnings()
     warnings.simplefilter("ignore")  # Hide warnings from third-party libraries.
     with exit_on_signals(), _console_observer() as observer:
-        settings, names = load(source), measures or [*MEASURES]
         report = run(
-            settings, names, observer, rounds=rounds, sizes=sizes, quick=quick, peers=peers
+            load(source), names, observer, rounds=rounds, sizes=sizes, quick=quick, peers=peers
         )
     if json_file is not None:
-        json_file.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n")
+        encoded = msgspec.json.encode(report.renamed(JSON_NAMES))
+        json_file.write_bytes(msgspec.json.format(encoded, indent=1) + b"\n")
     if plot_dir is not None:
         plot(report.lines, _TITLES, plot_dir)
     # ``who`` names the measured lock; ``reason`` is set if the measurement failed.

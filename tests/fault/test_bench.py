@@ -22,6 +22,7 @@ from distjob import clock
 from distjob.bench.baselines.on_redis import create_client
 from distjob.bench.baselines.on_sqlite import SqliteBaseline
 from distjob.bench.locks.registry import DISTJOB_LOCKS, PEERS
+from distjob.bench.results import JSON_NAMES
 from distjob.bench.run import MEASURES
 from distjob.config import Settings, load, open_backend
 from distjob.store import ABSENT
@@ -83,14 +84,30 @@ def test_all_measures_run_with_all_peer_locks(config: Path, tmp_path: Path) -> N
     assert result.returncode == 0, result.stdout + result.stderr
     settings = load(config)
     rows: list[dict[str, Any]] = json.loads(json_file.read_text())["lines"]
-    assert {row["measure"] for row in rows} == {*MEASURES}
+    assert {row["measure"] for row in rows} == {JSON_NAMES.get(name, name) for name in MEASURES}
     peers = PEERS[settings.backend]
     for row in rows:
         program = row["who"] in peers and peers[row["who"]].program
         assert row.get("figures") or (program and row["reason"]), row
     assert {row["who"] for row in rows} >= {*DISTJOB_LOCKS, *peers}
-    assert {file.name for file in plot_dir.iterdir()} >= {"play.svg", "waiters.svg", "held.svg"}
+    assert {file.name for file in plot_dir.iterdir()} >= {
+        "contention.svg",
+        "waiters.svg",
+        "held.svg",
+    }
     assert leftovers(settings) == []
+
+
+def test_released_names_work_as_arguments_and_stay_in_the_json_file(tmp_path: Path) -> None:
+    json_file, store = tmp_path / "bench.json", f"sqlite://{tmp_path / 'jobs.db'}"
+    args = ("play", "burst", "--quick", "--size", "2", "--size", "10", "--json", json_file)
+    result = subprocess.run(
+        [*COMMAND, *args, "--store", store], capture_output=True, text=True, check=True
+    )
+    assert "the measure play is deprecated: use contention" in result.stderr
+    rows = [row for row in json.loads(json_file.read_text())["lines"] if row["who"] == "distjob"]
+    assert [row["measure"] for row in rows] == ["play", "herd"]
+    assert all("/ yardstick" in row["figures"] for row in rows)
 
 
 def test_rounds_option_sets_number_of_rounds(tmp_path: Path) -> None:
@@ -147,7 +164,7 @@ def test_ctrl_c_leaves_no_processes_or_data(
     """Send SIGINT to the whole process group, as a terminal does, while workers are running."""
     settings = load(config)
     bench = start(
-        [*COMMAND, "play", "--config", config],
+        [*COMMAND, "contention", "--config", config],
         start_new_session=True,
         stderr=subprocess.PIPE,
         text=True,

@@ -11,7 +11,7 @@ import redis
 
 from distjob import Job, JobTimeout, clock
 from distjob.bench.locks.registry import DISTJOB
-from distjob.bench.measures.play import Workload, run_contention
+from distjob.bench.measures.contention import Workload, run_contention
 from distjob.config import load, open_backend
 from distjob.protocol import wait as waiting
 from support.fixtures.stores import settings_of

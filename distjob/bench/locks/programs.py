@@ -6,8 +6,8 @@ with one line of JSON, until the input ends:
 
 - ``pairs TIMES``: the first contender acquires and releases the lock TIMES times. The reply lists
   the seconds of each pair.
-- ``play HOLD SECONDS``: all contenders compete for SECONDS, holding the lock for HOLD seconds each
-  time. The reply has a list of ``[granted, requested, released]`` times for each contender, in
+- ``contend HOLD SECONDS``: all contenders compete for SECONDS, holding the lock for HOLD seconds
+  each time. The reply has a list of ``[granted, requested, released]`` times for each contender, in
   seconds on one clock.
 """
 

@@ -15,8 +15,8 @@ from click.testing import CliRunner
 from distjob.bench.comparison import BASELINE_RATIO, Comparison, MeasurementFailed, run_comparison
 from distjob.bench.fairness import Grant, contention_metrics
 from distjob.bench.locks import registry
-from distjob.bench.plot import plot
-from distjob.bench.results import Report, ResultRow, Spread
+from distjob.bench.output import plot
+from distjob.bench.results import OLD_NAMES, Report, ResultRow, Spread
 from distjob.cli.bench import bench
 
 
@@ -132,7 +132,7 @@ Redis 7.0.15 on 2 cores; 2026-01-02; distjob-vm 1.0.
 
 **Measured with `--quick`: the numbers are not meaningful.**
 
-**play**: processes compete for one VM
+**contention**: processes compete for one VM
 
 | | p50 ms |
 |---|---:|
@@ -168,11 +168,12 @@ def test_markdown_option_rejects_invalid_report(text, message, report, tmp_path)
 @pytest.mark.second_tier
 def test_plot_shows_measured_subjects_only(report, tmp_path):
     pytest.importorskip("matplotlib")
-    rows = msgspec.json.decode(report.read_bytes(), type=Report).lines
-    (svg_file,) = plot(rows, {"play": "processes play"}, tmp_path / "new")
+    rows = msgspec.json.decode(report.read_bytes(), type=Report).renamed(OLD_NAMES).lines
+    (svg_file,) = plot(rows, {"contention": "processes compete"}, tmp_path / "new")
     svg = svg_file.read_text()
-    assert svg_file.name == "play.svg"
-    for text in ("processes play", "p50 ms", "distjob"):
+    assert svg_file.name == "contention.svg"
+    assert svg_file.with_name("play.svg").read_text() == svg
+    for text in ("processes compete", "p50 ms", "distjob"):
         assert text in svg
     assert "not installed" not in svg
 

@@ -210,7 +210,7 @@ def _program_worker(
         process.request(f"pairs {_WARM_UP_PAIRS}")
         pipe.send("ready")
         pipe.recv()
-        logs = process.request(f"play {workload.hold} {workload.seconds}")
+        logs = process.request(f"contend {workload.hold} {workload.seconds}")
         pipe.send(
             [
                 Grant(granted_at, requested_at, released_at, number + index)

@@ -1,4 +1,4 @@
-"""Measure a thundering herd: many sessions request one held VM at the same time.
+"""Measure a burst of requests: many sessions request one held VM at the same time.
 
 The metrics are the cost of joining the queue for each session, the time until all are queued, and
 then the time until all have had the job. Each session is a separate client, and several clients
