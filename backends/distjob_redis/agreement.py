@@ -87,14 +87,16 @@ class Agreement:
 
         ``down`` holds the nodes that have just failed. They are not waited for again. The
         identity's *proposal* is the UUID to write; it is empty if this client may not write one.
+        Each key is read first, because a full server refuses even a SET that would change nothing.
         """
         where, identity = f"Redis at {router.name}", self._identity
         proposal, agreed = identity.proposal(), self._format()
         if not proposal:  # checked first, so that nothing is written into a wrong store
             identity.check(await router.execute("GET", self.layout.identity), where)
-        stored_format, is_new = None, False
+        is_new = False
         if isinstance(router, ClusterRouter):
             agreed, proposal = await self._sync_shards(router, proposal, down)
+            stored_format = await router.execute("GET", self.layout.format)
         else:
             reads = [("GET", self.layout.format), ("GET", self.layout.version)]
             stored_format, version = await router.exchange(reads)
@@ -118,10 +120,12 @@ class Agreement:
         self._check_format(stored_format, router)
         self.layout.publish = ("SPUBLISH",) if b"wake=SPUBLISH" in agreed else ()
         if set_identity:
-            _, stored_identity = replies or raise_on_fault(
-                await router.exchange(set_identity, is_write=True)
-            )
-            identity.check(stored_identity, where)
+            found = replies[1] if replies else None
+            if not found and not identity.overwrites:
+                found = await router.execute("GET", self.layout.identity)
+            if not found:
+                _, found = raise_on_fault(await router.exchange(set_identity, is_write=True))
+            identity.check(found, where)
 
     async def _sync_shards(
         self, router: ClusterRouter, proposal: str, down: dict[Server, Fault]

@@ -33,11 +33,12 @@ end
 local entry = '\n' .. committed .. ' ' .. ARGV[1]
 -- Modify the value in place: with a thousand waiters it is large, and copying it blocks the server.
 -- The ACL of 0.1.0 allows neither APPEND nor SETRANGE: then the whole value is written instead.
+-- A full server refuses both, too.
 local in_place = #digits == #current
   and type(redis.pcall('APPEND', KEYS[2], entry)) == 'number'
   and type(redis.pcall('SETRANGE', KEYS[2], 0, digits)) == 'number'
 if not in_place then
-  redis.call('SET', KEYS[2], digits .. string.sub(stored, #current + 1) .. entry)
+  force_set(KEYS[2], digits .. string.sub(stored, #current + 1) .. entry)
 end
 redis.call('SET', KEYS[1], digits)
 return {1, version, stored}

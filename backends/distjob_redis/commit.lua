@@ -54,12 +54,15 @@ elseif string.sub(stored, 1, #expected + 1) ~= expected .. ':' then
   end
 end
 
-local epoch
+local epoch, refusal
 if flags ~= '' and not (flags == 'x' and unpaused(KEYS[4])) then
-  epoch = load_epoch(KEYS[4], 1000 * string.match(author, '^%d+:%w*:(%d+):'), false)
+  epoch, refusal = load_epoch(KEYS[4], 1000 * string.match(author, '^%d+:%w*:(%d+):'), false)
+  if refusal then
+    return refusal
+  end
   local left = string.find(flags, 'x') and pause_left(epoch) or 0
   if left > 0 then
-    redis.call('SET', KEYS[4], epoch_text(epoch))
+    force_set(KEYS[4], epoch_text(epoch))
     return {-2, left}
   end
 end
@@ -98,11 +101,14 @@ if kept then
   digits = string.format('%.0f', version + 1)
 end
 
--- Write the VM first. A server that is out of memory checks only a script's first write, so a SET
--- fails before anything has changed, and a DEL, which frees memory, still succeeds.
+-- Write the VM first. A full server then refuses a new value before anything has changed. It lets
+-- an existing value change, because the end of a job can make the value longer.
 if new == '' then
   new = digits
   redis.call('DEL', KEYS[2])
+elseif stored then
+  new = digits .. new
+  force_set(KEYS[2], new)
 else
   new = digits .. new
   redis.call('SET', KEYS[2], new)

@@ -26,6 +26,7 @@ from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.factory import ServerFactory
 from distjob_redis.client.sentinel import SentinelRouter
 from distjob_redis.client.server import Command, Router, Server
+from distjob_redis.faults import FaultKind
 from distjob_redis.guarantees import GUARANTEES
 from distjob_redis.layout import APPEND, COMMIT, OVERDUE, SETTLE, Layout, session_value
 from distjob_redis.migration import find_pending, migrate
@@ -124,7 +125,7 @@ async def pending_migration(
 
 def _syncs_every_write(info: Mapping[str, Any]) -> bool:
     fsync = info.get("appendfsync"), info.get("no-appendfsync-on-rewrite")
-    return bool(info["aof_enabled"]) and fsync == ("always", "no")
+    return bool(info.get("aof_enabled")) and fsync == ("always", "no")
 
 
 def _create_router(settings: RedisSettings, factory: ServerFactory, layout: Layout) -> Router:
@@ -196,7 +197,8 @@ async def _test_commands(router: Router, layout: Layout, name: str) -> None:
         commands.append(("ASKING",))
     replies = await router.exchange(commands, is_write=True)
     for command, reply in zip(commands, replies, strict=True):
-        if isinstance(reply, Fault):
+        # A full server refuses the SET, but only after it has checked the permission.
+        if isinstance(reply, Fault) and reply.why is not FaultKind.FULL:
             text = f"{reply.text} (while testing {command[0]})"
             raise Fault(text, reply.advice, why=reply.why, unfit=reply.unfit)
 

@@ -74,12 +74,12 @@ def _check_version(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
 
 def _check_memory(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
     limit, used = int(info.get("maxmemory") or 0), int(info.get("used_memory") or 0)
-    if (policy := info.get("maxmemory_policy")) != "noeviction":
+    if (policy := info.get("maxmemory_policy", "noeviction")) != "noeviction":
         problem = f"{name} has maxmemory-policy {policy}: if maxmemory is set, no job can begin"
         yield warning(problem, "set maxmemory-policy noeviction")
     if limit and used > 0.8 * limit:
         percent = 100 * used // limit
-        problem = f"{name} uses {percent} % of its maxmemory: at 100 % no job can begin"
+        problem = f"{name} uses {percent} % of its maxmemory: at 100 % idle VMs refuse jobs"
         yield warning(problem, "raise maxmemory, or find out what uses the memory")
 
 
@@ -156,7 +156,7 @@ def _check_load_balancer(name: str, server: Server) -> Iterator[Finding]:
     try:
         for _ in range(_PROBE_CONNECTIONS):
             server.drop_connections()
-            found.add(now(server.info())["run_id"])
+            found.add(now(server.info()).get("run_id"))
     except Fault as error:
         yield danger(str(error), "check that every server behind this address is reachable")
     if len(found) > 1:

@@ -58,10 +58,14 @@ class Epoch:
         Raises:
             Fault: The server refused the script, or the replicas did not confirm the TTL.
         """
-        if isinstance(reply, Fault):
-            if reply.why is not FaultKind.NO_SCRIPT:
-                raise reply
-            reply = await self._router.run_script(REGISTER, *self.register_command(ttl)[2:])
+        try:
+            reply = await self._router.finish_script(
+                REGISTER, self.register_command(ttl)[2:], reply
+            )
+        except Fault as fault:
+            if self._enforced or fault.why is not FaultKind.NO_EPOCH:
+                raise
+            return 0  # no client of this server can use the pause, so none needs the TTL
         since, longest, pause, replication_id, replicas, replicated = reply
         if self._enforced and pause and since != self._seen[0]:
             name = self._router.name

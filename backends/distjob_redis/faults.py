@@ -38,6 +38,10 @@ class FaultKind(Enum):
     """The script is not in the server's script cache."""
     DAMAGED = auto()
     """One of distjob's keys holds foreign or corrupt data."""
+    FULL = auto()
+    """The server has reached its memory limit."""
+    NO_EPOCH = auto()
+    """The server does not tell scripts what they need to detect a fail-over; see epoch.lua."""
 
 
 class Redirection(NamedTuple):
@@ -80,7 +84,16 @@ _ERROR_RULES = (
         "this is a read-only replica: point redis.url at the primary, or use redis.sentinel",
         FaultKind.LOST,
     ),
-    _ErrorRule("OutOfMemoryError|OOM", "the server is out of memory: raise maxmemory or free some"),
+    _ErrorRule(
+        "OutOfMemoryError|OOM", "the store is full: raise maxmemory or free memory", FaultKind.FULL
+    ),
+    _ErrorRule(
+        "NOEPOCH",
+        "a fail-over cannot be detected: use another server, or set redis.failover_pause to false "
+        "and use guards",
+        FaultKind.NO_EPOCH,
+        unfit=True,
+    ),
     _ErrorRule(
         "BusyLoadingError|LOADING", "the server is loading its data: retry later", FaultKind.LOST
     ),

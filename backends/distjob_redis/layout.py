@@ -76,10 +76,11 @@ class Script(NamedTuple):
         return cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
 
 
-COMMIT = Script.load("clock.lua", "version.lua", "epoch.lua", "commit.lua")
-APPEND = Script.load("clock.lua", "version.lua", "append.lua")
-REGISTER = Script.load("clock.lua", "epoch.lua", "register.lua")
-SETTLE, OVERDUE = Script.load("settle.lua"), Script.load("overdue.lua")
+COMMIT = Script.load("full.lua", "clock.lua", "version.lua", "epoch.lua", "commit.lua")
+APPEND = Script.load("full.lua", "clock.lua", "version.lua", "append.lua")
+REGISTER = Script.load("full.lua", "clock.lua", "epoch.lua", "register.lua")
+OPEN, SETTLE = Script.load("full.lua", "open.lua"), Script.load("full.lua", "settle.lua")
+OVERDUE = Script.load("overdue.lua")
 
 
 class Layout:

@@ -8,7 +8,10 @@
 -- replicas, and 1 if they are known to have this TTL or a longer one.
 
 local ttl, seen_since, seen_longest = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
-local epoch = load_epoch(KEYS[1], ttl, seen_since == 0)
+local epoch, refusal = load_epoch(KEYS[1], ttl, seen_since == 0)
+if refusal then
+  return refusal
+end
 if seen_since ~= 0 and seen_since ~= epoch.since then
   -- After a wipe only the earlier clients know that there was data, and which TTLs were in use.
   epoch.pause = math.max(epoch.pause, seen_longest)
@@ -38,7 +41,6 @@ epoch.ttls = table.concat(entries)
 
 local text = epoch_text(epoch)
 if text ~= epoch.stored then
-  -- pcall: a server that is out of memory refuses grants, but must still renew sessions.
-  redis.pcall('SET', KEYS[1], text)
+  force_set(KEYS[1], text)
 end
 return {epoch.since, longest, left, epoch.id, epoch.replicas, replicated and 1 or 0}

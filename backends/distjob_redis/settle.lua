@@ -14,5 +14,5 @@ local number, rest = string.match(session, '^(%d+)(:.*)$')
 if tonumber(number) > tonumber(ARGV[1]) then
   return tonumber(number)
 end
-redis.call('SET', KEYS[1], string.format('%.0f', ARGV[1] + 1) .. rest, 'KEEPTTL')
+force_set(KEYS[1], string.format('%.0f', ARGV[1] + 1) .. rest, 'KEEPTTL')
 return tonumber(ARGV[1]) + 1

@@ -51,6 +51,7 @@ from distjob_redis.feed import Channel, Subscriber
 from distjob_redis.layout import (
     APPEND,
     COMMIT,
+    OPEN,
     OVERDUE,
     REPLICATED_COMMIT,
     SETTLE,
@@ -127,7 +128,8 @@ class RedisSource:
         session = f"{self.name}.{next(self._session_counter)}"
         key, ttl_ms = self._layout.session(session), milliseconds(ttl)
         value = session_value(self._secret, ttl_ms, owner)
-        _, _, registered = await self._send_with_checks(("SET", key, value, "PX", ttl_ms), ttl)
+        command = "EVAL", OPEN.text, 1, key, value, ttl_ms
+        _, _, registered = await self._send_with_checks(command, ttl)
         self._opened_in[session] = await self._epoch.handle_register_reply(
             ttl, registered, opening=True
         )

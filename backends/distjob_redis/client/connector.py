@@ -16,6 +16,8 @@ from typing import Any
 
 from redis.credentials import StreamingCredentialProvider
 
+from distjob_redis.client.wire import avoid_hiredis_packer
+
 
 class _TokenRelay:
     """Replaces a pool's ``re_auth_callback``, to pass new tokens to our connections as well.
@@ -56,6 +58,7 @@ class _Connector:
         # After a failed health check, redis-py would reconnect without our checks of the server.
         options = {**self._pool.connection_kwargs, **self._login(), "health_check_interval": 0}
         connection = self._pool.connection_class(**options)
+        avoid_hiredis_packer(connection)
         self._token_receivers.add(connection)
         return connection
 

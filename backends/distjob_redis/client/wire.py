@@ -23,6 +23,7 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
+from redis.connection import PythonRespSerializer
 from redis.exceptions import (
     ConnectionError,  # noqa: A004
     InvalidResponse,
@@ -43,8 +44,12 @@ _READ_TIMEOUT = 3600.0
 """Seconds after which `PublicApiWire` restarts a read that has received nothing."""
 
 
-def encode_command(command: Command) -> bytes:
-    """Encode a command of bytes, str and int arguments in RESP."""
+def pack_command(command: Command) -> bytes:
+    """Encode a command of bytes, str and int arguments in RESP.
+
+    hiredis's function of this name crashes the interpreter if a signal handler raises while it
+    encodes an int.
+    """
     parts = [b"*%d\r\n" % len(command)]
     for argument in command:
         data = argument if isinstance(argument, bytes) else str(argument).encode()
@@ -52,10 +57,13 @@ def encode_command(command: Command) -> bytes:
     return b"".join(parts)
 
 
-pack_command: Callable[[Command], bytes] = (
-    encode_command if hiredis is None else hiredis.pack_command
-)
-"""Encodes a command in RESP, with hiredis if it is installed."""
+def avoid_hiredis_packer(connection: Any) -> None:
+    """Make redis-py encode its own commands, such as SELECT, in Python; see `pack_command`.
+
+    redis-py 5.3 passes their ints to hiredis. 8.2 does not.
+    """
+    packer: Any = PythonRespSerializer
+    connection._command_packer = packer(_READ_SIZE, connection.encoder.encode)  # noqa: SLF001
 
 
 def socket_of(connection: Any) -> int | None:

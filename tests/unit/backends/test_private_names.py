@@ -40,6 +40,7 @@ CANARIES: dict[str, dict[str, tuple[Callable[[], Any], ...]]] = {
     # backend: {private name: factories of objects that must have it; they need no server}
     "distjob_redis": {
         "_sock": (connection,),
+        "_command_packer": (connection,),
         "_parser": (asyncio_connection,),
         "_reader": (asyncio_connection, lambda: asyncio_connection()._parser),
         "_writer": (asyncio_connection,),

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import hiredis
 import pytest
 
-from distjob_redis.client.wire import encode_command, pack_command
+from distjob_redis.client.wire import pack_command
 
 
 @pytest.mark.parametrize(
@@ -15,9 +16,5 @@ from distjob_redis.client.wire import encode_command, pack_command
         ("EVALSHA", "0" * 40, 3, b"a", b"", -1, 1 << 62, b"x" * 70_000),
     ],
 )
-def test_encoding_is_the_same_with_and_without_hiredis(command: tuple[object, ...]) -> None:
-    arguments = [
-        argument if isinstance(argument, bytes) else str(argument).encode() for argument in command
-    ]
-    lines = b"".join(b"$%d\r\n%b\r\n" % (len(argument), argument) for argument in arguments)
-    assert pack_command(command) == encode_command(command) == b"*%d\r\n%b" % (len(command), lines)
+def test_encoding_is_the_same_as_that_of_hiredis(command: tuple[object, ...]) -> None:
+    assert pack_command(command) == hiredis.pack_command(command)
