@@ -7,6 +7,9 @@ public API, so they work with every hypervisor driver.
 Start with `Domains`, or with `distjob.libvirt.aio.AsyncDomains` on asyncio. The table ``calls.tsv``
 lists the job that each libvirt call needs.
 
+A *block* is the body of ``with dom.job(...)``. `Held` describes the jobs that a call or a block
+holds: ``held.long`` is the lease of the async job, and ``held.watch`` is its `JobMonitor`.
+
 This package needs the ``libvirt`` extra. Of the rest, only ``distjob libvirt`` imports it.
 """
 

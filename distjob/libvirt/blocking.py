@@ -2,31 +2,31 @@
 
 A short call runs in the caller's thread. A long call (one that needs an async job) runs in a worker
 thread, while the caller's thread reports progress and forwards abort requests.
-
-A block is the body of ``with dom.job(...)``. `Held` describes the jobs that are held: ``held.long``
-is the lease of the async job, and ``held.watch`` is its `JobMonitor`.
 """
 
 from __future__ import annotations
 
+import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    contextmanager,
+)
 from functools import partial
-from typing import Any
-
-import libvirt
+from typing import Any, TypeVar
 
 from distjob.backend.interrupts import ThreadEvent, start_thread
+from distjob.backend.world import now
 from distjob.client import Client
-from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown
-from distjob.libvirt import proxy, steps, tracking
-from distjob.libvirt.destroy import TwoStepDestroy
-from distjob.libvirt.hosts import LEFT_BY_MIGRATION
-from distjob.libvirt.job_monitor import JobMonitor
+from distjob.libvirt import proxy
 from distjob.libvirt.orphans import Orphan, reconcile
-from distjob.libvirt.plan import Held, check_limits, plan_requests
+from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Proxy
+from distjob.libvirt.runner import CallRunner, call_connection
+from distjob.libvirt.runtime import Condition, Step, Worker
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -35,6 +35,8 @@ from distjob.rules.jobs import (
     OnOwnerLossLike,
 )
 from distjob.validation import Limits, Seconds
+
+T = TypeVar("T")
 
 
 class Domains:
@@ -61,7 +63,7 @@ class Domains:
         Raises:
             BadRequest: An argument is invalid.
         """
-        self._settings = DomainSettings(Client, jobs, wait, guard, unknown)
+        self._settings = DomainSettings(_Threads(), jobs, wait, guard, unknown)
 
     def domain(self, dom: Any) -> Domain:
         """Wrap a libvirt domain. This does not begin a job.
@@ -217,7 +219,7 @@ class Domains:
             DistjobError: The job was not granted (see `Client.begin`), or was lost.
         """
         planned = proxy.plan_with_image(conn, "saveImageDefineXML", file, dxml, flags)
-        return int(self._run(planned, lambda result: result))
+        return int(now(call_connection(self._settings, planned, int)))
 
     def reconcile(self, *conns: Any) -> list[Orphan]:
         """End the orphans whose work libvirt has finished, and update the others.
@@ -240,17 +242,11 @@ class Domains:
             libvirt.libvirtError: A connection is lost. Earlier orphans may have been ended.
             DistjobError: The store is unreachable. It is safe to call this again.
         """
-        return steps.run(reconcile(self._settings, conns))
+        return now(reconcile(self._settings, conns))
 
     def _create(self, planned: proxy.ConnectionCall, limits: Limits | None = None) -> Domain:
-        planned = planned._replace(call=planned.call._replace(limits=limits))
-        return Domain(self._settings, self._run(planned, planned.domain_from))
-
-    def _run(self, planned: proxy.ConnectionCall, convert: Callable[[Any], Any]) -> Any:
-        """Make the call, and apply ``convert`` to its result while the job is still held."""
-        runner = _CallRunner(self._settings, planned.vm, None)
-        with runner.hold(planned.call, proxy.enclosing_block(self._settings, planned.vm)) as held:
-            return convert(runner.run(planned.call, held))
+        raw = now(call_connection(self._settings, planned, planned.domain_from, limits))
+        return Domain(self._settings, raw)
 
 
 class Part(Proxy):
@@ -258,40 +254,11 @@ class Part(Proxy):
 
     def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
         call = self._plan_call(name, args, kwargs)
-        runner = _CallRunner(self._settings, self.vm, self._domain)
-        if call.needs == proxy.NO_JOB:
-            self._held.check(ended_ok=True)
-            result = call.invoke()
-        elif proxy.is_destroy(call):
-            result = self._destroy(call)
-        else:
-            with runner.hold(call, self._held) as held:
-                result = runner.run(call, held)
+        result = now(CallRunner(self._settings, self.vm, self._domain).call(call))
         return proxy.wrap_result(result, self._wrap)
 
     def _wrap(self, raw: Any) -> Part:
         return (Domain if proxy.class_name_of(raw) == "virDomain" else Part)(self._settings, raw)
-
-    def _destroy(self, call: PlannedCall) -> Any:
-        """Kill the domain, acquire the destroy job, and kill the domain again if it restarted."""
-        destroy, block = TwoStepDestroy(self._domain), self._held
-        # No domain: the runner must not read its state, because a transient domain is gone by then.
-        runner = _CallRunner(self._settings, self.vm, None)
-        # Before killing anything, raise BadRequest if the enclosing block's job is too weak.
-        plan_requests(self.vm, call.label, call.needs, block)
-
-        def run_step(step: Callable[[Callable[[], Any]], Any], held: Held) -> Any:
-            bound_step = partial(step, proxy.guarded(self._settings, self.vm, held, call.invoke))
-            held.check()
-            return bound_step()
-
-        run_step(destroy.kill_before_job, block)
-        try:
-            with runner.hold(call, block) as held:
-                return run_step(destroy.kill_under_job, held)
-        except DistjobError as error:
-            destroy.annotate(error)
-            raise
 
 
 class Domain(Part):
@@ -350,8 +317,8 @@ class Domain(Part):
     def _block(
         self, call: PlannedCall, on_owner_loss: OnOwnerLossLike, wait: Seconds | None
     ) -> Iterator[Held]:
-        runner = _CallRunner(self._settings, self.vm, self._domain, on_owner_loss, wait)
-        with runner.hold(call, self._held) as held, self._enter_block(held):
+        runner = CallRunner(self._settings, self.vm, self._domain, on_owner_loss, wait)
+        with _Blocking(runner.hold(call, self._held)) as held, self._enter_block(held):
             yield held
 
     @contextmanager
@@ -377,265 +344,83 @@ class Domain(Part):
             DistjobError: On entry, the job could not be adopted. See `Client.adopt`.
             libvirt.libvirtError: On entry, the domain no longer exists. The job is unchanged.
         """
-        jobs, runner = self._settings.jobs, _CallRunner(self._settings, self.vm, self._domain)
-        self._domain.state()
-        with (
-            jobs.adopt(self.vm, kind, api=api) as lease,
-            runner.adopted(Held(lease=lease, long=lease, newest=lease)) as held,
-            self._enter_block(held),
-        ):
+        runner = CallRunner(self._settings, self.vm, self._domain)
+        with _Blocking(runner.adopt(kind, api)) as held, self._enter_block(held):
             yield held
 
 
-class _CallRunner:
-    """Acquires the jobs for one call or block on one VM, and runs the call.
+class _Blocking:
+    """Adapts a context manager of `CallRunner` to a plain ``with`` statement."""
 
-    ``domain`` is None if the libvirt domain may not exist; it is then never queried.
-    """
+    def __init__(self, manager: AbstractAsyncContextManager[Held]) -> None:
+        self._manager = manager
 
-    def __init__(
+    def __enter__(self) -> Held:
+        # An event loop that runs in this thread must not close the block when it shuts down.
+        hooks = sys.get_asyncgen_hooks()
+        try:
+            sys.set_asyncgen_hooks(None, None)
+            return now(self._manager.__aenter__())
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+
+    def __exit__(self, *raised: Any) -> None:
+        now(self._manager.__aexit__(*raised))
+
+
+class _Threads:
+    """The `Runtime` of the blocking wrappers."""
+
+    client_class: type[Any] = Client
+
+    def create_event(self) -> ThreadEvent:
+        return ThreadEvent()
+
+    async def wait(self, event: ThreadEvent, seconds: float) -> None:
+        event.wait(seconds)
+
+    async def enter(self, stack: AsyncExitStack, manager: Any) -> Any:
+        return stack.enter_context(manager)
+
+    async def call(self, function: Callable[..., T], *args: Any) -> T:
+        return function(*args)
+
+    query = call
+
+    async def repeat_until(
         self,
-        settings: DomainSettings,
-        vm: str,
-        domain: Any,
-        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.ORPHAN,
-        wait: Seconds | None = None,
+        is_done: Condition,
+        step: Step,
+        stop: Callable[[], object],
+        start: Step | None = None,
     ) -> None:
-        self._settings = settings
-        self._vm = vm
-        self._domain = domain
-        self._on_owner_loss = on_owner_loss
-        self._wait = settings.wait if wait is None else wait
-
-    @contextmanager
-    def hold(self, call: PlannedCall, held: Held) -> Iterator[Held]:
-        """Acquire the jobs that ``call`` needs in addition to ``held``, until the context exits.
-
-        If any job had to be acquired, the yielded value has the domain's state after the grant.
-        """
-        requests = plan_requests(self._vm, call.label, call.needs, held)
-        if call.limits:
-            check_limits(self._vm, call.label, requests)
-        held.check()
-        is_checked = self._domain is not None and call.is_for_the_guest
-        if not requests:
-            if is_checked:
-                current = self.with_state(held)
-                steps.run(tracking.refuse_leftover(self._settings.jobs, self._vm, call, current))
-            yield held
-            return
-        options = {
-            "api": call.api or call.label,
-            "wait": self._wait,
-            "labels": steps.run(tracking.labels_for(call)),
-            "limits": call.limits,
-            "on_owner_loss": self._on_owner_loss,
-        }
-        may_move = (is_checked or call.is_block) and steps.run(
-            tracking.may_move(self._settings.jobs, self._vm, self._domain, held)
-        )
-        with ExitStack() as stack:
-            for request in requests:
-                opening = request.open(self._settings.jobs, self._vm, held, options)
-                held = held.plus(request, stack.enter_context(opening))
-                if request.kind is not None:
-                    held = stack.enter_context(self.monitored(held))
-                    held.watch.in_block = call.is_block
-            held.check()  # The enclosing block's job may have been lost during the wait.
-            current = self.with_state(held)
-            if may_move and list(current.state) == LEFT_BY_MIGRATION:
-                current = current._replace(moved=True)
-            if is_checked:
-                steps.run(tracking.refuse_leftover(self._settings.jobs, self._vm, call, current))
-            current.check()
-            yield current
-
-    def with_state(self, held: Held) -> Held:
-        """Return ``held`` with the domain's current state. Raises libvirtError if it is gone."""
-        return held if self._domain is None else held._replace(state=self._domain.state())
-
-    def _attach_monitor(self, held: Held) -> Held:
-        admit = partial(proxy.admit, self._settings, self._vm, held)
-        monitor = JobMonitor(self._domain, ThreadEvent(), held, admit)
-        held.long.on_abort(monitor.stop)
-        held.long.on_lost(monitor.wakeup.set)
-        return held._replace(watch=monitor)
-
-    @contextmanager
-    def monitored(self, held: Held) -> Iterator[Held]:
-        """Attach a `JobMonitor` to the async job of ``held``, so that abort requests reach libvirt.
-
-        On exit, wait for a libvirt job that still runs in the background. If the body raised, abort
-        that job first, unless the store has failed. If libvirt may still be working after that,
-        detach an orphaning job.
-        """
-        orphans = self._on_owner_loss == OnOwnerLoss.ORPHAN
-        held = self._attach_monitor(held)
-        try:
-            try:
-                yield held
-            except BaseException as error:
-                if not (orphans and isinstance(error, BackendUnavailable | OutcomeUnknown)):
-                    held.watch.stop()
-                    self._await_background(held)
-                raise
-            if self._await_background(held):
-                held.watch.raise_if_failed()
-        except BaseException as error:
-            tracking.note_error(held, error)
-            raise
-        finally:
-            if orphans:
-                steps.run(tracking.detach_if_unfinished(held))
-                steps.run(tracking.discard_if_finished(self._settings.jobs, held))
-
-    @contextmanager
-    def adopted(self, held: Held) -> Iterator[Held]:
-        """Monitor the libvirt job of an adopted async job, during the body and after it.
-
-        An exception does not abort work that another controller began: the job is detached again.
-        """
-        held = self._attach_monitor(held)
-        monitor = held.watch
-        monitor.in_block = monitor.in_background = True
-        monitor.backup_begun = proxy.runs_in_background(held.long.kind)
-        try:
-            held = self.with_state(held)
-            try:
-                with self._polling(self._attach_monitor(held)):
-                    yield held
-                self._await_adopted(held)
-            finally:
-                # If this fails, the job is detached.
-                with suppress(libvirt.libvirtError, DistjobError):
-                    steps.run(tracking.check_adopted(self._settings.jobs, held))
-        finally:
-            steps.run(tracking.detach_if_unfinished(held))
-
-    @contextmanager
-    def _polling(self, held: Held) -> Iterator[None]:
-        """Monitor libvirt's current job in another thread, until it ends or the context exits."""
-        exited = ThreadEvent()
-
-        def poll() -> None:
-            with suppress(libvirt.libvirtError):  # the block's exit reports a lost connection
-                self._monitor_until_done(held, lambda: exited.is_set() or held.watch.has_ended())
-
-        thread = threading.Thread(target=poll, name="distjob-libvirt", daemon=True)
-        start_thread(thread)
-        try:
-            yield
-        finally:
-            exited.set()
-            held.watch.wakeup.set()
-            thread.join()
-
-    def _await_adopted(self, held: Held) -> None:
-        """Wait for the libvirt job of an adopted job. An interruption ends only the wait."""
-        if not held.watch.in_background or held.long.ended:
-            return
-        while not held.watch.has_ended():
-            if steps.run(tracking.abort_needs_the_source(held)):
-                return
-            self._poll_once(held, lambda: False)
-        held.watch.raise_if_failed()
-
-    def _await_background(self, held: Held) -> bool:
-        """Wait for libvirt's background job. Return False if there is none to wait for."""
-        if not held.watch.in_background or held.long.ended:
-            return False
-        self._monitor_until_done(held, held.watch.has_ended)
-        return True
-
-    def run(self, call: PlannedCall, held: Held) -> Any:
-        """Call libvirt under the jobs in ``held``, and monitor the call if it is a long one."""
-        invoke = proxy.guarded(self._settings, self._vm, held, call.invoke)
-        # Only a call that needs an async job is monitored.
-        if call.needs.kind is None:
-            return invoke()
-        labels = held.long.labels
-        steps.run(tracking.before_call(self._settings.jobs, self._vm, call, held))
-        worker = _Worker(held.watch.follow(self._domain, call, invoke), held.watch.wakeup.set)
-        try:
-            self._monitor_until_done(held, worker.is_done, worker.start, worker.cancel)
-        finally:
-            if worker.returned:
-                steps.run(tracking.after_call(held, labels, worker.error))
-            elif not worker.is_done():
-                held.watch.outcome_unknown = True
-        if worker.error is not None:
-            raise worker.error
-        return worker.result
-
-    def _monitor_until_done(
-        self,
-        held: Held,
-        is_done: Callable[[], bool],
-        start: Callable[[], None] = proxy.noop,
-        cancel: Callable[[], bool] = lambda: False,
-    ) -> None:
-        """Call ``start``, then report progress and forward aborts until ``is_done()``.
-
-        After an interruption such as Ctrl-C, try ``cancel``, which returns True if it prevented the
-        start. Otherwise abort libvirt's job. The interruption is re-raised only when the job is
-        done, so that the distjob job is held for as long as libvirt is working.
-        """
         interrupted: BaseException | None = None
-        step = start
+        current = start or step
         while True:
             try:
-                step()
+                await current()
             except BaseException as error:  # noqa: BLE001  raised below
                 interrupted = error
-                if not cancel():
-                    held.watch.stop()
-            if is_done():
+                stop()
+            if await is_done():
                 break
-            step = partial(self._poll_once, held, is_done)
+            current = step
         if interrupted is not None:
             raise interrupted
 
-    def _poll_once(self, held: Held, is_done: Callable[[], bool]) -> None:
-        """Wait for a wake-up or one poll interval, then forward an abort or report progress."""
-        monitor: JobMonitor[ThreadEvent] = held.watch
-        monitor.wakeup.wait(monitor.interval)
-        monitor.wakeup.clear()
-        if not is_done() and (progress := monitor.poll()):
-            steps.run(tracking.report_progress(self._settings.jobs, held, progress))
+    async def run_worker(
+        self, worker: Worker[Any], wakeup: Any, step: Step, stop: Callable[[], object]
+    ) -> None:
+        def run() -> None:
+            worker.run()
+            wakeup.set()
 
+        # The start can be interrupted too. Cancelling the worker then prevents the call.
+        thread = threading.Thread(target=run, name="distjob-libvirt")
+        start = partial(self.call, start_thread, thread)
+        await self.repeat_until(worker.is_done, step, lambda: worker.cancel() or stop(), start)
 
-class _Worker:
-    """Runs one call in a thread. A `Future` has a lock that Ctrl-C could leave held."""
-
-    def __init__(self, invoke: Callable[[], Any], on_return: Callable[[], None]) -> None:
-        self.returned = False
-        """The call has run, and `result` or `error` is its outcome."""
-        self.result: Any = None
-        self.error: BaseException | None = None
-        self._invoke = invoke
-        self._on_return = on_return
-        self._claims: list[str] = []
-        """The first entry decides whether the call runs or is cancelled."""
-
-    def start(self) -> None:
-        start_thread(threading.Thread(target=self._run, name="distjob-libvirt"))
-
-    def cancel(self) -> bool:
-        """Prevent the call unless it has started, and return whether it is cancelled."""
-        self._claims.append("cancel")
-        return self._claims[0] == "cancel"
-
-    def is_done(self) -> bool:
-        """Return whether the call has returned or was cancelled."""
-        return self.returned or self._claims[:1] == ["cancel"]
-
-    def _run(self) -> None:
-        self._claims.append("run")
-        if self._claims[0] != "run":
-            return
-        try:
-            self.result = self._invoke()
-        except BaseException as error:  # noqa: BLE001  re-raised in the caller's thread
-            self.error = error
-        self.returned = True
-        self._on_return()
+    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Any]:
+        thread = threading.Thread(target=lambda: now(work()), name="distjob-libvirt", daemon=True)
+        start_thread(thread)
+        return thread.join

@@ -67,6 +67,16 @@ def find_domain(conn: Any, vm: str) -> Any:
         raise
 
 
+def is_active(domain: Any) -> bool:
+    """Return whether a ``virDomain`` runs. A transient domain disappears when it stops."""
+    try:
+        return bool(domain.isActive())
+    except libvirt.libvirtError as error:
+        if has_error_code(error, "VIR_ERR_NO_DOMAIN"):
+            return False
+        raise
+
+
 def state_of(domain: Any) -> State:
     """Return the state of a ``virDomain``, or of None for one that does not exist.
 

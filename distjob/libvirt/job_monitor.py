@@ -12,7 +12,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple
 
 import libvirt
 
@@ -31,15 +31,6 @@ ABORT_INTERVAL = 0.1
 """Seconds between ``abortJob`` calls while an abort is pending."""
 WAKE_DELAYS = (1.0, 2.0, 4.0, 8.0, 16.0)
 """Seconds between the extra calls that `_waking` makes while a poll has not returned."""
-
-
-class WakeupEvent(Protocol):
-    """A `ThreadEvent` or an `asyncio.Event`."""
-
-    def set(self) -> None: ...
-
-
-EventT = TypeVar("EventT", bound=WakeupEvent)
 
 
 class Progress(NamedTuple):
@@ -78,14 +69,14 @@ def _waking(conn: Any) -> Iterator[None]:
         done.set()
 
 
-class JobMonitor(Generic[EventT]):
+class JobMonitor:
     """Tracks the libvirt job that runs under one async job.
 
     The thread or task that waits for the libvirt call runs `poll` every `interval` seconds and
     whenever ``wakeup`` is set. The client calls `stop` when it receives an abort request.
     """
 
-    def __init__(self, domain: Any, wakeup: EventT, held: Held, admit: Callable[[], None]) -> None:
+    def __init__(self, domain: Any, wakeup: Any, held: Held, admit: Callable[[], None]) -> None:
         """Create a monitor. ``admit`` must raise unless ``held`` may still change the domain."""
         self._held = held
         self._admit = admit
@@ -94,6 +85,7 @@ class JobMonitor(Generic[EventT]):
         """The ``virDomain`` of the latest long call; None while that call creates the domain."""
         self.conn = None if domain is None else domain.connect()
         self.wakeup = wakeup
+        """A `ThreadEvent` or an `asyncio.Event`."""
         self._supports_stats = self._supports_abort = True
         # Whether `stop` was called, so that each poll tries to abort libvirt's job.
         self.stopping = False

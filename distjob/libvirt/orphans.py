@@ -17,7 +17,7 @@ from distjob.libvirt.evidence import State, is_migration, unfinished
 from distjob.libvirt.hosts import find_domain, host_of, operation_of, state_of
 from distjob.libvirt.job_monitor import JobMonitor
 from distjob.libvirt.plan import Held
-from distjob.libvirt.steps import Libvirt, Steps
+from distjob.libvirt.runtime import result_of
 from distjob.libvirt.tracking import kind_of, placed_hosts
 from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AsyncJob
@@ -46,21 +46,21 @@ class Orphan(NamedTuple):
     """Why the job was ended or kept, for display."""
 
 
-def reconcile(settings: proxy.DomainSettings, conns: Sequence[Any]) -> Steps[list[Orphan]]:
+async def reconcile(settings: proxy.DomainSettings, conns: Sequence[Any]) -> list[Orphan]:
     """Do the work of `Domains.reconcile`."""
     if not conns or not all(proxy.is_connection(conn) for conn in conns):
         got = ", ".join(type(conn).__name__ for conn in conns) or "none"
         raise BadRequest(f"reconcile needs one or more libvirt.virConnect arguments, got {got}")
     by_identity = {}
     for conn in conns:
-        by_identity[(yield Libvirt(host_of, conn)).identity] = conn
+        by_identity[(await settings.runtime.call(host_of, conn)).identity] = conn
     results = []
-    for status in (yield settings.jobs.list()):
+    for status in await result_of(settings.jobs.list()):
         if status.long is not None and _is_libvirt_orphan(status.vm, status.long):
             # Another controller may adopt, end or evict the job at any time, and the store may
             # pause its grants. The job is then left for the next run.
             with suppress(WrongJob, NotOwner, LeaseLost, JobTimeout):
-                orphan = yield from _reconcile_one(settings, status.vm, status.long, by_identity)
+                orphan = await _reconcile_one(settings, status.vm, status.long, by_identity)
                 results.append(orphan)
     return results
 
@@ -88,26 +88,26 @@ def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
     return SOURCE_ID in job.labels or is_migration(kind_of(job), job.labels)
 
 
-def _reconcile_one(
+async def _reconcile_one(
     settings: proxy.DomainSettings, vm: str, job: JobStatus, conns: dict[str, Any]
-) -> Steps[Orphan]:
+) -> Orphan:
     source = job.labels.get(SOURCE_ID)
     seen: dict[str, State] = {}
     worker = None  # the domain on which libvirt does the job's work
     for identity in sorted(conns, key=lambda identity: identity != source):
-        domain = yield Libvirt(find_domain, conns[identity], vm)
-        seen[identity] = yield Libvirt(state_of, domain)
+        domain = await settings.runtime.call(find_domain, conns[identity], vm)
+        seen[identity] = await settings.runtime.call(state_of, domain)
         may_work = seen[identity] is State.BUSY and source in (identity, None) and worker is None
-        if may_work and (yield Libvirt(_does_the_work, domain, job)):
+        if may_work and await settings.runtime.call(_does_the_work, domain, job):
             worker = domain
     try:
-        placed = yield from placed_hosts(settings.jobs, vm)
+        placed = await placed_hosts(settings.jobs, vm)
     except RecordError as error:
         return Orphan(vm, job, ended=False, reason=str(error))
     reason = unfinished(kind_of(job), job.labels, seen, placed)
     if not reason:
         # The ticket makes this fail if the job has had another owner since it was listed.
-        yield settings.jobs.discard(vm, ticket=job.ticket)
+        await result_of(settings.jobs.discard(vm, ticket=job.ticket))
         return Orphan(vm, job, ended=True, reason="libvirt's work is over")
     labels = dict(job.labels)
     if source in seen:
@@ -115,28 +115,28 @@ def _reconcile_one(
         if seen[source] is not State.BUSY:
             labels[SOURCE_STATE] = seen[source].value
     if worker is not None or labels != job.labels:
-        yield from _update(settings, vm, job, labels, worker)
+        await _update(settings, vm, job, labels, worker)
     return Orphan(vm, job, ended=False, reason=reason)
 
 
-def _update(
+async def _update(
     settings: proxy.DomainSettings, vm: str, job: JobStatus, labels: dict[str, str], worker: Any
-) -> Steps[None]:
+) -> None:
     """Own the job briefly, to set its labels and progress and to forward an abort request."""
     # An adoption that is detached again must not look like a hand-over.
     labels.setdefault(CALL, job.api)
     if job.left is Left.ORPHANED or OWNER not in labels:
         labels[OWNER] = as_label(f"{job.controller} ({job.host}, pid {job.pid})")
-    lease = yield settings.jobs.adopt(vm, kind_of(job), ticket=job.ticket, api=job.api)
+    lease = await result_of(settings.jobs.adopt(vm, kind_of(job), ticket=job.ticket, api=job.api))
     try:
         if labels != lease.labels:
-            yield lease.set_labels(labels)
+            await result_of(lease.set_labels(labels))
         held = Held(lease=lease, long=lease, newest=lease)
         admit = partial(proxy.admit, settings, vm, held)
         monitor = JobMonitor(worker, threading.Event(), held, admit)
         if lease.abort_requested:
             monitor.stop()
-        if progress := (yield Libvirt(monitor.poll)):
-            yield lease.set_progress(*progress)
+        if progress := await settings.runtime.call(monitor.poll):
+            await result_of(lease.set_progress(*progress))
     finally:
-        yield lease.detach()
+        await result_of(lease.detach())

@@ -3,10 +3,6 @@
 A call normally begins its own job. Inside a ``with dom.job(...)`` block, it runs under the block's
 job if that job covers it. Slots are always acquired in the order async, sync, agent, so two blocks
 cannot deadlock.
-
-A slot is a place for one job. Each VM has one for a long (async) job, one for a short (sync) job,
-and one for a guest agent job. In a `JobRequest`, ``kind`` is the async job's type, and ``mask``
-lists the sync job types that it allows.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """The parts of the libvirt wrappers that the blocking and asyncio APIs share.
 
 `Proxy` looks up each method call in the table of libvirt calls and turns it into a `PlannedCall`.
-Its subclasses in ``blocking.py`` and ``aio.py`` acquire the jobs and make the call.
-
-A block is the body of ``with dom.job(...)``. A guard is code at the resource that admits (accepts)
-a change only if the job's fence shows that the job is not outdated.
+runner.py acquires the jobs and makes the call.
 """
 
 from __future__ import annotations
@@ -26,6 +23,7 @@ from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import RequiredJobs, table
 from distjob.libvirt.plan import Held, check_limits, jobs_for_block
+from distjob.libvirt.runtime import Runtime
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
 from distjob.validation import Limits, Seconds, check_wait
@@ -89,17 +87,18 @@ class DomainSettings:
 
     def __init__(
         self,
-        client_class: type[Any],
+        runtime: Runtime,
         jobs: Any,
         wait: Seconds | None,
         guard: GuardLike | None,
         unknown: object | None,
     ) -> None:
-        if not isinstance(jobs, client_class):
+        if not isinstance(jobs, runtime.client_class):
             raise BadRequest(
-                f"jobs must be of type {client_class.__name__}, got {type(jobs).__name__}."
+                f"jobs must be of type {runtime.client_class.__name__}, got {type(jobs).__name__}."
                 " Use Domains with distjob.connect(), and AsyncDomains with distjob.aio.connect()"
             )
+        self.runtime = runtime
         self.jobs = jobs
         self.wait = None if wait is None else check_wait(wait)
         self.guard = guard

@@ -1,8 +1,6 @@
 """Keep an async job in step with libvirt's work: record where it runs, and keep it while it may.
 
-The labels that are written here are the evidence by which an orphan is ended; see evidence.py. A
-*block* is the body of ``with dom.job(...)``. ``held.long`` is the lease of the async job, and
-``held.watch`` its `JobMonitor`.
+The labels that are written here are the evidence by which an orphan is ended; see evidence.py.
 """
 
 from __future__ import annotations
@@ -20,8 +18,8 @@ from distjob.libvirt.evidence import State, is_migration, unfinished
 from distjob.libvirt.hosts import LEFT_BY_MIGRATION, host_in_uri, host_of, state_of
 from distjob.libvirt.job_monitor import Progress
 from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import PlannedCall, is_connection
-from distjob.libvirt.steps import Libvirt, Steps
+from distjob.libvirt.proxy import DomainSettings, PlannedCall, is_connection
+from distjob.libvirt.runtime import Runtime, result_of
 from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import (
@@ -41,24 +39,24 @@ log = logging.getLogger("distjob")
 _OF_ONE_CALL = (CALL, SOURCE, TARGET, SOURCE_ID, TARGET_ID, PLACED, SOURCE_STATE)
 
 
-def placed_hosts(jobs: Any, vm: str) -> Steps[tuple[str, ...]]:
+async def placed_hosts(jobs: Any, vm: str) -> tuple[str, ...]:
     """Return the hosts in the VM's placement record."""
-    hosts: tuple[str, ...] = (yield jobs.placement(vm)).hosts
+    hosts: tuple[str, ...] = (await result_of(jobs.placement(vm))).hosts
     return hosts
 
 
-def may_move(jobs: Any, vm: str, domain: Any, held: Held) -> Steps[bool]:
+async def may_move(settings: DomainSettings, vm: str, domain: Any, held: Held) -> bool:
     """Return whether a request that is made now may wait behind the migration of the guest.
 
     That is so if the guest runs, or if it has left and the job of its migration has not ended yet.
     """
     try:
-        state = yield Libvirt(domain.state)
+        state = await settings.runtime.call(domain.state)
     except libvirt.libvirtError:  # the call on the domain reports it
         return False
     if list(state) != LEFT_BY_MIGRATION or held.long is not None:
         return bool(state[0] != libvirt.VIR_DOMAIN_SHUTOFF)
-    job = (yield jobs.status(vm)).long
+    job = (await result_of(settings.jobs.status(vm))).long
     return job is not None and is_migration(kind_of(job), job.labels)
 
 
@@ -67,11 +65,11 @@ def kind_of(job: JobStatus) -> AsyncJob:
     return AsyncJob(job.job.removeprefix("async "))
 
 
-def refuse_leftover(jobs: Any, vm: str, call: PlannedCall, held: Held) -> Steps[None]:
+async def refuse_leftover(jobs: Any, vm: str, call: PlannedCall, held: Held) -> None:
     """Raise WrongHost if ``held.state`` is that of a definition whose guest runs elsewhere."""
     if list(held.state) != LEFT_BY_MIGRATION:
         return
-    hosts = yield from placed_hosts(jobs, vm)
+    hosts = await placed_hosts(jobs, vm)
     if hosts or held.moved:
         where = f"host {' and '.join(hosts)}" if hosts else "another host"
         raise WrongHost(
@@ -82,47 +80,49 @@ def refuse_leftover(jobs: Any, vm: str, call: PlannedCall, held: Held) -> Steps[
         )
 
 
-def labels_for(call: PlannedCall) -> Steps[dict[str, str]]:
+async def labels_for(runtime: Runtime, call: PlannedCall) -> dict[str, str]:
     """Return the labels of a job that begins for a call or a block."""
     labels = {"name": as_label(call.name)} if call.name else {}
     if call.needs.kind is None:
         return labels
     if call.needs.kind is not AsyncJob.MIGRATION_IN:
-        labels[SOURCE], labels[SOURCE_ID] = yield Libvirt(host_of, call.conn)
+        labels[SOURCE], labels[SOURCE_ID] = await runtime.call(host_of, call.conn)
     if call.needs.kind is AsyncJob.MAINTENANCE:
         labels[EXCLUSIVE] = "yes"
     if not call.is_block:
         labels[CALL] = call.label
     if is_connection(call.target):
-        labels[TARGET], labels[TARGET_ID] = yield Libvirt(host_of, call.target)
+        labels[TARGET], labels[TARGET_ID] = await runtime.call(host_of, call.target)
     elif call.target is not None:
         labels[TARGET] = host_in_uri(str(call.target))
     return labels
 
 
-def before_call(jobs: Any, vm: str, call: PlannedCall, held: Held) -> Steps[None]:
+async def before_call(settings: DomainSettings, vm: str, call: PlannedCall, held: Held) -> None:
     """Record a long call and its hosts with the async job, before libvirt gets the call."""
     lease = held.long
     labels = {key: value for key, value in lease.labels.items() if key not in _OF_ONE_CALL}
-    labels |= yield from labels_for(call)
-    if call.target is not None and len(hosts := (yield from placed_hosts(jobs, vm))) == 1:
+    labels |= await labels_for(settings.runtime, call)
+    if call.target is not None and len(hosts := await placed_hosts(settings.jobs, vm)) == 1:
         labels[SOURCE] = labels[PLACED] = as_label(hosts[0])
     if labels != lease.labels:
-        yield lease.set_labels(labels)
+        await result_of(lease.set_labels(labels))
     # The call's name is the phase of a block, unless the owner has set a phase.
     if held.watch.in_block and lease.phase in ("", held.watch.last_call):
-        yield lease.set_phase(call.label)
+        await result_of(lease.set_phase(call.label))
         held.watch.last_call = call.label
 
 
-def after_call(held: Held, before: Mapping[str, str], error: BaseException | None) -> Steps[None]:
+async def after_call(
+    runtime: Runtime, held: Held, before: Mapping[str, str], error: BaseException | None
+) -> None:
     """Note whether libvirt's work ended with its call. ``before`` has the earlier labels."""
     lease, monitor = held.long, held.watch
     # A failed call says nothing about an earlier one: libvirt may have refused it for that reason.
     earlier_may_continue, may_continue = monitor.outcome_unknown, False
     if isinstance(error, libvirt.libvirtError):
         monitor.outcome_unknown = True  # stays set if this step is interrupted
-        may_continue = yield Libvirt(_may_continue, monitor, migration=TARGET in lease.labels)
+        may_continue = await runtime.call(_may_continue, monitor, lease.labels)
         monitor.outcome_unknown = earlier_may_continue or may_continue
     # The labels describe the call that may still run. Of two, a migration needs more evidence.
     if monitor.in_block and (not may_continue or (earlier_may_continue and TARGET in before)):
@@ -131,33 +131,33 @@ def after_call(held: Held, before: Mapping[str, str], error: BaseException | Non
             labels.pop(CALL, None)
         # A label that stays only allows a reconciliation, and the next call reports a lost lease.
         with suppress(DistjobError):
-            yield lease.set_labels(labels)
+            await result_of(lease.set_labels(labels))
 
 
-def _may_continue(monitor: Any, *, migration: bool) -> bool:
+def _may_continue(monitor: Any, labels: Mapping[str, str]) -> bool:
     """Return whether libvirt may still work on a call that has failed."""
     try:
         if not monitor.conn.isAlive():
             return True
-        return migration and state_of(monitor.domain) in (State.BUSY, State.STRANDED)
+        return TARGET in labels and state_of(monitor.domain) in (State.BUSY, State.STRANDED)
     except libvirt.libvirtError:
         return True
 
 
-def report_progress(jobs: Any, held: Held, progress: Progress) -> Steps[None]:
+async def report_progress(jobs: Any, held: Held, progress: Progress) -> None:
     """Publish libvirt's progress and, once, the target's name in the placement record."""
     lease, monitor = held.long, held.watch
     # All of this is informational, and ending the job reports a lost lease.
     with suppress(DistjobError):
-        yield lease.set_progress(*progress)
+        await result_of(lease.set_progress(*progress))
         if PLACED in lease.labels and progress.done and not monitor.target_named:
             monitor.target_named = True
-            others = set((yield from placed_hosts(jobs, lease.vm))) - {lease.labels[PLACED]}
+            others = set(await placed_hosts(jobs, lease.vm)) - {lease.labels[PLACED]}
             if len(others) == 1:
-                yield lease.set_labels({**lease.labels, TARGET: as_label(others.pop())})
+                await result_of(lease.set_labels({**lease.labels, TARGET: as_label(others.pop())}))
 
 
-def abort_needs_the_source(held: Held) -> Steps[bool]:
+async def abort_needs_the_source(runtime: Runtime, held: Held) -> bool:
     """Return whether an adopted migration is to be aborted, but another host is its source.
 
     libvirt refuses to abort an incoming migration, and a reconciliation skips a job with an owner.
@@ -166,7 +166,7 @@ def abort_needs_the_source(held: Held) -> Steps[bool]:
     source = lease.labels.get(SOURCE_ID)
     if not (monitor.stopping and source and is_migration(lease.kind, lease.labels)):
         return False
-    if source == (yield Libvirt(host_of, monitor.conn)).identity:
+    if source == (await runtime.call(host_of, monitor.conn)).identity:
         return False
     log.warning(
         "VM %r: only the source, host %s, can abort the migration; a sync there does so",
@@ -176,13 +176,13 @@ def abort_needs_the_source(held: Held) -> Steps[bool]:
     return True
 
 
-def check_adopted(jobs: Any, held: Held) -> Steps[None]:
+async def check_adopted(settings: DomainSettings, held: Held) -> None:
     """Note whether the work of an adopted job may continue, on this host or on another one."""
     lease, monitor = held.long, held.watch
     if lease.ended or lease.lost:
         return
     monitor.outcome_unknown = True  # stays set if this fails
-    state = yield Libvirt(state_of, monitor.domain)
+    state = await settings.runtime.call(state_of, monitor.domain)
     if state is State.BUSY:
         return
     monitor.in_background = False
@@ -191,8 +191,8 @@ def check_adopted(jobs: Any, held: Held) -> Steps[None]:
         SOURCE_ID in lease.labels or is_migration(lease.kind, lease.labels)
     )
     if known_call and state is not State.ACTIVE:
-        seen = {(yield Libvirt(host_of, monitor.conn)).identity: state}
-        placed = yield from placed_hosts(jobs, lease.vm)
+        seen = {(await settings.runtime.call(host_of, monitor.conn)).identity: state}
+        placed = await placed_hosts(settings.jobs, lease.vm)
         if unfinished(lease.kind, lease.labels, seen, placed):
             return
     monitor.outcome_unknown = False
@@ -206,7 +206,7 @@ def note_error(held: Held, error: BaseException) -> None:
         held.watch.outcome_unknown = True
 
 
-def detach_if_unfinished(held: Held) -> Steps[None]:
+async def detach_if_unfinished(held: Held) -> None:
     """Detach the async job if libvirt may still be working, so that it is not ended."""
     lease, monitor = held.long, held.watch
     if lease.ended or lease.lost or not (monitor.in_background or monitor.outcome_unknown):
@@ -223,15 +223,15 @@ def detach_if_unfinished(held: Held) -> Steps[None]:
     try:
         if CALL not in lease.labels:
             with suppress(DistjobError):
-                yield lease.set_labels({**lease.labels, CALL: lease.job})
+                await result_of(lease.set_labels({**lease.labels, CALL: lease.job}))
     finally:
         with suppress(DistjobError):
-            yield lease.detach()
+            await result_of(lease.detach())
 
 
-def discard_if_finished(jobs: Any, held: Held) -> Steps[None]:
+async def discard_if_finished(jobs: Any, held: Held) -> None:
     """End the orphan of a single call that has outlasted its lease, unless it was adopted."""
     lease, monitor = held.long, held.watch
     if lease.lost and not (monitor.in_block or monitor.in_background or monitor.outcome_unknown):
         with suppress(DistjobError):  # a reconciliation ends it otherwise
-            yield jobs.discard(lease.vm, ticket=lease._held.ticket.id)  # noqa: SLF001
+            await result_of(jobs.discard(lease.vm, ticket=lease._held.ticket.id))  # noqa: SLF001

@@ -168,3 +168,20 @@ def test_adopted_job_keeps_its_phase(env: LibvirtEnv) -> None:
     asyncio.run(scenario())
     migration = "async migration out"  # granted twice: by begin and by adopt
     assert env.pop_begun_jobs() == [migration, migration, "nested step of migration out"] * 2
+
+
+def test_stop_iteration_leaves_a_block_unchanged(env: LibvirtEnv) -> None:
+    with pytest.raises(StopIteration), env.dom.job("save"):
+        next(iter(()))
+    assert env.jobs.status(env.vm).holders == ()
+
+
+@pytest.mark.filterwarnings("ignore:a blocking distjob client is being used")
+def test_blocking_block_outlasts_the_event_loop_in_which_it_began(env: LibvirtEnv) -> None:
+    async def enter(stack: ExitStack) -> None:
+        stack.enter_context(env.dom.job("modify"))
+
+    with ExitStack() as stack:
+        asyncio.run(enter(stack))
+        assert len(env.jobs.status(env.vm).holders) == 1
+    assert env.jobs.status(env.vm).holders == ()

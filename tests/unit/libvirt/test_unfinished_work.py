@@ -208,14 +208,14 @@ def test_job_is_detached_if_its_monitoring_fails_during_the_call(env, me, monkey
     entered, release = threading.Event(), threading.Event()
     env.raw.managedSave = lambda: entered.set() or release.wait(TIMEOUT)
 
-    class InterruptedOnce(import_module("distjob.libvirt.blocking")._Worker):
-        def is_done(self):
+    class InterruptedOnce(import_module("distjob.libvirt.runtime").Worker):
+        async def is_done(self):
             self.is_done = super().is_done
             entered.wait(TIMEOUT)
             raise ZeroDivisionError
 
     if isinstance(me.jobs, distjob.Client):
-        monkeypatch.setattr("distjob.libvirt.blocking._Worker", InterruptedOnce)
+        monkeypatch.setattr("distjob.libvirt.runner.Worker", InterruptedOnce)
     else:
         env.raw.jobStats = raises(ZeroDivisionError)
     try:

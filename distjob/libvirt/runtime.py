@@ -1,0 +1,94 @@
+"""The waiting that differs between the blocking and the asyncio wrappers.
+
+Everything else is written once, as coroutines. With a blocking client they never suspend, and
+run in the caller's thread. An *interruption* is Ctrl-C or the cancellation of a task.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack
+from typing import Any, Generic, Protocol, TypeVar
+
+T = TypeVar("T")
+Condition = Callable[[], Awaitable[bool]]
+Step = Callable[[], Awaitable[object]]
+
+
+class Worker(Generic[T]):
+    """One call for another thread. A `Future` has a lock that Ctrl-C could leave held."""
+
+    _result: T
+
+    def __init__(self, function: Callable[[], T]) -> None:
+        self.returned = False
+        self.error: BaseException | None = None
+        self._function = function
+        self._claims: list[str] = []
+        """The first entry decides whether the call runs or is cancelled."""
+
+    def run(self) -> None:
+        """Make the call unless it is cancelled, and keep its outcome."""
+        self._claims.append("run")
+        if self._claims[0] != "run":
+            return
+        try:
+            self._result = self._function()
+        except BaseException as error:  # noqa: BLE001  `result` raises it
+            self.error = error
+        self.returned = True
+
+    def cancel(self) -> bool:
+        """Prevent the call unless it has started, and return whether it is cancelled."""
+        self._claims.append("cancel")
+        return self._claims[0] == "cancel"
+
+    async def is_done(self) -> bool:
+        """Return whether the call has returned or was cancelled."""
+        return self.returned or self._claims[:1] == ["cancel"]
+
+    def result(self) -> T:
+        """Return the result of the call, or raise its error."""
+        if self.error is not None:
+            raise self.error
+        return self._result
+
+
+class Runtime(Protocol):
+    """Calls libvirt and waits, in threads or on asyncio."""
+
+    client_class: type[Any]
+
+    def create_event(self) -> Any: ...
+
+    async def wait(self, event: Any, seconds: float) -> None:
+        """Wait until ``event`` is set, for at most ``seconds``."""
+
+    async def enter(self, stack: AsyncExitStack, manager: Any) -> Any:
+        """Enter a context manager that the client has returned."""
+
+    async def query(self, function: Callable[..., T], *args: Any) -> T:
+        """Call a function that may block. A cancellation ends the wait, but not the function."""
+
+    async def call(self, function: Callable[..., T], *args: Any) -> T:
+        """Call a function that may block, and defer a cancellation until it has returned."""
+
+    async def repeat_until(self, is_done: Condition, step: Step, stop: Callable[[], None]) -> None:
+        """Repeat ``step`` until ``is_done``. After an interruption, call ``stop`` and continue.
+
+        The interruption is raised at the end, so that the job is held while libvirt is working.
+        """
+
+    async def run_worker(
+        self, worker: Worker[Any], wakeup: Any, step: Step, stop: Callable[[], None]
+    ) -> None:
+        """Run ``worker`` in a thread that sets ``wakeup`` last, and `repeat_until` it is done."""
+
+    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Any]:
+        """Start ``work`` in a new thread or task. Return a function that waits for its end."""
+
+
+async def result_of(value: Any) -> Any:
+    """Return the result of a method of a client or a lease, awaiting it on asyncio."""
+    return await value if inspect.isawaitable(value) else value
