@@ -17,8 +17,7 @@ from typing import Any
 
 from distjob.backend.sections import Mistake, check_timeout, host_and_port, later, url_parts
 from distjob.store import Backend
-from distjob_etcd.guarantees import CLUSTER, SINGLE
-from distjob_etcd.settings import EtcdRecipe, EtcdSettings
+from distjob_etcd.settings import CLUSTER, SINGLE, EtcdRecipe, EtcdSettings
 
 __all__ = ["EtcdRecipe", "EtcdSettings", "backend"]
 

@@ -22,7 +22,6 @@ from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Gone, Reply, Settled, Stale, Versioned
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.members import GroupKey
-from distjob_etcd.guarantees import MAX_VALUE_BYTES
 from distjob_etcd.layout import (
     MAX_SESSIONS_PER_TXN,
     PLACEHOLDER,
@@ -35,6 +34,7 @@ from distjob_etcd.layout import (
     put_op,
     range_op,
 )
+from distjob_etcd.settings import MAX_VALUE_BYTES
 
 # A comparison without an explicit ``result`` tests for equality.
 _MOD, _VERSION, _LESS = rpc.Compare.MOD, rpc.Compare.VERSION, rpc.Compare.LESS

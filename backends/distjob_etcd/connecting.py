@@ -19,10 +19,9 @@ from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import GRANT, MEMBERS, STATUS, TXN
 from distjob_etcd.commit import Append, Commit, settle_request
 from distjob_etcd.faults import EtcdFault
-from distjob_etcd.guarantees import CLUSTER, SINGLE
 from distjob_etcd.layout import Layout, new_lease, session_id
 from distjob_etcd.migration import migrate
-from distjob_etcd.settings import EtcdSettings
+from distjob_etcd.settings import CLUSTER, SINGLE, EtcdSettings
 from distjob_etcd.source import (
     EtcdSource,
     check_same_cluster,

@@ -79,7 +79,6 @@ SILENT_ADVICE = "check that etcd is running, and that no firewall drops its traf
 CUT_ADVICE = "check that etcd is running behind the proxy or load balancer, if there is one"
 NOT_ETCD_ADVICE = "use the client port of etcd in etcd.endpoints; a proxy must forward gRPC"
 FILE_ADVICE = "correct the file or the setting"
-CLIENT_CERTIFICATE_ADVICE = "set etcd.cert_file and etcd.key_file to one that etcd's CA has signed"
 _NO_LEADER = "etcdserver: no leader"
 _REJECTION_CODES = frozenset(
     {

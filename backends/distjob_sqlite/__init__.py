@@ -10,9 +10,8 @@ from collections.abc import Mapping
 
 from distjob.backend.sections import Mistake, later, url_parts
 from distjob.store import Backend
-from distjob_sqlite.guarantees import FILE
 from distjob_sqlite.paths import explain_path, resolve_path
-from distjob_sqlite.settings import SqliteSettings
+from distjob_sqlite.settings import FILE, SqliteSettings
 
 __all__ = ["SqliteSettings", "backend"]
 

@@ -6,8 +6,10 @@ The source has the store operations. The feed receives the notices that a VM's r
 from __future__ import annotations
 
 import os
+import sqlite3
 import threading
 from functools import partial
+from pathlib import Path
 
 from distjob.backend.identity import Identity
 from distjob.backend.world import World
@@ -16,10 +18,16 @@ from distjob_sqlite.clocks import clock_name
 from distjob_sqlite.database import Database
 from distjob_sqlite.faults import descriptor_fault
 from distjob_sqlite.feed import SqliteFeed
-from distjob_sqlite.identity import check_identity
 from distjob_sqlite.paths import create_default_directory, resolve_path
 from distjob_sqlite.settings import SqliteSettings
 from distjob_sqlite.source import SqliteSource
+
+# Not part of the numbered layout: releases without identities ignore the table.
+_IDENTITY_TABLE = """CREATE TABLE IF NOT EXISTS identity (
+    namespace TEXT PRIMARY KEY, id TEXT NOT NULL) WITHOUT ROWID"""
+_CREATE_IDENTITY = "INSERT OR IGNORE INTO identity VALUES (?, ?)"
+_REPLACE_IDENTITY = "INSERT OR REPLACE INTO identity VALUES (?, ?)"
+_READ_IDENTITY = "SELECT CAST(id AS BLOB) FROM identity WHERE namespace = ?"
 
 
 async def open_source(
@@ -51,7 +59,7 @@ async def open_source(
         if not identity.proposal() and not os.path.lexists(path):
             identity.check(None, str(path))  # raises before an empty file is created
         create_default_directory(settings.path)
-        check = partial(check_identity, path, namespace, identity)
+        check = partial(_check_identity, path, namespace, identity)
         with opening:
             if not abandoned.is_set():
                 databases.append(Database(path, timeout, check))
@@ -72,3 +80,22 @@ async def open_source(
     return SqliteSource(
         request_database, SqliteFeed(feed_database, namespace, world), namespace, world, local_clock
     )
+
+
+def _check_identity(
+    path: Path, namespace: str, identity: Identity, conn: sqlite3.Connection
+) -> None:
+    """Check the namespace's identity. Raises `Fault`.
+
+    If ``identity`` proposes a UUID, that is written first: where none is stored, or in any case if
+    ``identity.overwrites``.
+    """
+    conn.execute(_IDENTITY_TABLE)
+    rows = conn.execute(_READ_IDENTITY, (namespace,)).fetchall()
+    # The proposal is the UUID to write. There is none if this client may not write one.
+    if (proposal := identity.proposal()) and (identity.overwrites or not rows):
+        conn.execute(
+            _REPLACE_IDENTITY if identity.overwrites else _CREATE_IDENTITY, (namespace, proposal)
+        )
+        rows = conn.execute(_READ_IDENTITY, (namespace,)).fetchall()
+    identity.check(rows[0][0] if rows else None, str(path))

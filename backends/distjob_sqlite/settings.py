@@ -1,4 +1,4 @@
-"""The keys of the ``sqlite`` section, with their types, bounds and defaults.
+"""The keys of the ``sqlite`` section, and the guarantees of the store.
 
 In a field's ``extra``, "right" describes a valid value for error messages, and "also" lists wrong
 key names for which this key is suggested.
@@ -12,8 +12,13 @@ import msgspec
 
 from distjob.backend.sections import Mistake, check_stray_characters
 from distjob.errors import BadRequest
+from distjob.store import Guarantees
 from distjob.validation import check_path
 from distjob_sqlite.paths import default_path
+
+FILE = Guarantees(
+    reach="host", wakes="poll", ends="timed", durable=True, versions_survive_loss=True
+)
 
 
 class SqliteSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

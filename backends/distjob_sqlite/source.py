@@ -46,7 +46,7 @@ from distjob_sqlite.clocks import ForeignSessions
 from distjob_sqlite.database import Database
 from distjob_sqlite.faults import corruption_error
 from distjob_sqlite.feed import SqliteFeed, decode_vm_name
-from distjob_sqlite.guarantees import FILE
+from distjob_sqlite.settings import FILE
 
 _VALUES_LANE, _SESSIONS_LANE = "values", "sessions"
 """Separate lanes (worker queues of `World.aside`), so that commits cannot delay a renewal."""

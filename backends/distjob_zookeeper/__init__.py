@@ -14,8 +14,7 @@ from collections.abc import Mapping
 
 from distjob.backend.sections import Mistake, check_timeout, later, url_parts
 from distjob.store import Backend
-from distjob_zookeeper.guarantees import PROMISES
-from distjob_zookeeper.settings import ZookeeperRecipe, ZookeeperSettings
+from distjob_zookeeper.settings import PROMISES, ZookeeperRecipe, ZookeeperSettings
 
 __all__ = ["ZookeeperRecipe", "ZookeeperSettings", "backend"]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from typing import Literal, NamedTuple
+from typing import Literal
 
 from kazoo.exceptions import (
     AuthFailedError,
@@ -28,6 +28,7 @@ from kazoo.exceptions import (
 from kazoo.handlers.threading import KazooTimeoutError
 
 from distjob.backend.source import Fault
+from distjob.backend.tls import Cause
 
 EXPECTED_ERRORS = (NoNodeError, NodeExistsError, BadVersionError, NotEmptyError)
 """Errors that are normal results of a request. They are returned to the caller, not raised."""
@@ -54,21 +55,6 @@ CLOSED_BY_SERVER_ADVICE = (
 )
 """The advice for a server that closes connections without a response."""
 UNREACHABLE_ADVICE = "check zookeeper.hosts, and that a majority of the servers is up"
-
-
-class Cause(NamedTuple):
-    """A reason why a server cannot be used."""
-
-    text: str
-    advice: str
-    permanent: bool = False
-    """Whether an operator must change something. Otherwise the failure may pass."""
-
-    def fault(self, where: str) -> Fault:
-        """Return the fault for the servers that ``where`` names."""
-        return Fault(f"{where}: {self.text}", self.advice, unfit=self.permanent)
-
-
 LOGIN_REFUSED = Cause(
     "the user or password was refused",
     "check zookeeper.user and zookeeper.password; with auth: sasl, servers from 3.9 on need "

@@ -22,8 +22,8 @@ from distjob.clock import wall
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.requests import MultiFailure, exists, get_children, get_data, multi
 from distjob_zookeeper.connecting import check_format
-from distjob_zookeeper.guarantees import full_timeout
 from distjob_zookeeper.layout import Layout, decode_name, format_data, ttl_of
+from distjob_zookeeper.settings import full_timeout
 
 if TYPE_CHECKING:
     from distjob_zookeeper.expiry import SessionExpirer

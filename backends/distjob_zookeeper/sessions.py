@@ -13,7 +13,7 @@ base*, an offset that is stored in the namespace. These races are closed:
   reads late from the session's previous connection. And it cannot order requests across the
   ZooKeeper sessions of two kazoo clients.
 - *A renewed session disappears*, because the leader has not heard of its client. The ZooKeeper
-  session timeout is long enough (see `guarantees.full_timeout`), given that the connection is at
+  session timeout is long enough (see `settings.full_timeout`), given that the connection is at
   most half a TTL old when a session is opened. The age matters because connecting may be the last
   contact that the leader knows of, and the timeout counts from that contact.
 
@@ -52,10 +52,10 @@ from distjob_zookeeper.connecting import (
     rebase,
 )
 from distjob_zookeeper.feed import OwnSession, ZookeeperFeed
-from distjob_zookeeper.guarantees import full_timeout, longest_renewal_gap
 from distjob_zookeeper.heartbeats import HeartbeatTracker
 from distjob_zookeeper.layout import Layout, session_id
 from distjob_zookeeper.restore import catch_up
+from distjob_zookeeper.settings import full_timeout, longest_renewal_gap
 
 log = logging.getLogger("distjob.zookeeper")
 

@@ -1,4 +1,4 @@
-"""The keys of the ``zookeeper`` settings section, with their types, bounds and defaults.
+"""The keys of the ``zookeeper`` settings section, the session timeout and the guarantees.
 
 This module does not import kazoo, so settings can be validated and their schema printed without it.
 
@@ -8,6 +8,7 @@ key names for which this key is suggested.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Annotated, Any, Literal
 
@@ -23,6 +24,8 @@ from distjob.backend.transport import (
     Word,
     check_tls_keys,
 )
+from distjob.store import Guarantees
+from distjob_zookeeper.layout import MAX_VALUE_BYTES
 
 
 class ZookeeperSettings(Private, frozen=True, kw_only=True):
@@ -125,3 +128,65 @@ def format_address(address: tuple[str, int]) -> str:
     """Return ``host:port``, with an IPv6 address in brackets."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+TTL_FACTOR, LAG = 1.8, 2.0
+"""A ZooKeeper session timeout must be `TTL_FACTOR` times the TTL plus `LAG` seconds.
+
+A distjob session is ended by another client, one TTL after its last observed renewal (see
+`heartbeats`). The ZooKeeper session that owns its ephemeral nodes only has to outlive it, and
+eventually removes the nodes of sessions that no client waits for.
+
+The ephemeral nodes must exist as long as a client relies on its jobs: 0.9 TTL from sending a
+renewal (the last tenth is a safety margin).
+The leader expires a ZooKeeper session one timeout after it last heard of the client. It hears
+through the client's server, up to half a tick late (1.5 s with the default tickTime), or never if
+that server dies first. The leader then knows only the previous renewal, which is up to another 0.9
+TTL older, because a client gives up a session after a longer gap. Hence the factor 2 * 0.9. No
+older message matters, because a new session is opened on a recent connection.
+"""
+
+
+def full_timeout(ttl: float) -> float:
+    """Return the ZooKeeper session timeout to request for ``ttl``, in seconds."""
+    return TTL_FACTOR * ttl + LAG
+
+
+def shortest_timeout(ttl: float) -> float:
+    """Return the shortest ZooKeeper session timeout that is safe for ``ttl``, in seconds.
+
+    Below `full_timeout`, the message before a renewal must be more recent than 0.9 TTL, which
+    `longest_renewal_gap` enforces. Before the first renewal, the connection is at most half a TTL
+    old.
+    """
+    return (0.9 + 0.5) * ttl + LAG
+
+
+def longest_renewal_gap(ttl: float, granted: float) -> float:
+    """Return the seconds after a renewal within which the next one must be sent to be safe.
+
+    The leader may only know of the earlier renewal, and ends the ZooKeeper session ``granted``
+    seconds after that. The 0.9 TTL for which the client relies on the later renewal must be over by
+    then. ``granted`` is the session timeout that the server has granted.
+    """
+    # At the full timeout, the gap needs no extra limit. 0.999 allows for rounding to milliseconds.
+    return math.inf if granted >= full_timeout(ttl) * 0.999 else granted - 0.9 * ttl - LAG
+
+
+def for_topology(*, ensemble: bool) -> Guarantees:
+    """Return the guarantees of an ensemble, or of a single server."""
+    return Guarantees(
+        reach="network",
+        wakes="push",
+        ends="told",  # the store reports the end of a session as an event
+        durable=True,
+        # Record versions follow the zxid and start at the wall clock in microseconds. Each election
+        # raises the zxid by 2**32, which puts them 72 minutes ahead of the clock.
+        versions_survive_loss=not ensemble,
+        failover="quorum" if ensemble else "none",
+        grace=1.0,  # the seconds by which an unrenewed session may outlive its TTL
+        largest_value=MAX_VALUE_BYTES,
+    )
+
+
+PROMISES = {"single": for_topology(ensemble=False), "ensemble": for_topology(ensemble=True)}

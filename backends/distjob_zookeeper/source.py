@@ -28,7 +28,6 @@ from distjob.backend.transport import READABLE
 from distjob.backend.world import World
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Entry, Gone, Reply, Settled, Stale, Unreadable, Versioned
-from distjob_zookeeper import guarantees
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.factory import client_factory
 from distjob_zookeeper.client.requests import (
@@ -48,7 +47,7 @@ from distjob_zookeeper.layout import NO_RECORD, UNMATCHED_VERSION, Layout, Versi
 from distjob_zookeeper.migration import migrate
 from distjob_zookeeper.restore import end_restored_sessions
 from distjob_zookeeper.sessions import Sessions
-from distjob_zookeeper.settings import ZookeeperSettings
+from distjob_zookeeper.settings import PROMISES, ZookeeperSettings, full_timeout, shortest_timeout
 
 log = logging.getLogger("distjob.zookeeper")
 
@@ -70,16 +69,14 @@ async def connected(
     See `distjob.store.Backend.source`. After an error, the connection is closed.
     """
     identity = identity or Identity(namespace, ttl)
-    make_client, chroot = client_factory(
-        settings, guarantees.full_timeout(ttl), guarantees.shortest_timeout(ttl)
-    )
+    make_client, chroot = client_factory(settings, full_timeout(ttl), shortest_timeout(ttl))
     connection = Connection(make_client, world, settings.timeout)
     source = ZookeeperSource(settings, connection, Layout(namespace, chroot), identity, ttl)
     try:
         await connection.start()
         await source.prepare()
         if await is_ensemble(connection):
-            source.guarantees = guarantees.PROMISES["ensemble"]
+            source.guarantees = PROMISES["ensemble"]
         else:
             await check_same_data(connection, source.layout)
         await check_request_size(connection)
@@ -104,7 +101,7 @@ class ZookeeperSource:
     ) -> None:
         self.settings = settings
         self.connection = connection
-        self.guarantees = guarantees.PROMISES["single"]
+        self.guarantees = PROMISES["single"]
         """`connected` replaces these if the server is part of an ensemble."""
         self.layout = layout
         # The prefix of this client's session ids. It is short because every job and request in a

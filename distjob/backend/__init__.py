@@ -5,6 +5,7 @@ What a backend implements or uses:
 - ``source``: the interfaces `Source` and `Feed`, and the error `Fault`.
 - ``world``: the I/O runtime, which lets one implementation serve threads and asyncio.
 - ``sections``, ``transport``: validation of settings, hosts, URLs and TLS files.
+- ``tls``: the cause of a failed TLS connection.
 - ``credentials``: passwords that are read from their files again for each login.
 - ``settling``: rejection of commits that arrive too late.
 - ``appending``: the format of log entries that are appended to a value.

@@ -20,7 +20,7 @@ from distjob.aio import AsyncClient
 from distjob.config import load, open_backend
 from distjob.store import Committed, Versioned
 from distjob_sqlite import SqliteSettings
-from distjob_zookeeper.guarantees import longest_renewal_gap, shortest_timeout
+from distjob_zookeeper.settings import longest_renewal_gap, shortest_timeout
 from support.fixtures.stores import settings_of
 
 KINDS = ("redis", "redis-sentinel", "redis-cluster", "etcd", "zookeeper")

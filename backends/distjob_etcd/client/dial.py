@@ -25,6 +25,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from distjob import clock
+from distjob.backend import tls
 from distjob.backend.transport import proxy_outage, tls_context
 from distjob.errors import ConfigError
 from distjob_etcd import faults
@@ -39,19 +40,18 @@ READ_SIZE = 1 << 16
 """More than a TLS record, so that no decrypted data remains where `select.poll` cannot see it."""
 _SETTINGS_FRAME = b"\x04\x00\x00\x00\x00\x00"
 """Bytes 3 to 8 of the first frame of every HTTP/2 server."""
-_TLS_ALERT = b"\x15\x03"
-_NOT_YET_VALID = 9
-_WRONG_NAME = (62, 64)
-"""OpenSSL's verification codes for a host name or IP address that the certificate lacks."""
-_NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
-_CLIENT_CERTIFICATE_ALERTS = ("CERTIFICATE", "UNKNOWN_CA", "ACCESS_DENIED", "DECRYPT_ERROR")
-_TLS_OPTION_ALERTS = ("HANDSHAKE_FAILURE", "PROTOCOL", "INSUFFICIENT_SECURITY", "UNRECOGNIZED_NAME")
+_TLS = tls.TlsDiagnosis(
+    "etcd",
+    names="etcd.endpoints or etcd.server_name",
+    turn_on="use https:// in etcd.endpoints",
+    turn_off="remove https:// from etcd.endpoints, or turn on TLS in etcd",
+)
 
 
 class DialError(Exception):
     """No connection was made. ``failure`` has the cause and the advice."""
 
-    def __init__(self, text: str, advice: str, *, permanent: bool = False) -> None:
+    def __init__(self, text: str, advice: str, permanent: bool = False) -> None:
         super().__init__(text)
         self.failure = Failure(
             Code.UNAVAILABLE, text, before_send=True, advice=advice, permanent=permanent
@@ -150,10 +150,13 @@ class Dialer:
                 reply = attempt.greet()
             except TimeoutError:
                 raise
-            except (OSError, ValueError) as error:
-                raise _tls_error(error) or self._closed_early(attempt) from None
-            if reply.startswith(_TLS_ALERT):
-                raise _wrong_scheme(server_uses_tls=True)
+            except OSError as error:
+                raise DialError(*(_TLS.explain(error) or self._closed_early(attempt))) from None
+            except ValueError as error:
+                text = f"the TLS server name is invalid ({error})"
+                raise DialError(text, "correct etcd.server_name", permanent=True) from None
+            if reply.startswith(tls.ALERT):
+                raise DialError(*_TLS.mismatch(server_uses_tls=True))
             if outage := proxy_outage(reply):
                 raise DialError(*outage)
             if reply[3:9] != _SETTINGS_FRAME:
@@ -162,21 +165,17 @@ class Dialer:
             closing.pop_all()
             return attempt.socket, reply
 
-    def _closed_early(self, attempt: _Attempt) -> DialError:
-        """Return the error for a connection that was closed without a reply."""
-        secure, other_protocol = self._settings.secure, False
-        try:
+    def _closed_early(self, attempt: _Attempt) -> tls.Cause:
+        """Return the cause of a connection that was closed without a reply."""
+        secure = self._settings.secure
+        with contextlib.suppress(OSError):
             attempt.close()
             attempt.connect()
-            if secure:
-                other_protocol = attempt.greet()[3:9] == _SETTINGS_FRAME
-            else:  # this context trusts no CA, so a TLS server causes a verification error
-                attempt.start_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), self._server_name)
-        except OSError as error:
-            other_protocol = isinstance(error, ssl.SSLCertVerificationError)
-        if other_protocol:
-            return _wrong_scheme(server_uses_tls=not secure)
-        return DialError(f"the connection was closed while {self.step}", faults.CUT_ADVICE)
+            if secure and attempt.greet()[3:9] == _SETTINGS_FRAME:
+                return _TLS.mismatch(server_uses_tls=False)
+            if not secure and tls.speaks_tls(partial(attempt.start_tls, name=self._server_name)):
+                return _TLS.mismatch(server_uses_tls=True)
+        return tls.Cause(f"the connection was closed while {self.step}", faults.CUT_ADVICE)
 
 
 class _Attempt:
@@ -207,7 +206,7 @@ class _Attempt:
         with contextlib.suppress(OSError):  # a TLS alert that explains the error may be readable
             self.socket.sendall(self._preface)  # it fits into an empty send buffer
         reply = b""
-        while len(reply) < 9 and not reply.startswith(_TLS_ALERT):
+        while len(reply) < 9 and not reply.startswith(tls.ALERT):
             if not (data := self._finish(partial(self.socket.recv, READ_SIZE), select.POLLIN)):
                 raise ConnectionResetError
             reply += data
@@ -234,40 +233,3 @@ class _Attempt:
             if (seconds := self._deadline - clock.monotonic()) <= 0:
                 raise TimeoutError
             self._wait(self.socket, awaited, seconds)
-
-
-def _wrong_scheme(*, server_uses_tls: bool) -> DialError:
-    if server_uses_tls:
-        return DialError("the server uses TLS", "use https:// in etcd.endpoints", permanent=True)
-    advice = "remove https:// from etcd.endpoints, or turn on TLS in etcd"
-    return DialError("the server does not use TLS", advice, permanent=True)
-
-
-def _tls_error(error: OSError | ValueError) -> DialError | None:
-    """Return the error for a failed handshake, or None if the peer only closed the connection."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        text = f"the server's certificate was rejected ({error.verify_message.rstrip('.')})"
-        advice = "set etcd.ca_file to the CA that signed it"
-        if error.verify_code in _WRONG_NAME:
-            advice = "use a name from the certificate in etcd.endpoints or etcd.server_name"
-        elif "expired" in error.verify_message:
-            advice = "renew the certificate, or correct this host's clock"
-        elif error.verify_code == _NOT_YET_VALID:
-            return DialError(text, "wait until it is valid, or correct this host's clock")
-        return DialError(text, advice, permanent=True)
-    if not isinstance(error, OSError):
-        text = f"the TLS server name is invalid ({error})"
-        return DialError(text, "correct etcd.server_name", permanent=True)
-    reason = getattr(error, "reason", None) or ""
-    if not reason or "EOF" in reason:
-        return None
-    if reason in _NOT_TLS:
-        return _wrong_scheme(server_uses_tls=False)
-    if "ALERT" in reason and any(part in reason for part in _CLIENT_CERTIFICATE_ALERTS):
-        text = f"the server requires a valid client certificate ({reason})"
-        return DialError(text, faults.CLIENT_CERTIFICATE_ADVICE, permanent=True)
-    text = f"the TLS handshake failed ({reason})"
-    if any(part in reason for part in _TLS_OPTION_ALERTS):
-        advice = "check etcd.cert_file, and the server's TLS versions and cipher suites"
-        return DialError(text, advice, permanent=True)
-    return DialError(text, "check the log of etcd, or of the proxy in front of it")

@@ -12,22 +12,20 @@ import ssl
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from distjob.backend.tls import ALERT, Cause, TlsDiagnosis, speaks_tls
 from distjob.backend.transport import proxy_outage
-from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE, UNREACHABLE_ADVICE, Cause
+from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE, UNREACHABLE_ADVICE
 from distjob_zookeeper.settings import format_address
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
 
 _MAX_RESPONSE_BYTES = 4096
-_NOT_YET_VALID = 9
-"""OpenSSL's verification error for a certificate that is newer than this host's clock."""
-_TLS_ALERT = "\x15\x03"
-"""The start of a TLS alert record."""
-_NO_TLS = Cause(
-    "the port does not use TLS",
-    "use the servers' secureClientPort in zookeeper.hosts, or set zookeeper.tls to false",
-    permanent=True,
+_TLS = TlsDiagnosis(
+    "zookeeper",
+    names="zookeeper.hosts",
+    turn_on="set zookeeper.tls to true, or use the servers' clientPort",
+    turn_off="use the servers' secureClientPort in zookeeper.hosts, or set zookeeper.tls to false",
 )
 
 
@@ -115,7 +113,7 @@ def _diagnose_server(client: KazooClient, server: Server, timeout: float) -> Cau
         # bytes, the length of a TLS record header.
         response = query(client, server, timeout, b"srvr" if tls else b"srvr\n")
     except ssl.SSLError as error:
-        if cause := _tls_cause(error):
+        if cause := _TLS.explain(error):
             return cause
         response = ""
     except (ConnectionResetError, BrokenPipeError):
@@ -129,7 +127,7 @@ def _diagnose_server(client: KazooClient, server: Server, timeout: float) -> Cau
         return Cause("the server is not serving requests", advice)
     if _is_zookeeper(response):
         return None
-    if response and not response.startswith(_TLS_ALERT):
+    if response and not response.encode().startswith(ALERT):
         text = f"the server is not ZooKeeper: it answers {response[:20]!r}"
         return Cause(text, "use the servers' clientPort in zookeeper.hosts", permanent=True)
     return _diagnose_closed(server, timeout, tls=tls)
@@ -139,45 +137,10 @@ def _diagnose_closed(server: Server, timeout: float, *, tls: bool) -> Cause:
     """Explain a close without a response: try plain text if ``tls`` is true, and TLS otherwise."""
     with suppress(OSError), socket.create_connection(server.address, timeout) as sock:
         if tls and _is_zookeeper(_exchange(sock, timeout)):
-            return _NO_TLS
-        if not tls and _speaks_tls(sock):
-            advice = "set zookeeper.tls to true, or use the servers' clientPort"
-            return Cause("the port requires TLS", advice, permanent=True)
+            return _TLS.mismatch(server_uses_tls=False)
+        if not tls and speaks_tls(lambda context: context.wrap_socket(sock).close()):
+            return _TLS.mismatch(server_uses_tls=True)
     return Cause("the connection was closed without a response", CLOSED_BY_SERVER_ADVICE)
-
-
-def _tls_cause(error: ssl.SSLError) -> Cause | None:
-    """Return the cause of a TLS error; None if the connection was merely closed."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return Cause(
-            f"the server's certificate is not trusted ({error.verify_message.rstrip('.')})",
-            "set zookeeper.ca_file, use the host name that is in the certificate, and check its "
-            "dates",
-            permanent=error.verify_code != _NOT_YET_VALID,
-        )
-    reason = getattr(error, "reason", None) or ""
-    if reason == "WRONG_VERSION_NUMBER":
-        return _NO_TLS
-    if "ALERT" not in reason:
-        return None
-    if "INTERNAL_ERROR" in reason:
-        return Cause(f"the server's TLS has failed ({reason})", "check the server's log")
-    return Cause(
-        f"the server refused the TLS handshake ({reason})",
-        "set zookeeper.cert_file and key_file to a valid certificate that the server trusts",
-        permanent=True,
-    )
-
-
-def _speaks_tls(sock: socket.socket) -> bool:
-    """Return whether the peer answers a TLS handshake. No CA is trusted, so it never completes."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    try:
-        context.wrap_socket(sock).close()
-    except ssl.SSLError as error:
-        return isinstance(error, ssl.SSLCertVerificationError) or "ALERT" in str(error)
-    return True
 
 
 def _is_zookeeper(response: str) -> bool:

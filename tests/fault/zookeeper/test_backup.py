@@ -15,7 +15,7 @@ from distjob import clock
 from distjob.store import Gone, Store, Versioned, Void
 from distjob.testing.contract import committed, try_until
 from distjob_zookeeper import restore
-from distjob_zookeeper.guarantees import full_timeout
+from distjob_zookeeper.settings import full_timeout
 from support.backends.zookeeper import Open
 from support.servers import ZookeeperCluster, ZookeeperNode
 from support.wait import until

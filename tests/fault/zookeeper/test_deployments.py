@@ -138,12 +138,12 @@ def assert_survives(store: Store, session: str) -> None:
     ("change", "message"),
     [
         ({"ca_file": ""}, "certificate is not trusted.*set zookeeper.ca_file"),
-        ({"hosts": "other.test"}, "not valid for 'other.test'.*use the host name"),
-        ({"cert_file": "", "key_file": ""}, "refused the TLS handshake.*set zookeeper.cert_file"),
+        ({"hosts": "other.test"}, "not valid for 'other.test'.*use a name from"),
+        ({"cert_file": "", "key_file": ""}, "client certificate.*set zookeeper.cert_file"),
         ({"hosts": "plain.test"}, "does not use TLS: use the servers' secureClientPort"),
         (
             {"tls": False, "ca_file": "", "cert_file": "", "key_file": ""},
-            "requires TLS: set zookeeper.tls to true",
+            "uses TLS: set zookeeper.tls to true",
         ),
         ({"password": "wrong"}, "user or password was refused: check zookeeper.user"),
         (
@@ -176,7 +176,7 @@ def test_client_certificate_from_another_ca_is_a_config_error(
     connect: Connect, secure: ZookeeperNode, tls: dict[str, Any]
 ) -> None:
     write_foreign_certificate(tls)
-    with pytest.raises(ConfigError, match=r"refused the TLS handshake.*that the server trusts"):
+    with pytest.raises(ConfigError, match=r"client certificate.*the server's CA has signed"):
         connect(hosts=f"{secure.host}:{secure.tls_port}", **tls, **SASL)
 
 

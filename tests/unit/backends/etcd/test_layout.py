@@ -13,8 +13,8 @@ from distjob.errors import RecordError
 from distjob.store import ABSENT, Gone, Missed, Reply, Settled, Stale, Woken
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.commit import Commit, number_after_settle, settle_request
-from distjob_etcd.guarantees import MAX_VALUE_BYTES
 from distjob_etcd.layout import Layout, lease_of, new_lease, seconds_left, session_id
+from distjob_etcd.settings import MAX_VALUE_BYTES
 
 LAYOUT = Layout("ns")
 

@@ -12,8 +12,7 @@ from distjob.config import load
 from distjob.errors import ConfigError
 from distjob_zookeeper import backend
 from distjob_zookeeper.client.factory import client_factory
-from distjob_zookeeper.guarantees import full_timeout
-from distjob_zookeeper.settings import ZookeeperSettings
+from distjob_zookeeper.settings import ZookeeperSettings, full_timeout
 
 
 def test_the_password_is_hidden() -> None:
