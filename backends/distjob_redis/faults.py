@@ -25,6 +25,7 @@ from redis.exceptions import (
 from redis.exceptions import TimeoutError as RedisTimeout
 
 from distjob.backend.source import Fault
+from distjob.backend.tls import TlsDiagnosis
 
 Address: TypeAlias = tuple[str, int]
 
@@ -151,44 +152,12 @@ CLOSED_ADVICE = "check the server, and any proxy in front of it"
 _TLS_FILES_ADVICE = (
     "a TLS file is missing or invalid: check redis.ca_file, redis.cert_file and redis.key_file"
 )
-_TLS_RULES = (
-    # A clock that has not been set yet, as after a boot, causes the first of these.
-    _ErrorRule("not yet valid", "check the clocks of this host and of the certificate's issuer"),
-    _ErrorRule(
-        "verify failed: certificate has expired",
-        "renew the certificate of the server or of its CA",
-        unfit=True,
-    ),
-    _ErrorRule(
-        "(Hostname|IP address) mismatch",
-        "use a host name that is in the server's certificate",
-        unfit=True,
-    ),
-    _ErrorRule(
-        "CERTIFICATE_VERIFY_FAILED",
-        "the server's certificate is not trusted: set redis.ca_file to the CA that signed it",
-        unfit=True,
-    ),
-    _ErrorRule(
-        r"ALERT_(\w*CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR|ACCESS_DENIED)",
-        "the server rejects this client: set redis.cert_file and redis.key_file to a valid "
-        "certificate from a CA that the server trusts",
-        unfit=True,
-    ),
-    _ErrorRule(
-        "ALERT_(HANDSHAKE_FAILURE|PROTOCOL_VERSION|INSUFFICIENT)|UNSUPPORTED_PROTO|NO_CIPHERS|"
-        "No cipher",
-        "the server needs a client certificate (redis.cert_file), or other TLS versions or ciphers",
-        unfit=True,
-    ),
-    _ErrorRule(
-        "WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE|PACKET_LENGTH_TOO_LONG",
-        "the server does not use TLS on this port: check the host and port",
-        unfit=True,
-    ),
-    _ErrorRule(r"PEM|\[X509|KEY_VALUES_MISMATCH", _TLS_FILES_ADVICE, unfit=True),
+TLS = TlsDiagnosis(
+    "redis",
+    names="redis.url or the list of hosts",
+    turn_on="begin redis.url with rediss://, or set redis.tls to true",
+    turn_off="begin redis.url with redis://, set redis.tls to false, or use the TLS port",
 )
-"""Rules for the text of an `ssl.SSLError`. Any other, such as a cut handshake, is an outage."""
 _CLOSED = (
     ConnectionResetError
     | ConnectionAbortedError
@@ -215,7 +184,7 @@ def to_fault(
     Args:
         error: The exception.
         name: The server's name, for the message.
-        is_write: Whether a write had been sent. A connection error then has an unknown outcome.
+        is_write: Whether a write had been sent. Only a known rejection proves that it failed.
         host: The server's host, used for a redirection that names only a port.
         tls: Whether the connection uses TLS.
     """
@@ -233,10 +202,14 @@ def to_fault(
     for rule in _ERROR_RULES:
         if re.search(rule.pattern, searched):
             return Fault(text, rule.advice, why=rule.why, unfit=rule.unfit)
-    if is_error_reply:
-        return Fault(text, "the server rejected a command")
-    advice, unfit = _explain_connection_error(error, tls=tls)
     applied: Literal["no", "unknown"] = "unknown" if is_write else "no"
+    if is_error_reply:
+        # A proxy may send it for a command that it has forwarded, and a script after a write.
+        return Fault(text, "the server rejected a command", made=applied)
+    if cause := TLS.explain(_socket_error(error)):
+        text, advice, unfit = f"Redis at {name}: {cause.text}", cause.advice, cause.permanent
+    else:
+        advice, unfit = _explain_connection_error(error, tls=tls)
     return Fault(text, advice, why=FaultKind.LOST, made=applied, unfit=unfit)
 
 
@@ -259,10 +232,6 @@ def is_timeout(error: Exception) -> bool:
 def _explain_connection_error(error: Exception, *, tls: bool) -> tuple[str, bool]:
     """Return the advice for an error that is not a reply, and whether the error is permanent."""
     cause = _socket_error(error)
-    if isinstance(cause, ssl.SSLError):
-        for rule in _TLS_RULES:
-            if re.search(rule.pattern, str(cause)):
-                return rule.advice, rule.unfit
     permanent = {
         _WRONG_PROTOCOL_ADVICE: isinstance(error, InvalidResponse),
         _TLS_FILES_ADVICE: tls and isinstance(cause, FileNotFoundError | IsADirectoryError),

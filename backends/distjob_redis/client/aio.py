@@ -171,7 +171,7 @@ class AsyncServer(Server):
             raise failure
         for reply in request.replies:
             if isinstance(reply, RedisError):
-                return self.convert_errors(request.replies)
+                return self.convert_errors(request.replies, is_write=is_write)
         return request.replies
 
     async def open_connection(self) -> PublicApiWire:

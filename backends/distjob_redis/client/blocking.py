@@ -128,7 +128,7 @@ class BlockingServer(Server):
                 raise self.to_fault(error, is_write=is_write) from error
             raise
         self._idle.append(connection)
-        return self.convert_errors(replies) if has_error else replies
+        return self.convert_errors(replies, is_write=is_write) if has_error else replies
 
     def drop_own_connections(self) -> None:
         with contextlib.suppress(IndexError):  # another thread may take the last one

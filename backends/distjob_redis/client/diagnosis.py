@@ -15,8 +15,9 @@ import ssl
 from redis.exceptions import InvalidResponse, ResponseError
 
 from distjob.backend.source import Fault
+from distjob.backend.tls import speaks_tls
 from distjob.backend.transport import proxy_outage
-from distjob_redis.faults import CLOSED_ADVICE, Address, FaultKind, is_timeout, to_fault
+from distjob_redis.faults import CLOSED_ADVICE, TLS, Address, FaultKind, is_timeout, to_fault
 from distjob_redis.url import Url
 
 
@@ -33,8 +34,7 @@ def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> Fa
     """
     name = f"{address[0]}:{address[1]}"
     if url.tls and is_timeout(error) and _ping(address, timeout).startswith((b"+", b"-")):
-        advice = "begin redis.url with redis://, set redis.tls to false, or use the TLS port"
-        return Fault(f"Redis at {name} does not use TLS", advice, why=FaultKind.LOST, unfit=True)
+        return TLS.mismatch(server_uses_tls=False).fault(f"Redis at {name}", FaultKind.LOST)
     if isinstance(error, InvalidResponse):  # its text has only the first byte of the reply
         outage = proxy_outage(_ping(address, timeout, url if url.tls else None))
         return outage and Fault(f"Redis at {name}: {outage[0]}", outage[1], why=FaultKind.LOST)
@@ -47,10 +47,9 @@ def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> Fa
         first_sentence = reply[1:].decode(errors="replace").split(".")[0].strip()
         return to_fault(ResponseError(first_sentence), name)
     if not reply.startswith((b"+", b"-")):
-        failure = _handshake(address, url, timeout)
-        if failure is None or "_ALERT_" in str(getattr(failure, "reason", "")):
-            advice = "begin redis.url with rediss://, or set redis.tls to true"
-            return Fault(f"Redis at {name} expects TLS", advice, why=FaultKind.LOST, unfit=True)
+        with contextlib.suppress(OSError), _connect(address, timeout, None) as sock:
+            if speaks_tls(lambda context: context.wrap_socket(sock).close()):
+                return TLS.mismatch(server_uses_tls=True).fault(f"Redis at {name}", FaultKind.LOST)
     return None
 
 
@@ -67,8 +66,7 @@ def _handshake(address: Address, url: Url, timeout: float) -> OSError | None:
     """Make a TLS handshake, and return its error, if any."""
     try:
         with _connect(address, timeout, url) as sock:
-            if url.tls:  # TLS 1.3 rejects a client's certificate only after the handshake
-                sock.recv(1)
+            sock.recv(1)  # TLS 1.3 rejects a client's certificate only after the handshake
     except OSError as error:
         return error
     return None

@@ -257,9 +257,11 @@ class Server(Router):
         """Convert an error to a `Fault`. ``is_write`` says that a write had been sent."""
         return to_fault(error, self.name, is_write=is_write, host=self.address[0], tls=self._tls)
 
-    def convert_errors(self, replies: list[Any]) -> list[Any]:
+    def convert_errors(self, replies: list[Any], *, is_write: bool) -> list[Any]:
         """Replace each error in ``replies`` with a `Fault`, and reconnect to a lost primary."""
-        converted = [self.to_fault(r) if isinstance(r, RedisError) else r for r in replies]
+        converted = [
+            self.to_fault(r, is_write=is_write) if isinstance(r, RedisError) else r for r in replies
+        ]
         if primary_lost(converted):
             self.reset_connections()
         return converted

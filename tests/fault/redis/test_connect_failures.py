@@ -173,7 +173,7 @@ def test_plain_text_to_a_tls_port_is_a_configuration_error(
 ) -> None:
     url = own.start_with_tls()["url"]
     own.configure("tls-protocols", protocol)
-    expect(ConfigError, "expects TLS.*rediss://", url=url.replace("rediss", "redis"))
+    expect(ConfigError, "uses TLS.*rediss://", url=url.replace("rediss", "redis"))
 
 
 @pytest.mark.parametrize("key", ["ca_file", "cert_file", "key_file"])
@@ -190,13 +190,13 @@ def test_unusable_tls_file_is_named_even_if_the_server_is_down(
 
 
 def test_untrusted_server_is_a_configuration_error(expect: Expect, own: OwnServer) -> None:
-    expect(ConfigError, r"not trusted: set redis\.ca_file", url=own.start_with_tls()["url"])
+    expect(ConfigError, r"not trusted.*: set redis\.ca_file", url=own.start_with_tls()["url"])
 
 
 def test_certificate_for_another_name_is_a_configuration_error(
     expect: Expect, own: OwnServer
 ) -> None:
-    expect(ConfigError, "host name that is in", **own.start_with_tls("other.example"))
+    expect(ConfigError, "name from the certificate", **own.start_with_tls("other.example"))
 
 
 def test_expired_certificate_is_a_configuration_error(expect: Expect, own: OwnServer) -> None:
@@ -206,7 +206,7 @@ def test_expired_certificate_is_a_configuration_error(expect: Expect, own: OwnSe
 
 def test_certificate_that_is_not_yet_valid_is_an_outage(expect: Expect, own: OwnServer) -> None:
     section = own.start_with_tls(not_before=datetime(2999, 1, 1, tzinfo=UTC))
-    expect(BackendUnavailable, "check the clocks", **section)
+    expect(BackendUnavailable, "correct this host's clock", **section)
 
 
 @pytest.mark.parametrize("protocol", ["TLSv1.2", "TLSv1.3"])
@@ -220,7 +220,7 @@ def test_rejected_client_certificate_is_a_configuration_error(
         section["cert_file"] = str(own.folder / "other.pem")
         other = trustme.CA().issue_cert("client.example")
         other.private_key_and_cert_chain_pem.write_to_path(section["cert_file"])
-    expect(ConfigError, r"the server (rejects|needs).*redis\.cert_file", **section)
+    expect(ConfigError, r"(client certificate|handshake failed).*redis\.cert_file", **section)
 
 
 @pytest.mark.parametrize(

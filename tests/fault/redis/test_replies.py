@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 from typing import Any
+from unittest.mock import patch
 
 import redis
 from redis.asyncio.retry import Retry as AsyncRetry
@@ -48,3 +50,20 @@ def test_host_name_is_not_mistaken_for_an_error_reply() -> None:
     fault = to_fault(lost, "here", is_write=True)
     # `why` is the kind of fault, and `made` says whether the write was applied.
     assert (fault.why, fault.made) == (FaultKind.LOST, "unknown")
+
+
+def test_commit_is_in_doubt_after_an_error_reply_from_a_proxy(
+    proxied_store: Store, proxy: Proxy
+) -> None:
+    """A proxy that speaks the Redis protocol reports a lost server with an error reply."""
+    session = proxied_store.open_session(TTL, "me")
+
+    def answer_with_an_error(server: socket.socket) -> None:
+        proxy._peers[server].sendall(b"-upstream failure\r\n")
+
+    proxy.drop_next_reply(to=b"EVALSHA")
+    with patch.object(proxy, "_cut", answer_with_an_error):
+        error = failed(lambda: proxied_store.commit("vm", ABSENT, b"one", session, ()))
+    proxy.cut()
+    assert ("upstream failure" in str(error), error.unanswered) == (True, True)
+    assert proxied_store.read("vm").value == b"one"
