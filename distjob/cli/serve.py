@@ -1,7 +1,6 @@
 """``distjob serve``: the command that starts the web page, JSON API and metrics server.
 
-Users with an access token can also abort an async (long) job (ask its owner to stop it), discard
-one (end it if it has no owner), and evict any job (remove it by force).
+Users with an access token can also abort, discard and evict jobs.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 This module does not import libvirt; the caller supplies the values of libvirt's constants. The
 masks are those that libvirt 9.0.0 sets when it begins each async job. Comments name the source
 lines.
-
-A mask lists the types of sync (short) jobs that may begin while an async (long) job runs.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 tooz reads a driver's guarantees from the class attribute ``CHARACTERISTICS``. The guarantees depend
 on the store, so there is one class per store.
-
-The client's session tells the store that this process is alive. Its locks are lost when the session
-expires.
 """
 
 from __future__ import annotations

@@ -1,13 +1,10 @@
 """A tooz lock, implemented with the resource and the VM that have the lock's name.
 
-A shared lock is a place in the resource. An exclusive lock is the whole resource, and also a
+A shared lock is a permit of the resource. An exclusive lock is the whole resource, and also a
 ``modify`` job on the VM, which is all that releases without shared locks take.
 
 The lock has tooz's interface and guarantees, plus `Lock.fence`. distjob's errors are translated to
 tooz's errors here.
-
-A lease is distjob's object for a held job. It is lost if it becomes invalid before it is released,
-for example because the session has expired or the lock was broken.
 """
 
 from __future__ import annotations
