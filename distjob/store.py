@@ -117,31 +117,17 @@ Reply = Committed | Stale | Gone | Settled | Paused
 
 
 class Keep(msgspec.Struct, frozen=True):
-    """Lets a commit succeed although entries were appended after the version that it expects.
-
-    The store then acts as if these *unseen* entries had been appended just after the commit:
-    `Committed` has the commit's version, the value with the entries gets the next version, and
-    `Woken` carries that value and version. The reply is still `Stale` if there has been another
-    commit, or if the value with the entries is too large. `distjob.backend.appending.entries_kept`
-    decides the other conditions.
-    """
+    """Has no effect. It remains for backends of 0.3.0, in which a commit could keep log entries."""
 
     seen: bytes
-    """The entries at the expected version: that value from its first line feed on, if it has one.
-
-    The reply is `Stale` unless the stored entries begin with these.
-    """
     unless: tuple[bytes, ...]
-    """The reply is `Stale` if an unseen entry contains one of these byte strings."""
     at_most: int
-    """The reply is `Stale` if there are more unseen entries than this."""
 
 
 class Marked(bytes):
     """A value with flags that tell a store how to commit it. The flags are not stored.
 
-    `exclusive` and `replicated` are set only for a store with `Guarantees.pauses`, and `keep` only
-    for a store with `Guarantees.keeps_entries`.
+    `exclusive` and `replicated` are set only for a store with `Guarantees.pauses`.
     """
 
     exclusive = False
@@ -152,7 +138,7 @@ class Marked(bytes):
     The commit returns once the replicas have it, or fails as if its reply had been lost.
     """
     keep: Keep | None = None
-    """Which appended entries do not make the commit `Stale`."""
+    """Has no effect; see `Keep`."""
 
 
 class Woken(msgspec.Struct, frozen=True):
@@ -238,7 +224,7 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     pauses: bool = False
     """Whether the store detects possible loss of writes: see `Marked`, `Paused`, `Recovered`."""
     keeps_entries: bool = False
-    """Whether the store implements `Keep`. This is optional: it only saves round trips."""
+    """Has no effect; see `Keep`."""
     shortest_ttl: float = 0.0
     """The minimum TTL in seconds. A session with a shorter TTL may live this long."""
     grace: float = 0.0
@@ -308,7 +294,7 @@ class Store(Protocol):
         """Compare and set the value of ``vm``, and wake other sessions, in one round trip.
 
         The commit is atomic. It succeeds only if the version is ``expected``, and ``author`` and
-        all sessions in ``wake`` are alive. `Keep` is the one exception to the version check.
+        all sessions in ``wake`` are alive.
 
         Args:
             vm: The name of the VM.
@@ -332,8 +318,8 @@ class Store(Protocol):
 
         The value grows by a line feed, the version that the last commit gave the value, a space,
         and ``line``. The next commit replaces the value with all its entries, and gets `Stale` if
-        it has not seen them all (but see `Keep`). A store may drop the newest entries only if they
-        are so large that no commit could succeed.
+        it has not seen them all. A store may drop the newest entries only if they are so large
+        that no commit could succeed.
 
         Args:
             vm: The name of the VM.

@@ -6,7 +6,6 @@
 --         3: the session's settle number as known to the author
 --         4: flags ("x": exclusive, "r": replicated)
 --         5: the wake-up command (optional: SPUBLISH in a cluster; default PUBLISH)
---         6, 7, 8 ...: `seen`, `at_most` and `unless` of distjob.store.Keep (optional)
 --
 -- Returns one of:
 --   an integer              committed; the new version
@@ -28,30 +27,14 @@ if number ~= ARGV[3] and tonumber(number) > tonumber(ARGV[3]) then
   return {-1, tonumber(number)}
 end
 
-local expected, flags, kept = ARGV[1], ARGV[4], nil
+local expected, flags = ARGV[1], ARGV[4]
 local stored = redis.call('GET', KEYS[2])
 if not stored then
   if expected ~= '0' then
     return stored
   end
 elseif string.sub(stored, 1, #expected + 1) ~= expected .. ':' then
-  -- The same decision as distjob.backend.appending.entries_kept.
-  local seen = ARGV[6]
-  local first = seen and string.find(stored, '^%d+:') and string.find(stored, '\n', 1, true)
-  local start = first and (seen == '' and '\n' .. expected .. ' ' or seen .. '\n')
-  if not first or string.sub(stored, first, first + #start - 1) ~= start then
-    return stored
-  end
-  local count
-  kept, count = string.gsub(string.sub(stored, first + #seen), '\n%d+ ', '\n')
-  if count > tonumber(ARGV[7]) then
-    return stored
-  end
-  for i = 8, #ARGV do
-    if string.find(kept, ARGV[i], 1, true) then
-      return stored
-    end
-  end
+  return stored
 end
 
 local epoch, refusal
@@ -96,10 +79,6 @@ if not digits then
   return version
 end
 local new = ARGV[2]
-if kept then
-  new = new .. string.gsub(kept, '\n', '\n' .. digits .. ' ')
-  digits = string.format('%.0f', version + 1)
-end
 
 -- Write the VM first. A full server then refuses a new value before anything has changed. It lets
 -- an existing value change, because the end of a job can make the value longer.

@@ -21,7 +21,6 @@ _COMMON: dict[str, Any] = {
     "durable_with": "appendfsync always",  # otherwise a crash can lose seconds
     "versions_survive_loss": True,
     "pauses": True,  # unless `redis.failover_pause` is false
-    "keeps_entries": True,
 }
 GUARANTEES: Mapping[str, Guarantees] = {
     "single": Guarantees(**_COMMON),

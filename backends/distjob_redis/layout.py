@@ -140,11 +140,9 @@ class Layout:
         ``number`` is the author's settle number. A `Marked` value sets flags: "x" rejects the
         commit while grants are paused after a data loss, and "r" makes it wait for the replicas.
         """
-        flags, optional = b"", self.publish
+        flags = b""
         if isinstance(value, Marked):
             flags = b"x" * value.exclusive + b"r" * value.replicated
-            if keep := value.keep:
-                optional = (*(optional or ("PUBLISH",)), keep.seen, keep.at_most, *keep.unless)
         return (
             len(sessions) + 3,
             self.version,
@@ -156,7 +154,7 @@ class Layout:
             b"" if value is None else b":" + value,
             number,
             flags,
-            *optional,
+            *self.publish,
         )
 
     def append_args(

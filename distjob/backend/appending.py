@@ -23,18 +23,6 @@ def appended(value: bytes, version: int, *lines: bytes) -> bytes:
     return (b"\n%b " % committed).join((value, *lines))
 
 
-def entries_kept(value: bytes, expected: int, keep: Keep) -> list[bytes]:
-    """Return the entries of the stored ``value`` that a commit keeps; none if the commit is stale.
-
-    Args:
-        value: The stored value, whose version is not ``expected``.
-        expected: The version that the commit expects.
-        keep: The commit's conditions.
-    """
-    _, newline, entries = value.partition(b"\n")
-    # Each entry names the last commit, so this also proves that there has been no other.
-    if not (newline + entries).startswith(keep.seen + b"\n" if keep.seen else b"\n%d " % expected):
-        return []
-    unseen = [line.partition(b" ")[2] for line in entries[len(keep.seen) :].split(b"\n")]
-    refused = any(word in line for line in unseen for word in keep.unless)
-    return [] if refused or len(unseen) > keep.at_most else unseen
+def entries_kept(value: bytes, expected: int, keep: Keep) -> list[bytes]:  # noqa: ARG001
+    """Return no entries. This remains for backends of 0.3.0; see `distjob.store.Keep`."""
+    return []

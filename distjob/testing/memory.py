@@ -19,7 +19,7 @@ from typing import Self, TypeVar
 import msgspec
 
 from distjob import clock
-from distjob.backend.appending import appended, entries_kept
+from distjob.backend.appending import appended
 from distjob.backend.opened import Blocking, OpenStore
 from distjob.backend.settling import Settling
 from distjob.backend.source import Feed
@@ -33,7 +33,6 @@ from distjob.store import (
     Event,
     Gone,
     Guarantees,
-    Marked,
     Reply,
     Settled,
     Stale,
@@ -133,27 +132,20 @@ class MemoryServer:
         if self._alive(author) is None:
             return Gone(sessions=frozenset({author}))
         current = self.read(vm)
-        kept: list[bytes] = []
         if current.version != expected:
-            if isinstance(value, Marked) and value.keep:
-                kept = entries_kept(current.value or b"", expected, value.keep)
-            if not kept:
-                return Stale(version=current.version, value=current.value)
+            return Stale(version=current.version, value=current.value)
         recipients = {session: self._alive(session) for session in wake}
         if gone := frozenset(session for session, state in recipients.items() if state is None):
             return Gone(sessions=gone)
-        version = self._version = self._version + 1
+        self._version += 1
         if value is None:
             self._values.pop(vm, None)
         else:
-            if kept:
-                self._version += 1
-                value = appended(value, version, *kept)
             self._values[vm] = Versioned(version=self._version, value=value)
         for state in recipients.values():
             if state is not None:
                 state.events.append(Woken(vm=vm, version=self._version, value=value))
-        return Committed(version=version)
+        return Committed(version=self._version)
 
     def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone:
         """Append the log entry ``line`` to a VM's value; see `distjob.store.Store.append`."""
@@ -229,7 +221,6 @@ class MemorySource:
         ends="told",  # the store sends `Ended` events
         durable=False,
         versions_survive_loss=False,
-        keeps_entries=True,
     )
 
     def __init__(self, server: MemoryServer, world: World) -> None:

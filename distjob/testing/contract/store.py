@@ -11,14 +11,13 @@ from distjob.store import Store
 from distjob.testing.contract.appending import Appending
 from distjob.testing.contract.claims import Claims
 from distjob.testing.contract.helpers import SHORT, TTL, Connect
-from distjob.testing.contract.keeping import Keeping
 from distjob.testing.contract.sessions import Sessions
 from distjob.testing.contract.settling import Settling
 from distjob.testing.contract.values import Values
 from distjob.testing.contract.wakeups import WakeUps
 
 
-class StoreContract(Claims, WakeUps, Settling, Sessions, Keeping, Appending, Values):
+class StoreContract(Claims, WakeUps, Settling, Sessions, Appending, Values):
     """The tests that every store must pass while its servers are healthy.
 
     Subclass it, override the `connect` fixture, and let pytest collect the subclass. Override the
@@ -35,7 +34,7 @@ class StoreContract(Claims, WakeUps, Settling, Sessions, Keeping, Appending, Val
     @pytest.fixture(autouse=True)
     def _skip_methods_added_after_0_1_0(self, request: pytest.FixtureRequest) -> None:
         """Skip the tests of ``append`` and ``settle`` for a 0.1.0 store that lacks them."""
-        for tests, method in ((Appending, "append"), (Keeping, "append"), (Settling, "settle")):
+        for tests, method in ((Appending, "append"), (Settling, "settle")):
             if request.function.__name__ in vars(tests) and not hasattr(
                 request.getfixturevalue("store"), method
             ):

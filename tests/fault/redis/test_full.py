@@ -124,10 +124,11 @@ def test_job_ends_on_a_full_cluster(redis_cluster, fresh_namespace):
     settings = {"redis": {"cluster": {"hosts": hosts}}, "namespace": fresh_namespace}
     with ExitStack() as stack:
         jobs = stack.enter_context(distjob.connect(settings))
-        jobs.begin_async("vm", "backup", on_owner_loss="orphan").detach()
+        backup = jobs.begin_async("vm", "backup", on_owner_loss="orphan")
         for node in redis_cluster.nodes:
             stack.callback(node.ask, "CONFIG", "SET", "maxmemory", "0")
             node.ask("CONFIG", "SET", "maxmemory", "1")
+        backup.detach()  # waits for the replicas
         with distjob.connect(settings) as successor:
             successor.adopt("vm", "backup").end()
         assert jobs.list() == []
