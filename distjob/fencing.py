@@ -3,6 +3,7 @@
 A `Guard` stores a *mark* for each VM and slot: the smallest token that is still valid, according
 to the fences (``lease.fence``) that it has admitted. It rejects a fence whose token is below the
 mark of its slot. A fence raises the marks of all slots of its VM; see `distjob.rules.fence`.
+A VM and a resource of the same name have separate marks.
 
 Guarantees:
 
@@ -37,7 +38,7 @@ from distjob.errors import (
     RecordError,
     StaleToken,
 )
-from distjob.rules.fence import Fence
+from distjob.rules.fence import Fence, Origin, origin_of
 from distjob.rules.jobs import Slot
 from distjob.sqlitefile.faults import FileFault
 from distjob.sqlitefile.file import SqliteFile
@@ -184,7 +185,8 @@ class Guard:
             slot: A `Slot` or its name.
 
         Returns:
-            The mark, or 0 if no fence was admitted for ``vm``.
+            The mark, or 0 if no fence was admitted for ``vm``. If a VM and a resource have this
+            name, it is the higher of their marks.
         """
         name, slot = check_vm(vm).encode(), parse_enum(Slot, slot, vm)
         return self._file.parse_marks(self._file.query(_SELECT_MARKS, (name,))).get(slot, 0)
@@ -203,7 +205,8 @@ class Guard:
         """
         name = check_vm(vm).encode()
         with self._file.transaction() as conn, self._file.translating_errors():
-            conn.execute("DELETE FROM marks WHERE vm = ?", (name,))
+            keys = [(key,) for key in _keys(name).values()]
+            conn.executemany("DELETE FROM marks WHERE vm = ?", keys)
 
     def close(self) -> None:
         """Close the file. Later calls raise `ClientClosed`; closing again does nothing."""
@@ -264,11 +267,17 @@ def _stale_token_error(vm: bytes, slot: Slot, fence: Fence, highest: int) -> Sta
     )
 
 
+def _keys(name: bytes) -> dict[Origin | None, bytes]:
+    """Return the keys of the three sets of marks of ``name``. No name has the byte 0xFF.
+
+    The common marks, under None, count every fence. Guards of earlier releases use only these, and
+    a fence of unknown origin is checked against them.
+    """
+    return {None: name, "vm": b"\xffvm:" + name, "resource": b"\xffresource:" + name}
+
+
 _SELECT_MARKS = "SELECT slot, token FROM marks WHERE vm = ?"
-_UPSERT_MARK = """
-INSERT INTO marks (vm, slot, token) VALUES (?, ?, ?)
-ON CONFLICT (vm, slot) DO UPDATE SET token = excluded.token WHERE excluded.token > token
-"""
+_UPSERT_MARK = "INSERT OR REPLACE INTO marks (vm, slot, token) VALUES (?, ?, ?)"
 _SLOTS: dict[object, Slot] = {slot.value: slot for slot in Slot}
 _ERRORS: dict[FileFault, tuple[Callable[[str], DistjobError], str]] = {
     FileFault.BUSY: (BackendUnavailable, "Is the body of an exclusively() too long?"),
@@ -297,7 +306,7 @@ _ERRORS: dict[FileFault, tuple[Callable[[str], DistjobError], str]] = {
 
 
 class _MarksFile(SqliteFile):
-    """The SQLite file of a guard, with one row for each VM and slot."""
+    """The SQLite file of a guard, with one row for each key (see `_keys`) and slot."""
 
     application_id = 0x646A6764  # "djgd"
     synchronous = "FULL"
@@ -315,14 +324,30 @@ class _MarksFile(SqliteFile):
         Raises:
             StaleToken: The fence's token is below the mark of one of its own slots.
         """
+        keys, origin = _keys(vm), origin_of(fence)
         with self.translating_errors():
-            marks = self.parse_marks(conn.execute(_SELECT_MARKS, (vm,)).fetchall())
-        if slot := fence.passed(marks):
-            raise _stale_token_error(vm, slot, fence, marks[slot])
+            stored = {
+                name: self.parse_marks(conn.execute(_SELECT_MARKS, (key,)).fetchall())
+                for name, key in keys.items()
+            }
+        marks: dict[Origin | None, dict[Slot, int]] = {name: {} for name in keys}
+        for slot in Slot:
+            common = marks[None][slot] = stored[None].get(slot, 0)
+            separate = {name: stored[name].get(slot, 0) for name in keys if name}
+            # Otherwise a guard of an earlier release has set the mark, for either of the two.
+            is_current = max(separate.values()) == common
+            for name, mark in separate.items():
+                marks[name][slot] = mark if is_current else common
+        if stale := fence.passed(marks[origin]):
+            raise _stale_token_error(vm, stale, fence, marks[origin][stale])
+        for raised in (None, origin) if origin else keys:
+            for slot, floor in fence.floors.items():
+                marks[raised][slot] = max(marks[raised][slot], floor)
         updates = [
-            (vm, mark_slot.value, floor)
-            for mark_slot, floor in fence.floors.items()
-            if marks.get(mark_slot, 0) < floor
+            (key, slot.value, mark)
+            for name, key in keys.items()
+            for slot, mark in marks[name].items()
+            if mark and mark != stored[name].get(slot)
         ]
         with self.translating_errors():
             conn.executemany(_UPSERT_MARK, updates)

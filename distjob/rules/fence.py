@@ -17,6 +17,10 @@ that an async job allows, an agent job, or two jobs with equal tokens from one c
 
 A fence is equally valid if it is computed from a later record in which the job is still held:
 in any record, the floors exclude only jobs that have already been lost.
+
+The fence of a resource looks like that of a sync job on an idle VM, but their tokens are unrelated.
+So a fence of this shape also says which of the two it is. In the string form, that is a leading
+zero on one number, because guards of earlier releases accept no other addition.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import cache
+from typing import Literal, TypeAlias
 
 import msgspec
 
@@ -32,12 +37,15 @@ from distjob.rules.jobs import Slot
 from distjob.rules.record import JobRecord
 
 MAX_TOKEN = 2**63 - 1
+Origin: TypeAlias = Literal["vm", "resource"]
+_ZERO_SLOTS: dict[Origin, Slot] = {"vm": Slot.AGENT, "resource": Slot.ASYNC}
+"""The slot whose floor has a leading zero in the string form."""
 _FENCE_PATTERN = re.compile(
     r"([a-z+]{1,20}):sync=(\d{1,19}),agent=(\d{1,19}),async=(\d{1,19})", re.ASCII
 )
 
 
-class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
+class Fence(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename={"async_": "async"}):
     """Proof of a grant, for a `distjob.fencing.Guard` to check before a resource is changed.
 
     ``sync``, ``agent`` and ``async_`` are the floors: for each slot, the smallest token that was
@@ -53,6 +61,8 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
     sync: int
     agent: int
     async_: int
+    _origin: Origin | None = None
+    """What was granted, if the floors do not show it. Comparisons ignore it."""
 
     def __post_init__(self) -> None:
         for token in (self.sync, self.agent, self.async_):
@@ -76,6 +86,14 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
     def token(self) -> int:
         """The job's own token."""
         return self.floors[self.own[0]]
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Fence):
+            return NotImplemented
+        return (self.own, self.floors) == (other.own, other.floors)
+
+    def __hash__(self) -> int:
+        return hash((self.own, *self.floors.values()))
 
     def passed(self, marks: Mapping[Slot, int]) -> Slot | None:
         """Return the slot that causes this fence to be rejected, or None if it is accepted.
@@ -108,10 +126,17 @@ class Fence(msgspec.Struct, frozen=True, gc=False, rename={"async_": "async"}):
                 f"{_short_repr(word)} is not a fence; expected 'sync:sync=12,agent=12,async=10' or"
                 " similar. Use $DISTJOB_FENCE under `distjob run`, or str(lease.fence)"
             )
-        return cls(tuple(map(Slot, names)), *map(int, match.groups()[1:]))
+        digits = dict(zip(Slot, match.groups()[1:], strict=True))
+        zeros = [slot for slot, number in digits.items() if number.startswith("0")]
+        origin = next((name for name, slot in _ZERO_SLOTS.items() if zeros == [slot]), None)
+        sync, agent, async_ = map(int, digits.values())
+        return cls(tuple(map(Slot, names)), sync, agent, async_, origin)
 
     def __str__(self) -> str:
-        floors = ",".join(f"{slot.value}={floor}" for slot, floor in self.floors.items())
+        digits = {slot: str(floor) for slot, floor in self.floors.items()}
+        if self._origin and len(digits[slot := _ZERO_SLOTS[self._origin]]) < len(str(MAX_TOKEN)):
+            digits[slot] = f"0{digits[slot]}"
+        floors = ",".join(f"{slot.value}={number}" for slot, number in digits.items())
         return f"{'+'.join(slot.value for slot in self.own)}:{floors}"
 
 
@@ -120,12 +145,21 @@ def fence_of(record: JobRecord, ticket_id: str) -> Fence:
     own = {slot: holder.token for slot, holder in record.holders() if holder.ticket.id == ticket_id}
     token, *_ = own.values()
     sync, agent, async_job = record.sync, record.agent, record.async_
-    return Fence(
+    fence = Fence(
         _interned(*own),
         sync.token if sync else token,
         agent.token if agent else token,
         async_job.token if async_job and not async_job.owner_gone else token,
     )
+    if origin_of(fence):
+        return fence
+    return msgspec.structs.replace(fence, _origin="resource" if record.is_resource else "vm")
+
+
+def origin_of(fence: Fence) -> Origin | None:
+    """Return what ``fence`` was granted on; None if it is from an earlier release and ambiguous."""
+    is_ambiguous = fence.own == (Slot.SYNC,) and fence.sync == fence.agent == fence.async_
+    return fence._origin if is_ambiguous else "vm"  # noqa: SLF001  this module owns the class
 
 
 @cache

@@ -90,9 +90,8 @@ def test_marks_are_committed_before_the_exclusive_block_runs(
     guard: fencing.Guard, path: Path
 ) -> None:
     with guard.exclusively("vm", sync(7)), closing(sqlite3.connect(path)) as other:
-        assert other.execute("SELECT slot, token FROM marks").fetchall() == [
-            *(("agent", 1), ("async", 1), ("sync", 7))
-        ]
+        select = "SELECT slot, token FROM marks WHERE vm = CAST('vm' AS BLOB)"
+        assert other.execute(select).fetchall() == [*(("agent", 1), ("async", 1), ("sync", 7))]
 
 
 def test_other_guards_admit_nothing_during_an_exclusive_block(
