@@ -13,6 +13,7 @@ import logging
 import os
 import re
 import socket
+import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
@@ -155,6 +156,8 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 _QUOTES = "\"'`\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb"
+_JOINER = re.compile(r"(?<=[^\x00-\u024f])[\u200c\u200d\ufe0f]")
+"""The invisible characters that belong to the spelling of some scripts, and of emoji."""
 _COMMON_SECTIONS: Mapping[str, type[msgspec.Struct]] = {
     "job": JobSettings,
     "session": SessionSettings,
@@ -212,10 +215,11 @@ def has_key(source: str | os.PathLike[str], key: str) -> bool:
 def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = None) -> Settings:
     """Read and validate settings, without connecting to the store. Thread-safe.
 
-    A value can contain ``${VAR}``, which is replaced by that environment variable. A text key ``K``
-    can be written as ``K_file``, with the path of a file that contains the value. Both also work in
-    a mapping. Relative paths in ``K_file`` and ``sqlite.path`` start at the directory of the
-    settings file, or at the current directory for a mapping.
+    A value, or a pattern in ``limits``, can contain ``${VAR}``, which is replaced by that
+    environment variable. A text key ``K`` can be written as ``K_file``, with the path of a file
+    that contains the value. Both also work in a mapping. Relative paths in ``K_file`` and
+    ``sqlite.path`` start at the directory of the settings file, or at the current directory for a
+    mapping.
 
     Args:
         source: One of the following.
@@ -298,13 +302,25 @@ def _check_patterns(limits: Mapping[str, int], root: Node, origin: Source) -> No
     """Refuse a pattern with stray characters, which would leave its resources without a limit."""
     for pattern in limits:
         if pattern != pattern.strip().strip(_QUOTES):
-            path = child_path("limits", pattern)
-            raise origin.error(
-                path,
-                root.line_of(f"limits.{pattern}") or root.line_of("limits"),
+            message = (
                 "the pattern begins or ends with white space or a quotation mark;"
-                ' write it with straight quotes, as in "*/out"',
+                ' write it with straight quotes, as in "*/out"'
             )
+        elif hidden := next(filter(_is_invisible, _JOINER.sub("", pattern)), ""):
+            message = (
+                f"the pattern has the invisible character U+{ord(hidden):04X};"
+                " type it again, or write ? to match that character"
+            )
+        else:
+            continue
+        line = root.value["limits"].value[pattern].line
+        raise origin.error(child_path("limits", pattern), line, message)
+
+
+def _is_invisible(character: str) -> bool:
+    """Return whether a character shows as nothing, or as a space that it is not."""
+    is_format_or_space = unicodedata.category(character) in ("Cc", "Cf", "Zs", "Zl", "Zp")
+    return character != " " and (is_format_or_space or "\ufe00" <= character <= "\ufe0f")
 
 
 def _fit_to_ttl(common: Common, section: Any, node: Node | None) -> tuple[Common, Any]:
@@ -428,6 +444,11 @@ def _read(source: object) -> tuple[Source, Node]:
         source = Path(
             env_path
         )  # The command reads this variable too. Both must use the same store.
+    if source is None and "DISTJOB_CONFIG" in os.environ:
+        log.warning(
+            "DISTJOB_CONFIG is empty, so the store is a local SQLite file that other hosts and"
+            " containers do not see; set it to the settings file, or unset it"
+        )
     if source is None or isinstance(source, Mapping):
         origin = Source("settings", Path())
         return origin, read_python({} if source is None else source, origin)

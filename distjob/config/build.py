@@ -13,6 +13,7 @@ import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, NoReturn, TypeVar, get_origin
 
 import msgspec
@@ -47,6 +48,7 @@ _VARIABLE = re.compile(r"\$(\$)?\{([^}]*)(\})?")
 _UNBRACED_VARIABLE = re.compile(r"([^$]*://[^$]*:)?\$[A-Za-z_][A-Za-z0-9_]*(?(1)@.*)")
 """Matches ``$NAME`` without braces, as a whole value or as the password of a URL."""
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_NOT_EXPANDED = "'$NAME' is not expanded; write ${NAME} for an environment variable"
 _Fields = Mapping[str, msgspec.structs.FieldInfo]
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -71,7 +73,7 @@ class Builder:
             ConfigError: A variable is malformed or not set.
         """
         if isinstance(node.value, dict):
-            items = node.value.items()
+            items = (self._expand_keys(node, path) if path == "limits" else node.value).items()
             value: Any = {
                 key: self.expand_variables(item, child_path(path, key)) for key, item in items
             }
@@ -81,17 +83,35 @@ class Builder:
             ]
         elif isinstance(node.value, str) and "${" in node.value:
             value = _VARIABLE.sub(lambda match: self._substitute(match, node, path), node.value)
+            if name := _empty_variable(node.value):
+                message = f"the environment variable {name} is empty"
+                log.warning("%s", self._source.error(path, node.line, message))
             self.templates[path] = node.value
             self._secrets.add(value)
             return Node(value, node.line, node.hint, template=node.value)
         else:
             if isinstance(node.value, str) and _UNBRACED_VARIABLE.fullmatch(node.value):
-                log.warning(
-                    "%s: '$NAME' is not expanded; write ${NAME} for an environment variable",
-                    self._source.error(path, node.line, ""),
-                )
+                log.warning("%s", self._source.error(path, node.line, _NOT_EXPANDED))
             return node
         return Node(value, node.line, node.hint)
+
+    def _expand_keys(self, node: Node, parent: str) -> dict[str, Node]:
+        """Return the items of a mapping whose keys are data, with their variables replaced."""
+        items: dict[str, Node] = {}
+        for key, item in node.value.items():
+            path = child_path(parent, key)
+            expanded = _VARIABLE.sub(partial(self._substitute, node=item, path=path), key)
+            if name := _empty_variable(key):
+                raise self._source.error(
+                    path, item.line, f"the environment variable {name} is empty"
+                )
+            if expanded in items:
+                message = "is given twice, after variables are replaced; remove one of the keys"
+                raise self._source.error(path, item.line, message)
+            if re.search(r"\$[A-Za-z_]", key):
+                log.warning("%s", self._source.error(path, item.line, _NOT_EXPANDED))
+            items[expanded] = item
+        return items
 
     def build(self, node: Node, annotation: Any, path: str) -> Any:
         """Convert ``node``, found at key ``path``, to the type ``annotation``.
@@ -315,6 +335,12 @@ def _secret_problem(text: str) -> str:
     if text != text.strip():
         return "begins or ends with white space or a line break, which is used as part of the value"
     return ""
+
+
+def _empty_variable(text: str) -> str:
+    """Return the name of a variable in ``text`` whose value is empty, or ""."""
+    names = (name for escaped, name, _ in _VARIABLE.findall(text) if not escaped)
+    return next((name for name in names if not os.environ[name]), "")
 
 
 def _seconds(value: Any) -> Any:

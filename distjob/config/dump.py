@@ -63,7 +63,8 @@ def _lines(
         yield f"{indent}{key}:{'' if value else ' {}'}"
         for name, item in value.items():
             item_path = child_path(path, name)
-            yield from _lines(_format_scalar(name), item, item_path, templates, f"{indent}  ")
+            literal = _format_scalar(name.replace("${", "$${") if path == "limits" else name)
+            yield from _lines(literal, item, item_path, templates, f"{indent}  ")
     elif isinstance(value, list | tuple):
         items = (
             _redact_template(templates.get(f"{path}[{i}]", item)) if isinstance(item, str) else item

@@ -139,3 +139,51 @@ def test_an_unambiguous_age_is_accepted(text, seconds, caplog):
 def test_a_very_short_age_is_warned_about(age, caplog):
     load({"history": {"max_age": age}})
     assert "history.max_age: is less than an hour" in caplog.text
+
+
+def test_a_variable_in_a_limits_pattern_is_expanded(monkeypatch):
+    monkeypatch.setenv("NODE", "host-a")
+    settings = load({"limits": {"${NODE}/out": 2, "$${NODE}": 3}})
+    assert settings.limits == {"host-a/out": 2, "${NODE}": 3}
+    assert load(yaml.safe_load(as_yaml(settings))).limits == settings.limits
+
+
+@pytest.mark.parametrize(
+    ("pattern", "node", "problem"),
+    [
+        ("${UNSET_NODE}/out", "a", "UNSET_NODE is not set"),
+        ("${NODE}/out", "", "NODE is empty"),
+        ("${NODE}/out", "a\r", r"invisible character U\+000D"),
+        ("${NODE}/out", "b", "is given twice"),
+        ("*/out\u200b", "", r"invisible character U\+200B"),
+        ("\ufeff*/out", "", r"invisible character U\+FEFF"),
+        ("*/out\u200d", "", r"invisible character U\+200D"),
+        ("*/out\ufe0f", "", r"invisible character U\+FE0F"),
+        ("rack\xa01/out", "", r"invisible character U\+00A0"),
+    ],
+)
+def test_a_limits_pattern_that_would_not_apply_is_refused(monkeypatch, pattern, node, problem):
+    monkeypatch.setenv("NODE", node)
+    with pytest.raises(ConfigError, match=problem):
+        load({"limits": {"b/out": 1, pattern: 2}})
+
+
+def test_a_limits_pattern_can_have_spaces_and_the_joiners_of_a_script():
+    limits = {"rack 1/*": 1, "\u0645\u06cc\u200c\u0632/*": 2}
+    assert load({"limits": limits}).limits == limits
+
+
+@pytest.mark.parametrize(
+    ("variable", "source", "warning"),
+    [
+        ("DISTJOB_CONFIG", None, "DISTJOB_CONFIG is empty"),
+        ("STAGE", {"namespace": "vms${STAGE}"}, "namespace: the environment variable STAGE is"),
+        ("NODE", {"limits": {"$NODE/out": 2}}, "'$NAME' is not expanded"),
+    ],
+)
+def test_an_empty_or_unexpanded_variable_is_warned_about(
+    monkeypatch, caplog, variable, source, warning
+):
+    monkeypatch.setenv(variable, "")
+    load(source)
+    assert warning in caplog.text
