@@ -6,7 +6,7 @@ The operations are ``start``, ``incoming`` (the start of a live migration's targ
 the store that this host runs it. ``release`` removes that claim.
 
 The verdict, ``allow`` or ``refuse``, is printed on stdout before the client is closed, so that a
-store that fails afterwards cannot change it. No verdict means that the store could not be used.
+store that fails afterwards cannot change it. No verdict means that the store was unreachable.
 
 Every start of a guest waits for this module, so it does not import click.
 """
@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from shlex import quote
 
 from distjob.client import Client, connect
-from distjob.errors import ConfigError, DistjobError, WrongHost
+from distjob.errors import ConfigError, DistjobError, RecordError, WrongHost
 from distjob.host import Host
 from distjob.protocol.status import JobStatus
 from distjob.rules.ticket import Left
@@ -50,13 +50,20 @@ def main(arguments: Sequence[str], source: str | os.PathLike[str] | None = None)
     # libvirt puts stderr into its error message, where warnings about the store would mislead.
     logging.getLogger("distjob").setLevel(logging.ERROR)
     try:
+        if source is None and os.environ.get("DISTJOB_CONFIG") == "":  # a warning would not show
+            raise ConfigError("DISTJOB_CONFIG is empty")
         with connect(source) as client:
             refusal = _run(client, *arguments)
             if refusal:
                 _print_error(refusal)
             print("refuse" if refusal else "allow", flush=True)
     except DistjobError as error:
-        _print_error(str(error))
+        advice = "; check DISTJOB_CONFIG in the hook's distjob.conf"
+        _print_error(f"{error}{advice if isinstance(error, ConfigError) else ''}")
+        if isinstance(
+            error, ConfigError | RecordError
+        ):  # only an outage may admit a guest unchecked
+            print("refuse", flush=True)
         return 1
     return int(bool(refusal))
 

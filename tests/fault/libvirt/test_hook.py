@@ -10,12 +10,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import distjob
+from distjob.config import load, open_backend
 from distjob.host import Host
+from distjob.rules.reserved import PLACEMENTS
+from distjob.store import ABSENT
 from support.cli import invoke
 from support.servers import Libvirtd, require_libvirt
 from support.wait import until
@@ -169,6 +173,45 @@ def test_a_broken_installation_refuses_starts_but_never_a_reconnect(
     hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **settings)
     assert hook.run("prepare begin")[0] != 0
     assert hook.run("reconnect begin")[0] == 0
+
+
+def test_a_migration_is_refused_without_the_folder_of_definitions(libvirtd, tmp_path, config):
+    settings = {"DISTJOB_HOOK_DEFINITIONS": str(tmp_path / "typo"), "DISTJOB_CONFIG": config}
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_HOOK_REQUIRE_JOB="no", **settings)
+    for operation in "prepare begin", "reconnect begin", "release end":
+        assert hook.run(operation) == (0, "")
+    status, stderr = hook.run("migrate begin")
+    assert (status, "set DISTJOB_HOOK_DEFINITIONS" in stderr) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "advice"),
+    [
+        ("DISTJOB", "/missing/distjob", "check DISTJOB "),
+        ("DISTJOB_HOOK_PATIENCE", "ten", "DISTJOB_HOOK_PATIENCE"),
+        ("DISTJOB_CONFIG", "/missing/distjob.yaml", "check DISTJOB_CONFIG"),
+        ("DISTJOB_CONFIG", "", "DISTJOB_CONFIG is empty"),
+    ],
+)
+def test_a_wrong_setting_does_not_pass_for_an_unreachable_store(
+    libvirtd, tmp_path, config, name, value, advice
+) -> None:
+    settings = {"DISTJOB_CONFIG": config, "DISTJOB_HOOK_REQUIRE_JOB": "no", name: value}
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_HOOK_NO_STORE="allow", **settings)
+    status, stderr = hook.run("prepare begin")
+    assert (status, advice in stderr) == (1, True)
+    assert hook.run("reconnect begin")[0] == 0
+
+
+def test_an_unreadable_placement_does_not_pass_for_an_unreachable_store(
+    libvirtd, tmp_path, config
+) -> None:
+    settings = {"DISTJOB_HOOK_REQUIRE_JOB": "no", "DISTJOB_HOOK_NO_STORE": "allow"}
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **settings)
+    with closing(open_backend(load(config))) as store:
+        session = store.open_session(60, "test")
+        store.commit(PLACEMENTS.key_of(hook.vm), ABSENT, b"garbage", session, ())
+    assert (hook.run("prepare begin")[0], hook.run("reconnect begin")[0]) == (1, 0)
 
 
 def test_a_start_waits_for_an_earlier_call_for_the_guest(libvirtd, tmp_path, config, jobs) -> None:

@@ -107,6 +107,16 @@ def test_a_start_after_an_offline_migration_is_refused(lab: Lab) -> None:
         assert "'host-a'" in lab.refusal(copy)
 
 
+def test_a_wrong_folder_of_definitions_admits_no_second_copy(lab: Lab) -> None:
+    with lab.b.hook_settings.open("a") as settings:
+        settings.write("DISTJOB_HOOK_DEFINITIONS=/usr\n")
+    guest = lab.a.conn.defineXML(guest_xml("web-1"))
+    guest.create()
+    flags = lab.libvirt.VIR_MIGRATE_OFFLINE | lab.libvirt.VIR_MIGRATE_PERSIST_DEST
+    copy = guest.migrate3(lab.b.conn, {}, flags)
+    assert "set DISTJOB_HOOK_DEFINITIONS" in lab.refusal(copy)
+
+
 def test_a_start_after_a_migration_that_failed_early_is_refused(lab: Lab) -> None:
     """The target cannot create the disk, so it calls the hook for "migrate" and nothing else."""
     (disk := lab.a.daemon.folder / "disk.raw").write_bytes(bytes(1 << 20))
