@@ -320,6 +320,7 @@ class Client(BaseClient):
         self,
         jobs: Mapping[str, AnyJobLike],
         *,
+        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
         api: str = "",
         labels: Mapping[str, Mapping[str, str]] | None = None,
         limits: Limits | None = None,
@@ -341,8 +342,9 @@ class Client(BaseClient):
 
         Args:
             jobs: The job for each VM name. A job is a `Job` or its string value, an `AgentJob`, a
-                ``(Job, AgentJob)`` pair to hold together, or an `AsyncJob` or its string value. An
-                async job is released if its owner dies.
+                ``(Job, AgentJob)`` pair to hold together, or an `AsyncJob` or its string value.
+            on_owner_loss: As for `begin_async`. It applies to the async jobs, once all jobs are
+                held.
             api: A description of your operation, as for `begin`. It applies to all of the jobs.
             labels: For each VM name, the labels of its job, as for `begin`.
             limits: Resources, as for `begin`. The call takes one place in each, for all of the jobs
@@ -359,7 +361,7 @@ class Client(BaseClient):
             DistjobError: Any error of `begin`, for the VM that failed. JobTimeout and QueueFull
                 name that VM in ``vm`` and its holders in ``blockers``.
         """
-        parts = arguments.many_specs(jobs, api, labels)
+        parts = arguments.many_specs(jobs, api, labels, on_owner_loss)
         leases = self._begin_parts(parts, wait, hold, cancel, limits)
         return Leases({vm: leases[vm] for vm in jobs})
 

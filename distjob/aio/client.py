@@ -220,6 +220,7 @@ class AsyncClient(BaseClient):
         self,
         jobs: Mapping[str, AnyJobLike],
         *,
+        on_owner_loss: OnOwnerLossLike = OnOwnerLoss.RELEASE,
         api: str = "",
         labels: Mapping[str, Mapping[str, str]] | None = None,
         limits: Limits | None = None,
@@ -227,7 +228,7 @@ class AsyncClient(BaseClient):
         hold: Seconds | None = None,
     ) -> Leases:
         """Begin one job on each of several VMs, either all of them or none."""
-        parts = arguments.many_specs(jobs, api, labels)
+        parts = arguments.many_specs(jobs, api, labels, on_owner_loss)
         leases = await self._begin_parts(parts, wait, hold, limits)
         return Leases({vm: leases[vm] for vm in jobs})
 

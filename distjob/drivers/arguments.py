@@ -252,7 +252,12 @@ def nested_spec(parent: HeldJob, api: str) -> JobSpec:
     )
 
 
-def many_specs(jobs: Mapping[str, object], api: str, labels: object = None) -> list[Part]:
+def many_specs(
+    jobs: Mapping[str, object],
+    api: str,
+    labels: object = None,
+    on_owner_loss: object = OnOwnerLoss.RELEASE,
+) -> list[Part]:
     """Describe the jobs of ``begin_many``, sorted by VM name: one order prevents deadlocks."""
     if not isinstance(jobs, Mapping):
         raise BadRequest(f"begin_many takes {{vm: job, ...}}, not {type(jobs).__name__}")
@@ -262,10 +267,11 @@ def many_specs(jobs: Mapping[str, object], api: str, labels: object = None) -> l
     if not isinstance(labels, Mapping) or not labels.keys() <= jobs.keys():
         raise BadRequest("the labels of begin_many must be {vm: {key: value}}, for VMs in jobs")
     vms = sorted(map(check_vm, jobs))
-    return [Part(vm, _infer_spec(vm, jobs[vm], api, labels.get(vm))) for vm in vms]
+    policy = parse_enum(OnOwnerLoss, on_owner_loss, vms[0])
+    return [Part(vm, _infer_spec(vm, jobs[vm], api, labels.get(vm), policy)) for vm in vms]
 
 
-def _infer_spec(vm: str, job: object, api: str, labels: object) -> JobSpec:
+def _infer_spec(vm: str, job: object, api: str, labels: object, policy: OnOwnerLoss) -> JobSpec:
     """Describe one job of ``begin_many``. The type of ``job`` selects the kind of job."""
     match job:
         case AgentJob():
@@ -273,9 +279,9 @@ def _infer_spec(vm: str, job: object, api: str, labels: object) -> JobSpec:
         case (sync_job, agent_job):
             return sync_spec(vm, sync_job, agent_job, api, labels=labels)
         case AsyncJob():
-            return async_spec(vm, job, None, OnOwnerLoss.RELEASE, api, labels=labels)
+            return async_spec(vm, job, None, policy, api, labels=labels)
         case str() if not isinstance(job, Enum) and job in {*AsyncJob}:
-            return async_spec(vm, job, None, OnOwnerLoss.RELEASE, api, labels=labels)
+            return async_spec(vm, job, None, policy, api, labels=labels)
     return sync_spec(vm, job, None, api, labels=labels)
 
 

@@ -115,6 +115,11 @@ class JobSpec(msgspec.Struct, frozen=True, gc=False):
     on_granted: Callable[[HeldJob], None] = lambda _: None
     """Hands the job to its lease as soon as it is held, with no yield in between."""
 
+    @property
+    def may_orphan(self) -> bool:
+        """Whether the job is to stay in the record, without an owner, when its session ends."""
+        return self.on_owner_loss is OnOwnerLoss.ORPHAN
+
     def with_on_granted(self, on_granted: Callable[[HeldJob], None]) -> JobSpec:
         """Return a copy with this `on_granted` callback."""
         return msgspec.structs.replace(self, on_granted=on_granted)

@@ -78,7 +78,8 @@ def begin_limited(
     ``places`` has one request for each resource, sorted by name. The other arguments are those of
     `begin_many`.
     """
-    if not places:
+    # Several jobs must not outlive their owner until all are held, which `_Request.bind` ensures.
+    if not places and (len(parts) == 1 or not any(part.spec.may_orphan for _, part in parts)):
         return (yield from begin_many(parts, started_at, wait, hold))
     request = _Request(places, parts, started_at + wait)
     try:
@@ -91,7 +92,7 @@ def begin_limited(
             raise
         except BaseException as error:
             yield from request.release()
-            if isinstance(error, DistjobError):
+            if isinstance(error, DistjobError) and places:
                 error.add_note(request.failure_note(started_at))
             raise
     except BaseException:  # the release may not have run; the leases' finalizers end the jobs
@@ -205,7 +206,11 @@ class _Request(Generic[R]):
                 yield runner, _change(runner.state, place, change, self.deadline)
             for runner, job in async_jobs:
                 # `distjob run` begins a job that may orphan together with a twin that may not.
-                joint = len(self.jobs) > 1 and not job.may_orphan
+                joint = any(
+                    not (job.may_orphan and other.is_async and not other.may_orphan)
+                    for _, other in self.jobs
+                    if other is not job
+                )
                 binding = Binding(job.ticket.id, names, joint=joint)
                 change = partial(bind_job, binding=binding)
                 yield runner, _change(runner.state, job, change, self.deadline)

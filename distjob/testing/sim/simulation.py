@@ -24,6 +24,7 @@ from distjob.protocol.effects import (
 from distjob.rules.reserved import is_reserved
 from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.engine.model import ModelRecord
+from distjob.testing.sim.checkers.invalid_leases import InvalidLeaseChecker
 from distjob.testing.sim.checkers.invariants import Checker
 from distjob.testing.sim.cluster import Cluster
 from distjob.testing.sim.machine import Machine, Task
@@ -57,6 +58,7 @@ class Simulation(Cluster, ABC):
             InvariantViolation: An invariant did not hold, or the protocol raised an unexpected
                 error. The message includes the trace and the replay command.
         """
+        InvalidLeaseChecker(self).check_periodically()
         try:
             self.run_scenario()
         except InvariantViolation as violation:

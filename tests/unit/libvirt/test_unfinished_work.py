@@ -113,6 +113,18 @@ def test_call_behind_the_orphan_of_a_finished_migration_is_refused(env, me, libv
     assert me.do(dom.setMaxMemory(4_000_000)) == 0
 
 
+class Stop(BaseException):
+    """Like SystemExit, which would also stop the event loop of `Controller`."""
+
+
+@pytest.mark.parametrize("error", [Stop, distjob.BackendUnavailable])
+def test_interrupted_block_detaches_its_job_until_a_reconciliation(env, me, error):
+    with pytest.raises(error), me.block(me.domains.domain(env.raw).job("save")):
+        raise error("between two calls")
+    assert env.jobs.status(env.vm).long.left == "detached"
+    assert [orphan.ended for orphan in env.domains.reconcile(env.conn)] == [True]
+
+
 def test_interrupted_exit_of_an_adoption_detaches_and_does_not_abort(env):
     leave_orphan(env, "migration out")
     aborts = make_busy(env.conn, env.raw)

@@ -21,6 +21,7 @@ other and with the reference model of the job rules, `distjob.testing.engine.mod
     valid refusals       a call was refused (busy, queue full, timeout, ...) for a false reason
     liveness             a call overran its timeout, a waiter was not woken, or a ticket that no
                          user wants stayed in the store
+    lease removal        an invalid lease stayed in the store, although its session is alive
     no leaks             records, sessions or client state remain at the end of the run
     failure reporting    a failure was reported without a fault, or the callback for a lost lease
                          did not run exactly once

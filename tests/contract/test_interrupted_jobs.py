@@ -1,0 +1,212 @@
+"""A long job survives a stop of its owner and a short outage, on every store and with both APIs."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+import distjob
+from distjob import BackendUnavailable, BadRequest, JobTimeout, LeaseLost, NotOwner, OutcomeUnknown
+from distjob.hooks import Begun
+from distjob.testing.replay import EVENT_TIMEOUT
+from support.wait import until
+
+OUT = "migration out"
+LIMITS = {"a/out": 1}
+TTL = 10 * EVENT_TIMEOUT
+INTERRUPTIONS = [
+    SystemExit(0),
+    KeyboardInterrupt(),
+    asyncio.CancelledError(),
+    distjob.JobCancelled("a step was cancelled"),
+    BackendUnavailable("no connection"),
+    OutcomeUnknown("no reply"),
+    distjob.RecordError("unreadable"),
+    LeaseLost("a step was lost"),
+    ExceptionGroup("tasks", [ValueError(), BackendUnavailable("no connection")]),
+]
+FAILURES = [ValueError(), JobTimeout("a step waited too long"), ExceptionGroup("", [OSError()])]
+
+
+@pytest.fixture
+def a(clients):
+    return clients("a", ttl=TTL)
+
+
+@pytest.fixture
+def b(clients):
+    return clients("b", ttl=TTL)
+
+
+def leave(lease, error):
+    """Leave the block of ``lease`` with ``error``, which must propagate unchanged."""
+    with pytest.raises(type(error)) as raised, lease:
+        raise error
+    assert raised.value is error
+    assert not hasattr(error, "__notes__")
+
+
+def remains(jobs):
+    """Return the ``left`` of the holders of each busy VM and resource."""
+    found = {status.vm: status for status in jobs.list()} | {r.name: r for r in jobs.resources()}
+    return {name: [holder.left for holder in status.holders] for name, status in found.items()}
+
+
+DETACHED = {"vm": ["detached"], "a/out": ["detached"]}
+
+
+def orphaning(jobs, **options):
+    return jobs.begin_async("vm", OUT, on_owner_loss="orphan", limits=LIMITS, **options)
+
+
+def adopted(jobs, **options):
+    jobs.begin_async("vm", OUT, limits=LIMITS).detach()
+    return jobs.adopt("vm", OUT, **options)
+
+
+def releasing(jobs, **options):
+    return jobs.begin_async("vm", OUT, limits=LIMITS, **options)
+
+
+def several(jobs):
+    return jobs.begin_many({"vm": OUT, "vm2": "modify"}, on_owner_loss="orphan", limits=LIMITS)
+
+
+@pytest.mark.parametrize("begin", [orphaning, adopted, several])
+def test_interruption_detaches_the_job_and_other_errors_end_it(a, b, begin, caplog):
+    for error in INTERRUPTIONS:
+        leave(begin(a), error)
+        assert remains(b) == DETACHED, error
+        assert f"after {type(error).__name__}, because its work may continue" in caplog.text
+        b.discard("vm")
+    for error in FAILURES:
+        leave(begin(a), error)
+        assert remains(b) == {}, error
+
+
+def test_interruption_ends_jobs_that_a_crash_would_end(a, b):
+    for lease in (releasing(a), a.begin_many({"vm2": OUT, "vm3": "modify"})):
+        leave(lease, SystemExit(0))
+    assert remains(b) == {}
+
+
+@pytest.mark.parametrize("begin", [orphaning, adopted, releasing])
+def test_on_error_detach_keeps_the_job_after_any_error_but_not_after_success(a, b, begin):
+    leave(begin(a, on_error="detach"), ValueError())
+    assert remains(b) == DETACHED
+    with b.adopt("vm", OUT, on_error="detach"):
+        pass
+    assert remains(b) == {}
+
+
+def test_invalid_on_error_is_refused(a):
+    for call in (a.begin_async, a.adopt):
+        with pytest.raises(BadRequest, match="on_error must be 'end' or 'detach', got 'orphan'"):
+            call("vm", OUT, on_error="orphan")
+
+
+def test_interrupted_step_ends_and_its_job_stays_after_the_close(a, b):
+    with pytest.raises(SystemExit), orphaning(a) as job, job.nested():
+        raise SystemExit(0)
+    a.close()
+    assert remains(b) == DETACHED
+
+
+def test_jobs_of_begin_many_outlive_their_owner_only_once_all_are_held(clients, a, b, pool):
+    wanted = {"vm": OUT, "vm2": OUT}
+    with b.begin("vm2", "modify"):
+        waiting = pool.submit(a.begin_many, wanted, on_owner_loss="orphan", wait=EVENT_TIMEOUT)
+        until(lambda: b.status("vm2").waiters)
+        a.close()
+        assert isinstance(waiting.exception(), distjob.ClientClosed)
+    assert remains(b) == {}
+    owner = clients("c", ttl=TTL)
+    leases = owner.begin_many(wanted, on_owner_loss="orphan")
+    owner.close()
+    assert leases.lost
+    assert remains(b) == {"vm": ["orphaned"], "vm2": ["orphaned"]}
+    for vm in wanted:
+        b.adopt(vm, OUT).end()
+    assert remains(b) == {}
+
+
+def test_permit_of_several_orphans_stays_until_the_last_one_ends(a, b):
+    wanted = {"vm": OUT, "vm2": OUT}
+    leave(a.begin_many(wanted, on_owner_loss="orphan", limits=LIMITS), SystemExit(0))
+    b.adopt("vm2", OUT).end()
+    assert remains(b) == DETACHED
+    b.discard("vm")
+    assert remains(b) == {}
+
+
+@pytest.mark.parametrize("unanswered", [False, pytest.param(True, marks=pytest.mark.second_tier)])
+def test_progress_raises_nothing_in_an_outage_and_is_written_later(clients, b, unanswered):
+    a = clients("a", ttl=6)
+
+    def fail(*_):
+        raise BackendUnavailable("no connection", unanswered=unanswered)
+
+    with orphaning(a) as job:
+        with pytest.MonkeyPatch.context() as outage:
+            outage.setattr(a._store, "commit", fail)
+            job.set_progress(1)
+            assert b.status("vm").long.progress is None
+        until(lambda: b.status("vm").long.progress)
+        assert b.status("vm").long.progress.done == 1
+    with pytest.raises(NotOwner):
+        job.set_progress(2)
+
+
+def evict_permit(jobs):
+    jobs.evict_resource("a/out", [jobs.resource("a/out").holders[0].ticket])
+
+
+def test_step_that_is_granted_after_the_loss_of_a_permit_is_refused_and_removed(a, b, pool):
+    """With this TTL, the lost job stays in the record for long enough to get its step."""
+    job, query = orphaning(a), b.begin("vm", "query")
+    step = pool.submit(job.nested, wait=EVENT_TIMEOUT)
+    until(lambda: b.status("vm").waiters)
+    evict_permit(b)
+    until(lambda: job.lost)
+    query.end()
+    with pytest.raises(LeaseLost, match="has lost its permit in resource 'a/out'"):
+        step.result()
+    b.begin("vm", "destroy", wait=EVENT_TIMEOUT).end()
+
+
+def test_step_of_a_detached_job_is_removed_after_the_loss_of_a_permit(clients, b):
+    leases = clients("a", ttl=5).begin_many({"vm": OUT, "vm2": "modify"}, limits=LIMITS)
+    step, lost = leases["vm"].nested(), threading.Event()
+    step.on_lost(lost.set)
+    leases["vm"].detach()
+    evict_permit(b)
+    assert lost.wait(EVENT_TIMEOUT)
+    b.begin("vm", "destroy", wait=EVENT_TIMEOUT).end()
+
+
+@pytest.mark.second_tier
+def test_adopter_that_has_lost_the_job_leaves_the_permits_to_the_next_owner(clients, b, pool):
+    frozen, thawed = threading.Event(), threading.Event()
+
+    def freeze(event):
+        if isinstance(event, Begun) and not event.resource:
+            frozen.set()
+            thawed.wait(EVENT_TIMEOUT)
+
+    def fail(*_):
+        raise BackendUnavailable("no connection")
+
+    orphaning(b).detach()
+    stale = clients("stale", ttl=2, hooks=[freeze])
+    store, adoption = stale._store, pool.submit(stale.adopt, "vm", OUT)
+    assert frozen.wait(EVENT_TIMEOUT)
+    with pytest.MonkeyPatch.context() as outage:
+        outage.setattr(store, "keep_alive", fail)  # a hook stops only the caller's thread
+        until(b.orphans)
+    with b.adopt("vm", OUT) as job:
+        thawed.set()
+        assert isinstance(adoption.exception(), LeaseLost | BackendUnavailable)
+        job.check(ask=True)
+    assert remains(b) == {}

@@ -1,0 +1,109 @@
+"""Steps of jobs that lose a permit, in virtual time, under the invariant "lease removal"."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import suppress
+from copy import copy
+from typing import Any
+
+import pytest
+
+from distjob.drivers import arguments, resources
+from distjob.errors import DistjobError
+from distjob.protocol import async_job, lease, status
+from distjob.protocol.begin import _Attempt
+from distjob.protocol.begin_many import Part
+from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.limits import begin_limited
+from distjob.protocol.state import ClientState
+from distjob.protocol.state.holdings import Holdings
+from distjob.testing.engine.errors import InvariantViolation
+from distjob.testing.sim import workload
+from distjob.testing.sim.profiles import PROFILES
+from distjob.testing.sim.simulation import Simulation
+
+SEEDS = range(40)
+VM, RESOURCE = "vm", "a/out"
+
+
+class LostPermit(Simulation):
+    """An operator evicts the permit of a migration, whose step waits for a query or runs."""
+
+    replay_command = "pytest tests/sim/test_invalid_leases.py"
+
+    def run_scenario(self) -> None:
+        self.network.checks_writes, self.max_queued = False, 0
+        owner, other = workload.start_client(self), workload.start_client(self)
+        self.state = owner.state  # this object is the runner of the owner's plan
+        owner.spawn("migrate", self.migrate(owner.state))
+        other.spawn("query", self.query(other.state))
+        other.spawn("evict", self.evict(other.state))
+        self.run_until(2 * self.ttl + 15.0)
+
+    def migrate(self, state: ClientState) -> Op[None]:
+        yield from perform(Wait(1.0))
+        policy = self.rng.choice(("orphan", "release"))
+        jobs = {VM: "migration out", "other": "modify"}  # the second job keeps the permit in use
+        parts: list[tuple[Any, Part]] = [
+            (self, part) for part in arguments.many_specs(jobs, "", None, policy)
+        ]
+        permits = [(self, part) for _, part in resources.place_parts({RESOURCE: 1}, {}, "")]
+        _, (_, job) = yield from run_plan(begin_limited(permits, parts, state.clock.monotonic(), 5))
+        yield from perform(Wait(1.0))
+        with suppress(DistjobError):
+            step = yield from arguments.begin(state, VM, arguments.nested_spec(job, ""), 9, None)
+            if self.rng.random() < 0.5:
+                yield from async_job.detach_job(state, job)
+            yield from perform(Wait(3.0))
+            yield from lease.end(state, step)
+
+    def query(self, state: ClientState) -> Op[None]:
+        yield from perform(Wait(1.5))
+        held = yield from arguments.begin(
+            state, VM, arguments.sync_spec(VM, "query", None, ""), 5, None
+        )
+        yield from perform(Wait(1.5 + self.rng.uniform(-0.2, 0.2) * self.ttl))
+        yield from lease.end(state, held)
+
+    def evict(self, state: ClientState) -> Op[None]:
+        yield from perform(Wait(3.0))
+        [permit] = (yield from status.resource(state, RESOURCE)).holders
+        yield from resources.evict(state, RESOURCE, [permit.ticket], "")
+
+
+def run_plan(plan: Generator[Any, Any, Any]) -> Op[Any]:
+    reply = None
+    while True:
+        try:
+            _, op = plan.send(reply)
+        except StopIteration as stop:
+            return stop.value
+        reply = yield from op
+
+
+def run_all() -> None:
+    for seed in SEEDS:
+        LostPermit(seed, PROFILES["calm"]).run()
+
+
+def test_job_and_step_leave_the_store_after_the_loss_of_a_permit() -> None:
+    run_all()
+
+
+def late_step_ignores_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    nested_spec = arguments.nested_spec
+    monkeypatch.setattr(arguments, "nested_spec", lambda job, api: nested_spec(copy(job), api))
+    monkeypatch.setattr(_Attempt, "check_parent", lambda *_: None)
+
+
+def lost_job_is_not_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Holdings, "set_hold_limit", lambda *_: None)
+
+
+@pytest.mark.parametrize("mutant", [late_step_ignores_the_loss, lost_job_is_not_ended])
+def test_invariant_fails_if_an_invalid_lease_stays(monkeypatch, mutant) -> None:
+    mutant(monkeypatch)
+    with pytest.raises(InvariantViolation) as raised:
+        run_all()
+    assert raised.value.invariant == "lease removal"
