@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from contextlib import suppress
-from copy import copy
 from typing import Any
 
 import pytest
@@ -12,11 +11,10 @@ import pytest
 from distjob.drivers import arguments, resources
 from distjob.errors import DistjobError
 from distjob.protocol import async_job, lease, status
-from distjob.protocol.begin import _Attempt
 from distjob.protocol.begin_many import Part
 from distjob.protocol.effects import Op, Wait, perform
 from distjob.protocol.limits import begin_limited
-from distjob.protocol.state import ClientState
+from distjob.protocol.state import ClientState, HeldJob
 from distjob.protocol.state.holdings import Holdings
 from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.sim import workload
@@ -91,17 +89,21 @@ def test_job_and_step_leave_the_store_after_the_loss_of_a_permit() -> None:
     run_all()
 
 
-def late_step_ignores_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    nested_spec = arguments.nested_spec
-    monkeypatch.setattr(arguments, "nested_spec", lambda job, api: nested_spec(copy(job), api))
-    monkeypatch.setattr(_Attempt, "check_parent", lambda *_: None)
+def lost_step_is_not_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_hold_limit = Holdings.set_hold_limit
+
+    def skip_steps(self: Holdings, held: HeldJob, deadline: float) -> None:
+        if not held.ticket.nested:
+            set_hold_limit(self, held, deadline)
+
+    monkeypatch.setattr(Holdings, "set_hold_limit", skip_steps)
 
 
 def lost_job_is_not_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Holdings, "set_hold_limit", lambda *_: None)
 
 
-@pytest.mark.parametrize("mutant", [late_step_ignores_the_loss, lost_job_is_not_ended])
+@pytest.mark.parametrize("mutant", [lost_step_is_not_ended, lost_job_is_not_ended])
 def test_invariant_fails_if_an_invalid_lease_stays(monkeypatch, mutant) -> None:
     mutant(monkeypatch)
     with pytest.raises(InvariantViolation) as raised:

@@ -111,7 +111,8 @@ def test_mutant_violates_the_expected_invariant(
 
 def test_every_invariant_has_a_case() -> None:
     documented = {line.split("  ")[0] for line in _documented_invariants()}
-    assert documented == {invariant for _, invariant, _ in CASES}
+    tested_elsewhere = {"lease removal"}  # in test_invalid_leases.py
+    assert documented == {invariant for _, invariant, _ in CASES} | tested_elsewhere
 
 
 def _documented_invariants() -> list[str]:
