@@ -17,8 +17,13 @@ from __future__ import annotations
 
 from distjob.backend.sections import check_timeout, later
 from distjob.store import Backend
-from distjob_redis.guarantees import GUARANTEES
-from distjob_redis.settings import ClusterSettings, RedisRecipe, RedisSettings, SentinelSettings
+from distjob_redis.settings import (
+    GUARANTEES,
+    ClusterSettings,
+    RedisRecipe,
+    RedisSettings,
+    SentinelSettings,
+)
 
 __all__ = ["ClusterSettings", "RedisRecipe", "RedisSettings", "SentinelSettings", "backend"]
 

@@ -27,7 +27,6 @@ from distjob_redis.client.factory import ServerFactory
 from distjob_redis.client.sentinel import SentinelRouter
 from distjob_redis.client.server import Command, Router, Server
 from distjob_redis.faults import FaultKind
-from distjob_redis.guarantees import GUARANTEES
 from distjob_redis.layout import APPEND, COMMIT, OVERDUE, SETTLE, Layout, session_value
 from distjob_redis.migration import find_pending, migrate
 from distjob_redis.safety import (
@@ -36,7 +35,7 @@ from distjob_redis.safety import (
     eviction_problem,
     exposure_problem,
 )
-from distjob_redis.settings import RedisSettings
+from distjob_redis.settings import GUARANTEES, RedisSettings
 from distjob_redis.source import RedisSource
 
 log = logging.getLogger("distjob.redis")

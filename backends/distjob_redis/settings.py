@@ -1,4 +1,4 @@
-"""The keys of the ``redis`` section, with their types, bounds and defaults.
+"""The keys of the ``redis`` section, and the guarantees of the store.
 
 This module does not import redis-py, so settings can be validated and documented without it.
 
@@ -8,7 +8,7 @@ key names for which this key is suggested.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any
 
 import msgspec
@@ -24,6 +24,7 @@ from distjob.backend.transport import (
     Word,
     check_tls_keys,
 )
+from distjob.store import Guarantees
 from distjob_redis.url import MAX_DB, Url, parse_url
 
 _Host = Annotated[
@@ -226,3 +227,24 @@ def connection_of(settings: RedisSettings) -> Url:
 def parse_address(host: str, port: int) -> tuple[str, int]:
     """Split an item of ``hosts`` into host and port; ``port`` is the default. Raises `Mistake`."""
     return host_and_port(host, port, "hosts")
+
+
+_COMMON: dict[str, Any] = {
+    "reach": "network",
+    "wakes": "push",
+    "ends": "timed",  # the end of a session is not announced; clients ask when it is due
+    "durable": True,
+    "durable_with": "appendfsync always",  # otherwise a crash can lose seconds
+    "versions_survive_loss": True,
+    "pauses": True,  # unless `redis.failover_pause` is false
+}
+GUARANTEES: Mapping[str, Guarantees] = {
+    "single": Guarantees(**_COMMON),
+    "sentinel": Guarantees(**_COMMON, failover="lossy"),
+    "cluster": Guarantees(**_COMMON, failover="lossy", versions="shard"),
+}
+"""The guarantees of each topology, assuming that servers sync each write before replying.
+
+Replication is asynchronous, so a Sentinel or cluster fail-over may lose the last acknowledged
+writes. No job is then granted until forgotten ones have expired; see `distjob_redis.epoch`.
+"""

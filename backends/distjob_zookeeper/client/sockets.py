@@ -31,6 +31,7 @@ from typing import Any
 
 from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
 
+from distjob.backend.tls import Cause
 from distjob.clock import monotonic
 from distjob_zookeeper import faults
 from distjob_zookeeper.client.requests import RequestResult
@@ -169,7 +170,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         """The number of connections that kazoo has tried to open."""
         self.tried_all = False
         """Whether kazoo has tried every address of every server at least once."""
-        self.login_error: faults.Cause | None = None
+        self.login_error: Cause | None = None
         """Why a server refused the login; None after a successful one."""
         self.only_address: tuple[str, int] | None = None
         """If set, the address that replaces those to which the servers' names resolve."""
