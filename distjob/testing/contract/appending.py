@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from distjob.store import ABSENT, Committed, Gone, Stale, Store, Versioned
 from distjob.testing.contract.helpers import TTL, Connect, committed
 
@@ -33,6 +35,11 @@ class Appending:
     The fixtures come from `StoreContract`. ``own_session`` is the id of a live session on
     ``store``.
     """
+
+    @pytest.fixture
+    def old_value(self, store: Store, own_session: str) -> Versioned:
+        """Commit a value for "vm" and return it."""
+        return Versioned(committed(store, "vm", b"old", own_session), b"old")
 
     def test_append_adds_entry_after_value_and_increases_version(
         self, store: Store, connect: Connect, own_session: str
@@ -81,14 +88,13 @@ class Appending:
             assert list(store.scan()) == []
 
     def test_append_by_ended_session_is_refused(
-        self, store: Store, connect: Connect, own_session: str
+        self, store: Store, connect: Connect, old_value: Versioned
     ) -> None:
-        version = committed(store, "vm", b"one", own_session)
         other = connect()
         gone = other.open_session(TTL, "gone")
         other.close_session(gone)
         assert other.append("vm", b"a line", gone) == Gone(frozenset({gone}))
-        assert store.read("vm") == Versioned(version, b"one")
+        assert store.read("vm") == old_value
 
     def test_vms_with_common_name_prefix_keep_separate_entries(
         self, store: Store, own_session: str
