@@ -20,7 +20,7 @@ import faulthandler, itertools, json, random, signal, sys, time
 import distjob
 from distjob.config import load
 
-settings, wanted = json.loads(sys.argv[1]), int(sys.argv[2])
+settings, seconds = json.loads(sys.argv[1]), int(sys.argv[2])
 armed, sent, caught = False, 0, 0
 
 def interrupt(*_):
@@ -40,6 +40,7 @@ def pair(vm, limited):
 signal.signal(signal.SIGALRM, interrupt)
 sys.unraisablehook = in_finalizer
 with distjob.connect(load(settings | {"session": {"ttl": 20}})) as jobs:
+    stop_at = time.monotonic() + seconds
     for number in itertools.count():
         faulthandler.dump_traceback_later(60, exit=True)
         vm, limited = f"vm-{number}", number // 20 % 2
@@ -47,7 +48,7 @@ with distjob.connect(load(settings | {"session": {"ttl": 20}})) as jobs:
             started = time.monotonic()
             pair(vm, limited)
             duration = min(time.monotonic() - started, 0.02)
-            if sent >= wanted:
+            if started >= stop_at and sent >= 40:
                 break
         try:
             try:
@@ -64,12 +65,12 @@ assert caught == sent, f"{sent - caught} exceptions did not reach the caller"
 """
 
 
-@pytest.mark.parametrize("signals", [200, pytest.param(5000, marks=pytest.mark.second_tier)])
+@pytest.mark.parametrize("seconds", [1, pytest.param(30, marks=pytest.mark.second_tier)])
 @pytest.mark.parametrize("store", STORES)
 def test_client_works_and_holds_nothing_after_real_signals(
-    store, signals, request, quick_folder, fresh_namespace
+    store, seconds, request, quick_folder, fresh_namespace
 ):
     settings = json.dumps(settings_of(store, request, quick_folder, fresh_namespace))
-    command = [sys.executable, "-W", "ignore", "-c", PROGRAM, settings, str(signals)]
+    command = [sys.executable, "-W", "ignore", "-c", PROGRAM, settings, str(seconds)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
