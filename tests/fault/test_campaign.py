@@ -202,6 +202,13 @@ def test_limits_campaign_reports_a_bug_in_the_workers(
     pytest.fail(f"{invariant!r} was not violated")
 
 
+def test_campaign_raises_if_a_worker_fails_to_start(tmp_path: Path) -> None:
+    campaign = Campaign(Ground(), tmp_path, players=1)
+    campaign.worker_args = ("-c", "raise SystemExit(1)")
+    with pytest.raises(RuntimeError, match=r"failed to start; see .*p1\.err"):
+        campaign.run(SECONDS)
+
+
 class RecordLosingStore(Ground):
     """A deliberately broken store whose records are deleted repeatedly."""
 

@@ -15,4 +15,4 @@ if __name__ == "__main__":
     for name in ("distjob", "distjob_sqlite", "distjob_redis", "distjob_etcd", "distjob_zookeeper"):
         assert importlib.util.find_spec(name).origin.startswith(tree), name
     print(importlib.import_module("distjob").__file__, file=sys.stderr, flush=True)
-    runpy.run_module(module, run_name="__main__")
+    runpy.run_module(module, run_name="__main__", alter_sys=True)

@@ -210,7 +210,7 @@ class Campaign:
             )
         return name, worker
 
-    def _worker_args(self, number: int) -> Sequence[str]:
+    def _worker_args(self, number: int) -> Sequence[str]:  # noqa: ARG002
         """Return the arguments for the worker with this index, and for its replacements."""
         return self.worker_args
 
@@ -220,8 +220,10 @@ class Campaign:
     def _wait_for_workers(self) -> None:
         """Wait until every worker has connected, for at most `RECOVERY_TIMEOUT` seconds."""
         deadline = clock.monotonic() + RECOVERY_TIMEOUT
-        for name, _ in self._workers:
+        for name, worker in self._workers:
             while not self._has_started(name) and clock.monotonic() < deadline:
+                if worker.poll() is not None:
+                    raise RuntimeError(f"a worker failed to start; see {self.folder / name}.err")
                 self._stop_faults.wait(0.05)
 
     def _has_started(self, name: str) -> bool:
