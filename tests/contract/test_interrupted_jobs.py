@@ -9,7 +9,6 @@ import pytest
 
 import distjob
 from distjob import BackendUnavailable, BadRequest, JobTimeout, LeaseLost, NotOwner, OutcomeUnknown
-from distjob.hooks import Begun
 from distjob.testing.replay import EVENT_TIMEOUT
 from support.wait import until
 
@@ -186,27 +185,31 @@ def test_step_of_a_detached_job_is_removed_after_the_loss_of_a_permit(clients, b
     b.begin("vm", "destroy", wait=EVENT_TIMEOUT).end()
 
 
-@pytest.mark.second_tier
-def test_adopter_that_has_lost_the_job_leaves_the_permits_to_the_next_owner(clients, b, pool):
-    frozen, thawed = threading.Event(), threading.Event()
+def test_adopter_that_has_lost_the_job_leaves_the_permits_to_the_next_owner(a, b, monkeypatch):
+    """The session of ``a`` ends, and ``b`` adopts the job, before ``a`` writes to the resource."""
+    store, commit, taken = a._store, a._store.commit, []
 
-    def freeze(event):
-        if isinstance(event, Begun) and not event.resource:
-            frozen.set()
-            thawed.wait(EVENT_TIMEOUT)
+    def take_over():
+        until(b.orphans)
+        taken.append(b.adopt("vm", OUT))
 
-    def fail(*_):
-        raise BackendUnavailable("no connection")
+    def late_commit(key, expected, value, author, wake):
+        if key != "vm" and not taken:
+            store.close_session(author)
+            take_over()
+        return commit(key, expected, value, author, wake)
+
+    async def late_commit_async(key, expected, value, author, wake):
+        if key != "vm" and not taken:
+            await store.close_session(author)
+            await asyncio.to_thread(take_over)
+        return await commit(key, expected, value, author, wake)
 
     orphaning(b).detach()
-    stale = clients("stale", ttl=2, hooks=[freeze])
-    store, adoption = stale._store, pool.submit(stale.adopt, "vm", OUT)
-    assert frozen.wait(EVENT_TIMEOUT)
-    with pytest.MonkeyPatch.context() as outage:
-        outage.setattr(store, "keep_alive", fail)  # a hook stops only the caller's thread
-        until(b.orphans)
-    with b.adopt("vm", OUT) as job:
-        thawed.set()
-        assert isinstance(adoption.exception(), LeaseLost | BackendUnavailable)
+    is_blocking = isinstance(a, distjob.Client)
+    monkeypatch.setattr(store, "commit", late_commit if is_blocking else late_commit_async)
+    with pytest.raises((LeaseLost, BackendUnavailable)):  # the latter if ``b`` takes over a second
+        a.adopt("vm", OUT)
+    with taken[0] as job:
         job.check(ask=True)
     assert remains(b) == {}

@@ -167,3 +167,28 @@ def test_places_are_released_if_a_job_is_evicted_after_it_was_lost_with_a_place(
         assert reported.wait(EVENT_TIMEOUT)
         operator.evict("vm", [operator.status("vm").holders[0].ticket])
         until(lambda: operator.resource("b").idle)
+
+
+def test_adopter_that_has_lost_the_job_takes_no_permit_on_another_shard(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The adopter's session on the permit's shard stays alive, so that store accepts its writes."""
+    shards, taken = Shards(2), []
+    vm, name = shards.vm(0), shards.vm(1)
+    with sharded_client(shards.opens) as other, sharded_client(shards.opens, ttl=3.0) as jobs:
+        other.begin_async(vm, "backup", on_owner_loss="orphan", limits={name: 1}).detach()
+        connection, store = jobs._router.route(vm), jobs._router.route(name).store
+
+        def lose_job_and_read(key: str) -> Any:
+            monkeypatch.undo()
+            session = connection.state.session
+            shards.servers[0].close_session(session.id)
+            until(lambda: not session.alive)
+            taken.append(other.adopt(vm, "backup"))
+            return store.read(key)
+
+        monkeypatch.setattr(store, "read", lose_job_and_read)
+        with pytest.raises(LeaseLost):
+            jobs.adopt(vm, "backup")
+        with taken[0] as job:
+            job.check(ask=True)
