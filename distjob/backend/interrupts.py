@@ -53,7 +53,7 @@ class ThreadEvent:
             self._waiters.append(waiter)
             # Read the flag again: a `set` before the previous line has not seen this waiter.
             timeout = -1 if seconds is None else max(0.0, seconds)
-            return self._is_set or waiter.acquire(timeout=timeout) or self._is_set
+            return self.is_set() or waiter.acquire(timeout=timeout) or self.is_set()
         finally:
             self._waiters.remove(waiter)
 
