@@ -6,10 +6,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any, TypeAlias
 
+from distjob._forwarding import ForwardingStore
 from distjob.backend.world import now
 
 __all__ = ["Blocking", "Lock", "ThreadLock", "now"]
@@ -31,37 +31,9 @@ class ThreadLock:
         self._lock.release()
 
 
-def _blocking(method: str) -> Callable[..., Any]:
-    def call(self: Blocking, *args: Any, **kwargs: Any) -> Any:
-        return now(getattr(self.verbs, method)(*args, **kwargs))
-
-    return call
-
-
-class Blocking:
+class Blocking(ForwardingStore):
     """A blocking store of 0.1.0 on top of ``verbs``, an asyncio store that never suspends."""
 
     def __init__(self, verbs: Any) -> None:
+        super().__init__(verbs)
         self.verbs = verbs
-        self.guarantees = verbs.guarantees
-
-    open_session = _blocking("open_session")
-    keep_alive = _blocking("keep_alive")
-    close_session = _blocking("close_session")
-    read = _blocking("read")
-    commit = _blocking("commit")
-    remaining = _blocking("remaining")
-    receive = _blocking("receive")
-    close = _blocking("close")
-
-    def interrupt(self) -> None:
-        self.verbs.interrupt()
-
-    def scan(self) -> Iterator[Any]:
-        entries = self.verbs.scan()
-        while (entry := now(_next_or_none(entries))) is not None:
-            yield entry
-
-
-async def _next_or_none(entries: AsyncIterator[Any]) -> Any:
-    return await anext(entries, None)

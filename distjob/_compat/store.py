@@ -9,7 +9,7 @@ stops renewing the session and lets it expire. To the client this looks like a n
 its leases expire before the store frees their jobs.
 
 ``author`` is the session that writes. ``expected`` is the version that the VM's record must have
-for a commit to apply. `now` runs a coroutine that never suspends, and returns its result.
+for a commit to apply.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from distjob._compat import warn_deprecated
+from distjob._forwarding import ForwardingStore, forwarded
 from distjob.backend.appending import appended
-from distjob.backend.world import now
 from distjob.errors import BackendUnavailable, RecordError
 from distjob.store import (
     ABSENT,
@@ -195,52 +195,22 @@ class _Awaitable:
         return call
 
 
-class StoreAdapter:
+class StoreAdapter(ForwardingStore):
     """A `Store` on top of a blocking store of 0.1.0. Other attributes are the store's."""
 
     def __init__(self, store: Any) -> None:
         self.wrapped = store
         self._store = cast("Store", store)
-        self.guarantees: Guarantees = store.guarantees
-        self._adapter = AsyncStoreAdapter(_Awaitable(store))
+        super().__init__(AsyncStoreAdapter(_Awaitable(store)))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.wrapped, name)
 
-    def commit(
-        self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
-    ) -> Reply:
-        return now(self._adapter.commit(vm, expected, value, author, wake))
-
-    def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
-        return now(self._adapter.append(vm, line, author))
-
-    def settle(self, session: str) -> None:
-        now(self._adapter.settle(session))
-
-    def keep_alive(self, session: str) -> Renewal:
-        return now(self._adapter.keep_alive(session))
-
-    def close_session(self, session: str) -> None:
-        now(self._adapter.close_session(session))
-
-    def open_session(self, ttl: float, owner: str) -> str:
-        return self._store.open_session(ttl, owner)
-
-    def read(self, vm: str) -> Versioned:
-        return self._store.read(vm)
-
-    def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
-        return self._store.remaining(sessions)
-
-    def receive(self, session: str, timeout: float) -> Sequence[Event]:
-        return self._store.receive(session, timeout)
+    append = forwarded("append")
+    settle = forwarded("settle")
 
     def interrupt(self) -> None:
         self._store.interrupt()
 
     def scan(self) -> Iterator[Entry]:
         return self._store.scan()
-
-    def close(self) -> None:
-        self._store.close()

@@ -9,25 +9,16 @@ import asyncio
 import inspect
 import os
 import threading
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import CancelledError
 from functools import partial
 from typing import Any, Self, TypeVar
 
+from distjob._forwarding import ForwardingStore, forwarded
 from distjob.aio import AsyncClient
 from distjob.backend.world import now
 from distjob.errors import BackendUnavailable
-from distjob.store import (
-    AsyncStore,
-    Entry,
-    Event,
-    Gone,
-    Guarantees,
-    Renewal,
-    Reply,
-    Settled,
-    Versioned,
-)
+from distjob.store import AsyncStore
 
 T = TypeVar("T")
 CLOSE_TIMEOUT = 20.0
@@ -126,7 +117,7 @@ async def _cancel_other_tasks() -> list[str]:
     return [repr(task) for task in leaks]
 
 
-class OnLoop:
+class OnLoop(ForwardingStore):
     """A blocking `distjob.store.Store` that wraps an asyncio store.
 
     Args:
@@ -150,44 +141,16 @@ class OnLoop:
             from distjob._compat.store import adapt_async
 
             self.store = adapt_async(self.store)
-        self.guarantees: Guarantees = self.store.guarantees
+        super().__init__(self.store)
 
-    def open_session(self, ttl: float, owner: str) -> str:
-        return self._thread.run(self.store.open_session(ttl, owner))
+    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self._thread.run(coroutine)
 
-    def keep_alive(self, session: str) -> Renewal:
-        return self._thread.run(self.store.keep_alive(session))
-
-    def close_session(self, session: str) -> None:
-        self._thread.run(self.store.close_session(session))
-
-    def settle(self, session: str) -> None:
-        self._thread.run(self.store.settle(session))
-
-    def read(self, vm: str) -> Versioned:
-        return self._thread.run(self.store.read(vm))
-
-    def commit(
-        self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
-    ) -> Reply:
-        return self._thread.run(self.store.commit(vm, expected, value, author, wake))
-
-    def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
-        return self._thread.run(self.store.append(vm, line, author))
-
-    def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
-        return self._thread.run(self.store.remaining(sessions))
-
-    def receive(self, session: str, timeout: float) -> Sequence[Event]:
-        return self._thread.run(self.store.receive(session, timeout))
+    append = forwarded("append")
+    settle = forwarded("settle")
 
     def interrupt(self) -> None:
         self._thread.call_soon(self.store.interrupt)
-
-    def scan(self) -> Iterator[Entry]:
-        entries = self.store.scan()
-        while (entry := self._thread.run(_next(entries))) is not None:
-            yield entry
 
     def close(self) -> None:
         if self._thread.loop.is_closed():
@@ -295,8 +258,3 @@ async def _call(method: Any, args: Any, kwargs: Any) -> Any:
 
 async def _awaited(connect: Callable[[], Awaitable[T]]) -> T:
     return await connect()
-
-
-async def _next(entries: Any) -> Entry | None:
-    entry: Entry | None = await anext(entries, None)
-    return entry
