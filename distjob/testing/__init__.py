@@ -5,6 +5,7 @@
     contract/        the pytest suites that every backend must pass (requires pytest)
     replay.py        replays recorded libvirt traces through the client, on any store
     sync_adapter.py  blocking wrappers for asyncio stores and clients, so that one test covers both
+    tcp_proxy.py     a TCP proxy that drops, delays and stalls data, for contract/ and campaign/
     sim/             simulates the protocol in virtual time, with random faults from a seed
     explore/         runs every schedule of a short script, up to a bounded number of deviations
     engine/          the code that sim/ and explore/ share

@@ -11,7 +11,11 @@ from contextlib import AbstractContextManager, contextmanager
 from random import Random
 from typing import Any, NamedTuple, TypeAlias
 
-from distjob.testing.campaign.network import Link, Links
+from distjob.testing.campaign.network import Links
+from distjob.testing.tcp_proxy import Proxy
+
+DELAY = 0.4
+"""Seconds of delay that a slow link adds in each direction."""
 
 Strike: TypeAlias = Callable[[Random], AbstractContextManager[str]]
 """A fault injector: a function that returns a context manager in which the fault is active."""
@@ -87,28 +91,33 @@ def network(links: Links, servers: Sequence[str]) -> list[Blow]:
     if not servers:
         return []
 
-    def fault(begin: Callable[[Link], object], end: Callable[[Link], object]) -> Strike:
+    def fault(begin: Callable[[Proxy], object], end: Callable[[Proxy], object]) -> Strike:
         @contextmanager
         def strike(rng: Random) -> Iterator[str]:
             description, targets = _choose_links(rng, links, servers)
-            links.apply(targets, begin)
+            for proxy in targets:
+                begin(proxy)
             try:
                 yield description
             finally:
-                links.apply(targets, end)
+                for proxy in targets:
+                    end(proxy)
 
         return strike
 
+    def delay(seconds: float) -> Callable[[Proxy], None]:
+        return lambda proxy: setattr(proxy, "delay", seconds)
+
     return [
-        Blow("links stall for less than a TTL", fault(Link.stall, Link.resume), 0.1, 0.7),
-        Blow("links stall for more than a TTL", fault(Link.stall, Link.resume), 1.1, 2.0),
-        Blow("links are reset", fault(Link.reset, Link.accept), 0.0, 0.1),
-        Blow("links are refused", fault(Link.refuse, Link.accept), 0.2, 1.5),
-        Blow("links are slow", fault(Link.add_delay, Link.remove_delay), 0.5, 2.0),
+        Blow("links stall for less than a TTL", fault(Proxy.stall, Proxy.flow), 0.1, 0.7),
+        Blow("links stall for more than a TTL", fault(Proxy.stall, Proxy.flow), 1.1, 2.0),
+        Blow("links are reset", fault(Proxy.reset, lambda _: None), 0.0, 0.1),
+        Blow("links are refused", fault(Proxy.refuse, Proxy.accept), 0.2, 1.5),
+        Blow("links are slow", fault(delay(DELAY), delay(0.0)), 0.5, 2.0),
     ]
 
 
-def _choose_links(rng: Random, links: Links, servers: Sequence[str]) -> tuple[str, list[Link]]:
+def _choose_links(rng: Random, links: Links, servers: Sequence[str]) -> tuple[str, list[Proxy]]:
     """Choose the links of one worker, to one server, or all. Return a description and the links."""
     roll, worker_roll, server = rng.random(), rng.random(), rng.choice(servers)
     if roll < 0.6 and (workers := links.workers()):

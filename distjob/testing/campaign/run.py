@@ -23,7 +23,7 @@ from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnkno
 from distjob.testing.campaign.checker import Gap
 from distjob.testing.campaign.ground import Blow, Ground, network
 from distjob.testing.campaign.history import vms_granted_since
-from distjob.testing.campaign.network import Link, Links
+from distjob.testing.campaign.network import Links
 from distjob.testing.campaign.worker import WorkerConfig
 
 RECOVERY_TIMEOUT = 240.0
@@ -157,7 +157,9 @@ class Campaign:
         finally:
             self._stop_faults.set()
             recovered.set()
-            poller.join()
+            for thread in (poller, *injectors):
+                if thread.is_alive():  # an injector needs open proxies to end its fault
+                    thread.join()
             for _, worker in self._workers:
                 _kill(worker)
             self._links.close()
@@ -182,11 +184,11 @@ class Campaign:
 
     # -- workers -----------------------------------------------------------------------------------
 
-    def _start_worker(self, number: int) -> tuple[str, subprocess.Popen[bytes]]:
+    def _start_worker(self, number: int, replaces: str = "") -> tuple[str, subprocess.Popen[bytes]]:
         """Start a worker process behind its own fault proxies. Return its name and the process."""
         self._workers_started += 1
         name = f"p{self._workers_started}"
-        proxies = self._links.add_worker(name, self.ground.servers)
+        proxies = self._links.add_worker(name, self.ground.servers, replaces)
         settings = json.dumps(self._worker_settings(name))
         for server, proxy in proxies.items():
             settings = settings.replace(server, proxy)
@@ -247,8 +249,7 @@ class Campaign:
                 with self._record_fault("a worker is killed", name):
                     _kill(worker)
                 (self.folder / f"{name}.killed").write_text(str(clock.monotonic()))
-                self._links.remove_worker(name)
-                self._workers[number] = self._start_worker(number)
+                self._workers[number] = self._start_worker(number, replaces=name)
             else:
                 beyond_ttl = roll < 0.8
                 fault = f"a worker is stopped for {'more' if beyond_ttl else 'less'} than a TTL"
@@ -284,12 +285,14 @@ class Campaign:
                 workers = self._links.workers()
                 cut_off = rng.sample(workers, len(workers) // 2)
                 links = [link for worker in cut_off for link in self._links.select(worker)]
-                self._links.apply(links, Link.stall)
+                for link in links:
+                    link.stall()
                 try:
                     with self._record_fault("a fail-over under stalled replication", promote()):
                         self._pauses.append(self._measure_grant_pause())
                 finally:
-                    self._links.apply(links, Link.resume)
+                    for link in links:
+                        link.flow()
 
     def _measure_grant_pause(self) -> float:
         """Return the seconds until a new client has been granted idle VMs of all shards."""

@@ -28,7 +28,8 @@ from typing import Any
 import distjob
 from distjob import clock
 from distjob.testing.campaign.ground import Ground
-from distjob.testing.campaign.network import Link, Links
+from distjob.testing.campaign.network import Links
+from distjob.testing.tcp_proxy import Proxy
 from support.fixtures.hosts import GUEST, HookedHost
 from support.libvirt_campaign.observer import Observer
 from support.libvirt_campaign.operations import (
@@ -252,14 +253,14 @@ class Campaign:
                 host.restart()
             elif fault == OUTAGE:
                 names = rng.sample(sorted(self._stores), rng.randint(2, len(self._stores)))
-                cut, mend = rng.choice(((Link.stall, Link.resume), (Link.refuse, Link.accept)))
+                cut, mend = rng.choice(((Proxy.stall, Proxy.flow), (Proxy.refuse, Proxy.accept)))
                 self._log(f"{fault}: {cut.__name__} {' '.join(names)}")
                 for host in (host for host in self._hosts if host.name in names):
                     self._configure(host, patience=2)  # so that a release is missed
                     healing.callback(self._configure, host)
-                links = [link for name in names for link in self._links.select(name)]
-                self._links.apply(links, cut)
-                healing.callback(self._links.apply, links, mend)
+                for link in (link for name in names for link in self._links.select(name)):
+                    cut(link)
+                    healing.callback(mend, link)
             else:
                 self._log(fault)
                 for process in processes:

@@ -23,10 +23,11 @@ from distjob.fencing import Fence
 from distjob.rules.jobs import Slot
 from distjob.testing.campaign import register
 from distjob.testing.campaign.checker import check_history
+from distjob.testing.campaign.ground import DELAY
 from distjob.testing.campaign.history import build_histories, read_calls
 from distjob.testing.campaign.linearizability import linearize
 from distjob.testing.campaign.model import Op
-from distjob.testing.campaign.network import DELAY, Link, Links
+from distjob.testing.campaign.network import Links
 from distjob.testing.campaign.run import gaps_of
 from support.backends import campaigns
 from support.wait import until
@@ -278,35 +279,37 @@ def dial(links: Links, server: tuple[str, list[bytes]]) -> Callable[[], socket.s
 def test_stalled_data_arrives_after_sender_has_closed(
     links: Links, server: tuple[str, list[bytes]], dial: Callable[[], socket.socket]
 ) -> None:
+    [link] = links.select("p1")
     with dial() as connection:
         connection.sendall(b"1")
         assert connection.recv(1) == b"1"
-        links.apply(links.select("p1"), Link.stall)
+        link.stall()
         connection.sendall(b"2")
         connection.settimeout(0.1)
         with pytest.raises(TimeoutError):
             connection.recv(1)
-    worker_links = links.select("p1")
-    links.remove_worker("p1")
-    assert links.workers() == links.select() == []
+    links.add_worker("p2", [server[0]], replaces="p1")
+    assert (links.workers(), links.select()) == (["p2"], [link])
     assert server[1] == [b"1"]
-    links.apply(worker_links, Link.resume)
+    link.flow()
     until(lambda: server[1] == [b"1", b"2"])
 
 
 def test_link_resets_refuses_and_delays_connections(
     links: Links, dial: Callable[[], socket.socket]
 ) -> None:
+    [link] = links.select()
     with dial() as connection:
         connection.sendall(b"1")
         assert connection.recv(1) == b"1"
-        links.apply(links.select(), Link.refuse)
+        link.reset()
         with pytest.raises(ConnectionResetError):
             assert connection.recv(1)
-    with dial() as refused:
-        assert refused.recv(1) == b""
-    links.apply(links.select(), Link.accept)
-    links.apply(links.select(), Link.add_delay)
+    link.refuse()
+    with pytest.raises(ConnectionRefusedError):
+        dial()
+    link.accept()
+    link.delay = DELAY
     with dial() as delayed:
         delayed.sendall(b"1")
         delayed.settimeout(DELAY / 4)
